@@ -20,6 +20,7 @@ from nnlo.optimize.launch import assign_device, launch_search, report_to_supervi
 from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import space_from_json
 from nnlo.optimize.training.first_model import list_probe_points
+from nnlo.resolve.data_lists import with_test_files
 from nnlo.resolve.early_device import take_device_early
 from nnlo.resolve.foreign_flags import ForeignArguments
 from nnlo.resolve.held_out import HeldOutFiles
@@ -61,7 +62,7 @@ def command() -> Command:
 def search(argv: Sequence[str] | None = None) -> None:
     """Run the search that a command line describes. All ranks call this."""
     parser = command()
-    user_options = run_on_all_sync(lambda: parser.parse(argv), undo=lambda _: None)
+    user_options = run_on_all_sync(lambda: with_test_files(parser.parse(argv)), undo=lambda _: None)
     comm = world_comm()
     config = run_on_all_sync(
         lambda: SearchConfig(parser, user_options, comm, waits_for_device=True), undo=lambda _: None

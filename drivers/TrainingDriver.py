@@ -20,6 +20,7 @@ from nnlo.manager.restore import earlier_fingerprint
 from nnlo.optim.spec import MODEL_OPTIMIZER
 from nnlo.options import build_options, flag_of
 from nnlo.reporting.loggers.run_log import log_command
+from nnlo.resolve.data_lists import with_test_files
 from nnlo.resolve.early_device import take_device_early
 from nnlo.resolve.held_out import HeldOutFiles
 from nnlo.resolve.option_set import Values
@@ -180,7 +181,7 @@ def train(argv: Sequence[str] | None = None, command_line: Command | None = None
     """
     command_line = command_line or command()
     with RunWarnings() as warnings:
-        user_options = run_on_all_sync(lambda: command_line.parse(argv), undo=lambda _: None) | fixed
+        user_options = run_on_all_sync(lambda: with_test_files(command_line.parse(argv)), undo=lambda _: None) | fixed
     if user_options.get("predict") is not None:
         predict(command_line, user_options)
         return
@@ -189,6 +190,8 @@ def train(argv: Sequence[str] | None = None, command_line: Command | None = None
     manager.build_warnings.prepend(warnings.texts)
     if user_options.get("check_data"):
         manager.check_data()
+        if test_files:
+            test_files.check_data(world_comm())
     elif user_options.get("dry_run"):
         if (report := manager.rehearse()) is not None:
             print(report, flush=True)

@@ -16,6 +16,7 @@ from nnlo.model.losses import Loss
 from nnlo.model.weight_files import read_provenance
 from nnlo.options import build_options
 from nnlo.reporting.files import OutputFiles
+from nnlo.resolve.data_lists import scores_only_test_data
 from nnlo.resolve.evaluation import is_same_loss
 from nnlo.resolve.held_out import HeldOutFiles
 from nnlo.resolve.option_set import Values
@@ -35,10 +36,7 @@ def complete_options(user_options: Values) -> dict[str, Any]:
     """The options, with the seed of the weights' training as the default. All ranks call this."""
     stored = broadcast_result(lambda: _read_stored_options(user_options))
     stored.pop("loss", None)  # it may refuse labels that the default loss takes, or give no accuracy
-    options = stored | dict(user_options)
-    if _has_only_test_data(user_options):
-        options["val_data"] = options.pop("test_data")
-    return options
+    return stored | dict(user_options)
 
 
 def _warn_of_other_loss(user_options: Values, loss: Loss) -> None:
@@ -56,11 +54,6 @@ def _warn_of_other_seed(user_options: Values) -> None:
         LOG.warning("the weights do not store their seed: %s: give the --seed of the training", danger)
     elif stored is not None and stored != user_options.get("seed", stored):
         LOG.warning("the weights were trained with --seed %d: %s: drop --seed", stored, danger)
-
-
-def _has_only_test_data(user_options: Values) -> bool:
-    given = {name for name, value in user_options.items() if value is not None}
-    return "test_data" in given and not given & {"val_data", "train_split", "data"}
 
 
 def _read_stored_options(user_options: Values) -> dict[str, Any]:
@@ -92,12 +85,13 @@ def evaluate(manager: MPIManager, user_options: Values, test_files: HeldOutFiles
     if world_comm().rank == 0:
         _warn_of_other_loss(user_options, manager.job.given_loss)
     metrics = manager.evaluate_and_export()
-    tested = test_files.score(None, world_comm()) if test_files else None
+    tests_only = scores_only_test_data(user_options)
+    tested = test_files.score(None, world_comm()) if test_files and not tests_only else None
     if metrics is None:
         return
     if not manager.val_list and manager.job.config.train_split is None:
         _warn_of_other_seed(user_options)
-    if _has_only_test_data(user_options):
+    if tests_only:
         tested = {name.removeprefix("val_"): value for name, value in metrics.items()}
         metrics = {}
     metrics |= {f"test_{name}": value for name, value in (tested or {}).items()}

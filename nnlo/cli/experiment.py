@@ -31,6 +31,7 @@ from nnlo.training.config.core import ModelArguments, OptimizerArguments, modes_
 EXCLUDED_OPTIONS = (
     "output", "trial_name", "overwrite", "checkpoint", "restore", "record", "replay", "config", "evaluate", "csv",
     "jsonl", "save_best", "dry_run", "check_data", "predict", "snapshots_per_epoch", "test_data",
+    "test_features_name", "test_labels_name", "test_sample_weights_name",
 )  # fmt: skip
 """Options of training that an experiment's runs cannot have, since their results go to the experiment's own folder."""
 

@@ -38,7 +38,15 @@ from nnlo.data.base import (
 )
 from nnlo.data.hdf5.arrays import StoredArray, read_arrays
 from nnlo.data.hdf5.files import IDLE_READERS, OpenFileRegistry, describe_error
-from nnlo.data.hdf5.limits import are_caches_too_large, can_open_another, count_cache_bytes
+from nnlo.data.hdf5.limits import (
+    are_caches_too_large,
+    can_open_another,
+    count_cache_bytes,
+    count_metadata_bytes,
+    empty_metadata_cache,
+    is_metadata_too_large,
+    list_file_ids,
+)
 from nnlo.data.hdf5.missing import OTHER_LAYOUTS, MissingDatasetError
 from nnlo.data.hdf5.selection import (
     FEATURES_FLAG,
@@ -145,6 +153,7 @@ class H5Data(Data):
         self._handles: OrderedDict[str, h5py.File] = OrderedDict()
         self._selections: dict[str, list[ArraySelection]] = {}
         self._cache_bytes: dict[str, int] = {}  # of the selections, from the oldest on
+        self._metadata_bytes: dict[str, int] = {}  # of the open files, from the least recently read on
         self._shared = OpenFileRegistry()
         self._pid = os.getpid()
 
@@ -185,12 +194,15 @@ class H5Data(Data):
             clone.has_sample_weights = True
         return clone
 
-    def with_validation_names(self, names: Mapping[str, str]) -> H5Data:
-        """A copy that reads the validation set, given its `features_name`, `labels_name` or `sample_weights_name`."""
+    def with_own_names(self, names: Mapping[str, str], prefix: str) -> H5Data:
+        """A copy for a validation or test set, given its `features_name`, `labels_name` or `sample_weights_name`.
+
+        The flags for these names begin with `prefix`, such as "--val-".
+        """
         clone = self.with_hdf5_options(names)
-        clone._features = replace(clone._features, is_for_validation=True)
-        clone._labels = replace(clone._labels, is_for_validation=True)
-        clone._weights = [replace(spec, is_for_validation=True) for spec in clone._weights]
+        clone._features = replace(clone._features, prefix=prefix)
+        clone._labels = replace(clone._labels, prefix=prefix)
+        clone._weights = [replace(spec, prefix=prefix) for spec in clone._weights]
         pairs = ((self.features_name, clone.features_name), (self.labels_name, clone.labels_name))
         # The datasets in a list of names, such as "a_val,b_val", correspond by their positions.
         clone._renamed = {old: new for old, new in pairs if old != new and len(split_words(new)) == 1}
@@ -248,7 +260,7 @@ class H5Data(Data):
     def describe_file(self, file: str) -> FileLayout:
         if self.whole_files and not self._selections.get(file):  # a subclass has read it in a way of its own
             return super().describe_file(file)
-        with self._use_file(file) as handle:
+        with self._use_layout(file) as handle:
             try:
                 selections = self._select(file, handle)
                 layout = describe_layout(handle, selections)
@@ -262,7 +274,7 @@ class H5Data(Data):
     @_retried
     def chunk_rows(self, file: str) -> int:
         """The rows of a chunk of the dataset with the largest samples; 1 if that dataset has no chunks."""
-        with self._use_file(file) as handle:
+        with self._use_layout(file) as handle:
             return self._find_largest(file, handle).chunk_rows
 
     @_retried
@@ -369,11 +381,27 @@ class H5Data(Data):
             if not (self.needs_labels or self._weights) and self._labels.is_default and self.labels_name not in handle:
                 specs = [self._features]
             self._selections[file] = select_arrays(file, handle, specs, self.sample_axis == "last", self.ignore_label)
-            datasets = [array.dataset for selection in self._selections[file] for array in selection.arrays]
-            self._cache_bytes[file] = count_cache_bytes(handle, datasets)
-            while are_caches_too_large(self._cache_bytes.values()):
-                self._close_datasets(next(iter(self._cache_bytes)))
+            self._cache_bytes[file] = count_cache_bytes(handle, self._list_datasets(file))
+            self._limit_caches(file)
         return self._selections[file]
+
+    def _list_datasets(self, file: str) -> list[h5py.Dataset]:
+        return [array.dataset for selection in self._selections.get(file, ()) for array in selection.arrays]
+
+    def _list_file_ids(self, file: str) -> list[h5py.h5f.FileID]:
+        return list_file_ids(self._handles[file], self._list_datasets(file))
+
+    def _limit_caches(self, file: str) -> None:
+        """Count the metadata of a file that has just been read, and free the oldest caches that exceed the limits."""
+        self._metadata_bytes.pop(file, None)
+        self._metadata_bytes[file] = sum(map(count_metadata_bytes, self._list_file_ids(file)))
+        while is_metadata_too_large(self._metadata_bytes.values()):
+            oldest = next(iter(self._metadata_bytes))
+            del self._metadata_bytes[oldest]
+            for file_id in self._list_file_ids(oldest):
+                empty_metadata_cache(file_id)
+        while are_caches_too_large(len(self._handles), self._cache_bytes.values(), self._metadata_bytes.values()):
+            self._close_datasets(next(iter(self._cache_bytes)))
 
     @contextmanager
     def _use_file(self, file: str) -> Iterator[h5py.File]:
@@ -383,11 +411,19 @@ class H5Data(Data):
                 handle = self._open(file)
                 with self._guard(file):
                     yield handle
+                    self._limit_caches(file)
             except OSError as error:
                 raise DataError(f"{file}: cannot be read: {describe_error(error)}") from None
             finally:
                 if self._shared.is_closed:
                     self.drop_handles()
+
+    @contextmanager
+    def _use_layout(self, file: str) -> Iterator[h5py.File]:
+        """Like `_use_file`, but leaves no dataset open, which would keep the chunks that other readers cache."""
+        with self._use_file(file) as handle:
+            yield handle
+            self._close_datasets(file)
 
     def _open(self, file: str) -> h5py.File:
         """The open file. HDF5 handles do not survive a fork, so each process opens its own. Raises DataError."""
@@ -395,6 +431,7 @@ class H5Data(Data):
             self._handles = OrderedDict()
             self._selections = {}
             self._cache_bytes = {}
+            self._metadata_bytes = {}
             self._shared = OpenFileRegistry()
             self._pid = os.getpid()
         if file in self._handles and not self._handles[file]:  # closed by `close_files`
@@ -414,6 +451,7 @@ class H5Data(Data):
 
     def _close(self, file: str) -> None:
         self._close_datasets(file)
+        self._metadata_bytes.pop(file, None)
         self._handles.pop(file).close()
 
     def _close_datasets(self, file: str) -> None:
@@ -433,4 +471,5 @@ class H5Data(Data):
         clone._handles = OrderedDict()
         clone._selections = {}
         clone._cache_bytes = {}
+        clone._metadata_bytes = {}
         return clone

@@ -172,3 +172,9 @@ class ValidationDataPlan:
     sample: ProbeBatch | None = None
     batches: int = 0
     make_piece_loader: LoaderFactory | None = None
+
+    def open_loader(self, dtype: torch.dtype, is_shared: bool) -> BatchLoader:
+        """A loader for a model of this type; `is_shared` if this rank reads only some of the batches."""
+        if is_shared and self.make_piece_loader:
+            return self.make_piece_loader(dtype)
+        return self.make_loader(dtype)

@@ -197,7 +197,7 @@ def check_batching(source: Any, data: Data, name: str, is_batch_chosen: bool) ->
         OptionsError: If the source looks like `list(loader)`, and no batch size is chosen.
     """
     if isinstance(source, DataLoader) and source.batch_size not in (None, data.batch_size):
-        if name == "train_data" and not data.is_full_batch:
+        if name != "val_data" and not data.is_full_batch:
             return f"--batch {data.batch_size} replaces the batch_size {source.batch_size} of {name}: give only one"
         return ""
     if not isinstance(source, list) or not source or holds_arrays(source) or not _looks_like_batch(source[0]):
@@ -268,6 +268,16 @@ def has_own_batches(source: Any) -> bool:
     if not isinstance(source, DataLoader) or isinstance(source.dataset, IterableDataset):
         return False
     return type(source.batch_sampler) is not BatchSampler
+
+
+def check_val_batch(source: Any, val_batch: int | None) -> None:
+    """Raises OptionsError if `val_batch` is given for validation data whose batches come ready-made."""
+    if val_batch is None:
+        return
+    is_unbatched = isinstance(source, DataLoader) and source.batch_sampler is None
+    if is_unbatched or has_own_batches(source) or yields_batches(source) or is_keras(source, "PyDataset"):
+        kind = type(source).__name__
+        raise OptionsError(f"--val-batch has no effect, since the {kind} of val_data makes its own batches: drop it")
 
 
 def _wrap_batch_sampler(loader: DataLoader[Any], batch_size: int | None, name: str) -> Data:

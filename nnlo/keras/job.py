@@ -171,7 +171,7 @@ def _overrides(model: Any, method: str) -> bool:
 
 def _validate(module: KerasModule, loss: Loss, sample: ProbeBatch) -> StepResult:
     x, y = batch_on_device(sample.to_batch(parameter_dtype(module)), module)
-    with isolated_rng(0), preserve_state(module), eval_mode(module):
+    with isolated_rng(0), preserve_state(module, is_sparing=True), eval_mode(module):
         return run_step(module, x, y, with_input_names(loss, module, sample.feature_names), validates=True)
 
 

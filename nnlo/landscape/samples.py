@@ -15,9 +15,11 @@ from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data.loader import Batch, BatchLoader, GeneratorLoader
 from nnlo.data.plan import ProbeBatch, TrainingDataPlan, ValidationDataPlan
 from nnlo.errors import DataError
-from nnlo.manager.data_setup import plan_training_data, plan_validation_data
+from nnlo.manager.data_setup import plan_training_data
 from nnlo.manager.setup.probe import adapt_job, probe_validation
+from nnlo.manager.validation_data import plan_validation_data
 from nnlo.manager.weighting import resolve_weights
+from nnlo.model.inspect.state import SavedState
 from nnlo.model.replica import place_objective
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.named import parameter_dtype
@@ -63,7 +65,8 @@ def read_samples(job: Job, module: nn.Module, limit: int) -> LoadedBatches:
         sample = train_plan.sample or ProbeBatch(train[0].x, train[0].y, batch=train[0])
         job = adapter_of(module).adapt_job(job, sample)
         loss, metrics = place_objective(job.loss, job.metrics, device_of(module), module)
-        job = adapt_job(job, probe_validation(replace(job, loss=loss, metrics=metrics), module, sample))
+        with SavedState(module) as state:
+            job = adapt_job(job, probe_validation(replace(job, loss=loss, metrics=metrics), state, sample))
     return LoadedBatches(job, train, validation)
 
 

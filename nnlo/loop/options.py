@@ -49,6 +49,8 @@ _INSTEAD = {
     "gather_loss": "write output, y = nnlo.gather((model(x), y)) in your loop",
     "restore_best_weights": "call run.save() when the model improves, and run.load() after the loop",
     "batch": "give your DataLoader a batch_size",
+    "val_batch": "give your validation loader a batch_size",
+    "share_validation": "prepare your validation loader",
     "amp": "use torch.autocast in your loop",
     "compile": "call torch.compile on your model",
     "ema": "use torch.optim.swa_utils.AveragedModel, and prepare it",

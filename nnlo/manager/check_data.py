@@ -28,9 +28,10 @@ from nnlo.data.plan import ProbeBatch
 from nnlo.data.schema import Schema
 from nnlo.errors import DataError, OptionsError
 from nnlo.manager.data_probe import SAMPLE_ROWS, FileSummary, inspect_files
-from nnlo.manager.data_setup import copy_for_worker, plan_training_data, plan_validation_data
+from nnlo.manager.data_setup import copy_for_worker, plan_training_data
 from nnlo.manager.setup.own_model import borrow_model
 from nnlo.manager.setup.probe import adapt_job, probe_training
+from nnlo.manager.validation_data import plan_validation_data
 from nnlo.manager.weighting import resolve_weights, weighted_loss
 from nnlo.model.checks import check_training_fit
 from nnlo.model.inspect.state import SavedState
@@ -38,6 +39,7 @@ from nnlo.model.replica import place_model
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.placement import HOST
 from nnlo.topology import Role, Topology
+from nnlo.training.config.scored_set import VALIDATION_SET
 from nnlo.training.job import Job
 
 
@@ -52,14 +54,16 @@ async def check_job_data(transport: Transport, job: Job, original: Job) -> list[
         loss = job.loss if adapter_of(module).computes_loss(job) else weighted_loss(job)
         checker = await run_on_all(transport, partial(_ModelFitCheck, replace(job, loss=loss), module))
         lines = await _check_lists(transport, job, original, checker)
-        await resolve_weights(transport, job, module)
+        if job.config.scored_set is VALIDATION_SET:
+            await resolve_weights(transport, job, module)
     return lines
 
 
 async def _check_lists(transport: Transport, job: Job, original: Job, checker: _ModelFitCheck) -> list[str]:
-    lists = [("--train-data", job.data, job.train_files, original.train_files)]
+    has_training = job.config.scored_set is VALIDATION_SET
+    lists = [("--train-data", job.data, job.train_files, original.train_files)] if has_training else []
     if job.val_files or job.val_data is not job.data:
-        lists.append(("--val-data", job.val_data, job.val_files, original.val_files))
+        lists.append((job.config.scored_set.flag, job.val_data, job.val_files, original.val_files))
     lines = []
     wrong = 0
     total = 0
@@ -77,7 +81,8 @@ async def _check_lists(transport: Transport, job: Job, original: Job, checker: _
         print("\n".join(lines), flush=True)
     fault = f"--check-data: {wrong} of {total} files or generators are wrong: see the lines that begin with WRONG"
     await raise_on_all(transport, DataError(fault) if wrong else None)
-    if not job.data.makes_batches:  # what is refused of the lists as a whole, such as a split that leaves no sample
+    # What is refused of the lists as a whole, such as a split that leaves no sample.
+    if has_training and not job.data.makes_batches:
         train_data = await plan_training_data(transport, job)
         await plan_validation_data(transport, job, train_data.held_out, train_data.sample)
     return lines

@@ -1,22 +1,21 @@
-"""Plans the batches for training and validation: numbered samples of files or a dataset, or a user's generator."""
+"""Plans the batches for training: numbered samples of files or a dataset, or a user's generator."""
 
 from __future__ import annotations
 
 import copy
 from dataclasses import replace
 from functools import partial
-from typing import NoReturn
 
 import numpy as np
 
 from nnlo.algos import Pattern
-from nnlo.comm.agreement import all_gather_object, run_on_all
+from nnlo.comm.agreement import run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.base import Data
 from nnlo.data.buffer import count_most_samples
 from nnlo.data.cut import BatchCut, warn_of_uneven_parts
 from nnlo.data.datasets.layout import UNPREPARED, BatchLayout
-from nnlo.data.datasets.loader import DatasetLoader, DatasetOrder, SampledOrder, count_epoch, make_evaluation_order
+from nnlo.data.datasets.loader import DatasetLoader, DatasetOrder, SampledOrder, count_epoch
 from nnlo.data.datasets.reading import Reading
 from nnlo.data.datasets.wrappers import DatasetData, IterableData, rows_of
 from nnlo.data.fold import Fold
@@ -26,11 +25,11 @@ from nnlo.data.order.balance import has_simple_labels, label_skew, read_label_gr
 from nnlo.data.order.label_sample import LabelSample
 from nnlo.data.order.shuffle import SequentialOrder, WindowShuffle, count_training_batches
 from nnlo.data.partition import DataSplit, SampleSubset, restrict_split, select_classes
-from nnlo.data.plan import BatchRange, FileSource, ProbeBatch, TrainingDataPlan, ValidationDataPlan
+from nnlo.data.plan import BatchRange, FileSource, ProbeBatch, TrainingDataPlan
 from nnlo.data.scheduler import BatchLocator, even_share
 from nnlo.data.split import split_index
 from nnlo.errors import DataError, OptionsError
-from nnlo.io_errors import raise_if_io_error, suppress_bad_file
+from nnlo.io_errors import raise_if_io_error
 from nnlo.logs import LOG
 from nnlo.manager.data_probe import (
     choose_reading,
@@ -42,18 +41,12 @@ from nnlo.manager.data_probe import (
     require_pairs_for_teams,
 )
 from nnlo.manager.order.file_samples import read_first_unit, share_first_rows, share_labels
-from nnlo.manager.setup.generator_setup import plan_generator, plan_generator_validation
+from nnlo.manager.setup.generator_setup import plan_generator
 from nnlo.model import user_code
-from nnlo.runtime.rng import has_random_draws
 from nnlo.topology import Node
 from nnlo.training.job import BUFFER_BYTES, Job
 from nnlo.training.seeds import SeedPurpose, derive_seed
 
-#: Smaller validation batches are enlarged to this many samples, as far as they fit into this many bytes.
-_VALIDATION_SAMPLES = 256
-_VALIDATION_BYTES = 1 << 20
-#: A worker that takes pieces of a validation reads about this many bytes at a time.
-_PIECE_BYTES = 4 << 20
 #: The classes of a split are compared in lists of up to this many files (it takes runs from each, so those of a long
 #: list are many), in this many samples of each part. From this `label_skew` on, the user is warned.
 _SPLIT_FILES = 16
@@ -173,7 +166,7 @@ async def _plan_order(
     """The plan for a dataset whose order nnlo decides."""
     parts = await read_on_all(transport, partial(_partition_samples, job, data, index))
     pools, samples = zip(*(count_epoch(data, part.samples) for part in parts or [index]), strict=True)
-    await run_on_all(transport, partial(_require_full_batch, data, min(pools), "--train-data"))
+    await run_on_all(transport, partial(require_full_batch, data, min(pools), "--train-data"))
     own_index = parts[data.worker] if parts else index
     seed = derive_seed(job.seed, SeedPurpose.SHUFFLE, data.worker if parts else 0)
     locator = _make_locator(job, data, pools)
@@ -250,21 +243,9 @@ def _refuse_file_options(job: Job) -> None:
         raise OptionsError("--train-data is for files, and the training data are a dataset: drop it")
 
 
-def _require_full_batch(data: Data, batches: int, flag: str) -> None:
+def require_full_batch(data: Data, batches: int, flag: str) -> None:
     if not batches:
         raise DataError(f"{flag}: drop_last leaves no batch of {data.batch_size} samples: lower the batch size")
-
-
-def _plan_dataset_validation(job: Job, data: DatasetData, index: SampleIndex) -> ValidationDataPlan:
-    order = make_evaluation_order(data, index, derive_seed(job.split_seed, SeedPurpose.SPLIT))
-    _require_full_batch(data, order.batches, "--val-data")
-    reading = choose_reading(job, data)
-    sample = read_first_rows(data, index, reading=reading)
-    may_draw = has_random_draws(partial(data.read_batch, order.rows(0, 0)))
-    if reading and not (may_draw or data.processes.count):  # a thread reads it, beside the training
-        reading = replace(reading, is_seeded=False)
-    make_loader = partial(DatasetLoader, data, order, may_draw=may_draw, reading=reading)
-    return ValidationDataPlan(order.samples, make_loader, sample, order.batches)
 
 
 async def _plan_files(transport: Transport, job: Job, data: Data) -> TrainingDataPlan:
@@ -278,7 +259,7 @@ async def _plan_files(transport: Transport, job: Job, data: Data) -> TrainingDat
     await run_on_all(transport, partial(require_pairs_for_teams, job, sample))
     if held_out and transport.rank == 0 and is_classification(job) and has_simple_labels(sample.y):
         _warn_of_uneven_split(job, data, labels, index, held_out)
-    capacity = job.config.data.shuffle_buffer or _buffer_capacity(data, index, sample)
+    capacity = job.config.data.shuffle_buffer or count_buffer_capacity(data, index, sample)
     buffer = job.config.data.shuffle_buffer or _round_to_batches(capacity, data.batch_size)
     node = job.topology.nodes[transport.rank]
     parts = await run_on_all(transport, partial(_partition_samples, job, data, index))
@@ -391,7 +372,7 @@ def _round_to_batches(samples: int, batch: int) -> int:
     return max(batch, samples // batch * batch)
 
 
-def _buffer_capacity(data: Data, index: SampleIndex, sample: ProbeBatch) -> int:
+def count_buffer_capacity(data: Data, index: SampleIndex, sample: ProbeBatch) -> int:
     """The number of samples to hold in memory at once: at least the largest file if files can only be loaded whole."""
     fitting = max(data.batch_size, BUFFER_BYTES // max(1, sample.bytes_per_sample))
     if data.whole_files:
@@ -431,98 +412,3 @@ def copy_for_worker(data: Data, worker: int, num_workers: int, files: list[str])
     shard.num_workers = num_workers
     shard.file_names = files[worker::num_workers]
     return shard
-
-
-async def plan_validation_data(
-    transport: Transport, job: Job, held_out: SampleIndex | None, train_sample: ProbeBatch | None = None
-) -> ValidationDataPlan | None:
-    """The validation data; None if there are none. Raises the same DataError on every rank.
-
-    Args:
-        transport: All ranks of the job.
-        job: The job, with its files.
-        held_out: The samples that a split has left for validation.
-        train_sample: A few training samples; validation files must match their schema if one class reads both.
-    """
-    data = copy_for_worker(job.val_data, 0, 1, job.val_files)
-    if data.makes_batches:
-        if not job.val_files and job.val_data is job.data:
-            return None
-        return await plan_generator_validation(transport, job, data)
-    if isinstance(data, DatasetData):
-        if job.val_files:
-            raise OptionsError(
-                "--val-data names files, and the data are a dataset: give a dataset to validate on instead"
-            )
-        if held_out is None and job.val_data is job.data:
-            return None
-        data.drop_last = data.drop_last and held_out is None
-        if data.sampler:
-            if job.config.data_loading.classes is not None:
-                raise OptionsError(f"--classes and the {data.sampler.name} both choose what to validate on: drop one")
-            data.sampler.start(derive_seed(job.split_seed, SeedPurpose.SPLIT), 1)
-        index = held_out or await count_dataset(transport, data, "--val-data")
-        if job.config.data_loading.classes is not None and held_out is None:
-            index = await read_on_all(transport, partial(select_classes, data, index, job.config.data_loading.classes))
-        return await read_on_all(transport, partial(_plan_dataset_validation, job, data, index))
-    if not job.val_files and held_out is None:
-        if job.val_data is not job.data:
-            raise OptionsError(f"val_data: the {type(data).__name__} reads files, and there are none: give a val_list")
-        return None
-    if held_out is not None:
-        return await _plan_validation_files(transport, job, held_out, train_sample)
-    try:
-        return await _plan_validation_files(transport, job, None, train_sample)
-    except DataError as error:
-        return await _plan_on_rank_zero(transport, job, train_sample, error)
-
-
-async def _plan_on_rank_zero(
-    transport: Transport, job: Job, train_sample: ProbeBatch | None, error: DataError
-) -> ValidationDataPlan:
-    """The plan for validation files that only rank 0 can read. If it cannot either, all ranks raise `error`."""
-
-    def refuse(_: object) -> NoReturn:
-        raise error
-
-    plan = None
-    colour = None if transport.rank else 0
-    if alone := await transport.split(colour):
-        with suppress_bad_file("--val-data"):
-            plan = await _plan_validation_files(alone, job, None, train_sample)
-    samples = (await all_gather_object(transport, plan and plan.samples))[0]
-    if samples is None:
-        raise error
-    if plan is None:
-        return ValidationDataPlan(samples, refuse)
-    LOG.info("rank 0 validates alone, since not all ranks can read its files (%s)", error)
-    return ValidationDataPlan(samples, plan.make_loader)
-
-
-async def _plan_validation_files(
-    transport: Transport, job: Job, held_out: SampleIndex | None, train_sample: ProbeBatch | None
-) -> ValidationDataPlan:
-    data = copy_for_worker(job.val_data, 0, 1, job.val_files)
-    data.schema = None
-    if train_sample and type(job.val_data) is type(job.data):
-        data.adopt_schema(train_sample.schema)
-    index = held_out or await count_files(transport, data, job.val_files, "--val-data")
-    if job.config.data_loading.classes is not None and held_out is None and index.samples:
-        index = await run_on_all(transport, partial(select_classes, data, index, job.config.data_loading.classes))
-    sample = await run_on_all(transport, partial(_read_validation_sample, data, index))
-    batch = max(data.batch_size, min(_VALIDATION_SAMPLES, _VALIDATION_BYTES // max(1, sample.bytes_per_sample)))
-    least = await run_on_all(transport, partial(count_least_window, data, index, sample))
-    capacity = max(least, _buffer_capacity(data, index, sample))
-    piece_capacity = capacity if data.whole_files else max(least, _PIECE_BYTES // max(1, sample.bytes_per_sample))
-    order = SequentialOrder.of(index.samples, batch, capacity)
-    make_piece_loader = partial(IndexedLoader, data, index, SequentialOrder.of(index.samples, batch, piece_capacity))
-    make_loader = partial(IndexedLoader, data, index, order)
-    return ValidationDataPlan(index.samples, make_loader, sample, order.batches, make_piece_loader)
-
-
-def _read_validation_sample(data: Data, index: SampleIndex) -> ProbeBatch:
-    try:
-        return read_first_rows(data, require_samples(index, 1, "--val-data"))
-    except OSError as error:  # of a user's class, on another rank than that which has inspected the file
-        raise_if_io_error("--val-data", error)
-        raise DataError(f"--val-data: {error}") from error

@@ -23,7 +23,7 @@ from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data.base import Data
 from nnlo.data.fold import Fold
 from nnlo.data.lists import FileList, materialize
-from nnlo.data.sources import find_names, reorder_columns
+from nnlo.data.sources import check_val_batch, find_names, reorder_columns
 from nnlo.errors import Finished, OptionsError
 from nnlo.logs import LOG, RunWarnings, announce_if_slow, log_as_master
 from nnlo.manager.checks import check_split, check_types, choose_world, make_topology, resolve_devices, wrap_data
@@ -130,6 +130,7 @@ class MPIManager:
         report: Writes an HTML report.
         export: Other formats to write the model in: "onnx", "torchscript" or "torch-export".
         val_data: The validation data, in the same forms as `data`; None if `data` reads the files of `val_list`.
+        val_batch: The samples in a batch of the validation data; None for the size that they have.
         shuffle: False to train on arrays, datasets, files and the batches of a `PyDataset` in their order.
         shuffle_buffer: The number of samples shuffled together; None for all up to 256 MiB, else 32 to 512 MiB.
         train_split: Validates on a part of the training samples instead of `val_list`. A number is the share to train
@@ -245,6 +246,7 @@ class MPIManager:
         report: bool = False,
         export: Sequence[str] = (),
         val_data: Any = None,
+        val_batch: int | None = None,
         shuffle: bool | None = None,
         shuffle_buffer: int | None = None,
         train_split: float | Fold | None = None,
@@ -328,7 +330,8 @@ class MPIManager:
         data, train_list = wrap_data("data", data, train_list)
         if val_data is not None:
             size = None if isinstance(val_data, DataLoader) else getattr(data, "batch_size", None)
-            val_data, val_list = wrap_data("val_data", val_data, val_list, size)
+            check_val_batch(val_data, config.data.val_batch)
+            val_data, val_list = wrap_data("val_data", val_data, val_list, config.data.val_batch or size)
         check_types(data, val_data, algo, model_builder)
         self.build_warnings.prepend(algo.warnings.texts)
         data = with_label_weights(data, algo.weighting)
@@ -564,7 +567,7 @@ class MPIManager:
         """Evaluate `model`, which every rank passes; returns {"loss": ..., "acc": ...} on every rank."""
 
         async def run(transport: Transport) -> dict[str, float]:
-            means = await self._make_session().evaluate(transport, {}, is_shared=True)
+            means = await self._make_session().evaluate(transport, {}, is_shared=True, restores_model=True)
             return dict((await all_gather_object(transport, means))[0])
 
         self.model = model

@@ -22,7 +22,7 @@ from nnlo.data.sources import find_names
 from nnlo.errors import OptionsError
 from nnlo.logs import announce_if_slow
 from nnlo.manager.data_probe import read_first_batch
-from nnlo.manager.data_setup import plan_training_data, plan_validation_data, unsharded_copy
+from nnlo.manager.data_setup import plan_training_data, unsharded_copy
 from nnlo.manager.facts import check_facts, warn_of_unread_options
 from nnlo.manager.provenance import adopt_names
 from nnlo.manager.setup.agree import Agreement, agree
@@ -43,6 +43,7 @@ from nnlo.manager.setup.probe import (
 from nnlo.manager.setup.scale import fit_scale, warn_of_few_batches
 from nnlo.manager.setup.schedulers import adopt_schedulers
 from nnlo.manager.setup.step_kinds import plan_shared_weights, plan_steps
+from nnlo.manager.validation_data import plan_validation_data
 from nnlo.manager.weighting import resolve_weights
 from nnlo.model import user_code
 from nnlo.model.checks import ModelError
@@ -193,7 +194,8 @@ async def _probe(
         if sample is None or not (transport.rank == 0 or stands_in):
             return None
         try:
-            return probe_validation(job, state.module, sample, label_name)
+            with SavedState(state.module) as validated:
+                return probe_validation(job, validated, sample, label_name)
         except ModelError as error:
             raise OptionsError(f"in validation, with eval mode, {error}") from error
         except OptionsError as error:

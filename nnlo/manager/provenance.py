@@ -22,10 +22,11 @@ from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.data_probe import read_first_batch, reads_with_rank_zero
 from nnlo.manager.data_setup import unsharded_copy
-from nnlo.manager.weighting import weighting_of
+from nnlo.manager.weighting import has_balanced_weights, weighting_of
 from nnlo.model import ModelBuilder, ModelPytorch
 from nnlo.model.losses import get_loss
 from nnlo.model.weight_files import get_trained_names, read_provenance, set_trained_names
+from nnlo.model.weighted_loss import LabelWeightedLoss
 from nnlo.roles.context import RankContext
 from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
@@ -64,6 +65,8 @@ def with_provenance(job: Job, context: RankContext, data: DataFingerprint) -> Ra
         provenance["loss_name"] = name
     if names := get_trained_names(context.module):
         provenance["names"] = names
+    if isinstance(job.loss, LabelWeightedLoss) and has_balanced_weights(job):
+        provenance["class_weights"] = job.loss.list_class_weights()
     set_provenance(context.module, provenance)
     for_checkpoints = {
         "initial_weights": initial and str(initial.absolute()),

@@ -43,7 +43,6 @@ from nnlo.manager.setup.instances import keep_trained_state
 from nnlo.manager.setup.loader_generator import align_generators
 from nnlo.manager.setup.measured import record_measured
 from nnlo.manager.setup.own_model import collect_local_state
-from nnlo.manager.weighting import has_balanced_weights
 from nnlo.optim.scheduler_length import SchedulerLength, find_length
 from nnlo.reporting.advice import describe_default_mode, describe_global_batch
 from nnlo.roles.context import RankContext
@@ -67,7 +66,7 @@ from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.flat import Layout
 from nnlo.topology import Role
 from nnlo.training.callbacks import CallbackList
-from nnlo.training.checkpoint_contents import SEEDED_BATCHES
+from nnlo.training.checkpoint_contents import EXACT_VAL_BATCHES, SEEDED_BATCHES
 from nnlo.training.history import History, begin_history, describe_file_list
 from nnlo.training.job import Job
 from nnlo.training.replay import flatten_settings
@@ -122,15 +121,11 @@ class Session:
     signals: SignalCatcher
 
     async def evaluate(
-        self, transport: Transport, exports: Mapping[str, Path], is_shared: bool
+        self, transport: Transport, exports: Mapping[str, Path], is_shared: bool, restores_model: bool = False
     ) -> dict[str, float] | None:
         """Go through the validation data once, and write `exports`; returns loss and metrics on rank 0."""
         job = await run_on_all(transport, self._job_with_files)
-        if job.config.train_split is None and not has_balanced_weights(job):
-            job = replace(job, train_files=[])  # not read, so not copied to the cache either
-        with CachedFiles(job) as cache:
-            job = await cache.copy_files(transport)
-            return await Evaluator(self.world, transport, job, self.state.model, exports, is_shared).run()
+        return await Evaluator(self.world, transport, job, self.state.model, exports, is_shared, restores_model).run()
 
     async def check_data(self, transport: Transport) -> list[str]:
         """Check all files; returns the lines of the report."""
@@ -247,7 +242,7 @@ class Session:
         """The job with the files that this rank finds in the file lists."""
         train_files = resolve_files(self.train_list, "--train-data")
         try:
-            val_files = resolve_files(self.val_list, "--val-data")
+            val_files = resolve_files(self.val_list, self.job.config.scored_set.flag)
         except DataError:
             if needs_val_files:
                 raise
@@ -425,7 +420,7 @@ async def _follow_earlier_run(transport: Transport, job: Job, cleanup: ExitStack
     seeds = JobSeeds(**first_seeds) if job.seeds.is_from_script else job.seeds
     job = replace(job, seeds=seeds.continuing(earlier) if earlier else seeds)
     if earlier:
-        job = replace(job, earlier_digest=earlier.get("digest"))
+        job = replace(job, earlier_digest=earlier.get("digest"), enlarges_val_batches=EXACT_VAL_BATCHES not in earlier)
     if earlier and (job.splits_batches or job.data.is_full_batch):
         # Releases before 0.4.0 stored neither key, and gathered no loss. 0.4.0 stored no decision.
         decision = earlier.get("loss_gets", "none") if "may_gather_loss" in earlier else "part"

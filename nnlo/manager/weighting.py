@@ -153,7 +153,7 @@ def _inspect_labels(
     x, y = batch_on_device(batch, module)
 
     def try_batch() -> StepResult:
-        with preserve_state(module) as state, eval_mode(module):
+        with preserve_state(module, is_sparing=not job.trains) as state, eval_mode(module):
             if job.loss.step.prefers_model_loss and type(loss.step) is BatchStep:
                 _check_own_loss(state, x, y, loss, warns)
             result = run_step(module, x, y, loss, validates=True)

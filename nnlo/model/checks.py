@@ -135,7 +135,9 @@ def _require_tensors(subject: str, output: Any, y: Any) -> None:
             )
 
 
-def run_step(module: nn.Module, x: Any, y: Any, loss: Loss, validates: bool = False) -> StepResult:
+def run_step(
+    module: nn.Module, x: Any, y: Any, loss: Loss, validates: bool = False, samples: int | None = None
+) -> StepResult:
     """The step's result for a small batch, in validation or in training; the caller sets the model's mode.
 
     Raises:
@@ -145,7 +147,7 @@ def run_step(module: nn.Module, x: Any, y: Any, loss: Loss, validates: bool = Fa
     x, y = map_tensors((x, y), Tensor.clone)  # a step may change its batch
     try:
         with torch.set_grad_enabled(torch.is_grad_enabled() and not validates):
-            return loss.step.run_in_micro_batches(module, x, y, validates)
+            return loss.step.run_in_micro_batches(module, x, y, validates, samples)
     except NnloError:
         raise
     except Exception as error:

@@ -199,10 +199,14 @@ class Evaluation:
 
     def score(self, module: nn.Module, x: Any, y: Any, samples: int | None = None) -> BatchScore:
         """Run the module on a batch; the caller sets eval mode and turns gradients off."""
+        step = self._loss.step
+        if step.tracker and self._device is None:  # the first batch
+            step.tracker.reset()
+        return self.score_result(step.run_in_micro_batches(module, x, y, True, samples), module, x, y, samples)
+
+    def score_result(self, result: StepResult, module: nn.Module, x: Any, y: Any, samples: int | None) -> BatchScore:
+        """The score of a batch for which the step has given `result`."""
         loss = self._loss
-        if loss.step.tracker and self._device is None:  # the first batch
-            loss.step.tracker.reset()
-        result = loss.step.run_in_micro_batches(module, x, y, True, samples)
         weight = _weight_of(result, x, y, samples)
         device = self._device = self._device or next((parameter.device for parameter in module.parameters()), HOST)
         if device.type != "cpu":
@@ -251,7 +255,9 @@ class Evaluation:
     def compute(self) -> dict[str, float]:
         """The means by name, and the metrics of the whole data set. Raises DataError if there were no samples."""
         if self._sums is None or not (self._total_weight or self._has_weight):
-            raise DataError("there is no sample to evaluate: check the list of validation files (--val-data)")
+            raise DataError(
+                "there is no sample to evaluate: check the list of files, or give data that can be read several times"
+            )
         means = compute_means(self._names + self._further, self._sums.tolist(), self._total_weight)
         if tracker := self._loss.step.tracker:
             means |= tracker.compute_validation()

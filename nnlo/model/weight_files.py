@@ -55,15 +55,15 @@ _TRAINED_NAMES: WeakKeyDictionary[object, dict[str, Any]] = WeakKeyDictionary()
 
 def get_trained_names(module: nn.Module) -> dict[str, Any]:
     """The names of the columns and dimensions that a model was trained on; empty if nnlo does not know any."""
-    return _TRAINED_NAMES.get(_find_owner(module), {})
+    return _TRAINED_NAMES.get(unwrap_model(module), {})
 
 
 def set_trained_names(module: nn.Module, names: dict[str, Any]) -> None:
     """Note the names of the data that a model's weights are from, for as long as the model lives."""
-    _TRAINED_NAMES[_find_owner(module)] = names
+    _TRAINED_NAMES[unwrap_model(module)] = names
 
 
-def _find_owner(module: nn.Module) -> object:
+def unwrap_model(module: nn.Module) -> object:
     """The user's model, without the wrapper of a Keras model or of `torch.compile`."""
     model = adapter_of(module).model
     return getattr(model, COMPILED_MODULE, model)

@@ -102,6 +102,10 @@ class LabelWeightedLoss(WeightedLoss):
         self.weighting = weighting
         self._scales = scales
 
+    def list_class_weights(self) -> list[list[float]]:
+        """The weights of the classes for each output that has any."""
+        return [scale.class_weights.tolist() for scale in self._scales if scale.class_weights is not None]
+
     def _scale(self, position: int, form: LabelForm) -> OutputScale:
         if self._scales:
             return self._scales[position]

@@ -60,19 +60,28 @@ from nnlo.runtime.status import supervised_status
 from nnlo.runtime.supervision import find_supervisor
 from nnlo.runtime.watchdog import Hung, interrupt_hangs, watched_build
 from nnlo.topology import Topology
-from nnlo.training.checkpoint_contents import SEEDED_BATCHES
+from nnlo.training.checkpoint_contents import EXACT_VAL_BATCHES, SEEDED_BATCHES
 from nnlo.training.config.checkpoint import CheckpointArguments
-from nnlo.training.config.core import ModelArguments, OutputArguments, model_option_names
+from nnlo.training.config.core import ModelArguments, OutputArguments, model_option_names, option_names
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.tracking import TrackingArguments
+from nnlo.training.config.weights import ScoreArguments
 from nnlo.training.metric_monitor import MeasuredNames, find_metric_name
 
 #: Options of TrainingDriver that a search refuses.
 SINGLE_TRAINING_OPTIONS = ("check_data", "report", "save_model", "restore", "keep_best")
 #: Options that are newer than programs which may have parameters of these names for the model.
-LATE_OPTIONS = ("sample_sizes", "output_kind", "class_axis", "restore_best_weights", "test_data", "share_validation")
+LATE_OPTIONS = (
+    "sample_sizes",
+    "output_kind",
+    "class_axis",
+    "restore_best_weights",
+    "share_validation",
+    "val_batch",
+    *option_names(ScoreArguments),
+)
 
 
 class SearchConfig:
@@ -321,6 +330,11 @@ class SearchConfig:
         is_new = self._resumed_settings is None or SEEDED_BATCHES in self._resumed_settings
         return is_new and is_keras(self.resolved.train_set, "PyDataset")
 
+    @property
+    def _enlarges_val_batches(self) -> bool:
+        """Whether the search began with a release that validated files in larger batches."""
+        return self._resumed_settings is not None and EXACT_VAL_BATCHES not in self._resumed_settings
+
     def _takes_seed_of_build(self) -> bool:
         """Whether a trial trains with the seed that the user's function has given torch while it built the model."""
         return False
@@ -330,6 +344,7 @@ class SearchConfig:
         self._shared.begin_trial()
         manager = self._create_manager(comm, parameters, self._manager_arguments(options))
         manager.after_trial.callback(self._shared.restore)
+        manager.job = replace(manager.job, enlarges_val_batches=self._enlarges_val_batches)
         if is_keras(self.resolved.train_set, "PyDataset"):
             manager.job = replace(manager.job, seeds_batches=self._seeds_batches())
         if costs := self._choose_costs():
@@ -450,6 +465,7 @@ class SearchConfig:
                 **({KEEPS_OPTIONS: True} if self._keeps_options else {}),
                 **({COMPILED_OPTIMIZER: True} if self._selects_compiled else {}),
                 **({SEEDED_BATCHES: True} if self._seeds_batches() else {}),
+                **({} if self._enlarges_val_batches else {EXACT_VAL_BATCHES: True}),
                 **({SEED_OF_BUILD: True} if self._takes_seed_of_build() else {}),
                 "of the model": to_plain_value(self.source.defaults),
                 **(summarize_data_files(self.resolved) if has_journal else {}),

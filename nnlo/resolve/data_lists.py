@@ -14,7 +14,7 @@ from nnlo.logs import LOG
 from nnlo.model.spec import ModelSpec
 from nnlo.options import flag_of, split_words
 from nnlo.resolve.option_set import Values
-from nnlo.resolve.readers import VAL_NAME_OPTIONS, DataPart
+from nnlo.resolve.readers import NAME_OPTIONS, VAL_NAME_OPTIONS, DataPart
 from nnlo.runtime.launcher import launched_rank
 from nnlo.training.config.core import DataArguments
 
@@ -75,6 +75,28 @@ def find_val_names(layers: Sequence[Values]) -> Values:
     """The names that are given for the datasets of the validation data, by the options of the training data."""
     options = ChainMap(*map(dict, layers))
     return {name: options[val_name] for val_name, name in VAL_NAME_OPTIONS.items() if options.get(val_name) is not None}
+
+
+def find_test_names(options: Values) -> Values:
+    """The names that are given for the datasets of the test data, by the options of the training data."""
+    return {name: options[f"test_{name}"] for name in NAME_OPTIONS if options.get(f"test_{name}") is not None}
+
+
+def with_test_files(user_options: Values) -> dict[str, Any]:
+    """The options; a test set that has names but no files lies beside the training data. Raises OptionsError."""
+    options = dict(user_options)
+    names = find_test_names(options)
+    if names and options.get("test_data") is None:
+        if options.get("train_data") is None:
+            raise OptionsError(f"{flag_of(f'test_{min(names)}')} names a dataset in the test files: give --test-data")
+        options["test_data"] = options["train_data"]
+    return options
+
+
+def scores_only_test_data(user_options: Values) -> bool:
+    """Whether --evaluate has test data, and no validation data."""
+    given = {name for name, value in user_options.items() if value is not None}
+    return given >= {"evaluate", "test_data"} and not given & {"val_data", "train_split", "data"}
 
 
 def check_val_keys(val_set: Any, val_names: Values) -> None:

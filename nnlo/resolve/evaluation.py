@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import copy
-import logging
-import re
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -13,17 +10,25 @@ from typing import Any
 from torch import nn
 
 from nnlo.adapter import adapter_of
-from nnlo.errors import NnloError, OptionsError
+from nnlo.combinations import FILES, TRAINING_FILES
+from nnlo.data import Data
+from nnlo.data.sources import add_sample_weights
+from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager import MPIManager
+from nnlo.model import ModelPytorch
 from nnlo.model.losses import DEFAULT_LOSS, get_loss
+from nnlo.model.spec import ModelSpec
 from nnlo.observer import Observer
-from nnlo.resolve.fit import build_fit_manager, check_keywords
+from nnlo.resolve.fit import check_keywords, plain_options, with_objects
 from nnlo.resolve.in_trial import adapt_to_trial
 from nnlo.resolve.option_set import Values
-from nnlo.resolve.training import training_options
+from nnlo.resolve.readers import configure_reader, find_given_part
+from nnlo.resolve.training import ResolvedConfig, make_data, report_batching, training_options
 from nnlo.runtime.launcher import launched_rank
 from nnlo.storage.io.weights import get_provenance
+from nnlo.training.config.run_config import RunConfig
+from nnlo.training.config.scored_set import GIVEN_SET
 
 EVALUATION_OPTIONS = (
     *("loss", "metrics", "output_kind", "class_axis", "class_weights", "ignore_label", "batch", "micro_batch"),
@@ -32,7 +37,6 @@ EVALUATION_OPTIONS = (
 )
 _OTHER_KEYWORDS = ("step", "sample_weights", "batch_size", "class_weight", "sample_weight")
 _CROSS_ENTROPIES = {"categorical_crossentropy", "sparse_categorical_crossentropy", "CrossEntropyLoss"}
-_DATA_NAMES = re.compile(r"(?<![^\s(])(--(train|val)-data|(train|val)_data)(?![\w./-])")
 
 
 def is_same_loss(stored: str, name: str) -> bool:
@@ -44,7 +48,7 @@ def is_same_loss(stored: str, name: str) -> bool:
 
 
 def build_evaluation_manager(model: nn.Module, data: Any, keywords: Values, comm: Any) -> MPIManager:
-    """Build the manager whose validation data are `data`. Raises OptionsError."""
+    """Build the manager that scores `data`, and has nothing to train on. Raises OptionsError."""
     if unknown := sorted(keywords.keys() - {*EVALUATION_OPTIONS, *_OTHER_KEYWORDS}):
         raise OptionsError(f"evaluate() has no option '{unknown[0]}': it has step, {', '.join(EVALUATION_OPTIONS)}")
     if data is None:
@@ -55,30 +59,38 @@ def build_evaluation_manager(model: nn.Module, data: Any, keywords: Values, comm
     is_other_loss = trained_loss and not is_same_loss(trained_loss, DEFAULT_LOSS)
     if is_other_loss and not (values.keys() & {"loss", "step"} or launched_rank()):
         LOG.warning("evaluate() does not take the loss of fit(): to use that, pass loss=%r", trained_loss)
-    # The data take the place of the training data too, which set the batch size and may have sample weights.
-    manager = build_fit_manager(option_set, values | {"transport": "mpi"}, model, (data, None), comm, verbose=False)
-    manager.job = replace(manager.job, val_data=copy.copy(manager.job.data))
-    manager.val_list = manager.train_list
-    return manager
+    source = ModelSpec(type(model).__name__, "evaluate()", lambda: model, training_step=values.get("step"))
+    part = find_given_part(data)
+    options = plain_options(values)
+    resolved = with_objects(ResolvedConfig(source, None, part.files, {}, [options, {}], val_set=part.source), values)
+    config = RunConfig.of(options, output=None, transport="mpi", scored_set=GIVEN_SET)
+    config = replace(config, facts=config.facts | dict.fromkeys((FILES, TRAINING_FILES), part.files is not None))
+    reader = _open_reader(resolved, config, warns=getattr(comm, "rank", 0) == 0)
+    builder = ModelPytorch(comm, source)
+    return MPIManager.from_config(config, comm, reader, resolved.algo(), builder, [], part.files, reader)
+
+
+def _open_reader(resolved: ResolvedConfig, config: RunConfig, warns: bool) -> Data:
+    """The reader of the data to score. Raises OptionsError."""
+    options = resolved.layers[0]
+    given = resolved.val_set
+    reader: Data
+    if given is None:
+        reader = make_data(config.data, config.data_loading, resolved.source, options, warns)
+    else:
+        if resolved.val_list is not None:
+            given = configure_reader(given, options, warns)
+        reader = resolved.open_source(given, resolved.sample_keys(warns), config.data.batch, GIVEN_SET.argument)
+        report_batching(resolved, given, reader, GIVEN_SET.argument, warns, verbose=False)
+    return add_sample_weights(reader, resolved.sample_weights) if resolved.sample_weights else reader
 
 
 @contextmanager
 def as_evaluation() -> Iterator[None]:
-    """A context whose errors and warnings name the argument `data`, and which `nnlo check` takes for no training."""
-
-    def rewrite(record: logging.LogRecord) -> bool:
-        record.msg = _DATA_NAMES.sub("`data`", record.getMessage())
-        record.args = ()
-        return True
-
+    """A context that `nnlo check` takes for no training."""
     observer = Observer.current
     Observer.current = None
-    LOG.filters.insert(0, rewrite)
     try:
         yield
-    except NnloError as error:
-        error.args = (_DATA_NAMES.sub("`data`", str(error)),)
-        raise
     finally:
-        LOG.removeFilter(rewrite)
         Observer.current = observer

@@ -28,10 +28,12 @@ from nnlo.resolve.option_set import OptionSet, Values
 from nnlo.resolve.training import ResolvedConfig, build_manager
 from nnlo.runtime.launcher import launched_rank
 from nnlo.tensors.sharded import has_shards
-from nnlo.training.config.core import OptimizerArguments, TrainingArguments, optimizer_settings
+from nnlo.training.config.core import OptimizerArguments, TrainingArguments, optimizer_settings, option_names
+from nnlo.training.config.weights import ScoreArguments
 
+_TEST_OPTIONS = sorted(option_names(ScoreArguments))
 #: Options of TrainingDriver that name a model or data, or that make it do something other than train.
-DRIVER_OPTIONS = ("model_params", "data", "test_data", "evaluate", "predict", "dry_run", "check_data")
+DRIVER_OPTIONS = ("model_params", "data", "evaluate", "predict", "dry_run", "check_data", *_TEST_OPTIONS)
 #: Options for which `Algo` and `MPIManager` take objects too.
 _ALGO_OBJECTS = ("loss", "metrics")
 _MANAGER_OBJECTS = ("schedule", "early_stopping", "target_metric", "train_split", "sample_sizes")
@@ -74,7 +76,7 @@ def check_keywords(option_set: OptionSet, keywords: Values, function: str, is_of
         OptionsError: For a keyword that is unknown, or whose value is invalid.
     """
     if refused := [name for name in DRIVER_OPTIONS if name in keywords]:
-        fix = "call nnlo.evaluate() afterwards" if refused[0] == "test_data" else "drop it"
+        fix = "call nnlo.evaluate() afterwards" if refused[0] in _TEST_OPTIONS else "drop it"
         raise OptionsError(f"{refused[0]} is an option of TrainingDriver that {function} does not have: {fix}")
     options = {name: value for name, value in keywords.items() if value is not None}
     if "dataset" in options and not launched_rank():  # another name of `data`, which released programs give
@@ -114,7 +116,11 @@ def resolve_fit(option_set: OptionSet, options: Values, source: ModelSpec, is_co
     if is_compiled and not plain.keys() & {"optimizer", "worker_optimizer"}:
         plain |= select_compiled_optimizer(plain.get("mode", TrainingArguments.mode))
     _give_optimizer_to_workers(plain)
-    resolved = ResolvedConfig.of(option_set, plain, source)
+    return with_objects(ResolvedConfig.of(option_set, plain, source), options)
+
+
+def with_objects(resolved: ResolvedConfig, options: Values) -> ResolvedConfig:
+    """The configuration with the loss, the metrics and the sample weights that `options` give as objects."""
     weights = options.get("sample_weights")
     return replace(
         resolved,

@@ -7,8 +7,7 @@ have survived.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -16,20 +15,25 @@ from typing import Any
 from torch import nn
 
 from nnlo.comm.base import Transport
-from nnlo.data.lists import resolve_files
+from nnlo.comm.virtual.local import LocalWorld
+from nnlo.data import Data, H5Data
+from nnlo.data.lists import FileList, resolve_files
 from nnlo.errors import DataError, NnloError
 from nnlo.logs import LOG
 from nnlo.manager import MPIManager
-from nnlo.manager.data_setup import plan_validation_data
 from nnlo.manager.setup.held_generators import HeldStates, find_generators
+from nnlo.manager.validation_data import plan_validation_data
+from nnlo.options import flag_of
+from nnlo.resolve.data_lists import find_test_names, find_val_names
 from nnlo.resolve.option_set import OptionSet, Values
-from nnlo.resolve.readers import name_files
+from nnlo.resolve.readers import find_shared_datasets, name_files
 from nnlo.resolve.training import ResolvedConfig, build_manager
 from nnlo.runtime.rng import RngState
 from nnlo.training.config.core import DataArguments, ModelArguments, option_names
 from nnlo.training.config.reading import DataLoadingArguments
+from nnlo.training.config.scored_set import TEST_SET
+from nnlo.training.job import Job
 
-FLAG = "--test-data"
 #: The options of a training that also say how to evaluate.
 _EVALUATION_OPTIONS = {
     *(name for section in (ModelArguments, DataArguments, DataLoadingArguments) for name in option_names(section)),
@@ -47,16 +51,6 @@ _EVALUATION_OPTIONS = {
 } - {"train_split", "data_split", "shuffle", "shuffle_buffer"}
 
 
-@contextmanager
-def _name_test_data() -> Iterator[None]:
-    try:
-        yield
-    except NnloError as error:
-        message = str(error).replace("--val-data", FLAG).replace("val_data", FLAG)
-        error.args = (message if FLAG in message else f"{FLAG}: {message}",)
-        raise
-
-
 @dataclass(frozen=True)
 class HeldOutFiles:
     """The test data of a command.
@@ -71,9 +65,9 @@ class HeldOutFiles:
     options: Values
     resolved: ResolvedConfig
 
-    def _build_manager(self, comm: Any, **further: Any) -> MPIManager:
-        """A manager whose validation data are the test files."""
-        resolved = self.resolved
+    def _build_manager(self, comm: Any, resolved: ResolvedConfig | None = None, **further: Any) -> MPIManager:
+        """A manager that scores the test files, by the names in `resolved`; by default, by their own."""
+        resolved = resolved or self.resolved.with_test_names(self.options)
         options = {name: value for name, value in self.options.items() if name in _EVALUATION_OPTIONS} | further
         val_reader = None if resolved.val_list is None else resolved.val_set
         reader = resolved.train_set if val_reader is None and resolved.has_training_files else val_reader
@@ -81,28 +75,38 @@ class HeldOutFiles:
         resolved = replace(resolved.with_options(self.option_set, options), val_list=files, val_set=val_reader)
         return build_manager(self.option_set, options, comm, resolved, verbose=False)
 
+    def _build_job(self, resolved: ResolvedConfig | None = None) -> Job:
+        manager = self._build_manager(None, resolved)
+        manager.close()
+        return replace(manager.job, val_files=resolve_files(manager.val_list, TEST_SET.flag))
+
     def check(self) -> None:
-        """Inspect all files, and compare them with the first that the training reads alike. Raises NnloError."""
-        with _name_test_data(), RngState():
-            manager = self._build_manager(None)
-            manager.close()
-            job = replace(manager.job, val_files=resolve_files(manager.val_list, FLAG))
-            known: list[str] = []
-            with suppress(DataError):  # which the training reports
-                known += resolve_files(self.resolved.val_list, "--val-data")
-                known += resolve_files(self.resolved.train_list, "--train-data")
+        """Warn of rows that are not held out, and inspect the files unless nothing precedes the test.
 
-            async def inspect(transport: Transport) -> None:
-                reference = None
-                with suppress(NnloError):  # likewise
-                    reference = await plan_validation_data(transport, replace(job, val_files=known[:1]), None)
-                sample = reference.sample if reference else None
-                await plan_validation_data(transport, replace(job, data=job.val_data), None, sample)
+        Raises:
+            NnloError: If a file cannot be read, or its samples are unlike those of the other files.
+        """
+        resolved = self.resolved
+        val_names = find_val_names(resolved.layers)
+        train_files = _list_files(resolved.train_list)
+        with RngState():
+            job = self._build_job()
+            as_validation = self._build_job(replace(resolved, val_names=val_names, scored_set=TEST_SET))
+            if resolved.scored_set is TEST_SET:
+                val_files = train_files if val_names else []
+            else:
+                val_files = _list_files(resolved.val_list)
+                _inspect_files(job, replace(as_validation, val_files=[*val_files, *train_files][:1]))
+        if not isinstance(job.val_data, H5Data):
+            for name in find_test_names(self.options):
+                LOG.warning("%s has no effect, since no HDF5 file is read to test: drop it", flag_of(f"test_{name}"))
+        overlap = _describe_overlap(job, "validation", as_validation.val_data, val_files)
+        if overlap := overlap or _describe_overlap(job, "training", job.data, train_files):
+            LOG.warning("%s %s", TEST_SET.flag, overlap)
 
-            with job.release_on_exit(), HeldStates(find_generators({"data": job.val_data}).values()):
-                manager.world.run(inspect)
-        if common := set(map(os.path.realpath, known)).intersection(map(os.path.realpath, job.val_files)):
-            LOG.warning("%s: %s is also among the training or validation files: name unseen data", FLAG, min(common))
+    def check_data(self, comm: Any) -> None:
+        """Read all files, as `MPIManager.check_data` does; all ranks of `comm` call this."""
+        self._build_manager(comm).check_data()
 
     def score(self, weights: nn.Module | Path | None, comm: Any = None) -> dict[str, float] | None:
         """Score a trained model, a file of weights, or else those of --evaluate; all ranks of `comm` call this.
@@ -111,9 +115,49 @@ class HeldOutFiles:
             {"loss": ..., "acc": ...} on rank 0; None elsewhere.
         """
         further = {"evaluate": weights} if isinstance(weights, Path) else {}
-        with _name_test_data():
-            manager = self._build_manager(comm, **further)
-            if isinstance(weights, nn.Module):
-                manager.model = weights
-            means = manager.evaluate_and_export()  # whose options name no export
+        manager = self._build_manager(comm, None, **further)
+        if isinstance(weights, nn.Module):
+            manager.model = weights
+        means = manager.evaluate()
         return None if means is None else {name.removeprefix("val_"): value for name, value in means.items()}
+
+
+def _list_files(files: FileList) -> list[str]:
+    with suppress(DataError):  # which the training reports
+        return resolve_files(files, "--train-data")
+    return []
+
+
+def _inspect_files(job: Job, known: Job) -> None:
+    """Inspect the files of the test, and compare them with the one that `known` scores. Raises NnloError."""
+
+    async def inspect(transport: Transport) -> None:
+        reference = None
+        with suppress(NnloError):  # which the training reports
+            reference = await plan_validation_data(transport, known, None)
+        await plan_validation_data(transport, compared, None, reference.sample if reference else None)
+
+    reader = job.val_data
+    if isinstance(reader, H5Data) and isinstance(known.val_data, H5Data):  # which datasets correspond to each other
+        reader = known.val_data.with_own_names(reader.list_hdf5_options(), TEST_SET.prefix)
+    compared = replace(job, data=known.val_data, val_data=reader)
+    with compared.release_on_exit(), HeldStates(find_generators({"data": reader}).values()):
+        LocalWorld(2).run(inspect)
+
+
+def _describe_overlap(job: Job, kind: str, reader: Data, files: list[str]) -> str:
+    """What the test has in common with the set of this `kind`, which `reader` reads from `files`; else ""."""
+    paths = set(map(os.path.realpath, files))
+    common = next((file for file in job.val_files if os.path.realpath(file) in paths), None)
+    if common is None:
+        return ""
+    if not (isinstance(reader, H5Data) and isinstance(job.val_data, H5Data)):
+        return f"has {common}, which is also among the {kind} files: name unseen data"
+    shared = find_shared_datasets(reader, job.val_data, [common])
+    if not shared:
+        return ""
+    flags = " and ".join(flag_of(f"test_{name}") for name in shared)
+    if "features_name" in shared:
+        return f"scores the {kind} rows of {common}: name other files, or the datasets of the test set by {flags}"
+    what = shared[0].removesuffix("_name").replace("_", " ")
+    return f"reads the {what} of the {kind} rows of {common}: name its own by {flags}"

@@ -106,6 +106,12 @@ def find_datasets(
     return training, DataPart(source=val)
 
 
+def find_given_part(given: Any) -> DataPart:
+    """The part for the data of `nnlo.evaluate`, with the files of a `Data` that reads files."""
+    files = list_own_files(given)
+    return _with_files(given, files) if reads_files(given, files) else DataPart.of(given)
+
+
 def _find_own_files(given: Any, source: ModelSpec, get_files: Any) -> FileList:
     """The files that a `Data` was given, or else those that the model's function names; None for other data."""
     if not isinstance(given, Data):

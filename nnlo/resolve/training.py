@@ -20,7 +20,14 @@ from nnlo.data import Data, H5Data
 from nnlo.data.base import BatchSize
 from nnlo.data.datasets.keys import SampleKeys
 from nnlo.data.sample_weights import SampleWeights
-from nnlo.data.sources import add_sample_weights, check_batching, has_own_batches, open_data, yields_batches
+from nnlo.data.sources import (
+    add_sample_weights,
+    check_batching,
+    check_val_batch,
+    has_own_batches,
+    open_data,
+    yields_batches,
+)
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG, announce, announce_if_slow, warn_once
 from nnlo.manager import MPIManager
@@ -30,7 +37,14 @@ from nnlo.model.spec import ModelSpec
 from nnlo.options import Options, build_options, flag_of
 from nnlo.reporting.callback_options import CallbackArguments
 from nnlo.resolve.compiled import OPTIMIZER_OPTIONS, select_compiled_optimizer
-from nnlo.resolve.data_lists import check_val_keys, find_data_lists, find_named_validation, find_val_names
+from nnlo.resolve.data_lists import (
+    check_val_keys,
+    find_data_lists,
+    find_named_validation,
+    find_test_names,
+    find_val_names,
+    scores_only_test_data,
+)
 from nnlo.resolve.defaults import model_defaults, resolve_layers
 from nnlo.resolve.foreign_flags import ForeignArguments
 from nnlo.resolve.model_params import read_model_params
@@ -58,6 +72,7 @@ from nnlo.training.config.monitoring import MonitoringArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.run_config import RunConfig
+from nnlo.training.config.scored_set import TEST_SET, VALIDATION_SET, ScoredSet
 from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.config.weights import ScoreArguments, WeightsArguments
 from nnlo.training.replay import ReplayArguments
@@ -105,6 +120,7 @@ class ResolvedConfig:
         algo_objects: Arguments of `Algo` that take the place of options.
         sample_weights: The weights of the training samples, if they are in no file.
         val_names: The datasets that have other names in the validation data, by the options of the training data.
+        scored_set: Which of the user's sets `val_list`, `val_set` and `val_names` describe.
     """
 
     source: ModelSpec
@@ -117,6 +133,7 @@ class ResolvedConfig:
     algo_objects: Values = field(default_factory=dict)
     sample_weights: SampleWeights | None = None
     val_names: Values = field(default_factory=dict)
+    scored_set: ScoredSet = VALIDATION_SET
 
     @classmethod
     def of(cls, option_set: OptionSet, user_options: Values, source: ModelSpec | None = None) -> ResolvedConfig:
@@ -125,6 +142,9 @@ class ResolvedConfig:
         evaluates = build_options(WeightsArguments, user_options).evaluate is not None
         splits = build_options(DataLoadingArguments, user_options).train_split is not None
         data = build_options(DataArguments, user_options)
+        tests_only = scores_only_test_data(user_options)
+        if tests_only:
+            data = replace(data, val_data=user_options["test_data"])
         dataset_defaults: Values = {}
         seed = build_options(TrainingArguments, user_options).seed
         if datasets := find_datasets(data, source, seed, splits, evaluates):
@@ -141,9 +161,14 @@ class ResolvedConfig:
             if launched_rank() == 0:
                 warn_once(f"the {type(val.source).__name__} for validation has no files: name them by --val-data")
             val = DataPart()
-        return cls(
+        resolved = cls(
             source, train.files, val.files, dataset_defaults, layers, train.source, val.source, val_names=val_names
         )
+        return resolved.with_test_names(user_options) if tests_only else resolved
+
+    def with_test_names(self, user_options: Values) -> ResolvedConfig:
+        """The configuration whose scored files are read as test data. Their names default to those of validation."""
+        return replace(self, val_names={**self.val_names, **find_test_names(user_options)}, scored_set=TEST_SET)
 
     @property
     def has_training_files(self) -> bool:
@@ -183,6 +208,40 @@ class ResolvedConfig:
         options = ChainMap(dict(names or {}), *map(dict, self.layers))
         return SampleKeys.of(options, may_name_files=has_files, has_step=self._has_step, warns=warns)
 
+    @property
+    def is_batch_chosen(self) -> bool:
+        return any("batch" in layer for layer in self.layers)
+
+    def open_source(self, source: Any, keys: SampleKeys, batch: BatchSize, name: str) -> Data:
+        """The reader of the user's argument `name`, whose batches --batch is about. Raises OptionsError."""
+        if self.is_batch_chosen and batch != "all" and yields_batches(source):
+            raise OptionsError(
+                f"--batch has no effect, since the items of {name} count as batches: drop it or, if they are "
+                "samples, give a class Stream(IterableDataset) whose __iter__ yields them"
+            )
+        return open_data(source, keys, None if self._keeps_own_batch(source) else batch, name)
+
+    def _keeps_own_batch(self, source: Any) -> bool:
+        return isinstance(source, (Data, DataLoader)) and not self.is_batch_chosen
+
+    def _open_val_set(self, data: Data, keys: SampleKeys) -> Data:
+        """The reader of `val_set`, beside the reader `data` of the training."""
+        val_set = self.val_set
+        if self.val_list is not None:
+            options = {name: value for name, value in self.layers[0].items() if name not in NAME_OPTIONS}
+            val_set = configure_reader(val_set, options, warns=False)
+        check_val_keys(val_set, self.val_names)
+        val_keys = self.sample_keys(keys.warns, self.val_names) if self.val_names else keys
+        val_batch = build_options(DataArguments, *self.layers).val_batch
+        check_val_batch(val_set, val_batch)
+        if val_batch or has_own_batches(val_set):
+            return open_data(val_set, val_keys, val_batch, "val_data")
+        val_data = open_data(val_set, val_keys, None if self._keeps_own_batch(val_set) else data.batch_size, "val_data")
+        if data.is_full_batch:  # its batches are micro-batches too
+            val_data = copy.copy(val_data)
+            val_data.is_full_batch = True
+        return val_data
+
     def readers(self, files: H5Data, warns: bool) -> tuple[Data, Data | None]:
         """The manager's `data` and `val_data`. Raises OptionsError and DataError.
 
@@ -190,43 +249,22 @@ class ResolvedConfig:
             files: Reads the lists of files, unless a `Data` of the user's does.
             warns: Whether this rank logs the options that have no effect.
         """
-        is_batch_chosen = any("batch" in layer for layer in self.layers)
         keys = self.sample_keys(warns)
-
-        def reader(dataset: Any, keys: SampleKeys, default_batch: BatchSize | None, name: str) -> Data:
-            if is_batch_chosen and name == "train_data" and default_batch != "all" and yields_batches(dataset):
-                raise OptionsError(
-                    f"--batch has no effect, since the items of {name} count as batches: drop it or, if they are "
-                    "samples, give a class Stream(IterableDataset) whose __iter__ yields them"
-                )
-            has_own_batch = isinstance(dataset, (Data, DataLoader)) and not is_batch_chosen
-            return open_data(dataset, keys, None if has_own_batch else default_batch, name)
-
         data: Data = files
         if self.train_set is not None:
             train_set = self.train_set
             if self.train_list is not None:
                 train_set = configure_reader(train_set, self.layers[0], warns)
-            data = reader(train_set, keys, files.requested_batch, "train_data")
+            data = self.open_source(train_set, keys, files.requested_batch, "train_data")
         keys.warns |= data.makes_batches and not keys.has_step  # only workers read such batches
         val_data: Data | None = None if self.val_list is None or self.has_training_files else files
         if self.val_set is not None:
-            val_set = self.val_set
-            if self.val_list is not None:
-                options = {name: value for name, value in self.layers[0].items() if name not in NAME_OPTIONS}
-                val_set = configure_reader(val_set, options, warns=False)
-            check_val_keys(val_set, self.val_names)
-            val_keys = self.sample_keys(keys.warns, self.val_names) if self.val_names else keys
-            val_batch = None if has_own_batches(val_set) else data.batch_size
-            val_data = reader(val_set, val_keys, val_batch, "val_data")
-            if val_batch and data.is_full_batch:  # its batches are micro-batches too
-                val_data = copy.copy(val_data)
-                val_data.is_full_batch = True
-        if self.val_names:
+            val_data = self._open_val_set(data, keys)
+        if self.val_names or self.scored_set is TEST_SET:
             val_reader = data if val_data is None else val_data
             if isinstance(val_reader, H5Data) and self.val_list is not None:
-                val_data = val_reader.with_validation_names(self.val_names)
-            if warns:
+                val_data = val_reader.with_own_names(self.val_names, self.scored_set.prefix)
+            if warns and self.scored_set is VALIDATION_SET:
                 self._warn_of_val_names(data, val_data)
         if self.sample_weights:
             data = add_sample_weights(data, self.sample_weights)
@@ -342,26 +380,15 @@ def build_manager(
         "callbacks": [*build_options(CallbackArguments, user_options).build(), *callbacks],
         "verbose": True,
         "arguments": arguments,
+        "scored_set": resolved.scored_set,
     }
     config = RunConfig.of(*layers, **{**keywords, **changes})
     for name, warning in MODES[resolved.training.mode].warnings.items():
         if is_rank_zero and user_options.get(name):
             LOG.warning("%s %s", flag_of(name), warning)
-    is_batch_chosen = any("batch" in layer for layer in layers)
     for name, source, reader in (("train_data", resolved.train_set, data), ("val_data", resolved.val_set, val_data)):
-        if reader is None or (is_batch_searched and isinstance(source, DataLoader)):
-            continue
-        if yields_batches(source):
-            if is_rank_zero:
-                items = f"the items of {name} ({type(source).__name__})"
-                announce(f"{items} count as batches; the first has {reader.batch_size} samples", config.verbose)
-            continue
-        warning = check_batching(source, reader, name, is_batch_chosen)
-        is_batch_unused = user_options.get("batch", "all") not in ("all", reader.batch_size)
-        if name == "train_data" and isinstance(source, Data) and is_batch_unused:
-            warning = f"--batch has no effect, since the {type(source).__name__} has a batch_size of its own: drop it"
-        if warning and is_rank_zero:
-            LOG.warning("%s", warning)
+        if reader is not None and not (is_batch_searched and isinstance(source, DataLoader)):
+            report_batching(resolved, source, reader, name, is_rank_zero, config.verbose)
     has_files = resolved.has_training_files or resolved.val_list is not None
     facts = {TRAINING_FILES: resolved.has_training_files, FILES: has_files}
     config = replace(config, facts=config.facts | facts)
@@ -369,6 +396,21 @@ def build_manager(
     if not keeps_mode and _leaves_steps_open(algo, layers):
         algo.recipe_defaults = {} if resolved.source.is_ready_made else layers[-1]
     return MPIManager.from_config(config, comm, data, algo, builder, resolved.train_list, resolved.val_list, val_data)
+
+
+def report_batching(resolved: ResolvedConfig, source: Any, reader: Data, name: str, warns: bool, verbose: bool) -> None:
+    """Say if `reader` may not make the batches of `source` that the user means. Raises OptionsError."""
+    if yields_batches(source):
+        if warns:
+            items = f"the items of {name} ({type(source).__name__})"
+            announce(f"{items} count as batches; the first has {reader.batch_size} samples", verbose)
+        return
+    warning = check_batching(source, reader, name, resolved.is_batch_chosen)
+    is_batch_unused = resolved.layers[0].get("batch", "all") not in ("all", reader.batch_size)
+    if name != "val_data" and isinstance(source, Data) and is_batch_unused:
+        warning = f"--batch has no effect, since the {type(source).__name__} has a batch_size of its own: drop it"
+    if warning and warns:
+        LOG.warning("%s", warning)
 
 
 def make_algo(

@@ -123,6 +123,7 @@ class SearchSignature(Protocol):
         ignore_label: Integer = None,
         batch: Integer = None,
         batch_size: Integer = None,
+        val_batch: Integer = None,
         shuffle: Switch = None,
         shuffle_buffer: Integer = None,
         feature_columns: Words = None,

@@ -39,6 +39,7 @@ class FitKeywords(TypedDict, total=False):
     ignore_label: Integer
     batch: Integer
     batch_size: Integer
+    val_batch: Integer
     shuffle: Switch
     shuffle_buffer: Integer
     feature_columns: Words

@@ -31,6 +31,8 @@ RECORD_FILE = "record.safetensors"
 ANY = "any"
 #: In a fingerprint or the settings of a search, the key that tells that a `PyDataset` is shuffled by the seed.
 SEEDED_BATCHES = "seeded_batches"
+#: In the same places, the key that tells that files are validated in batches of the size that the user has given.
+EXACT_VAL_BATCHES = "exact_val_batches"
 
 #: The parts of the fingerprint, which must be the same when a job resumes, and what error messages call them.
 _FINGERPRINT_LABELS = {
@@ -106,6 +108,7 @@ def fingerprint(
         "batch": job.data.requested_batch,
         **({"in_order": True} if job.config.keeps_order and not has_own_order else {}),
         **({SEEDED_BATCHES: True} if isinstance(job.data, PyDatasetData) and job.seeds_batches else {}),
+        **({} if job.enlarges_val_batches else {EXACT_VAL_BATCHES: True}),
         "grain": grain,
         **job.seeds.recorded(),
         "files": files,

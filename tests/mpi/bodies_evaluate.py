@@ -164,6 +164,47 @@ def body_errors_reach_all_ranks_and_name_the_argument(comm):
         nnlo.evaluate(build(), (X, Y), metrics={"failing": Failing(F.mse_loss)}, comm=comm)
 
 
+@pytest.mark.parametrize("micro_batch", [None, 7])
+@pytest.mark.parametrize("activation", ["clone", "softmax", "log_softmax"])
+@pytest.mark.parametrize("form", ["arrays", "stream"])
+def body_a_step_sees_each_sample_once(comm, form, activation, micro_batch):
+    seen = []
+
+    def step(model, batch):
+        x, y = batch
+        seen.extend(x[:, 0].tolist())
+        logits = model(x)
+        output = logits.clone() if activation == "clone" else getattr(logits, activation)(1)
+        return {"loss": F.cross_entropy(logits, y), "output": output, "labels": y}
+
+    scores = nnlo.evaluate(build(), FORMS[form](), step=step, metrics=METRICS, micro_batch=micro_batch, comm=comm)
+    assert scores == score_plainly()
+    assert seen
+    assert sorted(comm.allreduce(seen)) == sorted(X[:, 0].tolist())
+
+
+@pytest.mark.parametrize("has_step", [False, True])
+def body_large_weights_that_a_pass_changes_are_restored(comm, has_step):
+    torch.manual_seed(0)
+    model = nn.Embedding(200_000, 2, max_norm=0.1)
+    before = model.weight.detach().clone()
+    step = (lambda model, batch: F.cross_entropy(model(batch[0]), batch[1])) if has_step else None
+    nnlo.evaluate(model, (torch.arange(len(Y)), Y), step=step, comm=comm)
+    assert torch.equal(model.weight, before)
+
+
+def body_a_state_that_is_written_through_data_keeps_the_pass_on_rank_0(comm):
+    class Hidden(Counting):
+        def forward(self, x):
+            self.rows.data += len(x)
+            return nn.Linear.forward(self, x * self.rows / 100)
+
+    torch.manual_seed(0)
+    model = Hidden()
+    expected = F.cross_entropy(torch.cat(list(map(copy.deepcopy(model), X.split(100)))), Y).item()
+    assert nnlo.evaluate(model, (X, Y), comm=comm)["loss"] == pytest.approx(expected, abs=1e-6)
+
+
 def body_rank_and_size(comm):
     assert (nnlo.rank(), nnlo.size()) == (comm.rank, comm.size)
 

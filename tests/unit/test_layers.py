@@ -55,6 +55,7 @@ ALIASES = {
     "nnlo.released.digests": "tensors",
     "nnlo.released.master_state": "storage",
     "nnlo.released.schedules": "roles",
+    "nnlo.released.val_batches": "manager",
     "nnlo.released.added_parameters": "loop",
     "nnlo.released.batch_groups": "loop",
     "nnlo.released.compiled_names": "loop",

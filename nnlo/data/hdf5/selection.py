@@ -62,19 +62,19 @@ class ArraySpec:
         adaptor: The user's function for what is read.
         flag: The flag that sets `name`.
         columns: The columns to pick, if it is a table.
-        is_for_validation: Whether the validation set has flags of its own for the names.
+        prefix: What the flag for the name begins with instead, such as "--val-" in the validation set.
     """
 
     name: str
     adaptor: Adaptor | None
     flag: str
     columns: tuple[str, ...] = ()
-    is_for_validation: bool = False
+    prefix: str = "--"
 
     @property
     def name_flag(self) -> str:
         """The flag by which the user can correct `name`."""
-        return self.flag.replace("--", "--val-") if self.is_for_validation else self.flag
+        return self.prefix + self.flag.removeprefix("--")
 
     @property
     def is_default(self) -> bool:

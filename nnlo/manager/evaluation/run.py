@@ -12,7 +12,6 @@ from pathlib import Path
 import torch
 from torch import nn
 
-from nnlo.adapter import adapter_of
 from nnlo.comm.agreement import (
     all_gather_object,
     raise_on_all,
@@ -25,26 +24,26 @@ from nnlo.comm.base import Transport, World
 from nnlo.comm.virtual.local import LocalWorld
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data.arrays.names import check_names
+from nnlo.data.base import DEFAULT_MICRO_BATCH
 from nnlo.data.plan import ProbeBatch, ValidationDataPlan
 from nnlo.data.sources import find_names, reorder_columns
-from nnlo.errors import DataError, OptionsError, describe_error
-from nnlo.evaluation.rounds import CannotShare, SharedEvaluation, pack, unpack
+from nnlo.errors import OptionsError, describe_error
+from nnlo.evaluation.messages import CannotShare, pack, unpack
 from nnlo.logs import LOG
-from nnlo.manager.data_setup import plan_validation_data
-from nnlo.manager.devices import take_devices
+from nnlo.manager.data_cache import CachedFiles
+from nnlo.manager.devices import take_trained_devices
+from nnlo.manager.evaluation.class_weights import ClassTables, find_trained_weights, weigh_loss
+from nnlo.manager.evaluation.scoring import RankScoring, read_first_batch
 from nnlo.manager.evaluation.stored_split import plan_stored_split
-from nnlo.manager.setup.agree import warn_of_metrics
-from nnlo.manager.setup.collation import plan_validation_collation
 from nnlo.manager.setup.lightning import attach_stand_ins
-from nnlo.manager.setup.loss_rule import plan_joining
+from nnlo.manager.setup.loss_rule import needs_whole_batch, with_one_batch
 from nnlo.manager.setup.own_model import build_model
-from nnlo.manager.setup.probe import StepFacts, adapt_job, probe_validation
+from nnlo.manager.setup.probe import StepFacts
 from nnlo.manager.sharing import broadcast_model
-from nnlo.manager.weighting import has_balanced_weights, resolve_weights
-from nnlo.model.global_batch.step_group import GatherCalls
+from nnlo.manager.validation_data import plan_validation_data
+from nnlo.manager.weighting import has_balanced_weights
 from nnlo.model.inspect.state import SavedState
-from nnlo.model.replica import place_model, place_objective
-from nnlo.model.step import eval_without_grad
+from nnlo.model.replica import place_model
 from nnlo.model.weight_files import get_trained_names
 from nnlo.runtime.rng import RngState
 from nnlo.runtime.threads import own_placement, set_threads, set_threads_alone
@@ -52,9 +51,8 @@ from nnlo.storage.io.export import ModelExporter, export_inputs
 from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.ownership import BorrowedModel
-from nnlo.tensors.placement import device_of
 from nnlo.training.job import Job
-from nnlo.training.seeds import JobSeeds, SeedPurpose, derive_seed
+from nnlo.training.seeds import JobSeeds
 
 
 @dataclass(eq=False)
@@ -68,7 +66,8 @@ class Evaluator:
         given: The model; None to have the job's builder build it. If only rank 0 has one, it evaluates alone: another
             rank could not rebuild what callbacks have set in it.
         exports: The files to export the model to, by format.
-        is_shared: False to have rank 0 evaluate alone, and its model keep what the forward passes change.
+        is_shared: False to have rank 0 evaluate alone.
+        restores_model: Whether to undo what the forward passes write to parameters and buffers.
     """
 
     world: World
@@ -77,6 +76,7 @@ class Evaluator:
     given: nn.Module | None
     exports: Mapping[str, Path]
     is_shared: bool
+    restores_model: bool
 
     async def run(self) -> dict[str, float] | None:
         """Returns loss and metrics on rank 0, such as {"loss": 0.1, "acc": 0.98}; None elsewhere.
@@ -88,31 +88,59 @@ class Evaluator:
         transport = self.transport
         seeds = (await all_gather_object(transport, asdict(self.job.seeds)))[0]  # a script may seed each rank
         self.job = replace(self.job, trains=False, seeds=JobSeeds(**seeds))
+        class_weights = await run_and_broadcast(transport, partial(find_trained_weights, self.job, self.given))
+        self._counts_labels = has_balanced_weights(self.job) and not class_weights
+        if self.job.config.train_split is None and not self._counts_labels:
+            self.job = replace(self.job, train_files=[])  # not read, so not copied to the cache either
         await self._choose_ranks()
-        assignment = await take_devices(self.world, transport, self.job.config.devices, self._ranks)
+        with CachedFiles(self.job) as cache, ExitStack() as loan:
+            self.job = await cache.copy_files(transport)
+            module = await self._place_model(loan)
+            return await self._score(module, class_weights, loan)
+
+    async def _place_model(self, loan: ExitStack) -> nn.Module:
+        """This rank's model, which is on its device until `loan` is closed."""
+        transport = self.transport
+        assignment = await take_trained_devices(self.world, transport, self.job.config.devices, self._ranks)
         device = assignment.devices[transport.rank]
-        with ExitStack() as loan:
-            if self._computes:
-                loan.enter_context(redirect_default_device(device))
-            module = await self._take_model()
-            await run_on_all(transport, partial(self._borrow, module, torch.device(device), loan))
-            data = await self._plan_data(module)
-            self.job = await resolve_weights(transport, self.job, module, trains=False)
-            sample = data.sample or await self._share_first_batch(data, module)
-            facts = await self._adapt_job(module, sample)
-            if self.exports:
-                await run_on_rank_zero(transport, partial(self._export, module, sample))
-            await self._set_threads()
-            if self._computes:
-                loan.enter_context(RngState())
-                if self.is_shared:
-                    loan.enter_context(SavedState(module)).save()  # a forward pass may change weights, as with max_norm
-                loan.enter_context(eval_without_grad(module))
-            data = plan_validation_collation(self.job, data)
-            seed = derive_seed(self.job.seed, SeedPurpose.VALIDATION)
-            return await SharedEvaluation(
-                transport, self._ranks, self.job.loss, self.job.metrics, seed, data, module, facts.output_bytes
-            ).run()
+        if self._computes:
+            loan.enter_context(redirect_default_device(device))
+        module = await self._take_model()
+        await run_on_all(transport, partial(self._borrow, module, torch.device(device), loan))
+        return module
+
+    async def _score(
+        self, module: nn.Module, class_weights: ClassTables | None, loan: ExitStack
+    ) -> dict[str, float] | None:
+        transport = self.transport
+        data = await self._plan_data(module)
+        self.job = await weigh_loss(transport, self.job, module, class_weights)
+        sample = data.sample or await self._share_first_batch(data, module)
+        state = SavedState(module, is_sparing=True)
+        if self._computes:
+            loan.enter_context(RngState())
+        if self.restores_model:
+            loan.enter_context(state)
+        scoring = RankScoring(transport, self._ranks, self.job, state, sample)
+        await scoring.adapt()
+        self.job = scoring.job
+        if self.exports:
+            await run_on_rank_zero(transport, partial(self._export, module, sample))
+        await self._set_threads()
+        if await run_and_broadcast(transport, partial(self._needs_one_batch, data, scoring.facts)):
+            assert data.samples is not None
+            self.job = with_one_batch(self.job, data.samples)
+            self.job = self.job.with_micro_batches(self.job.config.ranks.micro_batch or DEFAULT_MICRO_BATCH)
+            scoring.job = self.job
+            data = await plan_validation_data(transport, self.job, self._held_out) or data
+        return await scoring.run(data)
+
+    def _needs_one_batch(self, data: ValidationDataPlan, facts: StepFacts) -> bool:
+        """Whether --batch all has cut the data into several batches, although the loss may not be a mean."""
+        if not self.job.val_data.is_full_batch or self.job.config.data.val_batch or data.batches < 2:
+            return False
+        can_join = facts.output_bytes is not None
+        return can_join and needs_whole_batch(self.job, [facts], facts.calls_gather)
 
     @property
     def _computes(self) -> bool:
@@ -138,7 +166,7 @@ class Evaluator:
     async def _take_model(self) -> nn.Module:
         """This rank's model, with the weights of rank 0's; an empty module on a rank that needs none."""
         transport = self.transport
-        is_needed = transport.rank == 0 or has_balanced_weights(self.job)  # every rank counts labels for those
+        is_needed = transport.rank == 0 or self._counts_labels
         modules = [nn.Module() if self.given is None else self.given]
         fault = None
         if self.given is None and (is_needed or self._computes):
@@ -162,18 +190,19 @@ class Evaluator:
         transport = self.transport
         trained = await run_and_broadcast(transport, lambda: get_trained_names(module) or find_names(self.job.data))
         reorder_columns(self.job.val_data, trained)
-        held_out = None
+        scored_set = self.job.config.scored_set
+        self._held_out = None
         train_sample = None
         if self.job.config.train_split is not None:
             self.job, train_data = await plan_stored_split(transport, self.job, is_stored=self.given is None)
-            held_out = train_data.held_out
+            self._held_out = train_data.held_out
             train_sample = train_data.sample
-        data = await plan_validation_data(transport, self.job, held_out, train_sample)
+        data = await plan_validation_data(transport, self.job, self._held_out, train_sample)
         if data is None:
-            fault = OptionsError("there is nothing to evaluate on: name a list of files (--val-data)")
+            fault = OptionsError(f"there is nothing to evaluate on: name a list of files ({scored_set.flag})")
             await raise_on_all(transport, fault)
         assert data is not None
-        named = [("val_data", find_names(self.job.val_data, data.sample))]
+        named = [(scored_set.argument, find_names(self.job.val_data, data.sample))]
         await run_on_rank_zero(transport, partial(check_names, named, trained, "the training data"))
         return data
 
@@ -181,9 +210,7 @@ class Evaluator:
         """The first batch of data that only rank 0 reads, on all ranks that compute."""
 
         def read() -> ProbeBatch:
-            batch = data.make_loader(parameter_dtype(module)).read(0, 0)
-            if batch is None:
-                raise DataError("--val-data: there is no sample to evaluate: give data that can be read several times")
+            batch = read_first_batch(self.job, data.make_loader(parameter_dtype(module)))
             return ProbeBatch(batch.x, batch.y, batch=batch)
 
         sample: ProbeBatch = await run_on_rank_zero(self.transport, read)
@@ -196,28 +223,6 @@ class Evaluator:
         if self.transport.rank and self._computes:
             sample = unpack(message)
         return sample
-
-    async def _adapt_job(self, module: nn.Module, sample: ProbeBatch) -> StepFacts:
-        """Try the step on a few samples, as a training does, and adapt the job on all ranks to what rank 0 has seen."""
-
-        def probe() -> StepFacts:
-            if not self._computes:
-                return StepFacts()
-            job = adapter_of(module).adapt_job(self.job, sample)
-            loss, metrics = place_objective(job.loss, job.metrics, device_of(module), module)
-            self.job = replace(job, loss=loss, metrics=metrics)
-            with GatherCalls() as calls:
-                own = probe_validation(self.job, module, sample)
-            return replace(own, calls_gather=calls.count > 0)
-
-        own = await run_on_all(self.transport, probe)
-        facts = StepFacts(**(await all_gather_object(self.transport, asdict(own)))[0])
-        self.job = plan_joining(adapt_job(self.job, facts), [facts], facts.calls_gather)
-        if self.transport.rank == 0:
-            warn_of_metrics(self.job, [], [facts])
-        tracker = self.job.loss.step.tracker
-        await self._stay_alone_if("a metric of the model is no sum" if tracker and not tracker.is_additive else "")
-        return facts
 
     def _export(self, module: nn.Module, sample: ProbeBatch) -> None:
         batch = sample.to_batch(parameter_dtype(module))

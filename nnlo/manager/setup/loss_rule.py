@@ -114,10 +114,15 @@ def plan_joining(job: Job, steps: Sequence[StepFacts], calls_gather: bool) -> Jo
     cutter = job.loss.step.micro_batching
     if cutter is None:
         return job
+    cutter = replace(cutter, needs_whole=needs_whole_batch(job, steps, calls_gather))  # type: ignore[type-var]
+    return replace(job, loss=job.loss.with_step(replace(job.loss.step, micro_batching=cutter)))
+
+
+def needs_whole_batch(job: Job, steps: Sequence[StepFacts], calls_gather: bool) -> bool:
+    """Return whether the loss of a batch may differ from the mean over the losses of its parts."""
     is_mean = job.loss.reduction is LossReduction.MEAN or not all(_can_defer(job, step) for step in steps)
     is_mean &= job.loss.step.reduction is None  # a mean of Keras may be masked
-    cutter = replace(cutter, needs_whole=calls_gather or not is_mean)  # type: ignore[type-var]
-    return replace(job, loss=job.loss.with_step(replace(job.loss.step, micro_batching=cutter)))
+    return calls_gather or not is_mean
 
 
 def count_global_batch(job: Job, data: TrainingDataPlan) -> int:

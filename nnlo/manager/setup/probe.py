@@ -274,27 +274,35 @@ def _run_recorded(
         return run_step(module, x, y, loss, validates), recorder
 
 
-def probe_validation(job: Job, module: nn.Module, sample: ProbeBatch, label_name: str | None = None) -> StepFacts:
+def probe_validation(job: Job, state: SavedState, sample: ProbeBatch, label_name: str | None = None) -> StepFacts:
     """Try the validation step, loss and metrics in eval mode, and return what they show. Raises OptionsError.
 
     `label_name` is that of the training step, if that has been tried.
     """
+    module = state.module
 
     def try_batch(batch: Batch) -> StepFacts:
         with state.undoing(), eval_mode(module):
             x, y = batch_on_device(batch, module)
             result, recorder = _run_recorded(module, x, y, loss, validates=True, for_metrics=_has_given_metrics(job))
-            facts = _read_result(job, module, loss, result, recorder, batch, validates=True)
-            facts = _check_loss_for_tokens(job, facts, loss, result, recorder)
-            metrics = adapt_job(job, facts).metrics
-            check_metric_inputs(result, loss, metrics)
-            facts = replace(facts, batch_dependent=_list_batch_dependent(metrics, result))
-        facts = replace(facts, needs_threshold=_needs_threshold(loss, metrics, result))
+            facts = inspect_validation(job, module, loss, result, recorder, batch)
         return _with_threshold(facts, state, loss, batch, validates=True)
 
-    with SavedState(module) as state, add_data_hint(sample.schema):
+    with add_data_hint(sample.schema):
         loss = _unadapted_loss(job, state, sample, label_name)
         return try_on_device(module, lambda: _try_in_turn(try_batch, list_trial_batches(sample, module)))
+
+
+def inspect_validation(
+    job: Job, module: nn.Module, loss: Loss, result: StepResult, recorder: TargetRecorder, batch: Batch
+) -> StepFacts:
+    """What the `result` of a validation step shows, but for the threshold. Raises OptionsError."""
+    facts = _read_result(job, module, loss, result, recorder, batch, validates=True)
+    facts = _check_loss_for_tokens(job, facts, loss, result, recorder)
+    metrics = adapt_job(job, facts).metrics
+    check_metric_inputs(result, loss, metrics)
+    facts = replace(facts, batch_dependent=_list_batch_dependent(metrics, result))
+    return replace(facts, needs_threshold=_needs_threshold(loss, metrics, result))
 
 
 def run_forward(job: Job, module: nn.Module, sample: ProbeBatch) -> None:

@@ -7,9 +7,11 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from nnlo.model.inspect.state import LARGE
 from nnlo.model.inspect.walker import CONTAINERS, count_items, list_members, walk
 from nnlo.tensors.hooks import list_users_hooks
 from nnlo.tensors.named import compute_checksum, named_tensors
+from nnlo.tensors.outline import is_dense
 from nnlo.torch_compat import tensor_version
 
 
@@ -55,4 +57,6 @@ def describe_state(module: nn.Module) -> list[object]:
             state.append(count_items(value))
         elif isinstance(value, Tensor) and not isinstance(value, nn.Parameter):
             state.append((_identify(value), 0 if value.is_inference() else tensor_version(value)))
+            if is_dense(value) and value.numel() < LARGE:  # a write through `.data` leaves the version as it is
+                state.append(compute_checksum(value))
     return state

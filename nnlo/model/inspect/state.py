@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from copy import copy
 from typing import Any, Protocol
 
@@ -27,19 +28,25 @@ _METADATA_METHODS = ("requires_grad_", "detach_", "share_memory_")
 _COUNTER_TYPES = (torch.int32, torch.int64)
 #: The number of elements from which a tensor is large, so that a copy of it needs a reason.
 LARGE = 1 << 16
+#: A sparing `SavedState` copies only so many bytes before it sees a write.
+_SPARE_BYTES = 1 << 20
 
 
 class _SavedTensor:
-    """The memory and the values of a tensor. Those of large frozen weights are copied only before they are written."""
+    """The memory and the values of a tensor.
 
-    def __init__(self, tensor: Tensor) -> None:
+    The values of large frozen weights, and with `waits_for_write` any dense ones, are copied only before a write.
+    """
+
+    def __init__(self, tensor: Tensor, waits_for_write: bool = False) -> None:
         self.tensor = tensor
         self.memory = tensor.detach()
         self.version = read_version(tensor)
         self.is_written = False
         self.values = self.memory
         self._is_steady = isinstance(tensor, nn.Parameter) and bool(_address(tensor)) and tensor.numel() >= LARGE
-        if tensor.requires_grad or not self._is_steady:
+        waits_for_write = waits_for_write and bool(_address(tensor))
+        if not waits_for_write and (tensor.requires_grad or not self._is_steady):
             self.values = self.memory.clone()
 
     def before_write(self) -> None:
@@ -95,30 +102,53 @@ class SavedState:
     of these makes the copy. What a lazy module initialises stays: its attributes, its tensors, and the parameters of
     its submodules.
 
-    Attributes:
+    Args:
         module: The model.
+        is_sparing: Beyond the first MiB, copy a tensor only once `undoing` or `watching` sees a write to it. Other
+            writes to such a tensor stay.
+
+    Attributes:
         tensors: The saved parameters and buffers by name.
     """
 
-    def __init__(self, module: nn.Module) -> None:
+    def __init__(self, module: nn.Module, is_sparing: bool = False) -> None:
         self.module = module
+        self._room = _SPARE_BYTES if is_sparing else math.inf
         self.tensors: dict[str, _SavedTensor] = {}
 
     def __enter__(self) -> SavedState:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self.restore()
+        self.tensors.clear()
+
+    def restore(self) -> None:
+        """Give all parameters and buffers their saved values."""
         for tensor in self.tensors.values():
             tensor.restore()
-        self.tensors.clear()
 
     def save(self) -> None:
         """Copy the parameters and buffers that have no copy yet, but for those that lazy modules still have to fill."""
         lazy = [owner for owner in self.module.modules() if has_lazy_tensors(owner, recurse=False)]
         unfilled = {id(tensor) for owner in lazy for tensor in (*owner.parameters(), *owner.buffers(recurse=False))}
-        for name, tensor in named_tensors(self.module).items():
-            if name not in self.tensors and id(tensor) not in unfilled:
-                self.tensors[name] = _SavedTensor(tensor)
+        tensors = named_tensors(self.module).items()
+        # Buffers get the room first, since kernels such as BatchNorm's write to them unseen.
+        for name, tensor in sorted(tensors, key=lambda item: isinstance(item[1], nn.Parameter)):
+            if name in self.tensors or id(tensor) in unfilled:
+                continue
+            nbytes = tensor.numel() * tensor.itemsize
+            fits = nbytes <= self._room
+            if fits:
+                self._room -= nbytes
+            self.tensors[name] = _SavedTensor(tensor, waits_for_write=not fits)
+
+    def watching(self, *modes: TorchFunctionMode) -> AbstractContextManager[None]:
+        """A context for a real pass, which copies the tensors that it is about to write to; `modes` watch it too."""
+        self.save()
+        if uncopied := [saved for saved in self.tensors.values() if saved.values is saved.memory]:
+            modes = (*modes, WriteRecorder(uncopied))
+        return _watch_pass(self.module, modes) if modes else nullcontext()
 
     @contextmanager
     def undoing(self, records_writes: bool = False) -> Iterator[None]:
@@ -154,9 +184,29 @@ class SavedState:
 
 
 @contextmanager
-def preserve_state(module: nn.Module) -> Iterator[SavedState]:
+def _watch_pass(module: nn.Module, modes: Sequence[TorchFunctionMode]) -> Iterator[None]:
+    """Enter `modes`, except within torch's `TransformerEncoder`.
+
+    Under any mode, that leaves its fast path, and then has other outputs at padded positions.
+    """
+
+    def enter(*_: object) -> None:
+        for mode in modes:
+            entered.enter_context(mode)
+
+    with _eager_mode(), ExitStack() as hooks, ExitStack() as entered:
+        for owner in module.modules():
+            if isinstance(owner, nn.TransformerEncoder):
+                hooks.enter_context(owner.register_forward_pre_hook(lambda *_: entered.close()))
+                hooks.enter_context(owner.register_forward_hook(enter))
+        enter()
+        yield
+
+
+@contextmanager
+def preserve_state(module: nn.Module, is_sparing: bool = False) -> Iterator[SavedState]:
     """Afterwards, the module is as it was; see `SavedState`."""
-    with SavedState(module) as state, state.undoing():
+    with SavedState(module, is_sparing) as state, state.undoing():
         yield state
 
 

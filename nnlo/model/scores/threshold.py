@@ -10,12 +10,14 @@ to 16 sets of random weights, once for training and once for validation. Outputs
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
 from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
 
 from nnlo.adapter import adapter_of
 from nnlo.errors import OptionsError
@@ -29,6 +31,37 @@ THRESHOLDS = {"logits": 0.0, "probabilities": 0.5, "log_probabilities": math.log
 #: So many sets of random weights are tried, unless the output has shown both signs before.
 _TRIALS = 16
 _ROUNDING = 1e-3
+#: What functions of torch return, and what they take.
+_RETURNED_KINDS = {"sigmoid": "probabilities", "softmax": "probabilities", "log_softmax": "log_probabilities"}
+_TAKEN_KINDS = {
+    "cross_entropy": "logits",
+    "binary_cross_entropy_with_logits": "logits",
+    "binary_cross_entropy": "probabilities",
+}
+
+
+class OutputKindRecorder(TorchFunctionMode):
+    """Notes which tensors torch's activations return and its losses take, which tells the kind of a step's output."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._kinds: WeakKeyDictionary[torch.UntypedStorage, str] = WeakKeyDictionary()
+
+    def __torch_function__(
+        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
+    ) -> Any:
+        result = func(*args, **(kwargs or {}))
+        name = getattr(func, "__name__", "")
+        with suppress(RuntimeError):  # sparse tensors, and those within torch.func's transforms, have no storage
+            if name in _RETURNED_KINDS:
+                self._kinds[result.untyped_storage()] = _RETURNED_KINDS[name]
+            elif name in _TAKEN_KINDS and args:
+                self._kinds.setdefault(args[0].untyped_storage(), _TAKEN_KINDS[name])
+        return result
+
+    def find_kind(self, output: Tensor) -> str | None:
+        """The `output_kind` of a tensor or a view of it; None if no call has shown that."""
+        return self._kinds.get(output.untyped_storage())
 
 
 def is_told_by_loss(loss: Loss, result: StepResult) -> bool:

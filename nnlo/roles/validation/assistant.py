@@ -18,7 +18,7 @@ from nnlo.io_errors import raise_if_io_error
 from nnlo.model.step import Evaluation, eval_without_grad
 from nnlo.roles.context import RankContext
 from nnlo.roles.validation.model import SecondValidationModel
-from nnlo.roles.validation.pieces import CHECK_BATCH, compute_digest, pack_score
+from nnlo.roles.validation.pieces import CHECK_BATCH, compute_digest, pack_plain_score
 from nnlo.runtime.rng import has_random_draws
 from nnlo.storage.checkpoint.serialize import serialize
 from nnlo.tensors.default_device import redirect_default_device
@@ -57,7 +57,7 @@ class PieceScorer:
     def _loader(self) -> BatchLoader:
         data = self._context.val_data
         assert data is not None
-        return (data.make_piece_loader or data.make_loader)(self._context.layout.input_dtype)
+        return data.open_loader(self._context.layout.input_dtype, is_shared=True)
 
     def answer(self, request: Header, weights: Arena | None) -> bytes:
         """Compute the answer to a request; `weights` come with one that has no span. Do not train meanwhile."""
@@ -90,7 +90,7 @@ class PieceScorer:
             for batch in self._loader.iter_batches(0, *span):
                 score = evaluation.score(module, batch.x, batch.y, batch.samples)
                 if request.count:
-                    answer.setdefault("scores", []).append(pack_score(score, self._job.metrics))
+                    answer.setdefault("scores", []).append(pack_plain_score(score, self._job.metrics))
                 else:
                     answer["digest"] = compute_digest(score)
                 if self.cancelled:

@@ -9,9 +9,9 @@ from nnlo.comm import tags
 from nnlo.comm.base import Channel, SendRequest, Transport, Waitable
 from nnlo.comm.messages import Header, Kind
 from nnlo.errors import PeerLost
+from nnlo.evaluation.messages import unpack_score
 from nnlo.logs import LOG
 from nnlo.roles.validation.model import ValidationModel
-from nnlo.roles.validation.pieces import unpack_score
 from nnlo.roles.validation.shared_pass import SharedPass
 from nnlo.storage.checkpoint.serialize import deserialize
 from nnlo.tensors.flat import HEADER_BYTES, Arena, Layout

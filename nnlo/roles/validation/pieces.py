@@ -16,8 +16,8 @@ import torch
 from torch import Tensor
 
 from nnlo.comm.base import Transport
-from nnlo.model.batch_step import StepResult
-from nnlo.model.metrics import DatasetMetric, Metric
+from nnlo.evaluation.messages import pack_score, trim_score
+from nnlo.model.metrics import Metric
 from nnlo.model.step import BatchScore
 from nnlo.roles.context import RankContext
 from nnlo.storage.checkpoint.serialize import Tree
@@ -46,26 +46,9 @@ def compute_digest(score: BatchScore) -> str:
     return json.dumps([outputs, score.sums.tolist(), score.weight, dict(score.result.numbers)])
 
 
-def pack_score(score: BatchScore, metrics: Sequence[Metric]) -> Tree:
-    """The score as a tree; with outputs and labels if one of `metrics` is computed over the whole data set.
-
-    Raises:
-        TypeError: If the outputs or labels cannot be sent unchanged.
-    """
-    result = score.result
-    needs_output = any(isinstance(metric.for_validation(), DatasetMetric) for metric in metrics)
-    output = labels = None
-    if needs_output:
-        output, labels = _copy_plain([result.output, result.labels])
-    sums = score.sums.tolist()
-    return [output, labels, result.weight, dict(result.numbers), score.weight, sums, score.weighted_outputs]
-
-
-def unpack_score(tree: Tree) -> BatchScore:
-    """Rebuild a score from the tree that `pack_score` has made."""
-    output, labels, step_weight, numbers, weight, sums, weighted_outputs = tree
-    result = StepResult(output, labels, None, step_weight, numbers)
-    return BatchScore(result, weight, torch.tensor(sums, dtype=torch.float64, device="cpu"), weighted_outputs)
+def pack_plain_score(score: BatchScore, metrics: Sequence[Metric]) -> Tree:
+    """The score as a tree that needs no pickle. Raises TypeError if the outputs or labels cannot be sent unchanged."""
+    return pack_score(trim_score(score, metrics, _copy_plain))
 
 
 def _copy_plain(value: Any) -> Any:

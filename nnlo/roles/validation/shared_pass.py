@@ -12,7 +12,7 @@ from nnlo.model import Loss, Metric
 from nnlo.model.inspect.fingerprint import describe_state
 from nnlo.model.step import BatchScore, Evaluation, eval_mode
 from nnlo.roles.validation.model import ValidationModel
-from nnlo.roles.validation.pieces import CHECK_BATCH, compute_digest, pack_score
+from nnlo.roles.validation.pieces import CHECK_BATCH, compute_digest, pack_plain_score
 from nnlo.runtime.watchdog import VALIDATION, watched
 from nnlo.tensors.structure import list_arrays
 
@@ -107,7 +107,7 @@ class SharedPass:
 
     def _allow_sharing(self, score: BatchScore, metrics: Sequence[Metric]) -> None:
         with suppress(TypeError, RuntimeError):  # outputs that cannot be sent or compared
-            output_bytes = sum(array.nbytes for array in list_arrays(pack_score(score, metrics)))
+            output_bytes = sum(array.nbytes for array in list_arrays(pack_plain_score(score, metrics)))
             self.score_bytes = output_bytes + _SCORE_BYTES + _NUMBER_BYTES * len(score.result.numbers)
             if output_bytes * self._batches <= _MAX_KEPT_BYTES:
                 self.digest = compute_digest(score)

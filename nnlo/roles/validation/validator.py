@@ -13,15 +13,17 @@ from torch import nn
 
 from nnlo.comm.base import run_steps
 from nnlo.data.loader import Batch, BatchLoader
+from nnlo.evaluation.scorer import Scorer
 from nnlo.io_errors import suppress_unless_io_error
 from nnlo.logs import LOG
 from nnlo.model import Loss, Metric
 from nnlo.model.inspect.state import preserve_state
 from nnlo.model.metrics import DatasetMetric
 from nnlo.model.replica import evaluate_on_device
+from nnlo.model.step import eval_without_grad
 from nnlo.roles.validation.model import ValidationModel
 from nnlo.roles.validation.shared_pass import SharedPass
-from nnlo.runtime.rng import RngState, has_random_draws, isolated_rng
+from nnlo.runtime.rng import has_random_draws, isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.tensors.named import list_parts
 from nnlo.tensors.placement import HOST, deep_copy, device_of
@@ -170,16 +172,6 @@ class Validator:
         self._passes += 1  # a new epoch, so that a user's generator starts over
         wanted = takewhile(lambda _: not self.cancelled, loader.iter_batches(self._passes))
         randomness = isolated_rng(self._seed) if self._draws else nullcontext()
-        with randomness, WorkerContext(self.locate):
-            return evaluate_on_device(module, self._unpack(wanted), self._loss, self._metrics)
-
-    def _unpack(self, batches: Iterable[Batch]) -> Iterator[tuple[Any, Any, int]]:
-        for number, batch in enumerate(batches):
-            if self._draws:
-                seed_batch(self._seed, number)
-            yield batch.x, batch.y, batch.samples
-
-
-def seed_batch(seed: int, number: int) -> None:
-    """Give the batch with this number in a pass its random numbers, which are then the same on whichever rank."""
-    RngState.seed(seed + number)
+        scorer = Scorer(module, self._loss, self._metrics, self._seed if self._draws else None)
+        with randomness, WorkerContext(self.locate), eval_without_grad(module):
+            return scorer.finish(wanted)

@@ -24,7 +24,7 @@ from nnlo.combinations import WHOLE_WEIGHTS, refuse
 from nnlo.errors import describe_error
 from nnlo.io_errors import find_io_error
 from nnlo.logs import LOG, warn_once
-from nnlo.model.weight_files import PROVENANCE_KEY
+from nnlo.model.weight_files import PROVENANCE_KEY, unwrap_model
 from nnlo.storage.io.atomic import atomic_write, is_disk_full, merge_write_errors, try_side_by_side, try_write
 from nnlo.storage.io.pickled_entries import pickle_needed_entries, unpickle_entries
 from nnlo.tensors.extra_state import EXTRA_KEY, Decoder, Encoder, is_plain
@@ -50,7 +50,7 @@ _HEADER_START = 8
 #: For models whose files leave out what was not trained: the checksums of those tensors before training.
 _UNTRAINED: WeakKeyDictionary[nn.Module, dict[str, int]] = WeakKeyDictionary()
 #: The provenance of each model that is trained, as JSON.
-_PROVENANCE: WeakKeyDictionary[nn.Module, str] = WeakKeyDictionary()
+_PROVENANCE: WeakKeyDictionary[object, str] = WeakKeyDictionary()
 
 
 class WeightFiles(NamedTuple):
@@ -79,12 +79,12 @@ def select_saved_tensors(module: nn.Module, trainable_only: bool) -> None:
 
 def set_provenance(module: nn.Module, provenance: Mapping[str, Any]) -> None:
     """Have the files of a model's weights say what they were trained with."""
-    _PROVENANCE[module] = json.dumps(provenance)
+    _PROVENANCE[unwrap_model(module)] = json.dumps(provenance)
 
 
 def get_provenance(module: nn.Module) -> dict[str, Any]:
     """What `set_provenance` has noted of the model's last training in this process; empty without one."""
-    return dict(json.loads(_PROVENANCE.get(module, "{}")))
+    return dict(json.loads(_PROVENANCE.get(unwrap_model(module), "{}")))
 
 
 def write_weights(paths: WeightFiles, module: nn.Module) -> None:
@@ -212,8 +212,8 @@ def copy_state_dict(module: nn.Module, borrows: bool = False, keeps_shards: bool
         metadata[EXTRA_KEY] = extra
     if converted := extra.get("converted"):
         state.update(pickle_needed_entries(module, {name: state[name] for name in converted}))
-    if module in _PROVENANCE:
-        metadata[PROVENANCE_KEY] = {"json": _PROVENANCE[module]}
+    if provenance := _PROVENANCE.get(unwrap_model(module)):
+        metadata[PROVENANCE_KEY] = {"json": provenance}
     set_metadata(state, metadata | ({OMITTED_KEY: omitted} if omitted else {}))
     return state
 

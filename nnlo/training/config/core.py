@@ -114,6 +114,9 @@ class DataArguments(Options):
         metavar="N",
         at_least=1,
     )
+    val_batch: int | None = option(
+        None, help="samples per batch in validation and tests (default --batch)", metavar="N", at_least=1
+    )
     shuffle: bool | None = option(
         None,
         help="train on arrays, datasets and files in their order, instead of a new random order in each epoch",
@@ -136,7 +139,7 @@ class DataArguments(Options):
         recorded = super().recorded()
         if self.shuffle is not False:
             del recorded["shuffle"]
-        for name in ("val_features_name", "val_labels_name"):
+        for name in ("val_features_name", "val_labels_name", "val_batch"):
             if recorded[name] is None:
                 del recorded[name]
         return recorded

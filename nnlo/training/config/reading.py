@@ -78,7 +78,7 @@ class DataLoadingArguments(Options):
         metavar="COMMAND",
     )
     check_data: bool = option(
-        False, help="check the files of both lists, report their contents and any problems, and exit"
+        False, help="check the files of all lists, report their contents and any problems, and exit"
     )
 
     def check(self) -> None:

@@ -27,6 +27,7 @@ from nnlo.training.config.faults import FaultToleranceArguments, choose_start_ti
 from nnlo.training.config.monitoring import MonitoringArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
+from nnlo.training.config.scored_set import VALIDATION_SET, ScoredSet
 from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.config.weights import WeightsArguments
 from nnlo.training.replay import ReplayArguments
@@ -79,6 +80,7 @@ class RunConfig:
         start_timeout: The seconds that a backend of torch.distributed may take to start.
         verbose: Whether to show progress.
         is_trial: Whether the run is a trial of a search.
+        scored_set: What messages call the data that are scored.
         delay: A function from a rank's number to the extra seconds for its next batch.
         arguments: Further entries for the arguments that the history records.
         facts: What is known of the run, for the rules of `nnlo.combinations`.
@@ -111,6 +113,7 @@ class RunConfig:
     start_timeout: float
     verbose: bool
     is_trial: bool
+    scored_set: ScoredSet
     delay: Callable[[int], float] | None
     arguments: Mapping[str, Any]
     facts: Facts
@@ -145,6 +148,7 @@ class RunConfig:
             raise OptionsError(f"callbacks must be a list: give [{type(callbacks).__name__}()]")
         verbose = overrides.pop("verbose", False)  # the flag of this name sets the log level instead
         is_trial = overrides.pop("is_trial", False)
+        scored_set = overrides.pop("scored_set", VALIDATION_SET)
         scheduler = overrides.pop("scheduler", None)
         delay = overrides.pop("delay", None)
         arguments = overrides.pop("arguments", None) or {}
@@ -193,6 +197,7 @@ class RunConfig:
             start_timeout=choose_start_timeout(options),
             verbose=verbose,
             is_trial=is_trial,
+            scored_set=scored_set,
             delay=delay,
             arguments=arguments,
         )

@@ -72,3 +72,12 @@ class ScoreArguments(Options):
         metavar="FILES",
         several=True,
     )
+    test_features_name: str | None = option(
+        None,
+        help="the name of the features in the test data (default that of the validation data); without --test-data, "
+        "they are read from the files of --train-data",
+        metavar="NAME",
+        or_list=True,
+    )
+    test_labels_name: str | None = option(None, help="the same for the labels", metavar="NAME", or_list=True)
+    test_sample_weights_name: str | None = option(None, help="the same for the weights of the samples", metavar="NAME")

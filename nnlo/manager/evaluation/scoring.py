@@ -1,0 +1,185 @@
+"""Adapts the step to the model on each rank, and then has `nnlo.evaluation` score the data."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from dataclasses import asdict, dataclass, replace
+from functools import cache, partial
+
+import torch
+
+from nnlo.adapter import adapter_of
+from nnlo.comm import tags
+from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
+from nnlo.comm.base import Transport
+from nnlo.comm.messages import Kind
+from nnlo.data.loader import Batch, BatchLoader
+from nnlo.data.plan import ProbeBatch, ValidationDataPlan
+from nnlo.errors import DataError, PeerLost
+from nnlo.evaluation.rounds import SharedEvaluation, answer_request
+from nnlo.evaluation.scorer import Scorer
+from nnlo.logs import LOG
+from nnlo.manager.data_probe import add_data_hint
+from nnlo.manager.evaluation.first_batch import FirstBatch
+from nnlo.manager.setup.agree import warn_of_metrics
+from nnlo.manager.setup.collation import plan_validation_collation
+from nnlo.manager.setup.loss_rule import plan_joining
+from nnlo.manager.setup.probe import StepFacts, adapt_job, probe_validation
+from nnlo.model.checks import with_input_names
+from nnlo.model.global_batch.step_group import GatherCalls
+from nnlo.model.inspect.state import SavedState
+from nnlo.model.replica import place_objective
+from nnlo.model.step import eval_mode
+from nnlo.runtime.forks import EndForks
+from nnlo.storage.blob_channel import BlobChannel
+from nnlo.tensors.named import parameter_dtype
+from nnlo.tensors.placement import device_of
+from nnlo.training.job import Job
+from nnlo.training.seeds import SeedPurpose, derive_seed
+
+
+@dataclass(eq=False)
+class RankScoring:
+    """One rank's part in scoring. Every rank of `transport` calls `adapt`, and then `run`.
+
+    Args:
+        transport: All ranks of the job.
+        ranks: Those that compute, beginning with 0.
+        job: The job, with its weighted loss.
+        state: This rank's model, on its device.
+        sample: A few samples of the data, on the ranks that compute.
+
+    Attributes:
+        facts: What the step has shown on rank 0.
+    """
+
+    transport: Transport
+    ranks: Sequence[int]
+    job: Job
+    state: SavedState
+    sample: ProbeBatch
+
+    def __post_init__(self) -> None:
+        self._module = self.state.module
+        self._computes = self.transport.rank in self.ranks
+        self._has_step = self.job.loss.step.function(validates=True) is not None
+        self._first: FirstBatch | None = None
+        self._loader: BatchLoader | None = None
+        self.facts = StepFacts()
+
+    async def adapt(self) -> None:
+        """Adapt the job to the model. Without a step of the user's, try the model on a few samples."""
+        await run_on_all(self.transport, self._adapt_to_model)
+        if not self._has_step:
+            await self._learn_from(partial(probe_validation, self.job, self.state, self.sample), self.ranks)
+            self.state.restore()
+
+    async def run(self, data: ValidationDataPlan) -> dict[str, float] | None:
+        """Returns the loss and the metrics on rank 0; None elsewhere. Raises the same NnloError on all ranks."""
+        with ExitStack() as modes:
+            if self._computes:
+                with self.state.watching():  # `eval()` may merge an adapter into the weights
+                    modes.enter_context(eval_mode(self._module))
+            if self._has_step:
+                await self._learn_from(partial(self._run_first_batch, data), [0])
+            cutter = self.job.loss.step.micro_batching
+            if cutter and cutter.needs_whole:  # the first micro-batch cannot be scored without the others
+                self._first = None
+                self._loader = None
+                data = plan_validation_collation(self.job, data)
+            if self.transport.rank == 0:
+                return await self._lead(data)
+            if self._computes:
+                await self._help(data)
+            await raise_on_all(self.transport, None)
+            return None
+
+    def _adapt_to_model(self) -> None:
+        if self._computes:
+            job = adapter_of(self._module).adapt_job(self.job, self.sample)
+            loss, metrics = place_objective(job.loss, job.metrics, device_of(self._module), self._module)
+            loss = with_input_names(loss, self._module, self.sample.feature_names)
+            self.job = replace(job, loss=loss, metrics=metrics)
+
+    async def _learn_from(self, find_facts: Callable[[], StepFacts], ranks: Sequence[int]) -> None:
+        """Call `find_facts` on `ranks`, and adapt the job on all ranks to what rank 0 has seen."""
+
+        def find() -> StepFacts:
+            if self.transport.rank not in ranks:
+                return StepFacts()
+            with GatherCalls() as calls:
+                own = find_facts()
+            return replace(own, calls_gather=calls.count > 0)
+
+        own = await run_on_all(self.transport, find)
+        self.facts = facts = StepFacts(**(await all_gather_object(self.transport, asdict(own)))[0])
+        self.job = plan_joining(adapt_job(self.job, facts), [facts], facts.calls_gather)
+        if self.transport.rank == 0:
+            warn_of_metrics(self.job, [], [facts])
+
+    def _run_first_batch(self, data: ValidationDataPlan) -> StepFacts:
+        self._loader = self._open_loader(data)
+        batch = read_first_batch(self.job, self._loader)
+        x, y = self._make_scorer().begin_batch(0, batch)
+        with add_data_hint(self.sample.schema):
+            self._first = FirstBatch(self.job, self.state, replace(batch, x=x, y=y))
+        return self._first.facts
+
+    def _make_scorer(self) -> Scorer:
+        seed = derive_seed(self.job.seed, SeedPurpose.VALIDATION)
+        return Scorer(self._module, self.job.loss, self.job.metrics, seed)
+
+    def _open_loader(self, data: ValidationDataPlan) -> BatchLoader:
+        return data.open_loader(parameter_dtype(self._module), is_shared=len(self.ranks) > 1)
+
+    def _open_channel(self, rank: int) -> BlobChannel:
+        return BlobChannel(self.transport, self.transport.peers[rank], tag=tags.EVALUATION)
+
+    async def _lead(self, data: ValidationDataPlan) -> dict[str, float] | None:
+        helpers = [self._open_channel(rank) for rank in self.ranks[1:]]
+        results = None
+        fault = None
+        try:
+            with torch.no_grad(), EndForks():
+                results = await self._score(data, helpers)
+        except Exception as error:
+            fault = error
+        for channel in helpers:
+            with suppress(PeerLost):
+                await channel.send(b"", Kind.STOP)
+        await raise_on_all(self.transport, fault)
+        return results
+
+    async def _score(self, data: ValidationDataPlan, helpers: Sequence[BlobChannel]) -> dict[str, float]:
+        scorer = self._make_scorer()
+        done = 0
+        if self._first:
+            self._first.add_to(scorer.evaluation)
+            self._first = None  # which frees its outputs
+            done = 1
+        shared = SharedEvaluation(scorer, self._loader or self._open_loader(data), data.batches, helpers)
+        results = await shared.run(done)
+        if shared.obstacle:
+            LOG.info("rank 0 evaluates alone, since %s", shared.obstacle)
+        return results
+
+    async def _help(self, data: ValidationDataPlan) -> None:
+        channel = self._open_channel(0)
+        open_loader = cache(partial(self._open_loader, data))
+        scorer = self._make_scorer()
+        if self._has_step:  # no trial has shown which weights it writes to
+            scorer.watch_next = self.state.watching
+        while request := await channel.receive_all():
+            with torch.no_grad():
+                answer, kind = answer_request(request, scorer, open_loader)
+            await channel.send(answer, kind)
+
+
+def read_first_batch(job: Job, loader: BatchLoader) -> Batch:
+    """Begin a pass over the data. Raises DataError if it is empty."""
+    batch = next(loader.iter_batches(1, 0, 1), None)
+    if batch is None:
+        flag = job.config.scored_set.flag
+        raise DataError(f"{flag}: there is no sample to evaluate: give data that can be read several times")
+    return batch

@@ -1,0 +1,160 @@
+"""Plans the batches of the data that are validated or tested."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from functools import partial
+from typing import NoReturn
+
+from nnlo.comm.agreement import all_gather_object, run_on_all
+from nnlo.comm.base import Transport
+from nnlo.data.base import Data
+from nnlo.data.datasets.loader import DatasetLoader, make_evaluation_order
+from nnlo.data.datasets.wrappers import DatasetData
+from nnlo.data.index import SampleIndex
+from nnlo.data.loader import IndexedLoader
+from nnlo.data.order.shuffle import SequentialOrder
+from nnlo.data.partition import select_classes
+from nnlo.data.plan import ProbeBatch, ValidationDataPlan
+from nnlo.errors import DataError, OptionsError
+from nnlo.io_errors import raise_if_io_error, suppress_bad_file
+from nnlo.logs import LOG
+from nnlo.manager.data_probe import (
+    choose_reading,
+    count_dataset,
+    count_files,
+    read_first_rows,
+    read_on_all,
+)
+from nnlo.manager.data_setup import (
+    copy_for_worker,
+    count_buffer_capacity,
+    count_least_window,
+    require_full_batch,
+    require_samples,
+)
+from nnlo.manager.setup.generator_setup import plan_generator_validation
+from nnlo.released.val_batches import enlarge_val_batch
+from nnlo.runtime.rng import has_random_draws
+from nnlo.training.job import Job
+from nnlo.training.seeds import SeedPurpose, derive_seed
+
+#: A worker that takes pieces of a validation reads about this many bytes at a time.
+_PIECE_BYTES = 4 << 20
+
+
+async def plan_validation_data(
+    transport: Transport, job: Job, held_out: SampleIndex | None, train_sample: ProbeBatch | None = None
+) -> ValidationDataPlan | None:
+    """The validation data; None if there are none. Raises the same DataError on every rank.
+
+    Args:
+        transport: All ranks of the job.
+        job: The job, with its files.
+        held_out: The samples that a split has left for validation.
+        train_sample: A few training samples; validation files must match their schema if one class reads both.
+    """
+    flag = job.config.scored_set.flag
+    data = _copy_reader(job)
+    if data.makes_batches:
+        if not job.val_files and job.val_data is job.data:
+            return None
+        return await plan_generator_validation(transport, job, data)
+    if isinstance(data, DatasetData):
+        if job.val_files:
+            raise OptionsError(f"{flag} names files, and the data are a dataset: give a dataset to validate on instead")
+        if held_out is None and job.val_data is job.data:
+            return None
+        data.drop_last = data.drop_last and held_out is None
+        if data.sampler:
+            if job.config.data_loading.classes is not None:
+                raise OptionsError(f"--classes and the {data.sampler.name} both choose what to validate on: drop one")
+            data.sampler.start(derive_seed(job.split_seed, SeedPurpose.SPLIT), 1)
+        index = held_out or await count_dataset(transport, data, flag)
+        if job.config.data_loading.classes is not None and held_out is None:
+            index = await read_on_all(transport, partial(select_classes, data, index, job.config.data_loading.classes))
+        return await read_on_all(transport, partial(_plan_dataset_validation, job, data, index))
+    if not job.val_files and held_out is None:
+        if job.val_data is not job.data:
+            fault = f"the {type(data).__name__} reads files, and there are none"
+            raise OptionsError(f"{job.config.scored_set.argument}: {fault}: give a val_list, or call set_file_names()")
+        return None
+    if held_out is not None:
+        return await _plan_validation_files(transport, job, held_out, train_sample)
+    try:
+        return await _plan_validation_files(transport, job, None, train_sample)
+    except DataError as error:
+        return await _plan_on_rank_zero(transport, job, train_sample, error)
+
+
+def _copy_reader(job: Job) -> Data:
+    """A copy of the job's reader that goes through all files, in batches of `val_batch` if that is given."""
+    data = copy_for_worker(job.val_data, 0, 1, job.val_files)
+    data.batch_size = job.config.data.val_batch or data.batch_size
+    return data
+
+
+def _plan_dataset_validation(job: Job, data: DatasetData, index: SampleIndex) -> ValidationDataPlan:
+    order = make_evaluation_order(data, index, derive_seed(job.split_seed, SeedPurpose.SPLIT))
+    require_full_batch(data, order.batches, job.config.scored_set.flag)
+    reading = choose_reading(job, data)
+    sample = read_first_rows(data, index, reading=reading)
+    may_draw = has_random_draws(partial(data.read_batch, order.rows(0, 0)))
+    if reading and not (may_draw or data.processes.count):  # a thread reads it, beside the training
+        reading = replace(reading, is_seeded=False)
+    make_loader = partial(DatasetLoader, data, order, may_draw=may_draw, reading=reading)
+    return ValidationDataPlan(order.samples, make_loader, sample, order.batches)
+
+
+async def _plan_on_rank_zero(
+    transport: Transport, job: Job, train_sample: ProbeBatch | None, error: DataError
+) -> ValidationDataPlan:
+    """The plan for validation files that only rank 0 can read. If it cannot either, all ranks raise `error`."""
+
+    def refuse(_: object) -> NoReturn:
+        raise error
+
+    plan = None
+    colour = None if transport.rank else 0
+    if alone := await transport.split(colour):
+        with suppress_bad_file(job.config.scored_set.flag):
+            plan = await _plan_validation_files(alone, job, None, train_sample)
+    samples = (await all_gather_object(transport, plan and plan.samples))[0]
+    if samples is None:
+        raise error
+    if plan is None:
+        return ValidationDataPlan(samples, refuse)
+    LOG.info("rank 0 validates alone, since not all ranks can read its files (%s)", error)
+    return ValidationDataPlan(samples, plan.make_loader)
+
+
+async def _plan_validation_files(
+    transport: Transport, job: Job, held_out: SampleIndex | None, train_sample: ProbeBatch | None
+) -> ValidationDataPlan:
+    flag = job.config.scored_set.flag
+    data = _copy_reader(job)
+    data.schema = None
+    if train_sample and type(job.val_data) is type(job.data):
+        data.adopt_schema(train_sample.schema)
+    index = held_out or await count_files(transport, data, job.val_files, flag)
+    if job.config.data_loading.classes is not None and held_out is None and index.samples:
+        index = await run_on_all(transport, partial(select_classes, data, index, job.config.data_loading.classes))
+    sample = await run_on_all(transport, partial(_read_validation_sample, data, index, flag))
+    batch = data.batch_size
+    if job.enlarges_val_batches and job.config.data.val_batch is None:
+        batch = enlarge_val_batch(batch, sample.bytes_per_sample)
+    least = await run_on_all(transport, partial(count_least_window, data, index, sample))
+    capacity = max(least, count_buffer_capacity(data, index, sample))
+    piece_capacity = capacity if data.whole_files else max(least, _PIECE_BYTES // max(1, sample.bytes_per_sample))
+    order = SequentialOrder.of(index.samples, batch, capacity)
+    make_piece_loader = partial(IndexedLoader, data, index, SequentialOrder.of(index.samples, batch, piece_capacity))
+    make_loader = partial(IndexedLoader, data, index, order)
+    return ValidationDataPlan(index.samples, make_loader, sample, order.batches, make_piece_loader)
+
+
+def _read_validation_sample(data: Data, index: SampleIndex, flag: str) -> ProbeBatch:
+    try:
+        return read_first_rows(data, require_samples(index, 1, flag))
+    except OSError as error:  # of a user's class, on another rank than that which has inspected the file
+        raise_if_io_error(flag, error)
+        raise DataError(f"{flag}: {error}") from error

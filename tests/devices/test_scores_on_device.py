@@ -1,0 +1,12 @@
+"""Three ranks with devices share their scoring."""
+
+import pytest
+
+from tests.support.device_jobs import launch_on_devices
+
+
+@pytest.mark.slow
+@pytest.mark.standin
+def test_an_evaluation_has_the_scores_of_the_cpu_and_copies_no_weights():
+    result = launch_on_devices(3, "-m", "mpi4py", "-m", "tests.support.device_scores")
+    assert result.code == 0, result

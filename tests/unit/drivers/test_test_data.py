@@ -1,0 +1,101 @@
+"""A test set has its own names in a file, and gets its class weights from the training."""
+
+import json
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+import torch.nn.functional as F
+
+import nnlo
+from nnlo.drivers import OptimizationDriver, TrainingDriver
+from nnlo.errors import DataError
+from tests.support.driving import write_h5
+from tests.support.scored import X, Y, build
+
+ROWS = {"train": slice(40), "val": slice(40, 60), "test": slice(60, None)}
+COMMON = ["--model", "net.py", "--trial-name", "t", "--overwrite", "--epochs", "1", "--train-data", "all.h5"]
+COMMON += ["--features-name", "x_train", "--labels-name", "y_train"]
+VALIDATION = ["--val-features-name", "x_val", "--val-labels-name", "y_val"]
+TEST = ["--test-features-name", "x_test", "--test-labels-name", "y_test"]
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("net.py").write_text("from tests.support.scored import build as get_model")
+    features = {f"x_{name}": X[rows].numpy() for name, rows in ROWS.items()}
+    labels = {f"y_{name}": Y[rows].numpy() for name, rows in ROWS.items()}
+    write_h5("all.h5", **features, **labels, x_nan=np.full((30, 5), np.nan, "f4"), x_narrow=np.ones((30, 2), "f4"))
+
+
+def read(path):
+    return json.loads(Path(path).read_text())
+
+
+def score_plainly(path, balanced_by=None):
+    model = build()
+    model.load_state_dict(torch.load(path))
+    weights = balanced_by and 1 / Y[ROWS[balanced_by]].bincount()
+    return pytest.approx(F.cross_entropy(model(X[ROWS["test"]]), Y[ROWS["test"]], weights).item(), rel=1e-5)
+
+
+@pytest.mark.parametrize("files", [[], ["--test-data", "all.h5"]])
+def test_three_sets_in_one_file(files, capsys):
+    flags = [*COMMON, *VALIDATION, *TEST, *files]
+    TrainingDriver.train(flags)
+    TrainingDriver.train([*flags, "--evaluate", "net_t_weights.pt", "--output", "."])
+    expected = score_plainly("net_t_weights.pt")
+    assert read("net_t_history.json")["test"]["loss"] == expected
+    assert read("net_t_evaluation.json")["test_loss"] == expected
+    assert "warning" not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("flags", "words"),
+    [
+        (VALIDATION, "scores the validation rows"),
+        ([], "scores the training rows"),
+        (["--test-features-name", "x_train"], "by --test-features-name and --test-labels-name"),
+    ],
+)
+def test_rows_that_are_not_held_out_get_a_warning(flags, words, capsys):
+    for further in ([], ["--evaluate", "net_t_weights.pt"]):
+        TrainingDriver.train([*COMMON, *flags, "--test-data", "all.h5", *further])
+        assert capsys.readouterr().err.count(words) == 1
+
+
+@pytest.mark.parametrize(("name", "words"), [("x_tset", "--test-features-name"), ("x_narrow", "--test-data")])
+def test_a_wrong_dataset_is_refused_before_the_training(name, words):
+    with pytest.raises(DataError, match=words):
+        TrainingDriver.train([*COMMON, *VALIDATION, *TEST[2:], "--test-features-name", name])
+    assert not list(Path().glob("net_t_*"))
+
+
+def test_check_data_reads_the_test_set(capsys):
+    TrainingDriver.train([*COMMON, *TEST, "--check-data"])
+    assert "--test-data: 30 samples" in capsys.readouterr().out
+    with pytest.raises(DataError, match="--check-data"):
+        TrainingDriver.train([*COMMON, *TEST[2:], "--test-features-name", "x_nan", "--check-data"])
+
+
+def test_a_training_and_a_search_hand_their_class_weights_to_the_test(capsys):
+    flags = [*COMMON, *VALIDATION, *TEST, "--class-weights", "balanced"]
+    TrainingDriver.train(flags)
+    assert read("net_t_history.json")["test"]["loss"] == score_plainly("net_t_weights.pt", "train")
+    Path("space.json").write_text('{"lr": {"low": 0.05, "high": 0.1}}')
+    OptimizationDriver.search([*flags, "--search-space", "space.json", "--num-iterations", "1"])
+    assert read("net_t_search/best_test.json")["test"]["loss"] == score_plainly("net_t_search/best_weights.pt", "train")
+    assert "count the labels" not in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("counted", ["train", "test"])
+def test_evaluate_takes_the_class_weights_of_fit_or_says_whose_labels_it_counts(counted, caplog):
+    model = build()
+    if counted == "train":
+        nnlo.fit(model, (X[:40], Y[:40]), class_weights="balanced", epochs=1)
+    torch.save(model.state_dict(), "model.pt")
+    scores = nnlo.evaluate(model, (X[60:], Y[60:]), class_weights="balanced")
+    assert scores["loss"] == score_plainly("model.pt", counted)
+    assert ("count the labels of `data`" in caplog.text) == (counted == "test")

@@ -1,0 +1,75 @@
+"""What `nnlo.evaluate` holds, and the sizes of the batches that are scored."""
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import nn
+from torch.profiler import profile
+from torch.utils.data import DataLoader, TensorDataset
+
+import nnlo
+from nnlo.errors import OptionsError
+from tests.support.scored import X, Y, build, contrastive, score_plainly
+
+
+def step(model, batch):
+    output = model(batch[0])
+    return {"loss": F.cross_entropy(output, batch[1]), "output": output, "labels": batch[1]}
+
+
+@pytest.mark.parametrize("options", [{}, {"step": step}, {"class_weights": "balanced"}])
+def test_the_weights_are_not_copied(options):
+    model = nn.Sequential(nn.Linear(5, 250), *(nn.Linear(250, 250) for _ in range(60)), nn.Linear(250, 3))
+    with profile(profile_memory=True) as recorded:
+        nnlo.evaluate(model, (X[:4], Y[:4]), **options)
+    allocated = sum(max(0, event.self_cpu_memory_usage) for event in recorded.events())
+    assert 0 < allocated < 0.3 * sum(parameter.nbytes for parameter in model.parameters())
+
+
+@pytest.mark.filterwarnings("ignore:The PyTorch API of nested tensors")
+def test_watching_the_first_batch_leaves_a_transformer_its_fast_path():
+    class Encoder(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.layers = nn.TransformerEncoder(nn.TransformerEncoderLayer(4, 2, 8, batch_first=True), 1)
+
+        def forward(self, x):
+            padding = (torch.arange(5) > 2).expand(len(x), 5)
+            return self.layers(x[..., None] * torch.arange(4), src_key_padding_mask=padding).mean(1)
+
+    model = Encoder().eval()
+    with torch.no_grad():
+        expected = step(model, (X, Y))["loss"].item()
+    assert nnlo.evaluate(model, (X, Y), step=step, metrics=["acc"])["loss"] == pytest.approx(expected)
+
+
+def test_batch_all_gives_the_loss_all_samples():
+    x = X.repeat(4, 1)
+    y = Y.repeat(4)
+    expected = contrastive(build()(x), y).item()
+    assert nnlo.evaluate(build(), (x, y), loss=contrastive, batch="all")["loss"] == pytest.approx(expected)
+
+
+def test_val_batch_applies_to_a_split():
+    def count(model, batch):
+        return torch.tensor(float(len(batch[1])))
+
+    history = nnlo.fit(build(), (X, Y), train_split=0.5, val_batch=9, validation_step=count, epochs=1)
+    assert history["epochs"][0]["val_loss"] == 9
+
+
+def test_val_batch_is_refused_for_batches_that_come_ready_made():
+    loader = DataLoader(TensorDataset(X, Y), batch_sampler=[[0, 1], [2]])
+    with pytest.raises(OptionsError, match="`val_batch` has no effect"):
+        nnlo.fit(build(), (X, Y), loader, val_batch=9)
+
+
+def test_val_batch_is_an_option_of_a_search_unless_build_takes_it():
+    def build_with(val_batch):
+        assert val_batch == 9
+        return build()
+
+    for function, size in ((build, 9), (build_with, 30)):
+        options = {"loss": contrastive, "batch": 30, "val_batch": 9, "epochs": 1, "num_iterations": 1}
+        result = nnlo.search(function, {"lr": [0.0, 1e-12]}, (X, Y), (X, Y), **options)
+        assert result.best_value == pytest.approx(score_plainly("contrastive", size))
