@@ -1,7 +1,8 @@
 """How many files and datasets a reader keeps open.
 
-Opening a file is slow on a parallel file system, and an open file costs little but a descriptor. An open dataset costs
-its chunk cache, and is quick to open again.
+Opening a file is slow on a parallel file system, and an open file costs only a descriptor and half a MiB once its
+metadata cache, which holds the chunk indexes, is emptied. An open dataset costs its chunk cache, and is quick to open
+again.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import math
 import resource
 from collections.abc import Collection, Iterable
+from contextlib import suppress
 
 import h5py
 
@@ -18,11 +20,22 @@ LEAST_OPEN_FILES = 4
 OPEN_FILES = 128
 #: The same for all readers of a process together, such as those of virtual ranks.
 _FILES_IN_PROCESS = 512
-#: The most bytes in the chunk caches of a reader's open datasets.
-CACHE_BYTES = 64 << 20
+#: The most bytes that a reader's open files take, with their chunk caches and metadata caches.
+CACHE_BYTES = 80 << 20
+#: The most bytes in its metadata caches, which is enough for the indexes of 20,000 chunks.
+METADATA_BYTES = 8 << 20
+#: What an open file takes with empty caches.
+_FILE_BYTES = 524 << 10
+#: HDF5 counts metadata by their size in the file. A node of a chunk index has 2 KiB or more there, and 20 in memory.
+_METADATA_EXPANSION = 10
+#: The smallest metadata cache that HDF5 accepts.
+_LEAST_METADATA_BYTES = 1024
 #: The size of a dataset's chunk cache in HDF5 2.0. Earlier versions have 1 MiB.
 _DATASET_CACHE_BYTES = 8 << 20
 _CACHE_TABLE_BYTES = 64 << 10
+#: The most chunks in a chunk cache, and the bytes that HDF5 needs to keep track of each.
+_CACHE_SLOTS = 8191
+_CACHE_ENTRY_BYTES = 400
 
 
 def can_open_another(own_files: int) -> bool:
@@ -45,9 +58,46 @@ def count_cache_bytes(handle: h5py.File, datasets: Iterable[h5py.Dataset]) -> in
         elif dataset.chunks:
             chunk_bytes = math.prod(dataset.chunks) * dataset.dtype.itemsize
             nbytes += min(dataset.nbytes + chunk_bytes + _CACHE_TABLE_BYTES, _DATASET_CACHE_BYTES)
+            chunks = min(dataset.nbytes, _DATASET_CACHE_BYTES) // chunk_bytes
+            nbytes += min(chunks, _CACHE_SLOTS) * _CACHE_ENTRY_BYTES
     return nbytes
 
 
-def are_caches_too_large(bytes_by_file: Collection[int]) -> bool:
-    """Whether a reader has to close the datasets of a file."""
-    return len(bytes_by_file) > LEAST_OPEN_FILES and sum(bytes_by_file) > CACHE_BYTES
+def list_file_ids(handle: h5py.File, datasets: Iterable[h5py.Dataset]) -> list[h5py.h5f.FileID]:
+    """A file, and the files that its datasets keep open because they are links. Empty if the file is closed."""
+    if not handle:
+        return []
+    by_file = {dataset.id.fileno: dataset for dataset in datasets if dataset}
+    by_file.pop(handle.id.fileno, None)
+    return [handle.id, *(h5py.h5i.get_file_id(dataset.id) for dataset in by_file.values())]
+
+
+def count_metadata_bytes(file: h5py.h5f.FileID) -> int:
+    """The most bytes of memory that the present contents of a file's metadata cache take."""
+    _, _, stored_bytes, _ = file.get_mdc_size()
+    return int(stored_bytes) * _METADATA_EXPANSION
+
+
+def empty_metadata_cache(file: h5py.h5f.FileID) -> None:
+    """Free the chunk indexes of a file, which HDF5 keeps even after their datasets are closed."""
+    usual = file.get_mdc_config()
+    usual.set_initial_size = True
+    least = file.get_mdc_config()
+    least.set_initial_size = True
+    least.initial_size = _LEAST_METADATA_BYTES
+    least.min_size = _LEAST_METADATA_BYTES
+    file.set_mdc_config(least)
+    with suppress(OSError, RuntimeError):  # the next read of this file deals with an I/O error
+        h5py.h5a.exists(file, b"any")  # HDF5 shrinks the cache only when it next looks something up
+    file.set_mdc_config(usual)
+
+
+def is_metadata_too_large(metadata_by_file: Collection[int]) -> bool:
+    """Whether a reader has to empty the metadata cache of a file."""
+    return sum(metadata_by_file) > METADATA_BYTES
+
+
+def are_caches_too_large(files: int, chunks_by_file: Collection[int], metadata_by_file: Collection[int]) -> bool:
+    """Whether a reader with so many open files has to close the datasets of one."""
+    nbytes = files * _FILE_BYTES + sum(chunks_by_file) + sum(metadata_by_file)
+    return len(chunks_by_file) > LEAST_OPEN_FILES and nbytes > CACHE_BYTES

@@ -17,6 +17,7 @@ import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data import buffer
 from nnlo.data.hdf5 import files as hdf5_files
+from nnlo.data.hdf5 import limits
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import IndexedLoader
 from nnlo.data.order.aligned_shuffle import AlignedShuffle
@@ -249,6 +250,53 @@ def test_a_long_list_stays_within_the_descriptors_and_the_chunk_caches(tmp_path,
             reader.read_rows(file, 0, 1)
     assert count_open(h5py.h5f.OBJ_FILE) <= earlier_files + 20
     assert count_open(h5py.h5f.OBJ_DATASET) <= earlier_datasets + 2 * 4 * 2, "each reader keeps those of four files"
+
+
+@pytest.mark.parametrize("is_linked", [False, True])
+def test_chunk_indexes_stay_within_their_limit(is_linked, tmp_path, monkeypatch):
+    monkeypatch.setattr(limits, "METADATA_BYTES", 1 << 20)
+    features = np.arange(1000, dtype="f4")
+    reader = nnlo.H5Data(1)
+    sources = [str(tmp_path / f"{number}.h5") for number in range(6)]
+    for source in sources:
+        with h5py.File(source, "w") as file:
+            file.create_dataset("features", data=features, chunks=(1,))
+            file["labels"] = features
+        with h5py.File(f"{source}.link", "w") as file:
+            file["features"] = h5py.ExternalLink(source, "features")
+            file["labels"] = features
+    for source in sources * 2:
+        x, _ = reader.read_rows(f"{source}.link" if is_linked else source, 0, None)
+        assert np.array_equal(x, features)
+    entries = 0
+    for source in sources:
+        with hdf5_files.open_file(source) as file:  # shares the caches of the reader's handle
+            capacity, _, _, count = file.id.get_mdc_size()
+        entries += count
+        assert capacity == 2 << 20, "an emptied cache can fill again"
+    assert 20 < entries < 80, "the index of a file has 19 nodes of 20 KiB, so two fit"
+
+
+def test_open_files_leave_less_room_for_chunk_caches():
+    chunk_caches = [8 << 20] * 8
+    assert not limits.are_caches_too_large(8, chunk_caches, [limits.METADATA_BYTES])
+    assert limits.are_caches_too_large(128, chunk_caches, [])
+    assert not limits.are_caches_too_large(128, [0] * 128, [limits.METADATA_BYTES]), "contiguous datasets stay open"
+
+
+@pytest.mark.parametrize("method", ["describe_file", "chunk_rows"])
+def test_a_look_at_the_layout_leaves_no_chunk_cache(method, tmp_path):
+    [file] = write_files(tmp_path, [10], chunk_rows=10)
+    reader = nnlo.H5Data(1)
+    getattr(reader, method)(file)
+    with hdf5_files.open_file(file) as handle:
+        assert h5py.h5f.get_obj_count(handle.id, h5py.h5f.OBJ_DATASET) == 0
+
+
+def test_small_chunks_count_with_their_bookkeeping(tmp_path):
+    with h5py.File(tmp_path / "a.h5", "w") as file:
+        dataset = file.create_dataset("features", (4000,), "f4", chunks=(1,))
+        assert limits.count_cache_bytes(file, [dataset]) > 1500 << 10, "as HDF5 2.0 allocates for these 16 kB"
 
 
 def test_the_aligned_order_stays():
