@@ -41,7 +41,7 @@ def join_shards(source: LoaderSource, dtype: torch.dtype, predicts: bool, allows
     # The run draws its order from the loader's generator, so the copy gets none.
     make_copy = partial(copy_loader, original, generator=None, persistent_workers=False, **samplers)
     source.joins += 1
-    stream = _Batches(make_copy(dtype if source.key == FIRST else None), seed=source.joins)
+    stream = _Batches(make_copy(dtype=dtype if source.key == FIRST else None), seed=source.joins)
     batches = _BatchData(stream) if predicts else stream
     if sharding.kind is Sharding.BY_GROUP:
         _report_own_shard(allows_shard)
@@ -55,7 +55,7 @@ def join_shards(source: LoaderSource, dtype: torch.dtype, predicts: bool, allows
             "one rank reads the stream of this prepared loader, and misses samples if it shards itself by "
             "torch.distributed: give a loader of all samples, or else set shards_itself = False in its dataset"
         )
-    loader = make_copy(None)
+    loader = make_copy(dtype=None)
     if not is_plain(loader) or (predicts and find_rows(loader) is None):
         return batches
     loader.worker_init_fn = original.worker_init_fn  # without one, a prediction needs no loader processes
