@@ -191,6 +191,17 @@ class Job:
         return self.config.ranks.split_batches or self.needs_all_samples
 
     @property
+    def shares_validation(self) -> bool:
+        """Whether all ranks are to validate and test together: if the user says so, or else with split batches.
+
+        A step of the user's may collect its results, so it gets all batches on rank 0 by default.
+        """
+        ranks = self.config.ranks
+        if ranks.share_validation is not None:
+            return ranks.share_validation
+        return ranks.split_batches and self.given_loss.step.function(validates=True) is None
+
+    @property
     def needs_all_samples(self) -> bool:
         """Whether each step takes all samples, and its loss needs them as one batch."""
         return self.data.is_full_batch and (self.loss_rule.gathers or self.loss_rule.calls_gather)
