@@ -18,6 +18,8 @@ from unittest.mock import patch
 from helpers.launch import ranks_of
 from helpers.quick import parse_with_quick
 
+from nnlo.roles.validation import sharing
+
 RANKS = 3
 VALIDATION_FACTOR = 10
 MODES = ("downpour", "allreduce")
@@ -32,7 +34,6 @@ def measure(options: argparse.Namespace, comm: Any = None) -> dict[str, Any]:
 
     import nnlo
     from nnlo.models.mnist import get_model
-    from nnlo.roles.validation import pieces
 
     torch.manual_seed(0)
     sizes = (options.samples, VALIDATION_FACTOR * options.samples)
@@ -42,7 +43,7 @@ def measure(options: argparse.Namespace, comm: Any = None) -> dict[str, Any]:
     def train(mode: str, shares: bool) -> Any:
         torch.manual_seed(0)
         model = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(1, 10)) if options.virtual else get_model()
-        with patch.object(pieces, "MIN_BATCHES", pieces.MIN_BATCHES if shares else sys.maxsize):
+        with patch.object(sharing, "MIN_BATCHES", sharing.MIN_BATCHES if shares else sys.maxsize):
             settings = {"loss": "categorical_crossentropy", "batch": 100, "epochs": options.epochs, "mode": mode}
             return nnlo.fit(model, *data, comm=comm, verbose=False, **settings)
 

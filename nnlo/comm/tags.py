@@ -27,7 +27,7 @@ ESTIMATES = 22
 VALIDATION = 40
 #: The weights for these pieces.
 VALIDATION_WEIGHTS = 41
-#: In an evaluation without a training, batches from rank 0 to another rank, and scores back.
+#: In a pass that all ranks share, requests from rank 0 to another rank, and scores back.
 EVALUATION = 42
 #: A sync point, from rank 0 to the workers of a custom loop.
 SYNC_POINTS = 50

@@ -58,19 +58,21 @@ def unpack_score(tree: Tree, device: torch.device = HOST) -> BatchScore:
     return BatchScore(result, weight, sums.to(device), weighted_outputs)
 
 
-def pack(value: Any) -> bytes:
-    """Pickle a value, whose tensors may be on a device. Raises CannotShare."""
+def pack(value: Any, device: torch.device | None = None) -> bytes:
+    """Pickle a value. Its tensors on a GPU or on `device` will go to the receiver's device. Raises CannotShare."""
     file = io.BytesIO()
-    pickler = _HostPickler(file)
+    pickler = _HostPickler(file, device)
     try:
         pickler.dump(value)
         return pickle.dumps([file.getvalue(), pickler.tensors and save_to_bytes(pickler.tensors)])
     except Exception as error:
-        raise CannotShare(f"a batch or an output cannot be pickled ({describe_error(error)})") from error
+        raise CannotShare(
+            f"a batch or an output cannot be pickled ({describe_error(error)}): use plain tensors"
+        ) from error
 
 
 def unpack(message: bytes, device: torch.device = HOST) -> Any:
-    """The value that `pack` has got. Tensors that were on the sender's device are now on `device`."""
+    """The value that `pack` has got, for a rank that computes on `device`."""
     outline, saved = pickle.loads(message)
     tensors = torch.load(io.BytesIO(saved), weights_only=False) if saved else []
     return _DeviceUnpickler(io.BytesIO(outline), tensors, device).load()
@@ -79,15 +81,17 @@ def unpack(message: bytes, device: torch.device = HOST) -> Any:
 class _HostPickler(pickle.Pickler):
     """Puts the tensors aside as copies on the CPU. A view would be pickled with all of its base."""
 
-    def __init__(self, file: io.BytesIO) -> None:
+    def __init__(self, file: io.BytesIO, device: torch.device | None) -> None:
         super().__init__(file)
+        self._device = device
         self.tensors: list[Tensor] = []
 
     def persistent_id(self, value: Any) -> tuple[int, bool, bool] | None:
         if not isinstance(value, Tensor):
             return None
         self.tensors.append(value.detach().to("cpu", copy=True))
-        return len(self.tensors) - 1, value.is_cpu, value.requires_grad
+        stays_on_cpu = value.is_cpu and self._device != HOST
+        return len(self.tensors) - 1, stays_on_cpu, value.requires_grad
 
 
 class _DeviceUnpickler(pickle.Unpickler):
@@ -99,5 +103,5 @@ class _DeviceUnpickler(pickle.Unpickler):
         self._device = device
 
     def persistent_load(self, key: tuple[int, bool, bool]) -> Tensor:
-        number, is_cpu, requires_grad = key
-        return self._tensors[number].to(HOST if is_cpu else self._device).requires_grad_(requires_grad)
+        number, stays_on_cpu, requires_grad = key
+        return self._tensors[number].to(HOST if stays_on_cpu else self._device).requires_grad_(requires_grad)

@@ -18,6 +18,8 @@ from contextlib import suppress
 from itertools import chain, islice
 from typing import NamedTuple
 
+import torch
+
 from nnlo.comm.messages import Kind
 from nnlo.data.loader import Batch, BatchLoader
 from nnlo.errors import PeerLost, describe_error
@@ -44,8 +46,8 @@ SHORT_RUN = 2
 #: The batches of a run if rank 0 sends them.
 SENT_RUN = 4
 
-STATEFUL = "the model keeps a state from one batch to the next"
-NOT_ADDITIVE = "the state of a Keras metric is no sum"
+STATEFUL = "the model keeps a state from one batch to the next: store nothing in it in eval mode"
+NOT_ADDITIVE = "the state of a Keras metric is no sum: keep only totals in its variables"
 
 
 class RunRequest(NamedTuple):
@@ -168,6 +170,21 @@ class SharedEvaluation:
         del self._read_ahead[: len(run)]
 
 
+async def dismiss_helpers(helpers: Iterable[BlobChannel]) -> None:
+    """On rank 0, end `serve_requests` on the helpers."""
+    for channel in helpers:
+        with suppress(PeerLost):
+            await channel.send(b"", Kind.STOP)
+
+
+async def serve_requests(channel: BlobChannel, scorer: Scorer, open_loader: Callable[[], BatchLoader]) -> None:
+    """A helper's part in a pass. The caller sets eval mode, and restores the random generators."""
+    while request := await channel.receive_all():
+        with torch.no_grad():
+            answer, kind = answer_request(request, scorer, open_loader)
+        await channel.send(answer, kind)
+
+
 def answer_request(message: bytes, scorer: Scorer, open_loader: Callable[[], BatchLoader]) -> tuple[bytes, Kind]:
     """On a helper, score the run that `message` asks for; returns the answer and its kind."""
     scores: list[BatchScore] = []
@@ -179,7 +196,7 @@ def answer_request(message: bytes, scorer: Scorer, open_loader: Callable[[], Bat
             scorer.tracker.reset()
         _score_run(scorer, run, batches, lambda score: scores.append(trim_score(score, scorer.metrics)))
         tracked = scorer.tracker and scorer.tracker.read_validation()
-        return pack([list(map(pack_score, scores)), tracked]), Kind.BLOB
+        return pack([list(map(pack_score, scores)), tracked], scorer.device), Kind.BLOB
     except CannotShare as reason:
         return str(reason).encode(), Kind.STOPPED
     except Exception as error:

@@ -187,7 +187,8 @@ async def _train(
     state.controller = None  # it holds this rank's context, with its shared memory
     state.span_trace = Trace()
     if coordinator.failure is None and not job.config.is_trial:
-        announce(describe_time(history["time_spent"], job.has_server), job.config.verbose)
+        parts = [describe_time(history["time_spent"], job.has_server), coordinator.validation.ranks.describe()]
+        announce("; ".join(filter(None, parts)), job.config.verbose)
     log.log_written(files.written if files else ())
     await raise_on_all(transport, coordinator.failure or write_error)
     state.recorder = None

@@ -102,14 +102,18 @@ class LocalState:
         owner, leaf = find_owner(self._module, name)
         return leaf not in non_persistent_buffers(owner)
 
+    def find_resized(self) -> dict[str, Tensor]:
+        """The buffers that have got another shape, so that each worker has its own; caches are left out."""
+        buffers = {name: one for name, one in self._module.named_buffers() if one.shape != self._shapes.get(name)}
+        return {name: buffer for name, buffer in buffers.items() if self._is_persistent(name)}
+
     @contextmanager
     def keep_resized(self) -> Iterator[None]:
         """Afterwards, the buffers that were resized before have their values back, unless they are caches.
 
         A validation in a worker's process has no copy of them, and an observer of quantisation changes them there too.
         """
-        buffers = {name: one for name, one in self._module.named_buffers() if one.shape != self._shapes.get(name)}
-        saved = {name: buffer.clone() for name, buffer in buffers.items() if self._is_persistent(name)}
+        saved = {name: buffer.clone() for name, buffer in self.find_resized().items()}
         yield
         for name, buffer in self._module.named_buffers():
             if name in saved and buffer.shape == saved[name].shape:

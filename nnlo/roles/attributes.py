@@ -128,6 +128,8 @@ class AttributeWatcher:
     Attributes:
         changes: The plain values that hooks have set, as JSON, by path. If a value is set again, a second line has a
             serial number, so that workers, whose steps may have changed the value, set it again too.
+        revision: Grows with each change that is to be sent to the workers.
+        has_unsent_changes: Whether a hook has changed something in the model or the loss on rank 0 alone.
     """
 
     def __init__(self, job: Job, context: RankContext) -> None:
@@ -140,6 +142,8 @@ class AttributeWatcher:
         self._logs: set[str] = set()  # the loggers and caches that have been warned of
         self._unsent: tuple[str, ...] = ()  # the starts of the paths in loggers that workers lack
         self.changes: dict[str, str] = {}
+        self.revision = 0
+        self.has_unsent_changes = False
 
     def restore(self, changes: Mapping[str, str]) -> None:
         """Set the values that hooks had set before a checkpoint."""
@@ -149,6 +153,7 @@ class AttributeWatcher:
                 raise _refusal(path, "that object is None now: create it before training")
             assign_setting(owner, key, old, json.loads(_json_of(text)))
         self.changes |= changes
+        self.revision += len(changes)
         self._for_validation.adopt(dict(self.changes))
         self._last = None  # or the restored values would count as volatile
 
@@ -199,6 +204,7 @@ class AttributeWatcher:
 
     def _send(self, path: str, text: str) -> None:
         """Put a value's JSON into `changes`, with a higher serial number if the same JSON is there already."""
+        self.revision += 1
         last, _, serial = self.changes.get(path, "").partition("\n")
         self.changes[path] = f"{text}\n{int(serial or 0) + 1}" if text == last else text
 
@@ -229,6 +235,7 @@ class AttributeWatcher:
         if log not in self._logs:
             LOG.warning("a callback has changed '%s' on rank 0 alone. If training depends on it: %s", path, obstacle)
         self._logs.add(log)
+        self.has_unsent_changes |= _root_of(path) not in _DATA_ROOTS
         # Workers lack the object at `path`, so they could not follow a later change within it either.
         self._unsent = tuple({*self._unsent, f"{path}."})
 

@@ -26,7 +26,7 @@ from nnlo.roles.server.worker import Worker
 from nnlo.roles.shards.master import ShardedMaster
 from nnlo.roles.shards.server import SliceServer
 from nnlo.roles.validation.assistant import ValidationAssistant
-from nnlo.roles.validation.pieces import list_assistants
+from nnlo.roles.validation.sharing import list_assistants
 from nnlo.topology import Role
 from nnlo.training.job import Job
 

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from nnlo import Algo, Callback
 from nnlo.errors import Preempted
-from nnlo.roles.validation import pieces
+from nnlo.roles.validation import sharing
 from tests.mpi.bodies import bodies_test
 from tests.support.jobs import Rows, Run, labelled, same_bits, train
 
@@ -48,7 +48,7 @@ def body_the_bits_do_not_depend_on_who_validates(comm: MPI.Intracomm, transport,
     Slow.batches = 0
     shared = trained()
     assert sum(comm.allgather(Slow.batches)[1:]) > 8
-    with patch.object(pieces, "MIN_BATCHES", 10**9):
+    with patch.object(sharing, "MIN_BATCHES", 10**9):
         alone = trained()
     if shared and alone:
         assert same_bits(shared.state, alone.state)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from copy import copy
 from typing import Any, Protocol
@@ -159,28 +159,39 @@ class SavedState:
         """
         module = self.module
         self.save()
-        owners = [owner for owner in module.modules() if not has_lazy_tensors(owner, recurse=False)]
-        classes = [type(owner) for owner in owners]
-        values = [value for owner in owners for value in list_members(owner).values()]
-        containers = [*map(vars, owners), *(value for value in values if type(value) in (list, set, dict, OrderedDict))]
-        contents = [copy(container) for container in containers]
-        unregistered = [_SavedTensor(value) for value in values if type(value) is Tensor and not value.requires_grad]
         gradients = [(parameter, parameter.grad) for parameter in module.parameters()]
         watched = [saved for saved in self.tensors.values() if records_writes or saved.values is saved.memory]
         try:
             recording = WriteRecorder(watched) if watched else nullcontext()
-            with _eager_mode(), recording:
+            with keep_attributes(module), _eager_mode(), recording:
                 yield
         finally:
-            for container, content in zip(containers, contents, strict=True):
-                refill(container, content)
-            for owner, original in zip(owners, classes, strict=True):
-                if type(owner) is not original:  # a lazy layer with loaded weights changes its class at the first batch
-                    owner.__class__ = original
-            for saved in [*self.tensors.values(), *unregistered]:
+            for saved in self.tensors.values():
                 saved.restore(is_thorough=False)
             for parameter, gradient in gradients:
                 parameter.grad = gradient
+
+
+@contextmanager
+def keep_attributes(module: nn.Module, tensors: Iterable[Tensor] = ()) -> Iterator[None]:
+    """Afterwards, the modes and plain attributes of all submodules are as before, and so are `tensors`."""
+    owners = [owner for owner in module.modules() if not has_lazy_tensors(owner, recurse=False)]
+    classes = [type(owner) for owner in owners]
+    values = [value for owner in owners for value in list_members(owner).values()]
+    containers = [*map(vars, owners), *(value for value in values if type(value) in (list, set, dict, OrderedDict))]
+    contents = [copy(container) for container in containers]
+    unregistered = [value for value in values if type(value) is Tensor and not value.requires_grad]
+    saved_tensors = [_SavedTensor(tensor) for tensor in (*unregistered, *tensors)]
+    try:
+        yield
+    finally:
+        for container, content in zip(containers, contents, strict=True):
+            refill(container, content)
+        for owner, original in zip(owners, classes, strict=True):
+            if type(owner) is not original:  # a lazy layer with loaded weights changes its class at the first batch
+                owner.__class__ = original
+        for saved in saved_tensors:
+            saved.restore(is_thorough=False)
 
 
 @contextmanager

@@ -34,7 +34,10 @@ from nnlo.roles.peers.reporting import StatsReporter, broadcast_decision
 from nnlo.roles.peers.shares import SharePolicy
 from nnlo.roles.peers.state import MODEL_PARTS, LocalModel, RoundState
 from nnlo.roles.peers.stats import NO_FULL_REPORT, REQUESTED, SIGNALLED, RoundStats, StatsAllGather
+from nnlo.roles.plan import StepKind
 from nnlo.roles.sync_points import schedule_sync_points
+from nnlo.roles.validation.collective import ValidationHelper
+from nnlo.roles.validation.sharing import list_helpers
 from nnlo.storage.blob_channel import BlobChannel
 from nnlo.storage.checkpoint.serialize import load_algorithm_state
 from nnlo.tensors.flat import Arena
@@ -90,6 +93,10 @@ class PeerWorker(ABC):
         self._control = Control()
         self._attributes = AttributeFollower(job, context)
         self._control_receiver = ControlReceiver(transport, context.layout)
+        self._idle_wait = context.idle_wait
+        if transport.id in list_helpers(transport, job, context):
+            spare = None if context.plan.step is StepKind.MANUAL else self.model.gradient  # which may outlast a round
+            self._idle_wait = ValidationHelper(transport, job, context, self._engine.flat, spare).wait
         if job.loop:
             self._engine.follow_settings = self._follow_loop
 
@@ -341,10 +348,10 @@ class PeerWorker(ABC):
         if self._reporter:
             self.model.fill_full_report()
             await self._reporter.send_full_report(progress, finished)
-            received = await self._reporter.receive_decision(self._context.idle_wait)
+            received = await self._reporter.receive_decision(self._idle_wait)
         if received and received.has_control:
             self._control = await self._control_receiver.receive()
-        decision = await broadcast_decision(self._workers, received, self._context.idle_wait)
+        decision = await broadcast_decision(self._workers, received, self._idle_wait)
         if decision.has_control:
             self._adopt_control(await self._control_receiver.broadcast(self._workers, self._control))
         if decision.send_state:
@@ -437,7 +444,7 @@ class PeerWorker(ABC):
         return group is not None
 
     async def _await_coordinator(self) -> None:
-        await self._context.idle_wait(self.transport, [self._blobs.listen()])
+        await self._idle_wait(self.transport, [self._blobs.listen()])
 
     def _replica_state(self) -> ReplicaState:
         progress = self.progress

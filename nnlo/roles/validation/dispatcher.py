@@ -53,6 +53,10 @@ class PieceDispatcher:
         workers: Those that may be asked, and wait for `dismiss` at the end.
         batches: The number of validation batches.
         layout: The model's layout.
+
+    Attributes:
+        assisting: The workers that have sent scores for the last validation.
+        fault: Why a worker is not asked again; empty if all are.
     """
 
     def __init__(self, transport: Transport, workers: Sequence[int], batches: int, layout: Layout) -> None:
@@ -68,10 +72,13 @@ class PieceDispatcher:
         self._is_sharing = False
         self._weights: Arena | None = None
         self._sends: list[SendRequest] = []
+        self.assisting: set[int] = set()
+        self.fault = ""
 
     def begin(self, can_share: bool) -> bool:
         """Begin a validation; returns whether its passes are to come from `begin_pass`."""
         self._pass = None
+        self.assisting.clear()
         self._is_sharing = can_share and bool(self._usable)
         return self._is_sharing
 
@@ -164,8 +171,11 @@ class PieceDispatcher:
         fault = answer.get("fault")
         if header.version == shared.version:
             shared.scores.update(enumerate(map(unpack_score, answer.get("scores", ())), header.first))
+            if answer.get("scores"):
+                self.assisting.add(peer)
             if answer.get("digest", shared.digest) != shared.digest:
                 fault = "its results differ from those of rank 0"
         if fault:
             self._usable.remove(peer)
-            LOG.info("rank %d takes no part in validation: %s", self._transport.rank_in_job(peer), fault)
+            self.fault = f"rank {self._transport.rank_in_job(peer)} takes no part in validation: {fault}"
+            LOG.info("%s", self.fault)

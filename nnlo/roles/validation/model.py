@@ -58,9 +58,13 @@ class ValidationModel:
         adapter_of(self.module).enforce_constraints()
 
     def state_dict(self) -> dict[str, Tensor]:
+        return {"vector": self._flat.vector.cpu(), **self.read_buffers()}
+
+    def read_buffers(self) -> dict[str, Tensor]:
+        """The float buffers and the integer buffers, on the host."""
         counters = torch.zeros(self._num_counters, dtype=torch.int64, device="cpu")
         self._flat.gather(counters)
-        return {"vector": self._flat.vector.cpu(), "buffers": self._flat.buffers.cpu(), "counters": counters}
+        return {"buffers": self._flat.buffers.cpu(), "counters": counters}
 
     def load_state_dict(self, state: dict[str, Tensor]) -> None:
         self._flat.load(**state)

@@ -1,4 +1,4 @@
-"""What both ends of a shared validation agree on: who takes part, and the form in which scores travel.
+"""What both ends of a shared validation agree on: the order of the messages, and the form in which scores travel.
 
 Rank 0 and a worker take turns on a channel of their own. Rank 0 sends a REQUEST with the number of the pass as its
 `version`, a span of batches, and the room for the answer as its `samples`. The worker answers each with a BLOB: their
@@ -15,29 +15,16 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from nnlo.comm.base import Transport
 from nnlo.evaluation.messages import pack_score, trim_score
 from nnlo.model.metrics import Metric
 from nnlo.model.step import BatchScore
-from nnlo.roles.context import RankContext
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.named import compute_checksum
 from nnlo.tensors.structure import list_arrays
-from nnlo.training.job import Job
 
-#: Validations of fewer batches are never shared.
-MIN_BATCHES = 8
 #: A worker gets pieces only if it computes this batch to the same bits as rank 0. That fails with another kind of
 #: processor, or if training has changed what is not exchanged. It is not the first, which would hide a model's memory.
 CHECK_BATCH = 1
-
-
-def list_assistants(transport: Transport, job: Job, context: RankContext) -> list[int]:
-    """The workers that may be asked to validate; the same on all ranks of `transport`, the exchange group."""
-    batches = context.val_data.batches if context.val_data else 0
-    if batches < MIN_BATCHES or transport.is_one_process:
-        return []
-    return [transport.peers[rank] for rank in job.topology.exchange_group.leads]
 
 
 def compute_digest(score: BatchScore) -> str:

@@ -20,9 +20,9 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.plan import StepKind
 from nnlo.roles.sync_points import SnapshotSchedule, schedule_sync_points
-from nnlo.roles.validation.dispatcher import PieceDispatcher
 from nnlo.roles.validation.model import ValidationModel
-from nnlo.roles.validation.pieces import list_assistants
+from nnlo.roles.validation.ranks import ValidationRanks
+from nnlo.roles.validation.sharing import LOST_WORKER
 from nnlo.roles.validation.validator import Sharing, Validator
 from nnlo.runtime.accelerator import has_streams
 from nnlo.storage.checkpoint.serialize import Tree
@@ -87,6 +87,7 @@ class ValidationScheduler:
         sync_points: When sync points are due.
         model: The model that is validated.
         validates_centre: Whether the model's weights are the centre weights themselves, and no copy.
+        ranks: Chooses the ranks of each validation.
         dispatcher: Shares a validation with the workers while training waits for it.
         announced_epoch: The last epoch, from 0, for which `on_epoch_begin` was called.
         on_finished: Called once, when the validation under way has ended.
@@ -133,15 +134,15 @@ class ValidationScheduler:
             context.module, job.loss, job.metrics, val_loader, train_loader, context.turn is not None, job.seed, sample
         )
         self._shared_state = context.local_state if context.turn else None
-        workers = list_assistants(transport, job, context)
-        val_batches = context.val_data.batches if context.val_data else 0
-        self.dispatcher = PieceDispatcher(transport, workers, val_batches, context.layout)
         self.on_finished: Callable[[], None] | None = None
         allows_one_thread = context.device != HOST and not has_streams(context.device)
         self._needs_main_thread = allows_one_thread and job.config.devices.master_gpu
         if context.optimized.steps_module and job.optimizer is not None and not isinstance(transport, VirtualTransport):
             self.validator.is_exclusive = True
             self._needs_main_thread = True  # where the master's optimizer steps, with the same parameters
+        self.ranks = ValidationRanks(transport, job, context, self.validator, self.model, controller.attributes)
+        self.dispatcher = self.ranks.dispatcher
+        self._lost_workers = len(history["lost"])
         self._has_val_data = val_loader is not None
         self._validates_within_epochs = self._has_val_data and job.validate_every is not None
         self._val_samples = 0
@@ -237,7 +238,10 @@ class ValidationScheduler:
             entry = self._close_epoch(self.sync_points.epochs_closed, progress)
             self._controller.end_epoch()
         self.model.copy_from(progress.arena)
-        self._start(entry, progress.samples_done)
+        # Right after a loss, workers may be a round behind rank 0.
+        has_lost = len(self._history["lost"]) > self._lost_workers
+        self._lost_workers = len(self._history["lost"])
+        await self._start(entry, progress.samples_done, LOST_WORKER if has_lost else "")
 
     def _close_epoch(self, epoch: int, progress: TrainingProgress) -> Entry:
         entry = self._recorder.close_epoch(epoch, progress.samples_done, progress.learning_rate)
@@ -257,8 +261,14 @@ class ValidationScheduler:
             entry.update(results)
         self._publish(entry)
 
-    def _start(self, entry: Entry | None, samples: int) -> None:
-        """Start to validate `model`; `entry` is that of the epoch that ends here, if one does."""
+    async def _start(self, entry: Entry | None, samples: int, absence: str) -> None:
+        """Start to validate `model`.
+
+        Args:
+            entry: That of the epoch that ends here, if one does.
+            samples: The samples that have been trained on.
+            absence: Why the workers of a collective are not waiting with the same weights; empty if they are.
+        """
         with_training_set = entry is not None or self._validates_within_epochs
         validated_at, results = self._latest
         if entry is not None and samples == validated_at and not self._evaluates_training_set:
@@ -275,17 +285,22 @@ class ValidationScheduler:
         self.validator.locate = partial(self._locator.at, self._job.schedule_epoch(samples, self.epoch_samples))
         self.is_awaited = True  # it may run on this thread
         with self._transport.trace.span("validation wait"):
-            self._pending = PendingValidation(self._offload(with_training_set), entry, samples, seconds)
+            task = await self._begin_task(with_training_set, absence)
+            self._pending = PendingValidation(task, entry, samples, seconds)
         self.is_awaited = False
 
-    def _offload(self, with_training_set: bool) -> Task[dict[str, Any]]:
+    async def _begin_task(self, with_training_set: bool, absence: str) -> Task[dict[str, Any]]:
         validator = self.validator
         cost = self._val_samples
         if with_training_set and self._evaluates_training_set:
             cost += self.epoch_samples
         validator.copy_objects()
-        has_new_attributes = bool(self._controller.control.attributes)  # which waiting workers may not have yet
-        if self.dispatcher.begin(validator.can_share and not has_new_attributes):
+        if lead := self.ranks.choose_lead(absence):
+            began = self._transport.trace.now()
+            task = run_now(partial(validator.complete, await lead.validate(), with_training_set))
+            self._transport.trace.add("validation", began, cost)
+            return task
+        if self.ranks.call_assistants():
             sharing = Sharing(self.dispatcher.begin_pass, self.model, self.epoch_samples)
             return self._transport.offload_steps(
                 validator.evaluate_in_steps(with_training_set, sharing), "validation", cost
@@ -317,7 +332,7 @@ class ValidationScheduler:
         """Start over a validation that was deferred, if there is one."""
         if deferred is not None:
             self.model.load_state_dict(deferred["weights"])
-            self._start(deferred["entry"], deferred["samples"])
+            await self._start(deferred["entry"], deferred["samples"], "it was left over from the resumed run")
             if self._controller.awaits_validation:
                 await self.wait()
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import warnings
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from itertools import islice, takewhile
 from typing import Any, NamedTuple, Protocol
@@ -114,10 +114,9 @@ class Validator:
 
     def copy_objects(self) -> None:
         """Copy the loss and the metrics in their present state; to be called on the thread that trains with them."""
-        model = {id(part): part for part in list_parts(self._module)}
-        try:
-            self._loss, self._metrics = deep_copy(self._originals, model)
-        except Exception:  # such as an object with an open file
+        if copies := copy_objective(self._module, *self._originals):
+            self._loss, self._metrics = copies
+        else:
             self.is_exclusive = True
 
     def _probe(self, batches: Iterable[Batch]) -> None:
@@ -131,12 +130,31 @@ class Validator:
         """Whether there is anything to evaluate at a sync point."""
         return self._val_loader is not None or (with_training_set and self._train_loader is not None)
 
-    @property
-    def can_share(self) -> bool:
-        """Whether workers can compute batches: not if each takes its random numbers after those of the one before."""
-        if self._loss.step.micro_batching or self.is_exclusive or self._asks_for_progress:
-            return False
-        return device_of(self._module) == HOST
+    def find_unshared(self) -> str:
+        """What keeps assistants from computing batches, in words; "" if nothing does."""
+        causes = {
+            "micro-batches": self._loss.step.micro_batching is not None,
+            "the metrics of Keras": self._loss.step.tracker is not None,
+            "the work of a GPU": device_of(self._module) != HOST,
+            "a pass that calls get_worker_info()": self._asks_for_progress,
+            "a pass that uses the training's objects or draws random numbers": self.is_exclusive,
+        }
+        return next((cause for cause, holds in causes.items() if holds), "")
+
+    @contextmanager
+    def open_pass(self) -> Iterator[tuple[Scorer, BatchLoader, int]]:
+        """A context for a pass that the caller shares with helpers; yields a scorer, the loader and its epoch."""
+        assert self._val_loader is not None
+        self._passes += 1
+        with isolated_rng(self._seed), WorkerContext(self.locate), eval_without_grad(self._module):
+            yield Scorer(self._module, self._loss, self._metrics, self._seed), self._val_loader, self._passes
+
+    def complete(self, means: dict[str, float], with_training_set: bool) -> dict[str, Any]:
+        """As `evaluate`, given the `means` of such a pass."""
+        results: dict[str, Any] = _add_prefix(means)
+        if with_training_set and self._train_loader is not None:
+            results["training_set"] = self._run_pass(self._module, self._train_loader)
+        return results
 
     def evaluate(self, with_training_set: bool = False) -> dict[str, Any]:
         """The mean loss and metrics, with the prefix val_; those on the training samples are in "training_set"."""
@@ -166,7 +184,7 @@ class Validator:
             means = yield from shared.run(self._val_loader, self._loss, self._metrics, lambda: self.cancelled)
         else:
             means = self._run_pass(module, self._val_loader)
-        return {f"val_{name}": value for name, value in means.items()}
+        return _add_prefix(means)
 
     def _run_pass(self, module: nn.Module, loader: BatchLoader) -> dict[str, float]:
         self._passes += 1  # a new epoch, so that a user's generator starts over
@@ -175,3 +193,18 @@ class Validator:
         scorer = Scorer(module, self._loss, self._metrics, self._seed if self._draws else None)
         with randomness, WorkerContext(self.locate), eval_without_grad(module):
             return scorer.finish(wanted)
+
+
+def copy_objective(
+    module: nn.Module, loss: Loss, metrics: tuple[Metric, ...]
+) -> tuple[Loss, tuple[Metric, ...]] | None:
+    """Copies of the loss and the metrics that still refer to `module`; None if they cannot be copied."""
+    model = {id(part): part for part in list_parts(module)}
+    try:
+        return deep_copy((loss, metrics), model)
+    except Exception:  # such as an object with an open file
+        return None
+
+
+def _add_prefix(means: dict[str, float]) -> dict[str, float]:
+    return {f"val_{name}": value for name, value in means.items()}

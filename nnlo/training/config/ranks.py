@@ -64,7 +64,11 @@ class RanksArguments(Options):
         help="with --split-batches, cut the global batch into the same micro-batches on any number of ranks, so that "
         "dropout and BatchNorm give the same weights too",
     )
-    share_validation: bool | None = option(None, help="let all ranks compute the batches of --evaluate")
+    share_validation: bool | None = option(
+        None,
+        help="let all ranks share the batches of validation, --test-data and --evaluate; by default, a training with "
+        "--split-batches shares them unless it has a step of your own, which may collect its results",
+    )
     master_trains: bool = option(
         False,
         help="make rank 0 a worker too, so that N ranks are N workers; for the modes without a parameter server: "

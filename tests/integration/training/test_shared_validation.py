@@ -16,7 +16,7 @@ from nnlo import Algo, Callback
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, Preempted
-from nnlo.roles.validation import pieces
+from nnlo.roles.validation import sharing
 from nnlo.roles.validation.assistant import PieceScorer
 from tests.support.jobs import Batches, Rows, Run, cut, labelled, on_one_host, same_bits, train_here
 
@@ -46,7 +46,7 @@ def time_ratio(monkeypatch: pytest.MonkeyPatch, run: Callable[[], Run]) -> float
     """The time with sharing over that without, after checking that nothing else differs."""
     shared = run()
     with monkeypatch.context() as patch:
-        patch.setattr(pieces, "MIN_BATCHES", 10**9)
+        patch.setattr(sharing, "MIN_BATCHES", 10**9)
         alone = run()
     assert metrics_of(shared) == metrics_of(alone)
     assert same_bits(shared.state, alone.state)

@@ -1,0 +1,159 @@
+"""A validation that all workers of a collective wait for, and share by `nnlo.evaluation.rounds`.
+
+After a full report, every worker has the weights that rank 0 validates. So rank 0 invites each helper with only what
+may differ: the buffers, such as BatchNorm's statistics, and any moving average, which rank 0 alone keeps. The rounds
+follow, and a STOP. A helper then undoes all that the pass has changed, and waits for rank 0's decision as before.
+
+If a helper dies, rank 0 scores its batches. If rank 0 dies, the job ends.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import cache, partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from nnlo.adapter import adapter_of
+from nnlo.comm import tags
+from nnlo.comm.base import Transport, Waitable
+from nnlo.errors import PeerLost
+from nnlo.evaluation.rounds import SharedEvaluation, dismiss_helpers, serve_requests
+from nnlo.evaluation.scorer import Scorer
+from nnlo.model.inspect.state import LARGE, keep_attributes
+from nnlo.model.step import eval_mode
+from nnlo.roles.context import RankContext
+from nnlo.roles.validation.model import ValidationModel
+from nnlo.roles.validation.sharing import LOST_WORKER, describe_few_batches
+from nnlo.roles.validation.validator import Validator, copy_objective
+from nnlo.runtime.rng import isolated_rng
+from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
+from nnlo.storage.blob_channel import BlobChannel
+from nnlo.tensors.flat import FlatModel
+from nnlo.training.job import Job
+from nnlo.training.seeds import SeedPurpose, derive_seed
+
+#: A moving average travels in parts of so many elements, so that no helper needs room for all of it.
+_PART_ELEMENTS = 1 << 20
+
+
+class ValidationLead:
+    """Rank 0's end.
+
+    Args:
+        transport: The group of rank 0 and the workers.
+        helpers: The workers that take part.
+        validator: Has the model and the data.
+        model: Has the weights of that model.
+        batches: The number of validation batches; 0 for a stream.
+
+    Attributes:
+        ranks: On how many ranks the last pass ran.
+        reason: Why it did not run on more.
+        has_given_up: Whether an obstacle has turned up, which would waste the helpers' work in each validation.
+    """
+
+    def __init__(
+        self, transport: Transport, helpers: Sequence[int], validator: Validator, model: ValidationModel, batches: int
+    ) -> None:
+        self._channels = [BlobChannel(transport, peer, tag=tags.EVALUATION) for peer in helpers]
+        self._validator = validator
+        self._model = model
+        self._batches = batches
+        self.ranks = 1
+        self.reason = describe_few_batches(batches)
+        self.has_given_up = False
+
+    async def validate(self) -> dict[str, float]:
+        """Go through the validation data with the helpers, which must be waiting; returns the means by name."""
+        invited = self._channels[: self._batches - 1] if self._batches else list(self._channels)
+        await self._invite(invited)
+        with self._validator.open_pass() as (scorer, loader, epoch):
+            shared = SharedEvaluation(scorer, loader, self._batches, invited, epoch)
+            means = await shared.run()
+        await dismiss_helpers(shared.helpers)
+        for channel in invited:
+            if channel not in shared.helpers:
+                self._channels.remove(channel)
+                self.reason = LOST_WORKER
+        self.ranks = shared.ranks
+        if shared.obstacle:
+            self.reason = shared.obstacle
+            self.has_given_up = True
+        return means
+
+    async def _invite(self, channels: Sequence[BlobChannel]) -> None:
+        average = self._model.average
+        place = list(self._validator.locate())
+        messages = [{**self._model.read_buffers(), "place": place, "has_average": average is not None}]
+        if average is not None:
+            messages += [{"part": part} for part in torch.split(average, _PART_ELEMENTS)]
+        for message in messages:
+            for channel in channels:
+                with suppress(PeerLost):  # which the pass finds again
+                    await channel.send_tree(message)
+
+
+class ValidationHelper:
+    """A worker's end.
+
+    Args:
+        transport: The group of rank 0 and the workers.
+        job: The job.
+        context: This rank's model and data.
+        flat: The worker's weights and buffers.
+        spare: Memory of the weights' size that holds nothing between two rounds; None if there is none.
+    """
+
+    def __init__(
+        self, transport: Transport, job: Job, context: RankContext, flat: FlatModel, spare: Tensor | None
+    ) -> None:
+        assert context.val_data is not None
+        self._channel = BlobChannel(transport, transport.peers[tags.MASTER], tag=tags.EVALUATION)
+        self._job = job
+        self._flat = flat
+        self._spare = spare
+        self._open_loader = cache(partial(context.val_data.open_loader, context.layout.input_dtype, is_shared=True))
+
+    async def wait(self, transport: Transport, sources: Sequence[Waitable]) -> list[Waitable]:
+        """Wait until one of `sources` is ready, and take part in any validation meanwhile. Raises PeerLost."""
+        while True:
+            invitation = self._channel.listen()
+            if ready := [one for one in await transport.wait([*sources, invitation]) if one is not invitation]:
+                return ready
+            await self._validate(await self._channel.receive_tree("rank 0"))
+
+    async def _validate(self, invitation: dict[str, Any]) -> None:
+        flat = self._flat
+        module = flat.module
+        objective = (self._job.loss, self._job.metrics)
+        loss, metrics = copy_objective(module, *objective) or objective
+        seed = derive_seed(self._job.seed, SeedPurpose.VALIDATION)
+        counters = invitation["counters"].to(flat.vector.device)
+        with self._keep_model(torch.empty_like(counters)):
+            if invitation["has_average"]:
+                for part in torch.split(flat.vector, _PART_ELEMENTS):
+                    part.copy_((await self._channel.receive_tree("rank 0"))["part"])
+            flat.load(flat.vector, invitation["buffers"], counters)
+            adapter_of(module).enforce_constraints()
+            with isolated_rng(seed), WorkerContext(WorkerInfo, *invitation["place"]), eval_mode(module):
+                await serve_requests(self._channel, Scorer(module, loss, metrics, seed), self._open_loader)
+
+    @contextmanager
+    def _keep_model(self, counters: Tensor) -> Iterator[None]:
+        """Undo what the body does to the model: even `eval()` may change weights, and workers must stay equal."""
+        flat = self._flat
+        flat.gather(counters)
+        buffers = flat.buffers.clone()
+        weights = flat.vector.clone() if self._spare is None else self._spare.copy_(flat.vector)
+        memory = [(parameter, parameter.data) for parameter in flat.module.parameters()]
+        exchanged = {slot.name for slot in (*flat.layout.buffers, *flat.layout.counters)}
+        others = [one for name, one in flat.module.named_buffers() if name not in exchanged and one.numel() < LARGE]
+        with keep_attributes(flat.module, others):
+            yield
+        for parameter, data in memory:
+            parameter.data = data
+        flat.load(weights, buffers, counters)

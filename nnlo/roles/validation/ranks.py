@@ -1,0 +1,104 @@
+"""On rank 0, chooses the ranks of each validation, and tells the user of that choice."""
+
+from __future__ import annotations
+
+from nnlo.comm.base import Transport
+from nnlo.logs import LOG
+from nnlo.roles.attributes import AttributeWatcher
+from nnlo.roles.context import RankContext
+from nnlo.roles.validation import sharing
+from nnlo.roles.validation.collective import ValidationLead
+from nnlo.roles.validation.dispatcher import PieceDispatcher
+from nnlo.roles.validation.model import ValidationModel
+from nnlo.roles.validation.validator import Validator
+from nnlo.training.job import Job
+
+
+class ValidationRanks:
+    """Knows whether helpers or assistants can take part in the next validation.
+
+    Args:
+        transport: The group of rank 0 and the workers.
+        job: The job.
+        context: Rank 0's model and data.
+        validator: Validates on rank 0.
+        model: Has the weights of its model.
+        attributes: Knows what callbacks have changed.
+
+    Attributes:
+        dispatcher: Hands out pieces to the assistants, if there are any.
+    """
+
+    def __init__(
+        self,
+        transport: Transport,
+        job: Job,
+        context: RankContext,
+        validator: Validator,
+        model: ValidationModel,
+        attributes: AttributeWatcher,
+    ) -> None:
+        self._job = job
+        self._validator = validator
+        self._attributes = attributes
+        self._local_state = context.local_state
+        self._size = 1 if transport.is_one_process or not context.val_data else len(set(transport.job_ranks))
+        batches = context.val_data.batches if context.val_data else 0
+        assistants = sharing.list_assistants(transport, job, context)
+        self.dispatcher = PieceDispatcher(transport, assistants, batches, context.layout)
+        helpers = sharing.list_helpers(transport, job, context)
+        self._lead = ValidationLead(transport, helpers, validator, model, batches) if helpers else None
+        self._fixed_obstacle = sharing.find_fixed_obstacle(transport, job, context)
+        self._obstacle = self._find_obstacle()
+        if self._obstacle and job.config.ranks.share_validation and self._size > 1:
+            LOG.warning("rank 0 validates alone, since %s", self._obstacle)
+
+    def choose_lead(self, absence: str) -> ValidationLead | None:
+        """Begin a validation; returns its lead if helpers take part. `absence` says why they are not waiting for it."""
+        self._obstacle = self._find_obstacle()
+        if self._lead is None:
+            return None
+        self._obstacle = self._obstacle or absence
+        return None if self._obstacle else self._lead
+
+    def call_assistants(self) -> bool:
+        """Return whether the validation that has begun is to take its passes from `dispatcher`."""
+        return self.dispatcher.begin(not self._obstacle)
+
+    def _find_obstacle(self) -> str:
+        if self._fixed_obstacle:
+            return self._fixed_obstacle
+        if self._lead is None:
+            return self._find_obstacle_to_pieces()
+        if self._lead.has_given_up:
+            return self._lead.reason
+        if self._attributes.has_unsent_changes:
+            return sharing.SET_BY_CALLBACK
+        if resized := self._local_state.find_resized():
+            return f"each worker has its own '{min(resized)}', which has been resized: give that buffer a fixed shape"
+        return ""
+
+    def _find_obstacle_to_pieces(self) -> str:
+        cause = self._validator.find_unshared()
+        if self._attributes.revision:  # which waiting workers may not have yet
+            cause = cause or "a model whose attributes a callback sets"
+        return cause and f"this mode cannot share {cause}: {sharing.advise_collective(self._job)}"
+
+    def describe(self) -> str:
+        """On how many ranks the last validation ran, and why not on all; "" without other ranks or validation data."""
+        if self._size == 1:
+            return ""
+        if self._obstacle:
+            ranks = 1
+            reason = self._obstacle
+        elif self._lead:
+            ranks = self._lead.ranks
+            reason = self._lead.reason
+        else:
+            ranks = 1 + len(self.dispatcher.assisting)
+            advice = sharing.advise_collective(self._job)
+            reason = (
+                self.dispatcher.fault or f"workers join only a long one that holds them up: for all ranks, {advice}"
+            )
+        text = f"validation ran on {ranks} of {self._size} ranks"
+        return text if ranks == self._size else f"{text}, since {reason}"

@@ -1,0 +1,73 @@
+"""Which workers take part in a validation, and why others do not.
+
+Workers of a collective can all wait for a validation, and score it with their own weights: these are *helpers*; see
+`collective`. In other modes, an *assistant* takes pieces if it happens to wait; see `pieces`.
+"""
+
+from __future__ import annotations
+
+from nnlo.algos import Pattern
+from nnlo.comm.base import Transport
+from nnlo.comm.virtual.transport import VirtualTransport
+from nnlo.roles.context import RankContext
+from nnlo.text.formatting import pluralize
+from nnlo.training.job import Job
+
+#: Assistants take no part in a validation of fewer batches.
+MIN_BATCHES = 8
+
+LOST_WORKER = "a worker was lost"
+SET_BY_CALLBACK = "a callback has set something on rank 0 alone: let it follow from nnlo.get_worker_info() instead"
+
+
+def is_collective(transport: Transport, job: Job) -> bool:
+    """Whether the workers wait for each validation. Virtual ranks have only one thread and one set of generators."""
+    is_virtual = isinstance(transport, VirtualTransport)
+    return job.shares_validation and job.algorithm.pattern is Pattern.COLLECTIVE and not is_virtual
+
+
+def find_fixed_obstacle(transport: Transport, job: Job, context: RankContext) -> str:
+    """Why the options or the data leave every validation to rank 0, with the remedy; else "". All ranks agree."""
+    data = context.val_data
+    ranks = job.config.ranks
+    if data is None:
+        return "there are no validation data"
+    if ranks.share_validation is False:
+        return "--no-share-validation (share_validation=False) says so"
+    if ranks.split_batches and not job.shares_validation:
+        return "a step may collect its results: if it does not, give --share-validation (share_validation=True)"
+    if data.samples and not data.batches:
+        return "the other ranks cannot read its files: put them on all hosts"
+    if is_collective(transport, job):
+        return describe_few_batches(1) if data.batches == 1 else ""
+    if not data.batches:
+        return f"this mode cannot share a stream: {advise_collective(job)}"
+    return describe_few_batches(data.batches) if data.batches < MIN_BATCHES else ""
+
+
+def describe_few_batches(batches: int) -> str:
+    """The obstacle if there are not enough batches for all ranks. Their number is 0 if it is not known."""
+    count = f"only {pluralize(batches, 'batch')}" if batches else "too few batches"
+    return f"it has {count}: give a smaller --val-batch (val_batch)"
+
+
+def advise_collective(job: Job) -> str:
+    """How to get a validation that all workers wait for."""
+    if job.algorithm.pattern is Pattern.COLLECTIVE:
+        return "give --share-validation (share_validation=True)"
+    return "give --split-batches (split_batches=True)"
+
+
+def list_helpers(transport: Transport, job: Job, context: RankContext) -> list[int]:
+    """The workers that score a part of each validation; the same on all ranks of `transport`, the exchange group."""
+    if not is_collective(transport, job) or find_fixed_obstacle(transport, job, context):
+        return []
+    first_rank = transport.rank_in_job(transport.peers[0])  # which may have a worker beside the coordinator
+    return [peer for peer in transport.peers if transport.rank_in_job(peer) != first_rank]
+
+
+def list_assistants(transport: Transport, job: Job, context: RankContext) -> list[int]:
+    """The workers that may be asked for pieces; the same on all ranks of `transport`, the exchange group."""
+    if is_collective(transport, job) or transport.is_one_process or find_fixed_obstacle(transport, job, context):
+        return []
+    return [transport.peers[rank] for rank in job.topology.exchange_group.leads]
