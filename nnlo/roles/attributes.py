@@ -128,6 +128,8 @@ class AttributeWatcher:
     Attributes:
         changes: The plain values that hooks have set, as JSON, by path. If a value is set again, a second line has a
             serial number, so that workers, whose steps may have changed the value, set it again too.
+        revision: Grows with each change that is to be sent to the workers, also if a checkpoint restores it.
+        has_unsent_changes: Whether a hook has changed something in the model, the loss or the step on rank 0 alone.
         revision: Grows with each change that is to be sent to the workers.
         has_unsent_changes: Whether a hook has changed something in the model or the loss on rank 0 alone.
     """
@@ -144,6 +146,8 @@ class AttributeWatcher:
         self.changes: dict[str, str] = {}
         self.revision = 0
         self.has_unsent_changes = False
+        self.revision = 0
+        self.has_unsent_changes = False
 
     def restore(self, changes: Mapping[str, str]) -> None:
         """Set the values that hooks had set before a checkpoint."""
@@ -153,6 +157,7 @@ class AttributeWatcher:
                 raise _refusal(path, "that object is None now: create it before training")
             assign_setting(owner, key, old, json.loads(_json_of(text)))
         self.changes |= changes
+        self.revision += len(changes)
         self.revision += len(changes)
         self._for_validation.adopt(dict(self.changes))
         self._last = None  # or the restored values would count as volatile
@@ -196,6 +201,7 @@ class AttributeWatcher:
                 elif path in self.changes and root not in self._shared:
                     self._refuse(path, "set it in a hook that does not run the model", log=path)
                 self._volatile.add(path)
+                self._note_unsent(path)
             elif obstacle := self._find_obstacle(root, new.can_replace(old)):
                 self._refuse(path, obstacle, new.member.writer or _find_records(path, before))
             elif new.can_replace(old):  # otherwise the object is shared, and the workers have the change already
@@ -207,6 +213,11 @@ class AttributeWatcher:
         self.revision += 1
         last, _, serial = self.changes.get(path, "").partition("\n")
         self.changes[path] = f"{text}\n{int(serial or 0) + 1}" if text == last else text
+        self.revision += 1
+
+    def _note_unsent(self, path: str) -> None:
+        if _root_of(path) not in (*_DATA_ROOTS, *self._shared):
+            self.has_unsent_changes = True
 
     def _find_obstacle(self, root: str, can_send: bool) -> str | None:
         """Why workers cannot follow a change below `root`, and the fix; None if they can."""
@@ -235,6 +246,7 @@ class AttributeWatcher:
         if log not in self._logs:
             LOG.warning("a callback has changed '%s' on rank 0 alone. If training depends on it: %s", path, obstacle)
         self._logs.add(log)
+        self._note_unsent(path)
         self.has_unsent_changes |= _root_of(path) not in _DATA_ROOTS
         # Workers lack the object at `path`, so they could not follow a later change within it either.
         self._unsent = tuple({*self._unsent, f"{path}."})
