@@ -32,7 +32,16 @@ images = (torch.tensor(load_digits().data) > 7).float()
 train_set = TensorDataset(images[:1500])
 val_set = TensorDataset(images[1500:])
 history = nnlo.fit(
-    VAE(), train_set, val_set, step=step, optimizer=torch.optim.Adam, lr=0.002, batch=50, epochs=20, split_batches=True
+    VAE(),
+    train_set,
+    val_set,
+    step=step,
+    optimizer=torch.optim.Adam,
+    lr=0.002,
+    batch=50,
+    epochs=20,
+    split_batches=True,
+    share_validation=True,
 )
 
 first, *_, last = history["epochs"]

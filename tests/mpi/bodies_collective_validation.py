@@ -20,6 +20,21 @@ def body_the_ranks_of_a_trial_share(comm):
     compare_searches(comm)
 
 
+def body_a_search_goes_on_after_a_trial_whose_validation_fails(comm):
+    def build(fails):
+        def check(module, inputs):
+            assert module.training or not (fails and nnlo.get_worker_info().step)
+
+        model = Net()
+        model.register_forward_pre_hook(check)
+        return model
+
+    options = {"split_batches": True, "batch": 12, "epochs": 1, "hyper_opt": "grid", "block_size": 2}
+    result = nnlo.search(build, {"fails": [True, False]}, TRAIN, VAL, comm=comm, **options)
+    assert result.best_params == {"fails": False}
+    assert torch.is_grad_enabled()
+
+
 def body_a_step_is_shared_only_when_asked(comm):
     printed = compare(comm, (180, 0, 0), step=step)
     assert "on 1 of 3 ranks, since a step may collect its results" in printed

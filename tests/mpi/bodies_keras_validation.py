@@ -1,6 +1,9 @@
 """The ranks share the validation of a Keras model, with its compiled metrics."""
 
-from nnlo.keras.backend import import_keras
+import pytest
+
+pytest.importorskip("keras")
+
 from tests.mpi.bodies import bodies_test
 from tests.support.collective_validation import build_keras, compare
 
@@ -8,5 +11,4 @@ test = bodies_test(ranks=(3,), seconds=120, others=())
 
 
 def body_each_rank_validates_a_third(comm):
-    import_keras().backend.clear_session()
     compare(comm, build=build_keras)

@@ -1,1 +1,1 @@
-"""Validation: when it is due, and evaluating a copy of the weights on rank 0, with the help of waiting workers."""
+"""Validation: when it is due, which weights it gets, and which workers take part."""

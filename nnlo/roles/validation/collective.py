@@ -9,8 +9,10 @@ If a helper dies, rank 0 scores its batches. If rank 0 dies, the job ends.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from functools import cache, partial
 from typing import Any
 
@@ -21,15 +23,17 @@ from nnlo.adapter import adapter_of
 from nnlo.comm import tags
 from nnlo.comm.base import Transport, Waitable
 from nnlo.errors import PeerLost
-from nnlo.evaluation.rounds import SharedEvaluation, dismiss_helpers, serve_requests
+from nnlo.evaluation.rounds import SENT_RUN, SharedEvaluation, dismiss_helpers, serve_requests
 from nnlo.evaluation.scorer import Scorer
 from nnlo.model.inspect.state import LARGE, keep_attributes
 from nnlo.model.step import eval_mode
 from nnlo.roles.context import RankContext
+from nnlo.roles.coordinator.failures import FailureDetector
 from nnlo.roles.validation.model import ValidationModel
 from nnlo.roles.validation.sharing import LOST_WORKER, describe_few_batches
 from nnlo.roles.validation.validator import Validator, copy_objective
 from nnlo.runtime.rng import isolated_rng
+from nnlo.runtime.watchdog import MIN_SECONDS
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.storage.blob_channel import BlobChannel
 from nnlo.tensors.flat import FlatModel
@@ -40,12 +44,23 @@ from nnlo.training.seeds import SeedPurpose, derive_seed
 _PART_ELEMENTS = 1 << 20
 
 
+def open_channels(
+    transport: Transport, helpers: Sequence[int], batches: int, detector: FailureDetector
+) -> list[BlobChannel]:
+    """Rank 0's channels to the helpers. A helper is silent for a whole run, so it gets the time of its batches."""
+    options = detector.options
+    if options.stall_timeout:
+        options = replace(options, stall_timeout=max(options.stall_timeout, MIN_SECONDS))
+    longest_run = math.ceil(batches / (1 + len(helpers))) or SENT_RUN
+    timeout = replace(detector, options=options, sync_every=longest_run)
+    return [BlobChannel(transport, peer, timeout, tags.EVALUATION) for peer in helpers]
+
+
 class ValidationLead:
     """Rank 0's end.
 
     Args:
-        transport: The group of rank 0 and the workers.
-        helpers: The workers that take part.
+        channels: A channel to each helper.
         validator: Has the model and the data.
         model: Has the weights of that model.
         batches: The number of validation batches; 0 for a stream.
@@ -57,9 +72,9 @@ class ValidationLead:
     """
 
     def __init__(
-        self, transport: Transport, helpers: Sequence[int], validator: Validator, model: ValidationModel, batches: int
+        self, channels: Sequence[BlobChannel], validator: Validator, model: ValidationModel, batches: int
     ) -> None:
-        self._channels = [BlobChannel(transport, peer, tag=tags.EVALUATION) for peer in helpers]
+        self._channels = list(channels)
         self._validator = validator
         self._model = model
         self._batches = batches

@@ -6,8 +6,9 @@ from nnlo.comm.base import Transport
 from nnlo.logs import LOG
 from nnlo.roles.attributes import AttributeWatcher
 from nnlo.roles.context import RankContext
+from nnlo.roles.coordinator.failures import FailureDetector
 from nnlo.roles.validation import sharing
-from nnlo.roles.validation.collective import ValidationLead
+from nnlo.roles.validation.collective import ValidationLead, open_channels
 from nnlo.roles.validation.dispatcher import PieceDispatcher
 from nnlo.roles.validation.model import ValidationModel
 from nnlo.roles.validation.validator import Validator
@@ -24,6 +25,7 @@ class ValidationRanks:
         validator: Validates on rank 0.
         model: Has the weights of its model.
         attributes: Knows what callbacks have changed.
+        detector: Gives up a worker that is silent for too long.
 
     Attributes:
         dispatcher: Hands out pieces to the assistants, if there are any.
@@ -37,6 +39,7 @@ class ValidationRanks:
         validator: Validator,
         model: ValidationModel,
         attributes: AttributeWatcher,
+        detector: FailureDetector,
     ) -> None:
         self._job = job
         self._validator = validator
@@ -46,8 +49,8 @@ class ValidationRanks:
         batches = context.val_data.batches if context.val_data else 0
         assistants = sharing.list_assistants(transport, job, context)
         self.dispatcher = PieceDispatcher(transport, assistants, batches, context.layout)
-        helpers = sharing.list_helpers(transport, job, context)
-        self._lead = ValidationLead(transport, helpers, validator, model, batches) if helpers else None
+        channels = open_channels(transport, sharing.list_helpers(transport, job, context), batches, detector)
+        self._lead = ValidationLead(channels, validator, model, batches) if channels else None
         self._fixed_obstacle = sharing.find_fixed_obstacle(transport, job, context)
         self._obstacle = self._find_obstacle()
         if self._obstacle and job.config.ranks.share_validation and self._size > 1:

@@ -18,6 +18,7 @@ from nnlo.data.loader import GeneratorLoader
 from nnlo.logs import LOG
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.controller import TrainingController
+from nnlo.roles.coordinator.failures import FailureDetector
 from nnlo.roles.plan import StepKind
 from nnlo.roles.sync_points import SnapshotSchedule, schedule_sync_points
 from nnlo.roles.validation.model import ValidationModel
@@ -140,7 +141,10 @@ class ValidationScheduler:
         if context.optimized.steps_module and job.optimizer is not None and not isinstance(transport, VirtualTransport):
             self.validator.is_exclusive = True
             self._needs_main_thread = True  # where the master's optimizer steps, with the same parameters
-        self.ranks = ValidationRanks(transport, job, context, self.validator, self.model, controller.attributes)
+        detector = FailureDetector(transport, job.config.fault_tolerance, 1, history, recorder.seconds)
+        self.ranks = ValidationRanks(
+            transport, job, context, self.validator, self.model, controller.attributes, detector
+        )
         self.dispatcher = self.ranks.dispatcher
         self._lost_workers = len(history["lost"])
         self._has_val_data = val_loader is not None

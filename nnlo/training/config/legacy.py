@@ -20,9 +20,9 @@ class LegacyArguments(Options):
     )
     tf: bool = option(False, help="has no effect: every model runs on torch")
     thread_validation: bool = option(
-        True, help="under mpirun, validate in the background during training; this cannot be turned off"
+        True, help="accepted for older scripts; a rank 0 that does not train validates in the background by itself"
     )
 
     def check(self) -> None:
         if not self.thread_validation:
-            raise OptionsError("--no-thread-validation: validation always runs beside the training: drop it")
+            raise OptionsError("--no-thread-validation: the mode decides where validation runs: drop it")

@@ -1,0 +1,22 @@
+"""Rank 1 dies in the middle of a shared validation. Rank 0 prints the lost ranks, and whether each score is right."""
+
+import os
+import signal
+
+import pytest
+
+import nnlo
+from tests.support.scored import X, Y, build, score_plainly
+
+
+def die(module, inputs):
+    if nnlo.rank() == 1 and not module.training and nnlo.get_worker_info().step:
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+model = build()
+model.register_forward_pre_hook(die)
+history = nnlo.fit(model, (X, Y), (X, Y), split_batches=True, batch=10, lr=0, epochs=3)
+if nnlo.rank() == 0:
+    expected = pytest.approx(score_plainly("mean", 10))
+    print(len(history["lost"]), [entry["val_loss"] == expected for entry in history["epochs"]])
