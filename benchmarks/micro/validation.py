@@ -13,12 +13,9 @@ import json
 import statistics
 import sys
 from typing import Any
-from unittest.mock import patch
 
 from helpers.launch import ranks_of
 from helpers.quick import parse_with_quick
-
-from nnlo.roles.validation import sharing
 
 RANKS = 3
 VALIDATION_FACTOR = 10
@@ -43,9 +40,8 @@ def measure(options: argparse.Namespace, comm: Any = None) -> dict[str, Any]:
     def train(mode: str, shares: bool) -> Any:
         torch.manual_seed(0)
         model = torch.nn.Sequential(torch.nn.Flatten(), torch.nn.Linear(1, 10)) if options.virtual else get_model()
-        with patch.object(sharing, "MIN_BATCHES", sharing.MIN_BATCHES if shares else sys.maxsize):
-            settings = {"loss": "categorical_crossentropy", "batch": 100, "epochs": options.epochs, "mode": mode}
-            return nnlo.fit(model, *data, comm=comm, verbose=False, **settings)
+        settings = {"loss": "categorical_crossentropy", "batch": 100, "epochs": options.epochs, "mode": mode}
+        return nnlo.fit(model, *data, comm=comm, verbose=False, share_validation=None if shares else False, **settings)
 
     results = {}
     for mode in MODES:

@@ -6,14 +6,12 @@ import tempfile
 import threading
 import time
 from typing import TYPE_CHECKING, Any
-from unittest.mock import patch
 
 import pytest
 from torch import Tensor, nn
 
 from nnlo import Algo, Callback
 from nnlo.errors import Preempted
-from nnlo.roles.validation import sharing
 from tests.mpi.bodies import bodies_test
 from tests.support.jobs import Rows, Run, labelled, same_bits, train
 
@@ -40,16 +38,15 @@ class Slow(nn.Sequential):
 
 @pytest.mark.parametrize(("transport", "mode"), [("auto", {"synchronous": True}), ("mpi", {"mode": "allreduce"})])
 def body_the_bits_do_not_depend_on_who_validates(comm: MPI.Intracomm, transport, mode) -> None:
-    def trained() -> Run | None:
+    def trained(**options: Any) -> Run | None:
         algo = Algo("sgd", metrics=["acc", "auc"], **mode)
-        val = Rows(*labelled(8000, seed=1), 8)
-        return train(comm, Rows(*labelled(32), 8), algo, Slow, epochs=2, val=val, transport=transport)
+        val = Rows(*labelled(8000, seed=1), 256)
+        return train(comm, Rows(*labelled(32), 8), algo, Slow, epochs=2, val=val, transport=transport, **options)
 
     Slow.batches = 0
     shared = trained()
     assert sum(comm.allgather(Slow.batches)[1:]) > 8
-    with patch.object(sharing, "MIN_BATCHES", 10**9):
-        alone = trained()
+    alone = trained(share_validation=False)
     if shared and alone:
         assert same_bits(shared.state, alone.state)
         for name in ("val_loss", "val_acc", "val_auc"):

@@ -29,7 +29,7 @@ def network() -> nn.Module:
 
 
 def train(world: VirtualWorld | None = None, algo: Algo | None = None, make: Any = network, **options: Any) -> Run:
-    options = {"epochs": 2, "val": Rows(*VAL, 8), **options}
+    options = {"epochs": 2, "val_batch": 256, "val": Rows(*VAL, 8), **options}
     world = world or VirtualWorld(3, costs=COSTS)
     return train_here(world, Rows(*labelled(48), 8), algo or Algo("sgd", mode="allreduce"), make, **options)
 

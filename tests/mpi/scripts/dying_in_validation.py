@@ -4,9 +4,9 @@ import os
 import signal
 
 import pytest
+import torch
 
 import nnlo
-from tests.support.scored import X, Y, build, score_plainly
 
 
 def die(module, inputs):
@@ -14,9 +14,12 @@ def die(module, inputs):
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-model = build()
+torch.manual_seed(0)
+X = torch.randn(90, 5)
+Y = X.argmax(1)
+model = torch.nn.Linear(5, 5)
 model.register_forward_pre_hook(die)
 history = nnlo.fit(model, (X, Y), (X, Y), split_batches=True, batch=10, lr=0, epochs=3)
 if nnlo.rank() == 0:
-    expected = pytest.approx(score_plainly("mean", 10))
+    expected = pytest.approx(torch.nn.functional.cross_entropy(model(X), Y).item())
     print(len(history["lost"]), [entry["val_loss"] == expected for entry in history["epochs"]])

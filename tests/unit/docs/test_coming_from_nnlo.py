@@ -67,7 +67,7 @@ def test_its_flags_are_taken(folder: Path, capsys: pytest.CaptureFixture[str]) -
     ("flags", "said"),
     [
         (["--backend", "jax"], "--backend: unknown value 'jax': choose one of torch, keras"),
-        (["--no-thread-validation"], "--no-thread-validation: validation always runs beside the training: drop it"),
+        (["--no-thread-validation"], "--no-thread-validation: the mode decides where validation runs: drop it"),
     ],
 )
 def test_what_does_not_hold_is_refused(flags: list[str], said: str, capsys: pytest.CaptureFixture[str]) -> None:
