@@ -89,11 +89,10 @@ def search(argv: Sequence[str] | None = None) -> None:
     stall_timeout = user_options.get("stall_timeout", FaultToleranceArguments.stall_timeout)
     with report_to_supervisor(comm.rank, stall_timeout):
         result = launch_search(comm, config.blocks, plan, config.build_manager, checkpoints)
-    if result is not None and plan.files is not None:
-        print_summary(result, plan.files)
-        if has_test_data and result.best is not None:
-            test_files = HeldOutFiles(parser, *config.resolve_trial(result.best.parameters))
-            score_best_trial(result.best, plan.files, test_files)
+        if has_test_data and plan.files is not None:
+            score_best_trial(comm, result, plan.files, lambda best: HeldOutFiles(parser, *config.resolve_trial(best)))
+        elif result is not None and plan.files is not None:
+            print_summary(result, plan.files)
 
 
 def _ask_for_compiled_optimizer(config: SearchConfig) -> bool:

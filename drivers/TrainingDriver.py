@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, NoReturn
 
 import nnlo.runtime.fast_import  # noqa: F401  (before anything imports torch)
@@ -11,11 +12,13 @@ from nnlo import MPIManager
 from nnlo.cli.command import Command, run
 from nnlo.cli.evaluate import complete_options, evaluate, format_metrics
 from nnlo.cli.predict import write_predictions
+from nnlo.cli.tested_training import train_and_test
 from nnlo.cli.training import PROG, command
 from nnlo.comm import world_comm
 from nnlo.comm.agreement import all_gather_sync, broadcast_result, run_on_all_sync
-from nnlo.errors import Finished, OptionsError
+from nnlo.errors import OptionsError
 from nnlo.logs import RunWarnings, configure_logging
+from nnlo.manager.guard import watch_for_hangs
 from nnlo.manager.restore import earlier_fingerprint
 from nnlo.optim.spec import MODEL_OPTIMIZER
 from nnlo.options import build_options, flag_of
@@ -28,7 +31,7 @@ from nnlo.resolve.overrides import log_overrides
 from nnlo.resolve.training import ResolvedConfig, build_manager, load_config, may_compile_optimizer
 from nnlo.runtime.accelerator import count_devices
 from nnlo.runtime.launcher import launched_rank
-from nnlo.runtime.watchdog import SET_UP, Watchdog, watched
+from nnlo.runtime.watchdog import SET_UP, watched
 from nnlo.text.formatting import pluralize
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import (
@@ -112,13 +115,8 @@ def make_manager(
 @contextmanager
 def _watch_set_up(user_options: Values) -> Iterator[None]:
     """A context that ends the job if the user's code hangs for longer than --stall-timeout."""
-    watchdog = Watchdog(build_options(FaultToleranceArguments, user_options).stall_timeout, f"rank {launched_rank()}")
-    watchdog.start()
-    try:
-        with watched(SET_UP):
-            yield
-    finally:
-        watchdog.stop()
+    with watch_for_hangs(build_options(FaultToleranceArguments, user_options).stall_timeout), watched(SET_UP):
+        yield
 
 
 def format_summary(manager: MPIManager) -> str:
@@ -143,24 +141,9 @@ def format_summary(manager: MPIManager) -> str:
     return "\n".join([*lines, *(f"  {path}" for path in paths)])
 
 
-def train_and_test(manager: MPIManager, test_files: HeldOutFiles | None) -> None:
-    """Train, add the test score to the history and its files, and print the summary."""
-    try:
-        history = manager.train()
-    except Finished as finished:
-        if test_files:
-            finished.args = (f"{finished}; to score --test-data without training, add --evaluate",)
-        raise
-    if history is None:
-        return
-    try:
-        if test_files and manager.files:
-            history["test"] = test_files.score(manager.model)
-            history["test_data"] = str(test_files.options["test_data"])
-            manager.files.write_history(history)
-            if manager.files.selection.report:
-                manager.files.write_report(history)
-    finally:  # the weights are written, whatever happens to the test
+def print_summary(manager: MPIManager) -> None:
+    """Print the summary on the rank that has the history."""
+    if manager.history is not None:
         print(format_summary(manager), flush=True)
 
 
@@ -197,8 +180,11 @@ def train(argv: Sequence[str] | None = None, command_line: Command | None = None
             print(report, flush=True)
     elif user_options.get("evaluate") is not None:
         evaluate(manager, user_options, test_files)
+    elif test_files:
+        train_and_test(manager, test_files, partial(print_summary, manager))
     else:
-        train_and_test(manager, test_files)
+        manager.train()
+        print_summary(manager)
 
 
 def main(argv: Sequence[str] | None = None) -> NoReturn:

@@ -86,7 +86,7 @@ def evaluate(manager: MPIManager, user_options: Values, test_files: HeldOutFiles
         _warn_of_other_loss(user_options, manager.job.given_loss)
     metrics = manager.evaluate_and_export()
     tests_only = scores_only_test_data(user_options)
-    tested = test_files.score(None, world_comm()) if test_files and not tests_only else None
+    tested = test_files.score(world_comm()) if test_files and not tests_only else None
     if metrics is None:
         return
     if not manager.val_list and manager.job.config.train_split is None:

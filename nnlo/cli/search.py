@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import cache
 from typing import Any
 
 from nnlo.cli.evaluate import format_metrics
 from nnlo.errors import DataError
+from nnlo.manager import MPIManager
 from nnlo.optimize.config import SearchConfig
 from nnlo.optimize.files import COMMAND_FILE, TEST_FILE, SearchFiles
 from nnlo.optimize.launch import dry_run_trial
@@ -14,9 +17,10 @@ from nnlo.optimize.reporting.weights import FrontWeights
 from nnlo.optimize.search import Search
 from nnlo.optimize.space import Space
 from nnlo.optimize.trial import Trial
-from nnlo.resolve.held_out import HeldOutFiles
+from nnlo.resolve.held_out import HeldOutFiles, may_lose_ranks, run_alone, score_in_job
 from nnlo.storage.io.atomic import merge_write_errors
 from nnlo.storage.io.files import write_history
+from nnlo.training.signals import SignalCatcher
 
 ONE_PROCESS = "one process (for more: mpirun -np 5 ...)"
 
@@ -55,11 +59,52 @@ def print_summary(search: Search, files: SearchFiles) -> None:
         raise error
 
 
-def score_best_trial(best: Trial, files: SearchFiles, test_files: HeldOutFiles) -> None:
-    """Score the saved weights of the best trial on the test data; print the result, and write it beside them."""
-    if not files.best_weights.belongs_to(best):
-        raise DataError(f"--test-data: the weights of trial {best.number} were not kept: train it by {COMMAND_FILE}")
-    metrics = test_files.score(files.best_weights.files.pt)
+def score_best_trial(
+    comm: Any, search: Search | None, files: SearchFiles, find_test: Callable[[Any], HeldOutFiles]
+) -> None:
+    """Print the summary, score the best trial's saved weights, and write the result beside them. All ranks call this.
+
+    Args:
+        comm: All ranks of the job.
+        search: The search on rank 0; None elsewhere.
+        files: The files of the search.
+        find_test: Gives the test data for the parameters of a trial.
+    """
+    best = search.best if search else None
+    parameters = best.parameters if best else None
+    test_files = cache(lambda: find_test(parameters))  # which runs the model file
+
+    def prepare() -> bool:
+        """Returns whether all ranks are to score."""
+        assert search is not None
+        print_summary(search, files)
+        if best is None:
+            return False
+        if not files.best_weights.belongs_to(best):
+            raise DataError(
+                f"--test-data: the weights of trial {best.number} were not kept: train it by {COMMAND_FILE}"
+            )
+        return comm.size > 1 and search.space.is_plain and test_files().is_shared()
+
+    def build(ranks: Any) -> MPIManager:
+        return test_files().build_scoring(files.best_weights.files.pt, signals, ranks)
+
+    with SignalCatcher() as signals:
+        is_shared = bool(run_alone(comm, prepare))
+        has_best = best is not None
+        if comm.size > 1 and not may_lose_ranks():
+            has_best, is_shared = comm.bcast((has_best, is_shared))
+            if is_shared:
+                parameters = comm.bcast(parameters)
+        if has_best:
+            metrics = score_in_job(comm, build, is_shared)
+            run_alone(comm, lambda: _write_score(best, metrics, files, test_files()))
+
+
+def _write_score(
+    best: Trial | None, metrics: dict[str, float] | None, files: SearchFiles, test_files: HeldOutFiles
+) -> None:
+    assert best is not None
     assert metrics is not None
     print(f"#{best.number}: {format_metrics(metrics, 'test_')}", flush=True)
     path = files.folder / TEST_FILE

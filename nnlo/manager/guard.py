@@ -56,6 +56,7 @@ class JobGuard:
 
     Attributes:
         watchdog: Ends this process if its work hangs.
+        has_test: Whether a test follows the training. status.json then says "running" until the context ends.
     """
 
     def __init__(
@@ -74,6 +75,8 @@ class JobGuard:
         self._earlier_status: dict[str, Any] = {}
         self._reservations: list[Reservation] = []
         self._contexts = ExitStack()
+        self._ending: dict[str, Any] = {}  # how the training has ended, while the test is still to come
+        self.has_test = False
         self.watchdog = Watchdog(stall_timeout, f"rank {launched_rank()} on {socket.gethostname()}")
 
     def __enter__(self) -> JobGuard:
@@ -90,6 +93,8 @@ class JobGuard:
             if self._status is None:
                 return
             StatusFile.current = self._outer_status
+            if self._ending and (error is None or isinstance(error, Finished)):
+                self._status.update(**self._ending)
             if error is None or (getattr(error, "agreed", False) and not self._reservations):
                 return
             state = read_status(self._status.folder).get("state")
@@ -190,8 +195,13 @@ class JobGuard:
 
     def report(self, **fields: Any) -> None:
         """Change fields of status.json, if there is a checkpoint folder."""
-        if self._status is not None:
-            self._status.update(**fields)
+        if self._status is None:
+            return
+        if self.has_test and fields.get("state") in COMPLETE:
+            self._ending = fields
+            checkpoint = fields.get("checkpoint") or read_status(self._status.folder).get("checkpoint")
+            fields = fields | {"state": "running", "exit_code": None, "results": checkpoint}
+        self._status.update(**fields)
 
     def report_checkpoint(self, name: str, samples: int, seconds: float) -> None:
         """Say that a checkpoint is complete; for a supervisor, that of a trial in a subfolder is progress too."""
@@ -228,6 +238,17 @@ class JobGuard:
             return []
         earlier = read_attempts(self._supervised.folder)
         return [*earlier, {"attempt": len(earlier) + 1, "cause": None, "lost_samples": 0, "lost_seconds": 0.0}]
+
+
+@contextmanager
+def watch_for_hangs(stall_timeout: float) -> Iterator[None]:
+    """A context with a watchdog, for work outside of a training."""
+    watchdog = Watchdog(stall_timeout, f"rank {launched_rank()}")
+    watchdog.start()
+    try:
+        yield
+    finally:
+        watchdog.stop()
 
 
 def _remove_if_empty(folder: Path) -> None:

@@ -28,8 +28,9 @@ from nnlo.errors import Finished, OptionsError
 from nnlo.logs import LOG, RunWarnings, announce_if_slow, log_as_master
 from nnlo.manager.checks import check_split, check_types, choose_world, make_topology, resolve_devices, wrap_data
 from nnlo.manager.dry_run import DryRun, format_report
+from nnlo.manager.evaluation.trained_model import TrainedModel
 from nnlo.manager.facts import describe_data, describe_world
-from nnlo.manager.guard import JobGuard
+from nnlo.manager.guard import JobGuard, watch_for_hangs
 from nnlo.manager.rank_zero import Reporting
 from nnlo.manager.session import Session, TrainingResult
 from nnlo.manager.setup.instances import share_trained_state
@@ -110,7 +111,7 @@ class MPIManager:
         collate_whole: Collate the whole batch, and then cut it by rows into the workers' parts and micro-batches.
         micro_batch: The most samples that the model gets at once. The weights stay those of the whole batch.
         fixed_micro_batches: With `split_batches`, micro-batches and their random numbers do not depend on the ranks.
-        share_validation: Whether all ranks compute the batches of `evaluate()`.
+        share_validation: Whether all ranks validate, as by default with `split_batches`. True also shares `evaluate()`.
         num_servers: The parameter servers, ranks 0 to `num_servers - 1`, each of which holds a slice of the weights.
         rounds: The number of steps of the centre weights to train for, instead of `num_epochs`.
         callbacks: Called on rank 0 during training.
@@ -192,6 +193,7 @@ class MPIManager:
     span_trace = Trace()  # that of rank 0, while it trains
     history: History | None = None
     warnings: RunWarnings  # of the current or last training
+    to_test: TrainedModel | None = None  # within `include_test`
     _running_call: str | None = None
 
     process = _missing("process", "call manager.train() on every rank, then manager.record_details(path)")
@@ -374,10 +376,13 @@ class MPIManager:
         self._observation = ProfilingSession(config.observation, one_process=isinstance(self.world, VirtualWorld))
         atexit.register(self._abort_unused)
 
+    @property
+    def _stall_timeout(self) -> float:
+        return 0.0 if has_virtual_clock(self.world) else self.job.config.fault_tolerance.stall_timeout
+
     def _make_guard(self) -> JobGuard:
         config = self.job.config
-        stall_timeout = 0.0 if has_virtual_clock(self.world) else config.fault_tolerance.stall_timeout
-        self.guard = JobGuard(config.checkpoints, stall_timeout, self.signals, config.is_trial)
+        self.guard = JobGuard(config.checkpoints, self._stall_timeout, self.signals, config.is_trial)
         return self.guard
 
     def _make_session(self) -> Session:
@@ -448,6 +453,18 @@ class MPIManager:
                 LOG.warning("nothing is trained: %s", finished)
 
     @contextmanager
+    def include_test(self) -> Iterator[TrainedModel]:
+        """A context for `train()` and a test, which are then one job with the same signals, locks and status."""
+        self.keeps_result = True
+        self.to_test = TrainedModel()
+        try:
+            with self._make_guard() as guard:
+                guard.has_test = True
+                yield self.to_test
+        finally:
+            self.to_test = None
+
+    @contextmanager
     def open_session(self) -> Iterator[Session]:
         """A context for one training, in which the ranks of `world` are to run the session's `train`."""
         with (
@@ -455,7 +472,7 @@ class MPIManager:
             RunWarnings(self.build_warnings.texts) as self.warnings,
             log_as_master() if self.job.has_server else nullcontext(),
             self._observation,
-            self._make_guard(),
+            nullcontext() if self.to_test else self._make_guard(),
             self.job.release_on_exit(),
         ):
             self.stop_training = False
@@ -543,6 +560,7 @@ class MPIManager:
 
         After `train()` it scores the trained model, and before that the model as the builder makes it, with the weights
         that the builder was given. Rank 0 computes alone, unless the manager has `share_validation=True`.
+        After `train()`, only rank 0 has the model, so it computes alone in any case.
 
         Returns:
             {"val_loss": ..., "val_acc": ...} on rank 0, None elsewhere.
@@ -558,8 +576,9 @@ class MPIManager:
         return self._run_evaluator(self.files.exports if self.files else {})
 
     def _run_evaluator(self, exports: Mapping[str, Path]) -> dict[str, float] | None:
+        self.signals.caught = None  # a signal that has ended a training is not meant for this call
         is_shared = bool(self.job.config.ranks.share_validation)
-        with self._exclusive_call("evaluate()"), self.job.release_on_exit():
+        with self._exclusive_call("evaluate()"), self.job.release_on_exit(), watch_for_hangs(self._stall_timeout):
             means = self.world.run(partial(self._make_session().evaluate, exports=exports, is_shared=is_shared))
         return None if means is None else {f"val_{name}": value for name, value in means.items()}
 

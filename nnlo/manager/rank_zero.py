@@ -18,6 +18,7 @@ from nnlo.comm.trace import Trace
 from nnlo.data.plan import TrainingDataPlan
 from nnlo.errors import DataError, TrainingError
 from nnlo.logs import RunWarnings, announce
+from nnlo.manager.evaluation.trained_model import TrainedModel
 from nnlo.manager.guard import JobGuard
 from nnlo.manager.outputs import ResultWriter, draw_samples, record_failure, record_late_warnings
 from nnlo.manager.result import save_result, watch_all_tensors
@@ -65,6 +66,7 @@ class RunState(Protocol):
     guard: JobGuard
     span_trace: Trace
     keeps_result: bool
+    to_test: TrainedModel | None
     history: History | None
     warnings: RunWarnings
 
@@ -184,6 +186,10 @@ async def _train(
     keep_trained_state(job, context, transport.id)
     if job.instances:
         job.instances.keep_control(coordinator.controller.state_dict())
+    if state.to_test:
+        attributes = coordinator.controller.attributes
+        has_changes = bool(attributes.changes) or attributes.has_unsent_changes
+        state.to_test.is_set_by_callbacks = has_changes or callbacks.may_change_result
     state.controller = None  # it holds this rank's context, with its shared memory
     state.span_trace = Trace()
     if coordinator.failure is None and not job.config.is_trial:

@@ -16,6 +16,7 @@ from nnlo.manager.rank_zero import RunState
 from nnlo.manager.result import load_result
 from nnlo.manager.setup.instances import keep_finished_state
 from nnlo.reporting.files import OutputFiles
+from nnlo.roles.attributes import AttributeWatcher
 from nnlo.roles.context import RankContext
 from nnlo.runtime.status import read_status
 from nnlo.storage.checkpoint.store import CheckpointStore, SavedCheckpoint
@@ -117,6 +118,9 @@ def load_checkpoint(
         if lacks_files or state.keeps_result:
             state.history = load_result(restored, context.module, context.layout)
             keep_finished_state(job, restored)
+        if state.to_test and (changes := restored.master.get("control", {}).get("attributes")):
+            AttributeWatcher(job, context).restore(changes)
+            state.to_test.is_set_by_callbacks = True
         if files and state.history and lacks_files:
             _write_missing_results(state.history, job, context, files)
             reason = f"{reason}; its results, which were missing, are now in {files.folder}"

@@ -124,8 +124,11 @@ class Session:
         self, transport: Transport, exports: Mapping[str, Path], is_shared: bool, restores_model: bool = False
     ) -> dict[str, float] | None:
         """Go through the validation data once, and write `exports`; returns loss and metrics on rank 0."""
-        job = await run_on_all(transport, self._job_with_files)
-        return await Evaluator(self.world, transport, job, self.state.model, exports, is_shared, restores_model).run()
+        job = await run_on_all(transport, partial(self._job_with_files, transport.rank == 0))
+        model = self.state.model
+        return await Evaluator(
+            self.world, transport, job, model, exports, is_shared, restores_model, self.signals
+        ).run()
 
     async def check_data(self, transport: Transport) -> list[str]:
         """Check all files; returns the lines of the report."""
@@ -152,6 +155,8 @@ class Session:
             with report_if_slow("copying the data files"):
                 job = await _follow_earlier_run(transport, await cache.copy_files(transport), loan)
             job, context = await prepare_rank(transport, job, assignment.devices[transport.rank], loan)
+            if self.state.to_test and (transport.rank == 0 or self.world.hosts_coordinator):
+                self.state.to_test.module = context.module
             data_fingerprint = fingerprint_training_data(transport, job, context.train_data)
             if transport.rank == 0:
                 select_saved_tensors(context.module, job.config.output.save_trainable_only)

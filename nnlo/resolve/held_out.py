@@ -1,27 +1,32 @@
 """The files of `--test-data`: checked before a training or a search, and scored after it.
 
-Both are done by rank 0 in a manager of its own, which shares no state with the training, and needs no other rank to
-have survived.
+Both are done in a manager of their own, which shares no state with the training. Rank 0 needs no other rank for them.
 """
 
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from torch import nn
 
+from nnlo.comm.agreement import all_gather_sync, broadcast_result, try_call
 from nnlo.comm.base import Transport
+from nnlo.comm.shutdown import ULFM_VARIABLE
 from nnlo.comm.virtual.local import LocalWorld
 from nnlo.data import Data, H5Data
 from nnlo.data.lists import FileList, resolve_files
-from nnlo.errors import DataError, NnloError
-from nnlo.logs import LOG
+from nnlo.errors import DataError, NnloError, OptionsError, describe_error
+from nnlo.logs import LOG, announce
 from nnlo.manager import MPIManager
+from nnlo.manager.evaluation.trained_model import TrainedModel
 from nnlo.manager.setup.held_generators import HeldStates, find_generators
+from nnlo.manager.setup.own_model import build_model
 from nnlo.manager.validation_data import plan_validation_data
 from nnlo.options import flag_of
 from nnlo.resolve.data_lists import find_test_names, find_val_names
@@ -33,6 +38,9 @@ from nnlo.training.config.core import DataArguments, ModelArguments, option_name
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.scored_set import TEST_SET
 from nnlo.training.job import Job
+from nnlo.training.signals import SignalCatcher
+
+T = TypeVar("T")
 
 #: The options of a training that also say how to evaluate.
 _EVALUATION_OPTIONS = {
@@ -47,6 +55,7 @@ _EVALUATION_OPTIONS = {
         "restore",
         "checkpoint",
         "share_validation",
+        "stall_timeout",
     ),
 } - {"train_split", "data_split", "shuffle", "shuffle_buffer"}
 
@@ -108,18 +117,90 @@ class HeldOutFiles:
         """Read all files, as `MPIManager.check_data` does; all ranks of `comm` call this."""
         self._build_manager(comm).check_data()
 
-    def score(self, weights: nn.Module | Path | None, comm: Any = None) -> dict[str, float] | None:
-        """Score a trained model, a file of weights, or else those of --evaluate; all ranks of `comm` call this.
+    def score(self, comm: Any) -> dict[str, float] | None:
+        """Score the weights of --evaluate; all ranks of `comm` call this.
 
         Returns:
             {"loss": ..., "acc": ...} on rank 0; None elsewhere.
         """
-        further = {"evaluate": weights} if isinstance(weights, Path) else {}
+        return _evaluate(self._build_manager(comm))
+
+    def score_trained(self, training: MPIManager, trained: TrainedModel, comm: Any) -> dict[str, float] | None:
+        """Like `score`, for the final weights of a training. Raises Preempted if that catches a signal."""
+        model = trained.module if training.model is None else training.model
+        obstacle = "a callback may have set something that other ranks lack" if trained.is_set_by_callbacks else ""
+        build = partial(self.build_scoring, model, training.signals)
+        return score_in_job(comm, build, training.job.shares_validation, obstacle)
+
+    def is_shared(self) -> bool:
+        """Whether a training with these options shares its validation."""
+        manager = self._build_manager(None, **self._select_options("split_batches", "mode"))
+        manager.close()
+        return manager.job.shares_validation
+
+    def build_scoring(self, weights: nn.Module | Path | None, signals: SignalCatcher, comm: Any) -> MPIManager:
+        """A manager that scores a model or a file of weights. Other ranks than 0 may give None, and get its weights."""
+        further: dict[str, Any] = {"evaluate": weights} if isinstance(weights, Path) else {}
+        if comm is not None:
+            further |= self._select_options("wait", "transport", "max_gpus") | {"share_validation": True}
         manager = self._build_manager(comm, None, **further)
-        if isinstance(weights, nn.Module):
-            manager.model = weights
-        means = manager.evaluate()
-        return None if means is None else {name.removeprefix("val_"): value for name, value in means.items()}
+        manager.close()  # it stays unused if another rank cannot build its own
+        manager.signals = SignalCatcher(signals)
+        if not isinstance(weights, Path):
+            manager.model = build_model(manager.job) if weights is None else weights
+        return manager
+
+    def _select_options(self, *names: str) -> dict[str, Any]:
+        return {name: self.options[name] for name in names if name in self.options}
+
+
+def may_lose_ranks() -> bool:
+    """Whether the job outlives a rank, so that no call after its training may need all ranks."""
+    return os.environ.get(ULFM_VARIABLE) == "1"
+
+
+def run_alone(comm: Any, work: Callable[[], T]) -> T | None:
+    """Run `work` on rank 0, and return its result (plain JSON) there. All ranks of the job call this.
+
+    Unless they may be lost, the others wait and raise the same error: a signal would kill a rank that has left.
+    """
+    if comm.size == 1 or may_lose_ranks():
+        return None if comm.rank else work()
+    result = broadcast_result(work)
+    return None if comm.rank else result
+
+
+def score_in_job(
+    comm: Any, build: Callable[[Any], MPIManager], is_shared: bool, obstacle: str = ""
+) -> dict[str, float] | None:
+    """Score the test data after a training or a search; returns the scores on rank 0. All ranks of the job call this.
+
+    Args:
+        comm: All ranks of the job.
+        build: Builds the manager for `comm`, or for None if rank 0 scores alone.
+        is_shared: Whether all ranks are to take part, if they can.
+        obstacle: Why they cannot, if this rank knows a reason.
+    """
+    if is_shared and comm.size > 1:
+        if may_lose_ranks():
+            obstacle = "the job is to survive the loss of a worker (--with-ft ulfm)"
+        else:
+            managers, fault = try_call(partial(build, comm))
+            own = f"rank {comm.rank} cannot take part ({describe_error(fault)})" if fault else obstacle
+            obstacle = next(filter(None, all_gather_sync(own)), "")
+        if not obstacle:
+            try:
+                return _evaluate(managers[0])
+            except OptionsError as error:  # such as parameters that only rank 0's model has
+                obstacle = f"the shared pass has failed ({error})"
+        if comm.rank == 0:
+            announce(f"rank 0 scores {TEST_SET.flag} alone, since {obstacle}", verbose=True)
+    return run_alone(comm, lambda: _evaluate(build(None)))
+
+
+def _evaluate(manager: MPIManager) -> dict[str, float] | None:
+    means = manager.evaluate()
+    return None if means is None else {name.removeprefix("val_"): value for name, value in means.items()}
 
 
 def _list_files(files: FileList) -> list[str]:

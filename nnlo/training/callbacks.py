@@ -217,6 +217,11 @@ class CallbackList:
         changing = filter(_may_change_training, self.callbacks)
         return any(_has_hook(callback, "on_train_batch_end") for callback in changing)
 
+    @property
+    def may_change_result(self) -> bool:
+        """Whether any callback may change the model after the training."""
+        return any(_has_hook(callback, "on_train_end") for callback in filter(_is_users, self.callbacks))
+
     def set_manager(self, manager: Any) -> None:
         for callback in self.callbacks:
             callback.manager = manager

@@ -53,6 +53,7 @@ from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.ownership import BorrowedModel
 from nnlo.training.job import Job
 from nnlo.training.seeds import JobSeeds
+from nnlo.training.signals import SignalCatcher
 
 
 @dataclass(eq=False)
@@ -68,6 +69,7 @@ class Evaluator:
         exports: The files to export the model to, by format.
         is_shared: False to have rank 0 evaluate alone.
         restores_model: Whether to undo what the forward passes write to parameters and buffers.
+        signals: A signal that it catches ends the evaluation with `Preempted`.
     """
 
     world: World
@@ -77,6 +79,7 @@ class Evaluator:
     exports: Mapping[str, Path]
     is_shared: bool
     restores_model: bool
+    signals: SignalCatcher
 
     async def run(self) -> dict[str, float] | None:
         """Returns loss and metrics on rank 0, such as {"loss": 0.1, "acc": 0.98}; None elsewhere.
@@ -121,7 +124,7 @@ class Evaluator:
             loan.enter_context(RngState())
         if self.restores_model:
             loan.enter_context(state)
-        scoring = RankScoring(transport, self._ranks, self.job, state, sample)
+        scoring = RankScoring(transport, self._ranks, self.job, state, sample, self.signals)
         await scoring.adapt()
         self.job = scoring.job
         if self.exports:
@@ -154,6 +157,11 @@ class Evaluator:
         self._ranks = [rank for rank, offer in enumerate(gathered) if offer == gathered[0]]
         if not self.is_shared:
             self._ranks = [0]
+        elif transport.rank == 0 and self._ranks == [0] and not all(guest for guest, _ in gathered[1:]):
+            LOG.warning(
+                "rank 0 evaluates alone, since only it has the trained model: to share the work, call nnlo.evaluate "
+                "with a model on every rank"
+            )
 
     async def _stay_alone_if(self, reason: str) -> None:
         """Leave the evaluation to rank 0 if any rank has a reason for that."""

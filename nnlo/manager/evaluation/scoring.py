@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from dataclasses import asdict, dataclass, replace
 from functools import cache, partial
+from typing import Any
 
 import torch
 
@@ -13,11 +14,11 @@ from nnlo.adapter import adapter_of
 from nnlo.comm import tags
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
-from nnlo.comm.messages import Kind
 from nnlo.data.loader import Batch, BatchLoader
 from nnlo.data.plan import ProbeBatch, ValidationDataPlan
-from nnlo.errors import DataError, PeerLost
-from nnlo.evaluation.rounds import SharedEvaluation, answer_request
+from nnlo.errors import DataError, Preempted
+from nnlo.evaluation.messages import CannotShare
+from nnlo.evaluation.rounds import SharedEvaluation, dismiss_helpers, serve_requests
 from nnlo.evaluation.scorer import Scorer
 from nnlo.logs import LOG
 from nnlo.manager.data_probe import add_data_hint
@@ -37,6 +38,20 @@ from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.placement import device_of
 from nnlo.training.job import Job
 from nnlo.training.seeds import SeedPurpose, derive_seed
+from nnlo.training.signals import SignalCatcher
+
+#: The obstacle by which a helper tells rank 0 that the job is preempted.
+_SIGNALLED = "a signal to another rank"
+
+
+class _StoppableScorer(Scorer):
+    """Calls `check_signals` before each batch."""
+
+    check_signals: Callable[[], None]
+
+    def begin_batch(self, number: int, batch: Batch) -> tuple[Any, Any]:
+        self.check_signals()
+        return super().begin_batch(number, batch)
 
 
 @dataclass(eq=False)
@@ -49,6 +64,7 @@ class RankScoring:
         job: The job, with its weighted loss.
         state: This rank's model, on its device.
         sample: A few samples of the data, on the ranks that compute.
+        signals: A signal that it catches ends the pass with `Preempted`.
 
     Attributes:
         facts: What the step has shown on rank 0.
@@ -59,6 +75,7 @@ class RankScoring:
     job: Job
     state: SavedState
     sample: ProbeBatch
+    signals: SignalCatcher
 
     def __post_init__(self) -> None:
         self._module = self.state.module
@@ -66,6 +83,7 @@ class RankScoring:
         self._has_step = self.job.loss.step.function(validates=True) is not None
         self._first: FirstBatch | None = None
         self._loader: BatchLoader | None = None
+        self._shared: SharedEvaluation | None = None
         self.facts = StepFacts()
 
     async def adapt(self) -> None:
@@ -128,7 +146,18 @@ class RankScoring:
 
     def _make_scorer(self) -> Scorer:
         seed = derive_seed(self.job.seed, SeedPurpose.VALIDATION)
-        return Scorer(self._module, self.job.loss, self.job.metrics, seed)
+        scorer = _StoppableScorer(self._module, self.job.loss, self.job.metrics, seed)
+        scorer.check_signals = self._check_signals
+        return scorer
+
+    def _check_signals(self) -> None:
+        cause = self.signals.caught
+        if cause and self.transport.rank:
+            raise CannotShare(_SIGNALLED)
+        if self._shared and self._shared.obstacle == _SIGNALLED:
+            cause = cause or _SIGNALLED
+        if cause:
+            raise Preempted(f"stopped by {cause} while scoring --test-data: --restore auto gives the missing score")
 
     def _open_loader(self, data: ValidationDataPlan) -> BatchLoader:
         return data.open_loader(parameter_dtype(self._module), is_shared=len(self.ranks) > 1)
@@ -145,9 +174,8 @@ class RankScoring:
                 results = await self._score(data, helpers)
         except Exception as error:
             fault = error
-        for channel in helpers:
-            with suppress(PeerLost):
-                await channel.send(b"", Kind.STOP)
+        self._shared = None  # its scorer refers to this object, which would keep the outputs alive
+        await dismiss_helpers(helpers)
         await raise_on_all(self.transport, fault)
         return results
 
@@ -159,6 +187,7 @@ class RankScoring:
             self._first = None  # which frees its outputs
             done = 1
         shared = SharedEvaluation(scorer, self._loader or self._open_loader(data), data.batches, helpers)
+        self._shared = shared
         results = await shared.run(done)
         if shared.obstacle:
             LOG.info("rank 0 evaluates alone, since %s", shared.obstacle)
@@ -170,10 +199,7 @@ class RankScoring:
         scorer = self._make_scorer()
         if self._has_step:  # no trial has shown which weights it writes to
             scorer.watch_next = self.state.watching
-        while request := await channel.receive_all():
-            with torch.no_grad():
-                answer, kind = answer_request(request, scorer, open_loader)
-            await channel.send(answer, kind)
+        await serve_requests(channel, scorer, open_loader)
 
 
 def read_first_batch(job: Job, loader: BatchLoader) -> Batch:
