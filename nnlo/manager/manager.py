@@ -61,6 +61,7 @@ from nnlo.training.config.run_config import RunConfig
 from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.history import History
 from nnlo.training.job import Job
+from nnlo.training.manager_link import weaken_links
 from nnlo.training.recorder import EpochRecorder
 from nnlo.training.replay import ReplayArguments
 from nnlo.training.save_best import SaveBest
@@ -483,13 +484,14 @@ class MPIManager:
                 keep_freed_memory()
             with freeze_heap(), skip_compiler_import():
                 yield self._make_session()
+        weaken_links(self)
         if Observer.current:
             Observer.current.end_training()
 
     def _train(self, run: _RankMain = Session.train) -> TrainingResult | None:
         with self.open_session() as session, EndForks():
             result = self.world.run(partial(run, session))
-        self.history = result.history if result else None
+            self.history = result.history if result else None
         return result
 
     def rehearse(self) -> str | None:

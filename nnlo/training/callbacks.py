@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import weakref
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager, ExitStack, nullcontext
 from contextvars import ContextVar
@@ -21,6 +22,7 @@ from nnlo.runtime.forks import EndForks
 from nnlo.runtime.status import supervised_status
 from nnlo.runtime.watchdog import Watchdog, watched
 from nnlo.runtime.worker_info import WorkerContext
+from nnlo.training.manager_link import ManagerLink
 
 Logs = dict[str, Any]
 
@@ -58,7 +60,7 @@ class Callback:
         [0.5, 0.25]
     """
 
-    manager: Any = None
+    manager: Any = ManagerLink()
     #: Whether on_steps_logged, on_test_end and on_epoch_end are called again for all earlier entries when training
     #: resumes from a checkpoint: for callbacks that write a whole run to one file.
     retells = False
@@ -181,6 +183,7 @@ class CallbackList:
         """A function that calls the hook `name` of each callback that overrides it, in order."""
         hooks = [(callback, _wrap_hook(callback, name)) for callback in self.callbacks if _has_hook(callback, name)]
         follow_hook = self._modes.follow_hook
+        this = weakref.ref(self)  # a reference cycle would keep the model after the training
 
         def call_hooks(*args: Any) -> None:
             for callback, hook in hooks:
@@ -188,7 +191,8 @@ class CallbackList:
                     hook(*args)
 
         def call_step_hooks(*args: Any) -> None:
-            token = _OLDER_WEIGHTS.set(self.older_weights)
+            callbacks = this()
+            token = _OLDER_WEIGHTS.set(callbacks.older_weights if callbacks else None)
             try:
                 call_hooks(*args)
             finally:

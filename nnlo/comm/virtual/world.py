@@ -60,7 +60,10 @@ class VirtualWorld(Scheduler, World):
                 for process in self.processes:
                     if process.coroutine is not None:
                         process.coroutine.close()
-        return self.processes[0].result  # type: ignore[no-any-return]
+        result: T | None = self.processes[0].result
+        for process in self.processes:  # a world refers to itself, and would keep the model until a garbage collection
+            process.result = None
+        return result
 
     def _random_states(self) -> RandomStates:
         """Separate random states for the ranks."""
