@@ -90,7 +90,9 @@ def search(argv: Sequence[str] | None = None) -> None:
     with report_to_supervisor(comm.rank, stall_timeout):
         result = launch_search(comm, config.blocks, plan, config.build_manager, checkpoints)
         if has_test_data and plan.files is not None:
-            score_best_trial(comm, result, plan.files, lambda best: HeldOutFiles(parser, *config.resolve_trial(best)))
+            score_best_trial(
+                comm, result, space, plan.files, lambda best: HeldOutFiles(parser, *config.resolve_trial(best))
+            )
         elif result is not None and plan.files is not None:
             print_summary(result, plan.files)
 

@@ -60,13 +60,14 @@ def print_summary(search: Search, files: SearchFiles) -> None:
 
 
 def score_best_trial(
-    comm: Any, search: Search | None, files: SearchFiles, find_test: Callable[[Any], HeldOutFiles]
+    comm: Any, search: Search | None, space: Space, files: SearchFiles, find_test: Callable[[Any], HeldOutFiles]
 ) -> None:
     """Print the summary, score the best trial's saved weights, and write the result beside them. All ranks call this.
 
     Args:
         comm: All ranks of the job.
         search: The search on rank 0; None elsewhere.
+        space: Its space. Only plain choices can be sent to other ranks.
         files: The files of the search.
         find_test: Gives the test data for the parameters of a trial.
     """
@@ -84,7 +85,7 @@ def score_best_trial(
             raise DataError(
                 f"--test-data: the weights of trial {best.number} were not kept: train it by {COMMAND_FILE}"
             )
-        return comm.size > 1 and search.space.is_plain and test_files().is_shared()
+        return comm.size > 1 and space.is_plain and test_files().is_shared()
 
     def build(ranks: Any) -> MPIManager:
         return test_files().build_scoring(files.best_weights.files.pt, signals, ranks)

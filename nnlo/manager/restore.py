@@ -8,9 +8,10 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from nnlo.errors import Finished, OptionsError
+from nnlo.errors import Finished, OptionsError, TrainingError
 from nnlo.io_errors import suppress_bad_file
 from nnlo.logs import LOG
+from nnlo.manager.old_scores import withdraw_early_stop
 from nnlo.manager.outputs import ResultWriter, draw_samples, prepare_exports
 from nnlo.manager.rank_zero import RunState
 from nnlo.manager.result import load_result
@@ -110,6 +111,7 @@ def load_checkpoint(
         LOG.info("--restore auto: no checkpoint in %s yet, training begins", source)
         return None
     state.warnings.prepend(restored.read_warnings())
+    withdraw_early_stop(restored, context.provenance)
     if reason := restored.finished_reason(job, rules):
         if job.config.training.restore_best_weights and not (job.config.is_trial or find_saved_best(restored.record)):
             LOG.warning("--restore-best-weights has no effect, since the finished run has not kept its best weights")
@@ -119,7 +121,7 @@ def load_checkpoint(
             state.history = load_result(restored, context.module, context.layout)
             keep_finished_state(job, restored)
         if state.to_test and (changes := restored.master.get("control", {}).get("attributes")):
-            AttributeWatcher(job, context).restore(changes)
+            _restore_attributes(AttributeWatcher(job, context), changes)
             state.to_test.is_set_by_callbacks = True
         if files and state.history and lacks_files:
             _write_missing_results(state.history, job, context, files)
@@ -136,6 +138,15 @@ def load_checkpoint(
         files.overwrite = False
         files.check()
     return restored
+
+
+def _restore_attributes(watcher: AttributeWatcher, changes: dict[str, str]) -> None:
+    """Set what the callbacks of a finished training have set. No hook runs, so objects that hooks create are absent."""
+    for path, text in changes.items():
+        try:
+            watcher.restore({path: text})
+        except TrainingError:
+            LOG.warning("--test-data: cannot restore '%s', which a callback has set: create it before training", path)
 
 
 def _has_missing_results(restored: RestoredCheckpoint) -> bool:

@@ -224,7 +224,8 @@ class CallbackList:
     @property
     def may_change_result(self) -> bool:
         """Whether any callback may change the model after the training."""
-        return any(_has_hook(callback, "on_train_end") for callback in filter(_is_users, self.callbacks))
+        changing = (callback for callback in self.callbacks if _is_users(callback) or callback.changes_training)
+        return any(_has_hook(callback, "on_train_end") for callback in changing)
 
     def set_manager(self, manager: Any) -> None:
         for callback in self.callbacks:
