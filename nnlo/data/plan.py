@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -155,6 +155,15 @@ class TrainingDataPlan:
         return self.generated_batches or sum(self.epoch_batches)
 
 
+class ValidationSource(NamedTuple):
+    """What a validation reads, in batches of `batch`. A stream has no `samples`, and only files have `sample_bytes`."""
+
+    data: Data
+    samples: SampleIndex | None
+    batch: int
+    sample_bytes: int = 0
+
+
 @dataclass(frozen=True)
 class ValidationDataPlan:
     """The validation data.
@@ -165,6 +174,7 @@ class ValidationDataPlan:
         sample: A few samples to try the model on, if there are any.
         batches: The number of batches, if every rank can read any of them; else 0.
         make_piece_loader: Builds a loader of the same batches that reads less at a time, if there is one.
+        source: What the loaders read; None if this rank cannot read it.
     """
 
     samples: int | None
@@ -172,6 +182,7 @@ class ValidationDataPlan:
     sample: ProbeBatch | None = None
     batches: int = 0
     make_piece_loader: LoaderFactory | None = None
+    source: ValidationSource | None = None
 
     def open_loader(self, dtype: torch.dtype, is_shared: bool) -> BatchLoader:
         """A loader for a model of this type; `is_shared` if this rank reads only some of the batches."""

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import copy
+import math
 from collections.abc import Collection, Sequence
 from contextlib import nullcontext, suppress
 from numbers import Real
+from pathlib import Path
 from typing import Any
 
 from torch import Tensor
@@ -21,12 +23,15 @@ from nnlo.runtime.trial_scope import note_trial_file
 from nnlo.tensors.named import compute_checksum, named_tensors
 from nnlo.torch_compat import tensor_version
 from nnlo.training.best_weights import BestWeightsRestorer
-from nnlo.training.callbacks import Callback, Logs, ModelView
+from nnlo.training.callbacks import Logs, ModelView
 from nnlo.training.metric_monitor import MeasuredNames, known_mode
 from nnlo.training.recorder import RESTORED_EPOCH
+from nnlo.training.score_keeper import ScoreKeeper
 
 #: Hooks for batches that rank 0 does not see.
 _IMPOSSIBLE_HOOKS = ("on_batch_begin", "on_train_batch_begin", "on_test_batch_begin", "on_test_batch_end")
+#: Keras' callbacks that keep the `best` value of their `monitor`.
+_MONITORING = ("EarlyStopping", "ReduceLROnPlateau", "ModelCheckpoint")
 #: Keras' further names of metrics.
 _ALIASES = {"acc": ("accuracy",), "binary_acc": ("binary_accuracy",)}
 
@@ -54,7 +59,7 @@ class _ModelView(ModelView):
         return self.viewed_model(*arguments, **keywords)
 
 
-class KerasCallbacks(Callback):
+class KerasCallbacks(ScoreKeeper):
     """Calls Keras callbacks in order, with one dict of logs as Keras does.
 
     They may stop the training, change the numbers of `model.optimizer` and, in `on_train_end`, set the weights.
@@ -256,6 +261,22 @@ class KerasCallbacks(Callback):
             position = next((i for i, (name, _) in enumerate(unused) if name == own.name), None)
             if position is not None:
                 own.load(unused.pop(position)[1])
+
+    def forget_validation_scores(self) -> list[Path]:
+        files = []
+        for callback in self._callbacks:
+            if not (any(is_keras(callback, kind) for kind in _MONITORING) and callback.monitor.startswith("val_")):
+                continue
+            callback.best = None
+            if callback.monitor_op is not None:  # otherwise Keras sets both at the end of the first epoch
+                callback.best = math.inf if callback.monitor_op(0.0, math.inf) else -math.inf
+            if is_keras(callback, "EarlyStopping"):
+                callback.best_weights = None
+            if not is_keras(callback, "ModelCheckpoint"):
+                callback.wait = 0
+            elif callback.save_best_only:
+                files.append(Path(callback.filepath))
+        return files
 
 
 class KerasBatchCallbacks(KerasCallbacks):

@@ -43,6 +43,7 @@ from nnlo.manager.data_probe import (
 from nnlo.manager.order.file_samples import read_first_unit, share_first_rows, share_labels
 from nnlo.manager.setup.generator_setup import plan_generator
 from nnlo.model import user_code
+from nnlo.storage.checkpoint.store import CheckpointStore
 from nnlo.topology import Node
 from nnlo.training.job import BUFFER_BYTES, Job
 from nnlo.training.seeds import SeedPurpose, derive_seed
@@ -101,7 +102,13 @@ async def index_training_data(
         await run_on_all(transport, partial(_start_dataset, job, data))
         index = await count_dataset(transport, data, "--train-data")
     else:
-        index = await count_files(transport, data, job.train_files, "--train-data", warns)
+        try:
+            index = await count_files(transport, data, job.train_files, "--train-data", warns)
+        except DataError as error:
+            source = job.config.checkpoints.source
+            if type(error) is DataError and source and CheckpointStore(source).list_names():
+                error.args = (f"{error}; a resumed run needs all its samples, so put an intact copy in a file's place",)
+            raise
     if job.config.data_loading.classes is not None and index.samples:
         index = await read_on_all(transport, partial(select_classes, data, index, job.config.data_loading.classes))
     held_out = None

@@ -24,7 +24,7 @@ from nnlo.data.base import Data
 from nnlo.data.fold import Fold
 from nnlo.data.lists import FileList, materialize
 from nnlo.data.sources import check_val_batch, find_names, reorder_columns
-from nnlo.errors import Finished, OptionsError
+from nnlo.errors import Finished, OptionsError, TrainingError
 from nnlo.logs import LOG, RunWarnings, announce_if_slow, log_as_master
 from nnlo.manager.checks import check_split, check_types, choose_world, make_topology, resolve_devices, wrap_data
 from nnlo.manager.dry_run import DryRun, format_report
@@ -428,8 +428,13 @@ class MPIManager:
                 for optimizer in instances.optimizers if instances else ():
                     await broadcast_optimizer(transport, optimizer)
             result = None
-            with self._accept_finished(transport.rank):
-                result = await session.train(transport)
+            try:
+                with self._accept_finished(transport.rank):
+                    result = await session.train(transport)
+            except TrainingError as error:
+                if type(error) is TrainingError and error.agreed and self.job.config.training.restore_best_weights:
+                    await broadcast_model(transport, model, is_trained=True)  # rank 0 has restored them
+                raise
             await broadcast_model(transport, model, is_trained=True)
             await share_trained_state(transport, self.job)
             history = result.history if result else self.history

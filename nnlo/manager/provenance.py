@@ -6,8 +6,10 @@ import copy
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from pathlib import Path
 from typing import Any
 
+import numpy as np
 from torch import Tensor, nn
 
 from nnlo.comm.base import Transport
@@ -17,7 +19,7 @@ from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.fold import Fold
 from nnlo.data.index import SampleIndex
-from nnlo.data.plan import TrainingDataPlan
+from nnlo.data.plan import TrainingDataPlan, ValidationDataPlan
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.data_probe import read_first_batch, reads_with_rank_zero
@@ -47,7 +49,9 @@ _PLACES = 16
 _PLACE_BYTES = 16 << 10
 
 
-def with_provenance(job: Job, context: RankContext, data: DataFingerprint) -> RankContext:
+def with_provenance(
+    job: Job, context: RankContext, data: DataFingerprint, validation: Provenance | None = None
+) -> RankContext:
     """Describe the model, the loss and the data, for checkpoints and weight files; returns the context with that."""
     layout = context.layout
     initial = job.builder.weights if isinstance(job.builder, ModelPytorch) else None
@@ -73,6 +77,7 @@ def with_provenance(job: Job, context: RankContext, data: DataFingerprint) -> Ra
         "buffers": [slot.name for slot in layout.buffers],
         "counters": [slot.name for slot in layout.counters],
         "mutations": [slot.name for slot in layout.mutations],
+        **({"validation": validation} if validation else {}),
     }
     return replace(context, provenance=provenance | for_checkpoints)
 
@@ -164,11 +169,58 @@ def fingerprint_training_data(transport: Transport, job: Job, plan: TrainingData
     sample = plan.sample
     if plan.source is None or plan.index is None or sample is None:
         return fingerprint_data(data)
+    return _fingerprint_files(plan.source.data, plan.index, sample.bytes_per_sample)
+
+
+def describe_validation(transport: Transport, job: Job, plan: ValidationDataPlan | None) -> Provenance | None:
+    """On rank 0 of a run with checkpoints, what tells its validation from another. Every rank must call this."""
+    checkpoints = job.config.checkpoints
+    is_compared = (checkpoints.checkpoint or checkpoints.source) and not job.config.is_trial  # a search compares data
+    if not is_compared or plan is None or plan.source is None:
+        return None
+    data, index, batch, sample_bytes = plan.source
+    if not (reads_with_rank_zero(transport) if isinstance(data, DatasetData) else transport.rank == 0):
+        return None
+    if index is None:
+        fingerprints = [fingerprint_data(data)]
+    elif isinstance(data, DatasetData):
+        fingerprints = [take_stable_fingerprint(partial(data.fingerprint_samples, _choose_keys(data, index)))]
+    else:
+        fingerprints = [_fingerprint_files(data, order, sample_bytes) for order in _list_file_orders(index)]
+    size = None if data.is_full_batch and not job.config.data.val_batch else min(batch, plan.samples or batch)
+    return {"samples": plan.samples, "batch": size, "data": fingerprints}
+
+
+def _choose_keys(data: DatasetData, index: SampleIndex) -> list[Any]:
+    """The keys of a few validated samples at each of some places, whatever the order and the size of the batches."""
+    keys: Any = rows_of(index.spans(0))
+    if data.sampler:
+        batches = (rows.tolist() if isinstance(rows, np.ndarray) else rows for rows in data.sampler.batches(0))
+        keys = [key for rows in batches for key in rows]
+        with suppress(TypeError, ValueError, RuntimeError):  # a sampler's keys may be any objects
+            keys = sorted(keys)
+    starts = sorted({place * len(keys) // _PLACES for place in range(_PLACES)})
+    length = _PLACES if data.indexes_arrays else 1
+    return [keys[start : start + length] for start in starts]
+
+
+def _list_file_orders(index: SampleIndex) -> list[SampleIndex]:
+    """The files as they are listed and, if all their rows count, by name: their order does not change the data."""
+    if type(index) is not SampleIndex:
+        return [index]
+    listed = list(zip(index.files, np.diff([0, *index.ends]).tolist(), strict=True))
+    by_name = sorted(listed, key=lambda entry: Path(entry[0]).parts[::-1])
+    if by_name == listed:
+        return [index]
+    return [index, SampleIndex.of([file for file, _ in by_name], [samples for _, samples in by_name])]
+
+
+def _fingerprint_files(data: Data, index: SampleIndex, sample_bytes: int) -> DataFingerprint:
     if data.whole_files:  # which take too long to load again
-        index = SampleIndex.of(plan.index.files[:1], plan.index.ends[:1])
-        return take_stable_fingerprint(partial(_read_places, copy.copy(plan.source.data), index, _PLACE_BYTES, 1))
-    rows = _PLACE_BYTES // max(1, sample.bytes_per_sample)
-    return take_stable_fingerprint(partial(_read_places, copy.copy(plan.source.data), plan.index, rows, _PLACES))
+        first = SampleIndex.of(index.files[:1], index.ends[:1])
+        return take_stable_fingerprint(partial(_read_places, copy.copy(data), first, _PLACE_BYTES, 1))
+    rows = _PLACE_BYTES // max(1, sample_bytes)
+    return take_stable_fingerprint(partial(_read_places, copy.copy(data), index, rows, _PLACES))
 
 
 def fingerprint_data(data: Data) -> DataFingerprint:

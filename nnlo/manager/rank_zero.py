@@ -20,6 +20,7 @@ from nnlo.errors import DataError, TrainingError
 from nnlo.logs import RunWarnings, announce
 from nnlo.manager.evaluation.trained_model import TrainedModel
 from nnlo.manager.guard import JobGuard
+from nnlo.manager.old_scores import review_old_scores
 from nnlo.manager.outputs import ResultWriter, draw_samples, record_failure, record_late_warnings
 from nnlo.manager.result import save_result, watch_all_tensors
 from nnlo.manager.setup.instances import keep_trained_state, warn_of_separate_states
@@ -50,6 +51,7 @@ from nnlo.training.hazards import estimate_staleness, warn_of_coarse_codec, warn
 from nnlo.training.history import History, describe_outcome
 from nnlo.training.job import Job
 from nnlo.training.recorder import EpochRecorder
+from nnlo.training.save_best import SaveBest
 
 
 class RunState(Protocol):
@@ -153,6 +155,7 @@ async def _train(
         first_epoch = context.restored.num_epochs if context.restored else 0
         callbacks.on_epoch_begin(first_epoch, {})
         coordinator.restore_control(after_epoch_begin=True)
+        review_old_scores(coordinator, context, reporting.callbacks)
     if files is not None:
         files.written = ()
     guard = state.guard
@@ -162,7 +165,10 @@ async def _train(
         coordinator.failure = coordinator.failure or (None if job.loop else _untrained_error(history))
         _record_outcome(coordinator, state, history)
         restore_best = None
-        if best and coordinator.failure is None:
+        # Not after a preemption or a lost rank, from which a restart goes on.
+        rescues_best = bool(best and best.state_dict()) and type(coordinator.failure) is TrainingError
+        has_weights = coordinator.failure is None or rescues_best
+        if best and has_weights:
             restore_best = partial(best.restore, model, history)
             restore_best()
         folder = job.config.checkpoints.checkpoint
@@ -172,8 +178,10 @@ async def _train(
             changes = watch_all_tensors(model, context.layout)
         draw = partial(draw_samples, job, context, model)
         writer = ResultWriter(files, model, exports, draw) if files is not None else None
-        weights_writer = None if coordinator.failure else writer
+        weights_writer = writer if has_weights else None
         weights_error = await _complete_weights(transport, context.local_state, weights_writer, restore_best)
+        if rescues_best:
+            coordinator.failure = TrainingError(f"{coordinator.failure}; {_locate_best(history, files, weights_error)}")
         write_error = await _write_results(
             transport, coordinator, weights_error, writer, reporting, callbacks, history, state.warnings
         )
@@ -256,6 +264,14 @@ def _untrained_error(history: History) -> TrainingError | None:
     return TrainingError("no batch could be read, so nothing was trained: --check-data names the files")
 
 
+def _locate_best(history: History, files: OutputFiles | None, write_error: WriteError | None) -> str:
+    """Say where the best weights of a failed training are."""
+    written = [path for path in files.weights if path in files.written] if files else []
+    place = written[-1] if written else "the model"
+    text = f"the best weights, of epoch {history['best_weights']['epoch']:g}, are in {place}"
+    return f"{text}; {write_error}" if write_error else text
+
+
 def _record_outcome(coordinator: Coordinator, state: RunState, history: History) -> None:
     """Record in the history how long training took and how it ended."""
     stopped = state.stop_training and not coordinator.finished
@@ -303,6 +319,9 @@ async def _write_results(
     """Write the other results, with what the workers report; returns the error if any file could not be written."""
     files = reporting.files
     failed = coordinator.failure is not None
+    for callback in reporting.callbacks:
+        if isinstance(callback, SaveBest):
+            callback.has_failed = failed
     if coordinator.job.config.training.worker_accuracy:
         await raise_on_all(transport, None)
         history["workers"] = dict(filter(None, await all_gather_object(transport, None)))

@@ -42,8 +42,11 @@ def save_result(checkpoint: Path, changes: LocalState, history: History) -> None
         LOG.error("%s", error)
 
 
-def load_result(restored: RestoredCheckpoint, module: nn.Module, layout: Layout) -> History:
-    """Give the module the weights with which a training has ended; returns its history. Raises DataError."""
+def load_result(restored: RestoredCheckpoint, module: nn.Module, layout: Layout, takes_best: bool = False) -> History:
+    """Give the module the weights with which a training has ended; returns its history. Raises DataError.
+
+    An unfinished training gives its latest weights or, with `takes_best`, the best ones if it has kept those.
+    """
     centre = restored.master.get("stepper", restored.master)
     weights = {name: centre[name] for name in ("vector", "buffers", "counters")}
     if isinstance(average := restored.master.get("ema"), torch.Tensor):
@@ -54,7 +57,7 @@ def load_result(restored: RestoredCheckpoint, module: nn.Module, layout: Layout)
     if number := next(filter(restored.has_worker, range(1, restored.history["ranks"])), None):
         local_state.restore(restored.read_worker(number).get("computing", {}).get("local", {}), trains_on=False)
         local_state.check_removed()
-    if restored.checkpoint.manifest["over"] and (best := find_saved_best(restored.record)):
+    if (takes_best or restored.checkpoint.manifest["over"]) and (best := find_saved_best(restored.record)):
         restore_best(best, module, restored.history)
     path = restored.checkpoint.folder / RESULT_FILE
     if not is_file(path):

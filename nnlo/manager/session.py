@@ -29,7 +29,7 @@ from nnlo.manager.evaluation.worker import measure_worker
 from nnlo.manager.order.sample_order import choose_order
 from nnlo.manager.outputs import prepare_exports, record_late_warnings
 from nnlo.manager.preflight import prepare_rank
-from nnlo.manager.provenance import fingerprint_training_data, with_provenance
+from nnlo.manager.provenance import describe_validation, fingerprint_training_data, with_provenance
 from nnlo.manager.rank_zero import Reporting, RunState, run_rank_zero
 from nnlo.manager.restore import earlier_fingerprint, is_restart, load_checkpoint, open_checkpoint_folder
 from nnlo.manager.schedule_check import (
@@ -158,9 +158,10 @@ class Session:
             if self.state.to_test and (transport.rank == 0 or self.world.hosts_coordinator):
                 self.state.to_test.module = context.module
             data_fingerprint = fingerprint_training_data(transport, job, context.train_data)
+            validation = describe_validation(transport, job, context.val_data)
             if transport.rank == 0:
                 select_saved_tensors(context.module, job.config.output.save_trainable_only)
-                context = with_provenance(job, context, data_fingerprint)
+                context = with_provenance(job, context, data_fingerprint, validation)
             job = await run_on_all(transport, partial(job.with_rounds_in_epochs, context.train_data.samples))
             await run_on_rank_zero(transport, partial(self._check_callbacks, job, context))
             scheduler_length = await run_on_rank_zero(transport, partial(_try_scheduler, job, context))

@@ -15,7 +15,7 @@ from nnlo.data.index import SampleIndex
 from nnlo.data.loader import IndexedLoader
 from nnlo.data.order.shuffle import SequentialOrder
 from nnlo.data.partition import select_classes
-from nnlo.data.plan import ProbeBatch, ValidationDataPlan
+from nnlo.data.plan import ProbeBatch, ValidationDataPlan, ValidationSource
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import raise_if_io_error, suppress_bad_file
 from nnlo.logs import LOG
@@ -59,7 +59,8 @@ async def plan_validation_data(
     if data.makes_batches:
         if not job.val_files and job.val_data is job.data:
             return None
-        return await plan_generator_validation(transport, job, data)
+        plan = await plan_generator_validation(transport, job, data)
+        return replace(plan, source=ValidationSource(data, None, data.batch_size))
     if isinstance(data, DatasetData):
         if job.val_files:
             raise OptionsError(f"{flag} names files, and the data are a dataset: give a dataset to validate on instead")
@@ -103,7 +104,8 @@ def _plan_dataset_validation(job: Job, data: DatasetData, index: SampleIndex) ->
     if reading and not (may_draw or data.processes.count):  # a thread reads it, beside the training
         reading = replace(reading, is_seeded=False)
     make_loader = partial(DatasetLoader, data, order, may_draw=may_draw, reading=reading)
-    return ValidationDataPlan(order.samples, make_loader, sample, order.batches)
+    source = ValidationSource(data, index, data.batch_size)
+    return ValidationDataPlan(order.samples, make_loader, sample, order.batches, source=source)
 
 
 async def _plan_on_rank_zero(
@@ -125,7 +127,7 @@ async def _plan_on_rank_zero(
     if plan is None:
         return ValidationDataPlan(samples, refuse)
     LOG.info("rank 0 validates alone, since not all ranks can read its files (%s)", error)
-    return ValidationDataPlan(samples, plan.make_loader)
+    return ValidationDataPlan(samples, plan.make_loader, source=plan.source)
 
 
 async def _plan_validation_files(
@@ -149,7 +151,8 @@ async def _plan_validation_files(
     order = SequentialOrder.of(index.samples, batch, capacity)
     make_piece_loader = partial(IndexedLoader, data, index, SequentialOrder.of(index.samples, batch, piece_capacity))
     make_loader = partial(IndexedLoader, data, index, order)
-    return ValidationDataPlan(index.samples, make_loader, sample, order.batches, make_piece_loader)
+    source = ValidationSource(data, index, batch, sample.bytes_per_sample)
+    return ValidationDataPlan(index.samples, make_loader, sample, order.batches, make_piece_loader, source)
 
 
 def _read_validation_sample(data: Data, index: SampleIndex, flag: str) -> ProbeBatch:

@@ -285,9 +285,25 @@ class SearchPlan:
         for name in (SYNCHRONOUS_RECIPES, RELEASE):
             current[name] = previous.get(name)
         differences += _compare_provenance(current.pop("provenance", {}), previous.pop("provenance", {}))
+        _drop_free_options(current, previous)
         differences += _describe_changes(current, previous)
         if differences:
             raise OptionsError(f"--opt-restore: {stored.path} is of another search: {'; '.join(differences)}")
+
+
+def _drop_free_options(current: dict[str, Any], previous: dict[str, Any]) -> None:
+    """Take the options that may change out of both settings: where the files lie, and the way past a damaged one."""
+    if "training" not in current or "training" not in previous:
+        return
+    free = {"cache_data"}
+    if current["training"].get("on_bad_file") == "skip":
+        free.add("on_bad_file")
+    for flag, name in (("--train-data", "train_data"), ("--val-data", "val_data")):
+        has_summary = not previous.get(flag, "0 files").startswith("0 files")
+        if has_summary and not current["training"].get("copy_command"):  # a summary has only the names of remote files
+            free.add(name)
+    for settings in (current, previous):
+        settings["training"] = {name: value for name, value in settings["training"].items() if name not in free}
 
 
 def _compare_provenance(current: Provenance, previous: Provenance) -> list[str]:

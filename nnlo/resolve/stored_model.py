@@ -13,7 +13,7 @@ from torch import nn
 from nnlo.combinations import WHOLE_WEIGHTS, refuse
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import suppress_bad_file
-from nnlo.logs import LOG
+from nnlo.logs import LOG, warn_once
 from nnlo.manager.provenance import describe_params
 from nnlo.manager.result import load_result
 from nnlo.model import ModelPytorch
@@ -36,6 +36,7 @@ from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.flat import Layout, StateChanges
 from nnlo.tensors.named import named_tensors, saved_name
 from nnlo.text.redaction import is_redacted, to_snake_case
+from nnlo.training.best_weights import find_saved_best
 from nnlo.training.checkpoint_contents import MASTER_FILE, RECORD_FILE, RestoredCheckpoint, catch_malformed_checkpoint
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.weights import FROM_CHECKPOINT, WeightsArguments
@@ -52,6 +53,8 @@ class StoredModel(ModelPytorch):
     """Builds a model with the weights of `checkpoint`, if there is one; `weights` then give what was not trained."""
 
     checkpoint: SavedCheckpoint | None = None
+    #: Whether the checkpoint of an unfinished run gives its best weights, instead of its latest.
+    takes_best = False
     #: The layers that the weights were trained with, until a model has been compared with them.
     trained_layers: Sequence[str] = ()
     _built_ahead: tuple[nn.Module, RngState] | None = None
@@ -99,7 +102,9 @@ class StoredModel(ModelPytorch):
         model = super().build_model()
         with catch_malformed_checkpoint(saved.folder):
             restored = RestoredCheckpoint(saved, saved.read_tree(MASTER_FILE), saved.read_tree(RECORD_FILE))
-            load_result(restored, model, _find_layout(model, saved))
+            load_result(restored, model, _find_layout(model, saved), self.takes_best)
+            if self.takes_best and not find_saved_best(restored.record) and launched_rank() == 0:
+                warn_once(f"--restore-best-weights has no effect, since {saved.folder} holds no best weights")
         set_trained_names(model, saved.manifest["job"].get("provenance", {}).get("names", {}))
         return model
 
@@ -122,6 +127,7 @@ def make_builder(comm: Any, source: ModelSpec, options: Mapping[str, Any], param
     trains = weights.predict is None and weights.evaluate is None
     if not trains:
         builder.checkpoint = _find_checkpoint(weights, build_options(CheckpointArguments, options))
+        builder.takes_best = bool({**source.defaults, **options}.get("restore_best_weights"))
     provenance = builder.read_provenance() or {}
     if builder.checkpoint:
         initial = provenance.get("initial_weights")

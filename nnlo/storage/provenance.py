@@ -137,6 +137,22 @@ def has_other_samples(saved: DataFingerprint | None, current: DataFingerprint | 
     return not (np.isclose(old, new, rtol=_TOLERANCE) | np.isnan(old) | np.isnan(new)).all()
 
 
+def has_other_validation(saved: Provenance, current: Provenance) -> bool:
+    """Whether two runs are known to validate on different samples."""
+    old = saved.get("validation")
+    new = current.get("validation")
+    if new is None:
+        return False
+    if old is None:  # releases up to 0.9.0 describe only the training data, on which a split depends
+        return bool(current["split"]["held_out"]) and has_other_samples(saved.get("data"), current["data"])
+    if None in (old["samples"], new["samples"]):  # the fingerprint of a stream is that of its first batch
+        if (old["samples"], old["batch"]) != (new["samples"], new["batch"]):
+            return False
+    elif old["samples"] != new["samples"]:
+        return True
+    return all(has_other_samples(first, second) for first in old["data"] for second in new["data"])
+
+
 def check_provenance(subject: str, saved: Provenance, current: Provenance) -> None:
     """Warn of each difference between a stored run and the one that goes on from it.
 

@@ -7,25 +7,28 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
-from torch import nn
+import torch
+from torch import Tensor, nn
 
 from nnlo.logs import LOG
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.module_state import encode_extra, list_tensors, read_extra, write_encoded_extra, write_tensors
-from nnlo.tensors.named import saved_name
+from nnlo.tensors.named import as_bytes, saved_name
 from nnlo.tensors.structure import map_tensors
 from nnlo.training.callbacks import Callback, Logs
 from nnlo.training.history import History
 from nnlo.training.metric_monitor import make_monitor
 from nnlo.training.save_best import SaveBest
+from nnlo.training.score_keeper import ScoreKeeper
 from nnlo.training.stopping import EarlyStopping
 
 FLAG = "--restore-best-weights"
 
 
-class BestWeightsRestorer(Callback):
+class BestWeightsRestorer(ScoreKeeper):
     """Copies the weights whenever `metric` has a new best value. Checkpoints store its class name and its state."""
 
     may_stop = False
@@ -75,6 +78,13 @@ class BestWeightsRestorer(Callback):
             )
         saved.clear()
 
+    def forget_validation_scores(self) -> list[Path]:
+        if not (self._state and self._monitor.is_validation_metric):
+            return []
+        self._state = {}
+        files = self.manager.files
+        return [*files.weights, files.keras] if files else []
+
     def on_test_end(self, logs: Logs) -> None:
         if self._monitor.is_validation_metric:
             self._keep_if_best(logs)
@@ -118,5 +128,17 @@ def find_saved_best(record: Mapping[str, Any]) -> dict[str, Any]:
 def restore_best(state: Mapping[str, Any], model: nn.Module, history: History) -> None:
     """Load a state of `BestWeightsRestorer`."""
     write_encoded_extra(model, state["extra"])
-    write_tensors(model, state["tensors"])
+    own = list_tensors(model)
+    buffers = {saved_name(name) for name, _ in model.named_buffers(remove_duplicate=False)}
+    saved = state["tensors"]
+    # A constant buffer may be read-only memory, such as a mapped file.
+    unchanged = {name for name in buffers & own.keys() & saved.keys() if _are_identical(own[name], saved[name])}
+    write_tensors(model, {name: tensor for name, tensor in saved.items() if name not in unchanged})
     history["best_weights"] = state["best"]
+
+
+def _are_identical(first: Tensor, second: Tensor) -> bool:
+    """Compare by bytes, so that NaN equals itself. Those of a quantized tensor lack its scale."""
+    if first.is_quantized or (first.shape, first.dtype) != (second.shape, second.dtype):
+        return False
+    return torch.equal(as_bytes(first), as_bytes(second))

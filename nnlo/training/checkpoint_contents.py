@@ -20,7 +20,7 @@ from nnlo.optim.spec import optimizer_name
 from nnlo.released.master_state import upgrade_master
 from nnlo.storage.checkpoint.serialize import Tree, read_outline
 from nnlo.storage.checkpoint.store import SavedCheckpoint, find_latest_checkpoint
-from nnlo.storage.provenance import check_provenance
+from nnlo.storage.provenance import Provenance, check_provenance, has_other_validation
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.structure import map_tensors
 from nnlo.training.job import Job
@@ -161,6 +161,11 @@ class RestoredCheckpoint:
         return history
 
     @property
+    def provenance(self) -> Provenance:
+        provenance: Provenance = self.checkpoint.manifest["job"].get("provenance", {})
+        return provenance
+
+    @property
     def resumed_history(self) -> dict[str, Any]:
         """The entries with which the history continues."""
         earlier = self.history
@@ -285,6 +290,12 @@ def _check_fingerprint(base: Path, saved: Mapping[str, Any], current: Mapping[st
                 f"the saved run had {old}, and this run has {new}" if old != new else f"the saved run trained {old}"
             )
             raise OptionsError(f"--restore {base}: {difference}: give the same settings, or train without --restore")
-    check_provenance(f"--restore {base}", saved.get("provenance", {}), current.get("provenance", {}))
+    earlier = saved.get("provenance", {})
+    provenance = current.get("provenance", {})
+    check_provenance(f"--restore {base}", earlier, provenance)
     if current["files"] not in (saved.get("files", current["files"]), ANY):
-        LOG.warning("--restore %s: other training files or another order: samples of this epoch may count twice", base)
+        danger = "samples of this epoch may count twice"
+        is_split = provenance.get("split", {}).get("held_out")
+        if is_split and not has_other_validation(earlier, provenance):  # which has a warning of its own
+            danger += ", and --train-split may hold out samples that were trained on"
+        LOG.warning("--restore %s: other training files or another order: %s", base, danger)

@@ -15,11 +15,12 @@ from nnlo.storage.io.weights import WeightFiles, write_keras, write_weights
 from nnlo.training.callbacks import Logs
 from nnlo.training.metric_monitor import check_mode, make_monitor
 from nnlo.training.output_callback import OutputCallback
+from nnlo.training.score_keeper import ScoreKeeper
 
 _FLAG = "--save-best"
 
 
-class SaveBest(OutputCallback):
+class SaveBest(OutputCallback, ScoreKeeper):
     """Writes `<model>_<trial>_best.safetensors` and `.pt` whenever a monitored metric reaches a new best value.
 
     A Keras model is also written as `.keras`.
@@ -32,6 +33,9 @@ class SaveBest(OutputCallback):
             which is compared at the ends of epochs.
         mode: "min" or "max"; None if the metric's name determines it.
     """
+
+    #: Set if the training has failed, although it has written final weights.
+    has_failed = False
 
     def __init__(self, monitor: str = "val_loss", mode: str | None = None) -> None:
         check_mode(mode, _FLAG)
@@ -93,6 +97,13 @@ class SaveBest(OutputCallback):
             beside = (prefix for prefix in state.get("unnamed", ()) if Path(prefix).parent == folder)
             self._interrupted = [prefix for prefix in beside if not _has_final_weights(prefix)]
 
+    def forget_validation_scores(self) -> list[Path]:
+        if not self._monitor.is_validation_metric:
+            return []
+        self.best = math.nan
+        self.epoch = math.nan
+        return list(self._paths)
+
     def on_test_end(self, logs: Logs) -> None:
         if self._monitor.is_validation_metric:
             self._save_if_best(logs)
@@ -110,7 +121,7 @@ class SaveBest(OutputCallback):
 
     def _remove_outdated(self) -> None:
         """Delete the best weights of interrupted jobs. Until the training is complete, a checkpoint may need them."""
-        if _has_final_weights(self.manager.files.prefix):
+        if _has_final_weights(self.manager.files.prefix) and not self.has_failed:
             for prefix in self._interrupted:
                 for path in self._paths:
                     remove_if_possible(Path(f"{prefix}_best{path.suffix}"))

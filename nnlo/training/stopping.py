@@ -14,18 +14,20 @@ import math
 import operator
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
+from pathlib import Path
 from statistics import fmean
 from typing import Any, ClassVar
 
 from nnlo.errors import OptionsError
-from nnlo.training.callbacks import Callback, Logs
+from nnlo.training.callbacks import Logs
 from nnlo.training.metric_monitor import canonical_metric_name, declared_mode, resolve_metric_name
+from nnlo.training.score_keeper import ScoreKeeper
 
 Compare = Callable[[float, float], bool]
 _COMPARISONS: dict[str, Compare] = {"<": operator.lt, ">": operator.gt, "<=": operator.le, ">=": operator.ge}
 
 
-class StoppingRule(Callback):
+class StoppingRule(ScoreKeeper):
     """Watches one loss or metric: at each validation if its name begins with val_, otherwise at each epoch's end."""
 
     flag: ClassVar[str]
@@ -42,6 +44,11 @@ class StoppingRule(Callback):
 
     def reset(self) -> None:
         """Forget all values seen so far."""
+
+    def forget_validation_scores(self) -> list[Path]:
+        if self.metric.startswith("val_"):
+            self.reset()
+        return []
 
     def on_train_begin(self, logs: Logs) -> None:
         self.reset()

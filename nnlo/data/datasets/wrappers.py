@@ -294,6 +294,10 @@ class DatasetData(Data):
             chosen = [batches[k][:1] for k in _spread(len(batches))]
         else:
             chosen = list(_spread(len(self.dataset))[:, None])
+        return self.fingerprint_samples(chosen)
+
+    def fingerprint_samples(self, chosen: list[Any]) -> list[list[float]]:
+        """The `fingerprint` of the samples of each list of keys."""
         if self.processes.count:
             return list(self.processes.submit(0, "take_fingerprints", chosen).result())
         return self._reader.take_fingerprints(chosen)

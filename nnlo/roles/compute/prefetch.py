@@ -146,10 +146,17 @@ class Prefetcher:
                 return pending.batch
         except (DataError, OSError) as error:
             raise_if_io_error("reading a batch", error)
-            if not self._skips_bad_batches or isinstance(error, LoaderKilled):
+            if isinstance(error, LoaderKilled):
                 raise
             placeholder = self.loader.make_placeholder(epoch, index, str(error))
             if placeholder is None:
+                raise
+            if not self._skips_bad_batches:
+                if isinstance(error, DataError) and isinstance(error.__context__, OSError):  # others name their fix
+                    raise DataError(
+                        f"{error}: resume with an intact copy of the file or, unless batches are split, with "
+                        "--on-bad-file skip"
+                    ) from None
                 raise
             self._skipped += 1
             if self._skipped.bit_count() == 1:  # only the 1st, 2nd, 4th, 8th, ..., not to flood the log

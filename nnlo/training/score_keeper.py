@@ -1,0 +1,44 @@
+"""The base of callbacks that keep a best score, which other validation data make void."""
+
+from __future__ import annotations
+
+import filecmp
+import shutil
+from collections.abc import Iterable
+from itertools import count
+from pathlib import Path
+
+from nnlo.storage.io.atomic import atomic_write, catch_write_errors
+from nnlo.training.callbacks import Callback
+
+
+class ScoreKeeper(Callback):
+    """A callback that compares each score with earlier ones."""
+
+    def forget_validation_scores(self) -> list[Path]:
+        """Start anew if the scores are those of validations; returns the files that a new best score would replace."""
+        raise NotImplementedError
+
+
+def copy_earlier_best(paths: Iterable[Path]) -> list[Path]:
+    """Copy those of the files and checkpoints that exist; returns the copies. Raises WriteError.
+
+    The copy of best.pt is earlier1_best.pt, or has the next number if that name is taken by other contents.
+    """
+    return [_copy_to_free_name(path) for path in paths if path.exists()]
+
+
+def _copy_to_free_name(path: Path) -> Path:
+    parts = [file.relative_to(path) for file in (path, *path.rglob("*")) if file.is_file()]
+
+    def is_free(copy: Path) -> bool:
+        present = [part for part in parts if (copy / part).exists()]
+        return all(filecmp.cmp(path / part, copy / part, shallow=False) for part in present)
+
+    copy = next(filter(is_free, (path.with_name(f"earlier{number}_{path.name}") for number in count(1))))
+    for part in parts:
+        with catch_write_errors(copy):
+            (copy / part).parent.mkdir(parents=True, exist_ok=True)
+        with atomic_write(copy / part) as scratch:
+            shutil.copyfile(path / part, scratch)
+    return copy
