@@ -12,6 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from nnlo.doctor.verdict import FAIL, OK, WARN, Verdict
+from nnlo.runtime.disk import fsync_descriptor
 
 #: The free space that a run needs at least, in bytes.
 MIN_FREE_BYTES = 100 << 20
@@ -134,7 +135,7 @@ def check_free_space(output: Path) -> Verdict:
         with tempfile.NamedTemporaryFile(dir=existing) as file:
             file.write(bytes(TEST_FILE_BYTES))
             file.flush()
-            os.fsync(file.fileno())
+            fsync_descriptor(file.fileno())
     except OSError as error:
         return Verdict("free space", FAIL, f"{output} cannot be written into ({error.strerror})", fix)
     free = shutil.disk_usage(existing).free

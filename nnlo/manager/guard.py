@@ -127,6 +127,7 @@ class JobGuard:
         folder = self._options.checkpoint
         if files is not None:
             self._reserve_names(files)
+            files.remove_unfinished(files.prefix)
         if self._supervised and not (folder and folder.resolve().is_relative_to(self._supervised.folder.resolve())):
             warn_once(
                 f"nnlo supervise watches {self._supervised.folder}: give this training the same folder as --checkpoint"
@@ -149,6 +150,8 @@ class JobGuard:
         self._reservations.append(reservation)
         watch_supervisor()  # before the other ranks of this host, so that none of them polls
         self._earlier_status = read_status(folder)
+        if files is not None and files.is_unnamed and (prefix := self._earlier_status.get("output")):
+            files.remove_unfinished(prefix)
         StatusFile(folder, self._job).begin(stall_timeout=self._stall_timeout)
 
     def _reserve_names(self, files: OutputFiles) -> None:

@@ -23,10 +23,11 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import read_file
 from nnlo.logs import LOG
 from nnlo.optimize.trial import BusyInterval, Status, Trial
+from nnlo.runtime.disk import fsync_descriptor, fsync_path
 from nnlo.runtime.reservation import Reservation
 from nnlo.runtime.status import supervised_status
 from nnlo.storage.checkpoint.store import write_all
-from nnlo.storage.io.atomic import WriteError, catch_write_errors, fsync_path
+from nnlo.storage.io.atomic import WriteError, catch_write_errors
 from nnlo.storage.io.history_reader import NUMBER, matches_schema
 from nnlo.storage.io.strict_json import to_json_value
 from nnlo.text.formatting import pluralize
@@ -135,7 +136,7 @@ class TrialJournal:
         try:
             os.lseek(file, self._size, os.SEEK_SET)
             write_all(file, self._pending)
-            os.fsync(file)
+            fsync_descriptor(file)
         finally:
             os.close(file)
         self._size += len(self._pending)

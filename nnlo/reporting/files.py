@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -17,10 +18,11 @@ from nnlo.reporting.plots.style import try_drawing
 from nnlo.storage.io.atomic import (
     WriteError,
     atomic_write,
-    remove_if_possible,
+    warn_of_earlier_files,
 )
 from nnlo.storage.io.export import FORMATS
 from nnlo.storage.io.files import check_writable, file_stem, time_stamp, write_history
+from nnlo.storage.io.temporary import remove_stale_files
 from nnlo.storage.io.weights import WeightFiles, write_keras, write_weights
 from nnlo.tensors.sharded import has_shards
 
@@ -118,6 +120,12 @@ class OutputFiles:
         """Raises OptionsError if the files could not be written at the end of the run; leaves nothing behind."""
         check_writable(self.folder, self.paths, self.overwrite, f"--output {self.folder}", "give another --trial-name")
 
+    def remove_unfinished(self, prefix: str) -> None:
+        """Remove what a killed job of this run, whose `prefix` may have another time stamp, has begun to write."""
+        paths = [Path(prefix + path.name.removeprefix(self.stem)) for path in (*self.paths, self.keras)]
+        with suppress(OSError):
+            remove_stale_files(Path(prefix).parent, paths)
+
     def write_selected_weights(self, module: nn.Module) -> None:
         """Write the weights, if they are selected and this rank has all. Raises DataError if that fails."""
         if self.selection.weights and not has_shards(module):
@@ -137,15 +145,14 @@ class OutputFiles:
     def write_failed_run(self, history: Mapping[str, Any]) -> tuple[Path, ...]:
         """Write the history of a run that failed, and the report if it is selected.
 
-        Removes the files of an earlier run of the same name, so that none of them can be mistaken for this run's. If
-        this one was resumed, they are its own.
+        The other files of an earlier run of the same name stay, with a warning. If this run was resumed, they are
+        its own.
         """
-        for path in self._own_paths():
-            if path not in self.written and not history.get("restored"):
-                remove_if_possible(path)
         self.write_history(history)
         if self.selection.report:
             self.write_report(history)
+        if not history.get("restored"):
+            warn_of_earlier_files(path for path in self._own_paths() if path not in self.written)
         return self.written
 
     def mark_written(self, *paths: Path) -> None:

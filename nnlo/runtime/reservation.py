@@ -2,7 +2,8 @@
 
 The holder locks a file, writes its name into it, and rewrites it twice a second. The lock ends with the process. Where
 locks do not work, or do not reach other hosts, the rewriting shows that the holder lives. A file server keeps the lock
-of a dead host, so a locked file that is no longer rewritten is replaced.
+of a dead host, so a locked file that is no longer rewritten is replaced. A mandatory lock would hide the file from
+other jobs and from the supervisor, so it is given back at once.
 """
 
 from __future__ import annotations
@@ -22,8 +23,8 @@ import psutil
 
 from nnlo.errors import OptionsError, Superseded
 from nnlo.runtime.clock import running_time
+from nnlo.runtime.disk import take_advisory_lock
 from nnlo.runtime.forks import ParentOnly
-from nnlo.runtime.status import read_json
 
 #: The name of that file in a checkpoint folder.
 LOCK_FILE = "lock"
@@ -33,6 +34,8 @@ LEASE_SECONDS = 5.0
 #: How long to wait for a lock, whose holder may be just ending.
 LOCK_SECONDS = 2.0
 _POLL_SECONDS = 0.05
+#: A read fails for a moment while another job finds out that locks are mandatory.
+_READ_ATTEMPTS = 5
 #: The file is padded to this size, so that a single write replaces all of it.
 _RECORD_BYTES = 512
 
@@ -63,13 +66,13 @@ class Reservation:
         self.progress: Callable[[], dict[str, Any]] = dict
         self._released = threading.Event()
         self._has_broken_lock = False
-        if _is_earlier_attempt(read_json(path).get("job", ""), job):
+        if _is_earlier_attempt(_read_record(path).get("job", ""), job):
             path.unlink(missing_ok=True)  # its process may live on, cut off, and keep the lock on the old file
-        first_seen = read_json(path)
+        first_seen = _read_record(path)
         began = running_time()
         while not self._try_to_take():
             if running_time() > began + LOCK_SECONDS and not self._break_stale_lock(first_seen, began):
-                other = read_json(path)
+                other = _read_record(path)
                 where = f" (process {other['pid']} on {other['host']})" if "pid" in other else ""
                 raise OptionsError(f"{subject}: another job is writing there{where}: end it, or {advice}")
             time.sleep(_POLL_SECONDS)
@@ -82,24 +85,26 @@ class Reservation:
         self._file = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o666)
         is_taken = False
         try:
-            has_lock = _lock(self._file)
-            if self._is_holder_alive(has_lock):
+            if not os.fstat(self._file).st_size:  # reading an empty file may not show that a lock is mandatory
+                os.pwrite(self._file, b" ", _RECORD_BYTES - 1)
+            self._has_lock = take_advisory_lock(self._file, self._path)
+            if self._is_holder_alive():
                 return False
             self._write(0)
-            if not has_lock or self._has_broken_lock:
+            if not self._has_lock or self._has_broken_lock:
                 time.sleep(HEARTBEAT_SECONDS)  # of two jobs that begin together, the last to write stays
-            is_taken = read_json(self._path).get("job") == self._holder["job"]
-        except BlockingIOError:
+            is_taken = _read_record(self._path).get("job") == self._holder["job"]
+        except (BlockingIOError, PermissionError):  # another job has the lock, which may be mandatory
             return False
         finally:
             if not is_taken:
                 os.close(self._file)
         return is_taken
 
-    def _is_holder_alive(self, has_lock: bool) -> bool:
+    def _is_holder_alive(self) -> bool:
         """Whether the file names a holder that keeps rewriting it."""
-        other = read_json(self._path)
-        if "pid" not in other or (has_lock and _is_local(other)):
+        other = _read_record(self._path)
+        if "pid" not in other or (self._has_lock and _is_local(other)):
             return False
         latest = _wait_for_change(self._path, other, running_time())
         return latest != other and "pid" in latest
@@ -135,7 +140,8 @@ class Reservation:
         with suppress(OSError):
             os.close(stale)
         with suppress(BlockingIOError):  # a job that has locked it meanwhile gives way when it sees the heartbeat
-            _lock(fresh)
+            if self._has_lock:
+                take_advisory_lock(fresh, self._path)
 
     def _send(self, content: bytes) -> None:
         os.pwrite(self._file, content, 0)
@@ -150,7 +156,7 @@ class Reservation:
 
     def is_held(self) -> bool:
         """Whether no other job has taken the reservation since."""
-        return bool(read_json(self._path).get("job", self._holder["job"]) == self._holder["job"])
+        return bool(_read_record(self._path).get("job", self._holder["job"]) == self._holder["job"])
 
     def verify(self) -> None:
         """Raises Superseded if another job has taken the reservation."""
@@ -182,13 +188,15 @@ def remove_abandoned(paths: Iterable[Path]) -> None:
 
     A file that names no process stays: a job is just taking it, or has left it as a sign to an earlier holder.
     """
-    records = {path: record for path in paths if "pid" in (record := read_json(path))}
+    records = {path: record for path in paths if "pid" in (record := _read_record(path))}
     since = running_time()
     for path, record in records.items():
         with suppress(OSError), path.open("r+b") as file:
             has_ended = False
             with suppress(BlockingIOError):
-                has_ended = _is_local(record) and _lock(file.fileno()) and read_json(path) == record
+                has_ended = (
+                    _is_local(record) and take_advisory_lock(file.fileno(), path) and _read_record(path) == record
+                )
             if has_ended or _has_lease_expired(path, record, since):
                 path.unlink()
 
@@ -205,20 +213,23 @@ def _has_lease_expired(path: Path, record: dict[str, Any], since: float) -> bool
 
 def _wait_for_change(path: Path, record: dict[str, Any], since: float) -> dict[str, Any]:
     """The file's content, once it differs from `record` or the lease that began at `since` has ended."""
-    while (latest := read_json(path)) == record and running_time() < since + LEASE_SECONDS:
+    while (latest := _read_record(path)) == record and running_time() < since + LEASE_SECONDS:
         time.sleep(_POLL_SECONDS)
     return latest
 
 
-def _lock(file: int) -> bool:
-    """Lock a file; returns False if the file system has no locks. Raises BlockingIOError if it is locked already."""
-    try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        raise
-    except OSError:
-        return False
-    return True
+def _read_record(path: Path) -> dict[str, Any]:
+    """The content of a reservation's file; empty if there is none."""
+    for _ in range(_READ_ATTEMPTS):
+        try:
+            record = json.loads(path.read_bytes())
+        except PermissionError:
+            time.sleep(_POLL_SECONDS)
+        except (OSError, ValueError):
+            break
+        else:
+            return record if isinstance(record, dict) else {}
+    return {}
 
 
 def _is_earlier_attempt(other: str, own: str) -> bool:

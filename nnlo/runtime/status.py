@@ -20,6 +20,7 @@ from typing import Any
 from nnlo.errors import Cause, FileSystemError, Finished, NnloError, Preempted, describe_with_location
 from nnlo.io_errors import find_io_error, read_file
 from nnlo.observer import Observer
+from nnlo.runtime.disk import fsync_path
 from nnlo.runtime.forks import reset_in_children
 from nnlo.runtime.launcher import launched_rank
 from nnlo.text.redaction import redact_message
@@ -72,11 +73,7 @@ class StatusFile:
         text = json.dumps(status, indent=1)
         try:
             temporary.write_text(text, encoding="utf-8")
-            descriptor = os.open(temporary, os.O_RDONLY)
-            try:
-                os.fsync(descriptor)
-            finally:
-                os.close(descriptor)
+            fsync_path(temporary)
             os.replace(temporary, path)
         except OSError:
             with suppress(OSError):

@@ -29,6 +29,7 @@ from numpy.typing import NDArray
 from nnlo.data.cache import RunFolder, remove_stale_folders
 from nnlo.data.prepare.home import list_paths, prepared
 from nnlo.errors import DataError, OptionsError
+from nnlo.runtime.disk import fsync_path
 
 _PIECE_NAME = re.compile(r"(train|test)_\d{3,}\.h5")
 #: The most samples that are converted at a time.
@@ -133,7 +134,7 @@ def write_part(name: str, part: str, scratch: Path, samples: Samples, count: int
         _write_piece(scratch / piece, samples, start, stop)
     list_path = scratch / f"{part}_{name}.list"
     list_path.write_text("".join(f"{name}/{piece}\n" for piece in names), encoding="utf-8")
-    _sync_to_disk(list_path)
+    fsync_path(list_path)
 
 
 def _write_piece(path: Path, samples: Samples, start: int, stop: int) -> None:
@@ -145,13 +146,7 @@ def _write_piece(path: Path, samples: Samples, start: int, stop: int) -> None:
                 dataset[first - start : first - start + len(array)] = array
         if names := getattr(samples, "class_names", ()):
             file.create_dataset("class_names", data=names, dtype=h5py.string_dtype())
-    _sync_to_disk(path)
-
-
-def _sync_to_disk(path: Path) -> None:
-    """Force a written file to disk."""
-    with open(path, "rb") as file:
-        os.fsync(file.fileno())
+    fsync_path(path)
 
 
 def publish(name: str, scratch: Path, folder: Path, overwrite: bool = False) -> None:

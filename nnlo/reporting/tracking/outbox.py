@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import shlex
 import shutil
 import sys
 import tempfile
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from nnlo.runtime.disk import take_advisory_lock
 from nnlo.runtime.status import read_json
 
 #: The variables that say where a run goes, without their library's prefix.
@@ -72,8 +71,7 @@ class Outbox:
     def open_messages(self) -> BinaryIO:
         """The messages, locked for one sender. Waits while another sender has them."""
         file = self.messages.open("r+b")
-        with suppress(OSError):  # a file system without locks
-            fcntl.flock(file, fcntl.LOCK_EX)
+        take_advisory_lock(file.fileno(), self.messages, waits=True)
         return file
 
     def remove(self) -> None:

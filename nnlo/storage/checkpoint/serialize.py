@@ -41,7 +41,6 @@ PIECE_BYTES = 1 << 22
 
 # The safetensors format: the length of the header, the header in JSON, and the tensors without gaps.
 _LENGTH_BYTES = 8
-_MAX_HEADER_BYTES = 100_000_000
 _DTYPES = {
     "BOOL": torch.bool,
     **{f"I{bits}": getattr(torch, f"int{bits}") for bits in (8, 16, 32, 64)},
@@ -215,7 +214,9 @@ def read_header(path: Path) -> tuple[dict[str, StoredTensor], dict[str, str]]:
 def _read_header(path: Path) -> tuple[dict[str, StoredTensor], dict[str, str]]:
     with _open_safetensors(path) as file:
         length = int.from_bytes(file.read(_LENGTH_BYTES), "little")
-        header = json.loads(file.read(min(length, _MAX_HEADER_BYTES)))
+        if length > path.stat().st_size:
+            raise ValueError("it ends early")
+        header = json.loads(file.read(length))
         metadata = header.pop("__metadata__", {})
         first = _LENGTH_BYTES + length
         tensors = {
@@ -274,10 +275,11 @@ class TreeReader:
         """The memory for each part of the file, none of it empty; each is filled before the next is asked for."""
         length = bytearray(_LENGTH_BYTES)
         yield memoryview(length)
-        if not 0 < int.from_bytes(length, "little") <= _MAX_HEADER_BYTES:
-            raise ValueError("no header")
-        text = bytearray(int.from_bytes(length, "little"))
-        yield memoryview(text)
+        text = bytearray()
+        while missing := int.from_bytes(length, "little") - len(text):
+            piece = bytearray(min(missing, PIECE_BYTES))  # a damaged length must not decide how much is allocated
+            yield memoryview(piece)
+            text += piece
         header = json.loads(text)
         self._text = header.pop("__metadata__")[METADATA_KEY]
         end = 0

@@ -4,20 +4,18 @@ from __future__ import annotations
 
 import errno
 import os
-import time
-import uuid
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from functools import lru_cache
 from pathlib import Path
 
 from nnlo.errors import FileSystemError, NnloError, OptionsError, StorageError
 from nnlo.io_errors import find_io_error
-
-#: How the names of unfinished files begin; a process that is killed leaves them behind.
-TEMPORARY_PREFIX = ".nnlo-"
-#: The age in seconds from which an unfinished file cannot be in use.
-_STALE_SECONDS = 86400.0
+from nnlo.logs import LOG
+from nnlo.runtime.disk import fsync_path
+from nnlo.storage.io.temporary import TEMPORARY_PREFIX as TEMPORARY_PREFIX
+from nnlo.storage.io.temporary import remove_stale_files, temporary_path
 
 
 class WriteError(StorageError):
@@ -69,15 +67,17 @@ def try_side_by_side(first: Callable[[], object], second: Callable[[], object]) 
 
 
 def try_overwrite(write: Callable[[], object]) -> WriteError | None:
-    """Like `try_write`, for files that take the place of an earlier run's, which would be mistaken for this run's.
-
-    If one cannot be written, the earlier one is deleted. That may make room, so there is a second attempt.
-    """
+    """Like `try_write`, for files that take the place of earlier ones. A warning names those that stay."""
     error = try_write(write)
-    earlier = [path for path in error.paths if path.exists()] if error else []
-    for path in earlier:
-        remove_if_possible(path)
-    return try_write(write) if earlier else error
+    if error:
+        warn_of_earlier_files(error.paths)
+    return error
+
+
+def warn_of_earlier_files(unwritten: Iterable[Path]) -> None:
+    """Name those of the files that exist, since they could be mistaken for this run's results."""
+    if earlier := [str(path) for path in unwritten if os.path.isfile(path)]:
+        LOG.warning("%s: not replaced, so still from an earlier run", ", ".join(earlier))
 
 
 def merge_write_errors(errors: Iterable[WriteError | None]) -> WriteError | None:
@@ -93,15 +93,17 @@ def atomic_write(path: Path) -> Iterator[Path]:
     If the body raises or leaves the file empty, `path` is unchanged and the temporary file is removed. Creates the
     folder if necessary. Raises WriteError if the file cannot be written.
     """
-    temporary = path.with_name(f"{TEMPORARY_PREFIX}{uuid.uuid4().hex}{path.suffix}")
+    temporary = temporary_path(path)
     try:
         with catch_write_errors(path):
             path.parent.mkdir(parents=True, exist_ok=True)
+            _clean_once(path.parent)
             temporary.touch()
             mode = temporary.stat().st_mode
             yield temporary
             if temporary.stat().st_size:
-                temporary.chmod(mode)  # safetensors makes its files for the owner alone, whatever the umask
+                with suppress(OSError):  # shares and buckets have fixed modes
+                    temporary.chmod(mode)  # safetensors makes its files for the owner alone, whatever the umask
                 fsync_path(temporary)
                 os.replace(temporary, path)
     finally:
@@ -120,21 +122,11 @@ def catch_write_errors(path: Path) -> Iterator[None]:
         raise failure from error
 
 
-def fsync_path(path: Path) -> None:
-    """Force a file, or the entries of a folder, to disk."""
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
-def remove_stale_files(folder: Path) -> None:
-    """Remove the unfinished files of a folder that killed processes have left behind, a day ago or earlier."""
-    for path in folder.glob(f"{TEMPORARY_PREFIX}*"):
-        with suppress(OSError):
-            if time.time() - path.stat().st_mtime > _STALE_SECONDS:
-                path.unlink()
+@lru_cache
+def _clean_once(folder: Path) -> None:
+    """Scripts and callbacks also write to folders that no check at the start has seen."""
+    with suppress(OSError):
+        remove_stale_files(folder)
 
 
 def remove_if_possible(path: Path) -> None:

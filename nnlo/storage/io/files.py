@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import tempfile
 import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -11,11 +10,13 @@ from typing import Any
 
 from nnlo.errors import OptionsError
 from nnlo.storage.io.atomic import (
+    WriteError,
     atomic_write,
-    remove_stale_files,
+    remove_if_possible,
     unwritable_folder_error,
 )
 from nnlo.storage.io.strict_json import dumps
+from nnlo.storage.io.temporary import remove_stale_files, temporary_path
 
 
 def time_stamp(seconds: float | None = None) -> str:
@@ -49,14 +50,26 @@ def check_writable(folder: Path, paths: Iterable[Path], overwrite: bool, subject
     try:
         while not os.path.lexists(existing):
             existing = existing.parent
-        with tempfile.TemporaryFile(dir=existing):
-            pass
         remove_stale_files(folder)
+        _write_probe(existing)
         taken = [path.name for path in paths if os.path.lexists(path)]
     except OSError as error:
         raise unwritable_folder_error(subject, error, "name another") from None
     if taken and not overwrite:
         raise OptionsError(f"{subject}: {', '.join(taken)} already there: {advice}, or --overwrite")
+
+
+def _write_probe(folder: Path) -> None:
+    """Write a file in the way that results are written, and remove it. Raises OSError."""
+    probe = temporary_path(folder / "probe")
+    os.stat(f"{folder}/")  # tells a file or a broken link from a folder
+    try:
+        with atomic_write(probe) as temporary:
+            temporary.write_bytes(b"nnlo")
+    except WriteError as error:
+        raise OSError(*(error.__cause__ or error).args) from None
+    finally:
+        remove_if_possible(probe)
 
 
 def write_history(path: Path, history: Mapping[str, Any]) -> None:

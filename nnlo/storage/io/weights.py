@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import errno
 import json
+import os
+import shutil
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -120,7 +122,14 @@ def write_pt(path: Path, state: Mapping[str, Any]) -> None:
 def save_safetensors(state: Mapping[str, Any], path: Path) -> None:
     """Write a result of `copy_state_dict`; the same state gives the same bytes."""
     metadata = safetensors_metadata(state)
-    save_file(encode_unknown_dtypes(drop_tied_tensors(state), _can_save), path, metadata=metadata)
+    # safetensors makes a temporary file of its own. After a kill, it is found by the name of this folder.
+    folder = path.with_name(f"{path.name}.parts")
+    folder.mkdir(exist_ok=True)
+    try:
+        save_file(encode_unknown_dtypes(drop_tied_tensors(state), _can_save), folder / path.name, metadata=metadata)
+        os.replace(folder / path.name, path)
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)
     # safetensors writes the entries of the metadata in a random order.
     ordered = json.dumps({"__metadata__": metadata}, separators=(",", ":")).encode()[:-1]
     with open(path, "r+b") as file:

@@ -163,7 +163,7 @@ def test_the_next_job_removes_only_the_name_locks_of_dead_jobs(tmp_path: Path, m
 
 @pytest.mark.parametrize("host", ["elsewhere", socket.gethostname()], ids=["remote", "local"])
 def test_the_file_of_a_live_job_stays_without_locks(host: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(reservation, "_lock", lambda file: False)
+    monkeypatch.setattr(reservation, "take_advisory_lock", lambda file, path: False)
     live = reserve(tmp_path / "lock", "a")
     monkeypatch.setattr(socket, "gethostname", lambda: host)
     reservation.remove_abandoned([tmp_path / "lock"])
