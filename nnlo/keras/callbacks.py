@@ -24,9 +24,8 @@ from nnlo.tensors.named import compute_checksum, named_tensors
 from nnlo.torch_compat import tensor_version
 from nnlo.training.best_weights import BestWeightsRestorer
 from nnlo.training.callbacks import Logs, ModelView
-from nnlo.training.metric_monitor import MeasuredNames, known_mode
+from nnlo.training.metric_monitor import MeasuredNames, ScoreKeeper, known_mode
 from nnlo.training.recorder import RESTORED_EPOCH
-from nnlo.training.score_keeper import ScoreKeeper
 
 #: Hooks for batches that rank 0 does not see.
 _IMPOSSIBLE_HOOKS = ("on_batch_begin", "on_train_batch_begin", "on_test_batch_begin", "on_test_batch_end")

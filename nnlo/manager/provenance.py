@@ -199,6 +199,8 @@ def _choose_keys(data: DatasetData, index: SampleIndex) -> list[Any]:
         keys = [key for rows in batches for key in rows]
         with suppress(TypeError, ValueError, RuntimeError):  # a sampler's keys may be any objects
             keys = sorted(keys)
+    elif data.subset_rows is not None:
+        keys = keys[np.argsort(data.subset_rows[keys])]
     starts = sorted({place * len(keys) // _PLACES for place in range(_PLACES)})
     length = _PLACES if data.indexes_arrays else 1
     return [keys[start : start + length] for start in starts]

@@ -20,11 +20,11 @@ from nnlo.errors import DataError, TrainingError
 from nnlo.logs import RunWarnings, announce
 from nnlo.manager.evaluation.trained_model import TrainedModel
 from nnlo.manager.guard import JobGuard
-from nnlo.manager.old_scores import review_old_scores
 from nnlo.manager.outputs import ResultWriter, draw_samples, record_failure, record_late_warnings
 from nnlo.manager.result import save_result, watch_all_tensors
 from nnlo.manager.setup.instances import keep_trained_state, warn_of_separate_states
 from nnlo.manager.setup.lightning import list_stand_ins
+from nnlo.manager.setup.old_scores import review_old_scores
 from nnlo.manager.setup.own_model import collect_local_state
 from nnlo.model.local_state import LocalState
 from nnlo.reporting.advice import announce_server_wait

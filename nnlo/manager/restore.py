@@ -11,11 +11,11 @@ from typing import Any
 from nnlo.errors import Finished, OptionsError, TrainingError
 from nnlo.io_errors import suppress_bad_file
 from nnlo.logs import LOG
-from nnlo.manager.old_scores import withdraw_early_stop
 from nnlo.manager.outputs import ResultWriter, draw_samples, prepare_exports
 from nnlo.manager.rank_zero import RunState
 from nnlo.manager.result import load_result
 from nnlo.manager.setup.instances import keep_finished_state
+from nnlo.manager.setup.old_scores import withdraw_early_stop
 from nnlo.reporting.files import OutputFiles
 from nnlo.roles.attributes import AttributeWatcher
 from nnlo.roles.context import RankContext

@@ -20,9 +20,8 @@ from nnlo.tensors.named import as_bytes, saved_name
 from nnlo.tensors.structure import map_tensors
 from nnlo.training.callbacks import Callback, Logs
 from nnlo.training.history import History
-from nnlo.training.metric_monitor import make_monitor
+from nnlo.training.metric_monitor import ScoreKeeper, make_monitor
 from nnlo.training.save_best import SaveBest
-from nnlo.training.score_keeper import ScoreKeeper
 from nnlo.training.stopping import EarlyStopping
 
 FLAG = "--restore-best-weights"

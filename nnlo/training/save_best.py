@@ -13,9 +13,8 @@ from nnlo.logs import LOG
 from nnlo.storage.io.atomic import atomic_write, catch_write_errors, remove_if_possible
 from nnlo.storage.io.weights import WeightFiles, write_keras, write_weights
 from nnlo.training.callbacks import Logs
-from nnlo.training.metric_monitor import check_mode, make_monitor
+from nnlo.training.metric_monitor import ScoreKeeper, check_mode, make_monitor
 from nnlo.training.output_callback import OutputCallback
-from nnlo.training.score_keeper import ScoreKeeper
 
 _FLAG = "--save-best"
 

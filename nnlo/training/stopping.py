@@ -20,8 +20,7 @@ from typing import Any, ClassVar
 
 from nnlo.errors import OptionsError
 from nnlo.training.callbacks import Logs
-from nnlo.training.metric_monitor import canonical_metric_name, declared_mode, resolve_metric_name
-from nnlo.training.score_keeper import ScoreKeeper
+from nnlo.training.metric_monitor import ScoreKeeper, canonical_metric_name, declared_mode, resolve_metric_name
 
 Compare = Callable[[float, float], bool]
 _COMPARISONS: dict[str, Compare] = {"<": operator.lt, ">": operator.gt, "<=": operator.le, ">=": operator.ge}

@@ -289,3 +289,24 @@ def body_the_driver_shares_an_evaluation_only_when_asked(comm, shares):
 
     make_manager(comm, Noting, shares).evaluate_and_export()
     assert (100 in sizes) == (comm.rank == 0 or bool(shares))
+
+
+def body_the_best_weights_survive_a_divergence_on_every_rank(comm):
+    first, _ = worsening.fit(comm, 1)
+    model = worsening.make_model()
+    options = {"loss": "mse", "optimizer": "sgd", "lr": worsening.RATE, "split_batches": True, "verbose": False}
+    options |= {"schedule": lambda epoch: 1 if epoch < 2 else 1e200, "restore_best_weights": True}
+    with pytest.raises(nnlo.errors.TrainingError, match="of epoch 1, are in the model"):
+        nnlo.fit(model, worsening.LOADER, (worsening.X, -worsening.Y), epochs=9, comm=comm, **options)
+    assert torch.equal(model.weight, first)
+
+
+def body_the_best_score_of_other_validation_data_does_not_count(comm):
+    options = {"loss": "mse", "optimizer": "sgd", "lr": worsening.RATE, "split_batches": True, "verbose": False}
+    with shared_folder(comm) as folder:
+        options |= {"restore_best_weights": True, "checkpoint": folder, "restore": "auto", "comm": comm}
+        for epochs, factor in ((1, 1), (4, 9)):
+            model = worsening.make_model()
+            val_data = (worsening.X, factor * worsening.Y)
+            history = nnlo.fit(model, worsening.LOADER, val_data, epochs=epochs, scheduler=worsening.plateau, **options)
+    worsening.assert_like_plain_loop((model.weight, history), 4)

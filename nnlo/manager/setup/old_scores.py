@@ -13,11 +13,12 @@ from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Coordinator
 from nnlo.storage.checkpoint.store import CheckpointStore
+from nnlo.storage.io.earlier_best import copy_earlier_best
 from nnlo.storage.provenance import Provenance, has_other_validation
 from nnlo.training.callbacks import Callback
 from nnlo.training.checkpoint_contents import RestoredCheckpoint
 from nnlo.training.job import Job
-from nnlo.training.score_keeper import ScoreKeeper, copy_earlier_best
+from nnlo.training.metric_monitor import ScoreKeeper
 from nnlo.training.stopping import EarlyStopping
 
 

@@ -1,4 +1,4 @@
-"""The base of callbacks that keep a best score, which other validation data make void."""
+"""Keeps copies of the best files of a run whose scores start anew."""
 
 from __future__ import annotations
 
@@ -9,15 +9,6 @@ from itertools import count
 from pathlib import Path
 
 from nnlo.storage.io.atomic import atomic_write, catch_write_errors
-from nnlo.training.callbacks import Callback
-
-
-class ScoreKeeper(Callback):
-    """A callback that compares each score with earlier ones."""
-
-    def forget_validation_scores(self) -> list[Path]:
-        """Start anew if the scores are those of validations; returns the files that a new best score would replace."""
-        raise NotImplementedError
 
 
 def copy_earlier_best(paths: Iterable[Path]) -> list[Path]:

@@ -1,0 +1,187 @@
+"""The best weights survive a divergence, and the scores of other validation data do not count."""
+
+from pathlib import Path
+
+import h5py
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+import nnlo
+from nnlo.cli.training import command
+from nnlo.drivers import OptimizationDriver
+from nnlo.errors import DataError, OptionsError, TrainingError
+from nnlo.resolve.training import build_manager
+from nnlo.storage.checkpoint.store import SavedCheckpoint
+from nnlo.tensors.module_state import encode_extra
+from nnlo.training.best_weights import restore_best
+from tests.support.driving import write_h5
+
+X = torch.randn(40, 4, generator=torch.Generator().manual_seed(0))
+Y = X.sum(1, keepdim=True)
+OTHER = "other validation data"
+OPTIONS = {"loss": "mse", "optimizer": "sgd", "lr": 0.05, "batch": 40, "split_batches": True, "verbose": False}
+NAMED = {"output": "out", "trial_name": "t"}
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("net.py").write_text("import torch\ndef get_model():\n    return torch.nn.Linear(4, 1, bias=False)\n")
+
+
+def train_plainly(steps):
+    model = nn.Linear(4, 1, bias=False)
+    nn.init.zeros_(model.weight)
+    optimizer = torch.optim.SGD(model.parameters(), 0.05)
+    for _ in range(steps):
+        optimizer.zero_grad()
+        nn.functional.mse_loss(model(X), Y).backward()
+        optimizer.step()
+    return model
+
+
+def assert_weights(pattern, steps):
+    [path] = Path().glob(pattern)
+    torch.testing.assert_close(torch.load(path)["weight"], train_plainly(steps).weight)
+
+
+def fit(val_data, epochs, train_data=(X, Y), model=None, **changes):
+    options = OPTIONS | {"checkpoint": "cp", "restore": "auto", "seed": 0} | changes
+    return nnlo.fit(model or train_plainly(0), train_data, val_data, epochs=epochs, **options)
+
+
+def write_files(folder, y=Y):
+    Path(folder).mkdir(exist_ok=True)
+    write_h5(f"{folder}/a.h5", features=X[:20].numpy(), labels=y[:20].numpy())
+    write_h5(f"{folder}/b.h5", features=X[20:].numpy(), labels=y[20:].numpy())
+    return [f"{folder}/a.h5", f"{folder}/b.h5"]
+
+
+def test_a_divergence_leaves_the_best_weights_in_a_file_and_in_the_checkpoint():
+    with pytest.raises(TrainingError, match=r"inf or nan.*of epoch 2, are in out/\w+_t_weights.pt"):
+        fit((X, Y), 30, schedule=lambda epoch: 1 if epoch < 2 else 1e30, restore_best_weights=True, **NAMED)
+    assert_weights("out/*_weights.pt", 2)
+    write_files("data")
+    flags = "--model net.py --loss mse --val-data data/a.h5 --restore cp --evaluate --restore-best-weights"
+    scores = build_manager(command(), command().parse(flags.split()), None, verbose=False).evaluate()
+    assert scores["val_loss"] == pytest.approx((train_plainly(2)(X) - Y)[:20].square().mean().item(), rel=1e-5)
+
+
+def test_only_changed_buffers_are_written():
+    model = nn.BatchNorm1d(2)
+    model.running_var[0] = torch.nan
+    version = model.running_var._version
+    tensors = {"running_mean": torch.ones(2), "running_var": model.running_var.clone()}
+    restore_best({"tensors": tensors, "extra": encode_extra({}), "best": {}}, model, {})
+    assert model.running_mean.tolist() == [1, 1]
+    assert model.running_var._version == version
+
+
+def test_all_scores_start_anew_and_the_earlier_files_stay(caplog):
+    options = {"restore_best_weights": True, "save_best": "val_loss", "keep_best": "val_loss", **NAMED}
+    options["early_stopping"] = "val_loss,<,2"
+    options["scheduler"] = lambda optimizer: torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=2)
+    assert len(fit((X, -Y), 7, **options)["epochs"]) == 3
+    history = fit((X, 9 * Y), 7, **options)
+    assert caplog.text.count(OTHER) == 1
+    assert history["best_weights"]["epoch"] == 7
+    assert SavedCheckpoint(Path("cp", Path("cp/best").read_text().strip())).manifest["epoch"] == 7
+    SavedCheckpoint(Path("cp/earlier1_000001")).verify()
+    for ending in ("best", "weights"):
+        assert_weights(f"out/earlier1_*_{ending}.pt", 1)
+        assert_weights(f"out/[!e]*_{ending}.pt", 7)
+
+
+class Stream(torch.utils.data.IterableDataset):
+    def __init__(self, y):
+        self.y = y
+
+    def __iter__(self):
+        return zip(X, self.y, strict=True)
+
+
+@pytest.mark.parametrize("kind", ["files", "dataset", "sampler", "stream"])
+def test_copies_and_other_batches_are_the_same_data(kind, caplog):
+    def make(y, direction):
+        if kind == "files":
+            return write_files(f"job{direction}", y)[::direction]
+        if kind == "sampler":
+            return DataLoader(TensorDataset(X, y), 8, sampler=list(range(30))[::direction])
+        return DataLoader(Stream(y) if kind == "stream" else list(zip(X, y, strict=True)), 8)
+
+    fit(make(Y, 1), 1, val_batch=9)
+    fit(make(Y, -1), 2)
+    assert "saved run" not in caplog.text
+    fit(make(-Y, -1), 3)
+    assert OTHER in caplog.text
+
+
+def test_reordered_files_change_a_split(caplog):
+    fit(None, 1, write_files("one"), train_split=0.8)
+    fit(None, 2, write_files("two"), train_split=0.8)
+    assert OTHER not in caplog.text
+    fit(None, 3, write_files("two")[::-1], train_split=0.8)
+    assert OTHER in caplog.text
+    assert caplog.text.count("samples that were trained on") == 1
+
+
+def test_another_val_batch_matters_for_a_summed_loss(caplog):
+    for epochs, size in ((1, 10), (2, 10), (3, 20)):
+        fit((X, Y), epochs, loss=lambda output, y: (output - y).abs().sum(), val_batch=size)
+        assert ("validate in batches of 10" in caplog.text) == (size == 20)
+
+
+@pytest.mark.slow
+def test_the_callbacks_of_keras_start_anew():
+    from nnlo.keras.backend import import_keras
+
+    keras = import_keras()
+    for y, epochs in ((Y, 2), (9 * Y, 6)):
+        model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(1, use_bias=False, kernel_initializer="zeros")])
+        callbacks = [
+            keras.callbacks.EarlyStopping(patience=1, restore_best_weights=True),
+            keras.callbacks.ReduceLROnPlateau(patience=1),
+            keras.callbacks.ModelCheckpoint("b.weights.h5", save_best_only=True, save_weights_only=True),
+        ]
+        fit((X, y), epochs, model=model, callbacks=callbacks)
+    for path, steps in (("b.weights.h5", 6), ("earlier1_b.weights.h5", 2)):
+        model.load_weights(path)
+        torch.testing.assert_close(torch.tensor(model.get_weights()[0].T), train_plainly(steps).weight)
+
+
+def test_a_search_resumes_on_moved_files_but_not_on_others():
+    Path("space.json").write_text('{"lr": {"low": 0.05, "high": 0.1}}')
+    flags = "--model net.py --loss mse --epochs 1 --search-space space.json --hyper-opt random --checkpoint s"
+
+    def search(folder, trials):
+        data = f"--train-data {folder}/a.h5 --val-data {folder}/b.h5"
+        OptimizationDriver.search(f"{flags} {data} --opt-restore --num-iterations {trials}".split())
+
+    write_files("one")
+    search("one", 1)
+    Path("one").rename("two")
+    search("two", 2)
+    assert Path("s/trials.jsonl").read_text().count('"done"') == 2
+    write_files("three", -Y)
+    with pytest.raises(OptionsError, match="is of another search: --train-data"):
+        search("three", 3)
+
+
+def test_the_error_for_a_damaged_file_says_how_to_go_on():
+    files = write_files("data")
+    with h5py.File(files[1], "w") as file:
+        file["labels"] = Y.numpy()
+        chunk = file.create_dataset("features", data=X.numpy(), chunks=(5, 4), compression="gzip").id.get_chunk_info(5)
+    options = {"split_batches": False, "batch": 5}
+    fit(None, 1, files, **options)
+    with Path(files[1]).open("r+b") as file:
+        file.seek(chunk.byte_offset)
+        file.write(bytes(chunk.size))
+    with pytest.raises(DataError, match=r"b.h5.*intact copy.*on_bad_file='skip'"):
+        fit(None, 2, files, **options)
+    assert fit(None, 2, files, on_bad_file="skip", **options)["epochs"][1]["skipped"]
+    Path(files[1]).write_bytes(b"damaged")
+    with pytest.raises(DataError, match=r"b.h5.*a resumed run needs all its samples"):
+        fit(None, 3, files, **options)
