@@ -2,15 +2,18 @@
 
 Callbacks run on rank 0 alone, so a change that stayed there would silently have no effect on the training. Rank 0
 therefore lists the values that it can reach from these objects before and after the hooks. Plain values that differ
-(numbers, texts, and short lists of them) go to the workers by their paths, such as "model.dropout.p". The first name
+(numbers, texts, and lists of them) go to the workers by their paths, such as "model.dropout.p". The first name
 in a path is its root. Any other difference ends the job, and so does a change of the dataset, whose batches are read
 ahead. A change of a logger or a cache gets at most a warning, since the training need not depend on it.
+
+A long container is compared only roughly, until a hook is seen to change it. From then on it counts as one plain value.
+The state of a metric of torchmetrics is each rank's own, so workers repeat only its `reset()`.
 """
 
 from __future__ import annotations
 
 import json
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from itertools import islice
@@ -25,10 +28,12 @@ from nnlo.logs import LOG
 from nnlo.model import Loss
 from nnlo.model.inspect.settings import HOOK, assign_setting, find_setting, is_plain, list_settings
 from nnlo.model.inspect.uses import record_assignments, record_calls
-from nnlo.model.inspect.walker import MOST_ELEMENTS, SCALARS, Member, count_items, iterate_items, walk
+from nnlo.model.inspect.walker import CONTAINERS, MOST_ELEMENTS, SCALARS, Member, count_items, iterate_items, walk
 from nnlo.model.manual.trial import TrialStep
 from nnlo.options import to_python_number
 from nnlo.roles.context import RankContext
+from nnlo.roles.growing import GrowingDecoder, GrowingEncoder
+from nnlo.roles.model_metrics import count_updates, is_metric, list_state_names, was_changed
 from nnlo.torch_compat import tensor_version
 from nnlo.training.callbacks import Callback
 from nnlo.training.job import Job
@@ -36,6 +41,10 @@ from nnlo.training.job import Job
 _DATA_ROOTS = ("dataset", "sampler", "collate_fn")
 #: Of a long list or dict, only this many numbers at its start are compared, since that is done around every hook.
 _MOST_NUMBERS = 1 << 15
+#: Follows the path of a metric that workers are to reset.
+_RESET = ".reset()"
+#: The state of a deleted value. It differs from any other, and cannot be sent.
+_REMOVED = object()
 
 
 class _Value(NamedTuple):
@@ -43,6 +52,7 @@ class _Value(NamedTuple):
 
     member: Member
     state: Any
+    long_size: int = 0  # the number of items of a long container
 
     @property
     def is_plain(self) -> bool:
@@ -59,7 +69,7 @@ class _Value(NamedTuple):
     def can_replace(self, old: _Value | None) -> bool:
         """Whether a worker that has the value `old` can rebuild this value from its path and its JSON."""
         # JSON has only lists, so the worker has to have a container of the right type already.
-        if isinstance(self.member.value, (set, deque)):
+        if isinstance(self.member.value, (set, deque, dict)):
             return self.is_plain and old is not None and type(old.member.value) is type(self.member.value)
         # A path spells every key as a text, so a new key of another type, such as 3, would arrive as "3".
         return self.is_plain and (old is not None or isinstance(self.member.key, str))
@@ -94,32 +104,39 @@ def _find_shared(job: Job, context: RankContext) -> set[str]:
 class AttributeFollower:
     """Repeats in a worker's model, loss and step the changes that callbacks have made on rank 0."""
 
-    def __init__(self, job: Job, context: RankContext) -> None:
+    def __init__(self, job: Job, context: RankContext, is_on_rank_zero: bool = False) -> None:
         self._roots = {"model": context.module, **_list_loss_objects(job.loss)}
         self._own = self._roots.keys() - _find_shared(job, context)
         self._adopted: Mapping[str, str] = {}
+        self._decoders: defaultdict[str, GrowingDecoder] = defaultdict(GrowingDecoder)
         self._roots_of_rank_zero: dict[str, Any] = {}  # empty unless rank 0 runs in this process
         if isinstance(context.exchange_group, VirtualTransport):
             self._roots_of_rank_zero = {"model": job.built_modules.get(0), **_list_loss_objects(job.given_loss)}
+        elif is_on_rank_zero or (context.exchange_group is not None and context.exchange_group.shares_process):
+            self._roots_of_rank_zero = {"model": context.module, **_list_loss_objects(job.given_loss)}
 
     def adopt(self, changes: Mapping[str, str]) -> None:
         """Take over `AttributeWatcher.changes`. Raises TrainingError if this rank lacks one of the objects."""
         for path, text in changes.items():
             # `changes` has all changes so far. To set an old one again would undo what steps have done to the value.
             if self._adopted.get(path) != text and _root_of(path) in self._own:
-                self._set(path, json.loads(_json_of(text)))
+                self._set(path, _json_of(text))
         self._adopted = changes
 
-    def _set(self, path: str, value: Any) -> None:
+    def _set(self, path: str, text: str) -> None:
         owner, key, old = _find(self._roots, path)
         with suppress(KeyError):
             other_owner, _, other = find_setting(self._roots_of_rank_zero, path)
-            if owner is other_owner or (isinstance(old, (list, set, deque)) and old is other):
+            if owner is other_owner or (isinstance(old, (list, set, deque, dict)) and old is other):
                 # Rank 0 has changed this very object, such as a closure that the copies of a hook share. To set the
                 # value again would undo what other ranks have done to it since.
                 return
-        if owner is not None:  # this rank may have None in the place of a logger
-            assign_setting(owner, key, old, value)
+        if owner is None:  # this rank may have None in the place of a logger
+            return
+        if path.endswith(_RESET):
+            owner.reset()
+        else:
+            assign_setting(owner, key, old, self._decoders[path].decode(text))
 
 
 class AttributeWatcher:
@@ -130,7 +147,6 @@ class AttributeWatcher:
             serial number, so that workers, whose steps may have changed the value, set it again too.
         revision: Grows with each change that is to be sent to the workers, also if a checkpoint restores it.
         has_unsent_changes: Whether a hook has changed something in the model, the loss or the step on rank 0 alone.
-        revision: Grows with each change that is to be sent to the workers.
         has_unsent_changes: Whether a hook has changed something in the model or the loss on rank 0 alone.
     """
 
@@ -138,7 +154,9 @@ class AttributeWatcher:
         self._roots = {"model": context.module, **_list_loss_objects(job.given_loss), **_list_data_objects(job.data)}
         self._shared = _find_shared(job, context)
         self._has_teams = job.topology.processes > 1
-        self._for_validation = AttributeFollower(job, context)  # validation may use a copy of the loss on a device
+        # Validation may use a copy of the loss on a device.
+        self._for_validation = AttributeFollower(job, context, is_on_rank_zero=True)
+        self._encoders: defaultdict[str, GrowingEncoder] = defaultdict(GrowingEncoder)
         self._last: dict[str, _Value] | None = None  # the values after the previous hooks
         self._volatile: set[str] = set()  # what changes without a hook, such as a cache or a counter of calls
         self._logs: set[str] = set()  # the loggers and caches that have been warned of
@@ -146,18 +164,18 @@ class AttributeWatcher:
         self.changes: dict[str, str] = {}
         self.revision = 0
         self.has_unsent_changes = False
-        self.revision = 0
         self.has_unsent_changes = False
 
     def restore(self, changes: Mapping[str, str]) -> None:
         """Set the values that hooks had set before a checkpoint."""
+        # To reset a metric again would drop the rows that it has seen since.
+        changes = {path: text for path, text in changes.items() if not path.endswith(_RESET)}
         for path, text in changes.items():
             owner, key, old = _find(self._roots, path)
             if owner is None:
                 raise _refusal(path, "that object is None now: create it before training")
             assign_setting(owner, key, old, json.loads(_json_of(text)))
         self.changes |= changes
-        self.revision += len(changes)
         self.revision += len(changes)
         self._for_validation.adopt(dict(self.changes))
         self._last = None  # or the restored values would count as volatile
@@ -169,18 +187,23 @@ class AttributeWatcher:
         Raises:
             TrainingError: If the workers cannot follow a change.
         """
-        before = _list_values(self._roots)
+        before = self._list_values()
         if self._last is not None:  # no hook has run since, so training or validation has made these changes
             self._volatile.update(path for path, value in before.items() if value.differs_from(self._last.get(path)))
         with record_calls() as called, record_assignments() as assigned:
             yield
-        self._last = _list_values(self._roots)
+        self._last = self._list_values()
+        sent_whole: tuple[str, ...] = ()  # the starts of the paths in long containers that are sent for the first time
         for path, new in (self._last | _list_removed(before, self._last)).items():
             old = before.get(path)
-            if path.startswith(self._unsent):
+            if path.startswith(self._unsent + sent_whole):
                 continue
             root = _root_of(path)
-            if not new.differs_from(old):
+            # The rough comparison of a long container can miss new items.
+            is_resized = old is not None and new.long_size != old.long_size
+            if not (new.differs_from(old) or (is_resized and self._encode_long(new, old))):
+                if was_changed(new.member.value, assigned) and is_metric(new.member.value):
+                    self._follow_metric(path, new.member.value)
                 # To assign rank 0's present value is a change too, since a worker's steps may have moved its own. If a
                 # module has run, its `forward` may have made the assignment, unless a hook has set that path before.
                 is_assigned = new.is_plain and (id(new.member.owner), new.member.key) in assigned
@@ -202,15 +225,65 @@ class AttributeWatcher:
                     self._refuse(path, "set it in a hook that does not run the model", log=path)
                 self._volatile.add(path)
                 self._note_unsent(path)
+            elif text := self._encode_long(new, old):
+                self._send(path, text)
+                sent_whole += (f"{path}.",)
             elif obstacle := self._find_obstacle(root, new.can_replace(old)):
                 self._refuse(path, obstacle, new.member.writer or _find_records(path, before))
             elif new.can_replace(old):  # otherwise the object is shared, and the workers have the change already
                 self._send(path, new.state)
+        if sent_whole:
+            self._last = self._list_values()
         self._for_validation.adopt(dict(self.changes))
+
+    def _list_values(self) -> dict[str, _Value]:
+        """All settings that can be reached from the roots, by path."""
+        texts: dict[str, str | None] = {}
+
+        def encode(path: str, value: Any) -> str | None:
+            """The JSON of a container that has been sent before, however long it is now."""
+            if path in self.changes and path not in texts:
+                was_sent = self.changes[path].startswith("{" if isinstance(value, dict) else "[")
+                texts[path] = self._encoders[path].encode(value) if was_sent and not is_plain(value) else None
+            return texts.get(path)
+
+        def list_watched(path: str, value: Any) -> dict[Any, Any]:
+            members = {} if encode(path, value) else list_settings(path, value)
+            if isinstance(value, Callback):  # a step may read a factor there; all else is the callback's own
+                return {
+                    name: item for name, item in members.items() if is_plain(item) or encode(f"{path}.{name}", item)
+                }
+            if is_metric(value):
+                state_names = list_state_names(value)
+                return {name: item for name, item in members.items() if name not in state_names}
+            return members
+
+        values = {}
+        for member in walk(self._roots, list_watched):
+            state = encode(member.path, member.value) or _summarize(member.value)
+            size = count_items(member.value) if isinstance(member.value, CONTAINERS) else 0
+            values[member.path] = _Value(member, state, size if size > MOST_ELEMENTS else 0)
+        return values
+
+    def _encode_long(self, new: _Value, old: _Value | None) -> str | None:
+        """The JSON of a changed container, if only its length keeps it from being plain and workers can follow."""
+        path, _, _, value, _ = new.member
+        if new.is_plain or new.state is _REMOVED or self._find_obstacle(_root_of(path), can_send=True):
+            return None
+        if not (isinstance(value, (list, tuple)) or new.long_size):
+            return None
+        text = GrowingEncoder().encode(value)
+        return text if _Value(new.member, text).can_replace(old) else None
+
+    def _follow_metric(self, path: str, metric: Any) -> None:
+        """Have workers reset a metric that a hook has left empty. Otherwise their states could grow without end."""
+        if count_updates(metric):
+            self._note_unsent(path)
+        elif _root_of(path) not in (*_DATA_ROOTS, *self._shared):
+            self._send(path + _RESET, "null")
 
     def _send(self, path: str, text: str) -> None:
         """Put a value's JSON into `changes`, with a higher serial number if the same JSON is there already."""
-        self.revision += 1
         last, _, serial = self.changes.get(path, "").partition("\n")
         self.changes[path] = f"{text}\n{int(serial or 0) + 1}" if text == last else text
         self.revision += 1
@@ -231,7 +304,7 @@ class AttributeWatcher:
             return "the change does not reach all ranks of a worker: drop --n-processes"
         if can_send:
             return None
-        return "only numbers, strings and short lists of them reach the workers: set a value of these types"
+        return "only numbers, strings and lists of them reach the workers: set a value of these types"
 
     def _refuse(self, path: str, obstacle: str, log: str) -> None:
         """Raise TrainingError for a change that workers cannot follow, or warn if it is one of a logger or a cache.
@@ -295,21 +368,10 @@ def _list_removed(before: Mapping[str, _Value], after: Mapping[str, _Value]) -> 
         parent = after.get(path.removesuffix(f".{member.key}"))
         is_setting = before[path].is_plain or callable(member.value)
         if is_setting and parent and not parent.is_plain and member.key not in list_settings(path, parent.member.value):
-            removed[path] = _Value(member, object())  # a state that differs from any other, and cannot be sent
+            if parent.long_size:  # it has only grown out of sight, which gets a logger's warning
+                member = member._replace(writer=parent.member.path)
+            removed[path] = _Value(member, _REMOVED)
     return removed
-
-
-def _list_values(roots: Mapping[str, Any]) -> dict[str, _Value]:
-    """All settings that can be reached from `roots`, by path."""
-    return {member.path: _Value(member, _summarize(member.value)) for member in walk(roots, _list_watched)}
-
-
-def _list_watched(path: str, value: Any) -> dict[Any, Any]:
-    """The members of the object at `path` whose changes matter to the workers."""
-    members = list_settings(path, value)
-    if isinstance(value, Callback):  # a step may read a factor there; all else is the callback's own
-        return {name: item for name, item in members.items() if is_plain(item)}
-    return members
 
 
 def _summarize(value: Any) -> Any:

@@ -1,7 +1,8 @@
 """What rank 0 decides during training and all other ranks follow: the optimizer's settings, what is frozen, attributes.
 
 Rank 0 flags a reply with `Flag.CONTROL` if its receiver lacks the current `Control`, and sends that on a channel of its
-own. A run in which nothing changes sends none, and opens no such channel.
+own. A run in which nothing changes sends none, and opens no such channel. Of the attributes, a message has only what
+differs from the message before.
 """
 
 from __future__ import annotations
@@ -18,15 +19,16 @@ from torch import Tensor
 
 from nnlo.algos.base import State
 from nnlo.comm import tags
-from nnlo.comm.base import Channel, CollectiveTransport, Transport
+from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.comm.messages import Flag, Header, Kind
-from nnlo.errors import TrainingError
 from nnlo.optim import FlatOptimizer
+from nnlo.roles.growing import count_kept
+from nnlo.storage.blob_channel import BlobChannel
 from nnlo.tensors.flat import HEADER_BYTES, Layout
 from nnlo.training.job import Job
 from nnlo.training.own_loop import Groups
 
-#: Room in a message for each parameter, which may have a group of its own, and once more for all else.
+#: Room in a broadcast for each parameter, which may have a group of its own, and once more for all else.
 _BYTES_PER_PARAMETER = 512
 _BYTES_OF_ATTRIBUTES = 1 << 15
 
@@ -82,48 +84,45 @@ class Control:
         for (start, stop), values in zip(self.frozen, before, strict=True):
             weights[start:stop] = values
 
-    def write(self, memory: Tensor) -> Header:
-        """Serialise this control into `memory`, uint8; returns the header. Raises TrainingError if it is too big."""
-        text = json.dumps(vars(self)).encode()
-        header = Header(Kind.BLOB, nbytes=HEADER_BYTES + len(text))
-        if header.nbytes > len(memory):
-            raise TrainingError("too many attributes or settings of the optimizer were changed: change fewer")
-        view = memory.numpy().data
-        header.write(view)
-        view[HEADER_BYTES : header.nbytes] = text
-        return header
+    def encode(self, previous: Control) -> bytes:
+        """Serialise this control for a rank that has `previous`."""
+        edits = {}
+        for path, text in self.attributes.items():
+            old = previous.attributes.get(path, "")
+            if text != old:
+                kept = count_kept(old, text)
+                edits[path] = (kept, text[kept:])
+        return json.dumps(vars(self) | {"attributes": edits}).encode()
 
     @classmethod
-    def read(cls, memory: Tensor) -> Control:
-        view = memory.numpy().data
-        return cls(**json.loads(bytes(view[HEADER_BYTES : Header.read(view).nbytes])))
+    def decode(cls, message: bytes, previous: Control) -> Control:
+        """The inverse of `encode`."""
+        fields = json.loads(message)
+        attributes = dict(previous.attributes)
+        for path, (kept, rest) in fields.pop("attributes").items():
+            attributes[path] = attributes.get(path, "")[:kept] + rest
+        return cls(**fields, attributes=attributes)
 
 
 _NO_CHANGES = Control()
 
 
-def control_bytes(layout: Layout) -> int:
-    """The size of the longest message with a `Control`."""
-    return (len(layout.parameters) + 1) * _BYTES_PER_PARAMETER + _BYTES_OF_ATTRIBUTES
-
-
 class ControlSender:
     """Sends each worker the `Control` that it lacks. The worker receives it before it asks for its next reply."""
 
-    def __init__(self, transport: Transport, layout: Layout) -> None:
+    def __init__(self, transport: Transport) -> None:
         self._transport = transport
-        self._nbytes = control_bytes(layout)
-        self._channels: dict[int, Channel] = {}
+        self._channels: dict[int, BlobChannel] = {}
         self._sent: dict[int, Control] = {}
 
     def send(self, peer: int, control: Control) -> int:
         """Send `control` unless the worker has it; returns the flag for the reply that has to follow."""
-        if self._sent.get(peer, _NO_CHANGES) == control:
+        previous = self._sent.get(peer, _NO_CHANGES)
+        if previous == control:
             return Flag.NONE
         if peer not in self._channels:
-            self._channels[peer] = self._transport.channel(peer, tags.CONTROL, self._nbytes)
-        channel = self._channels[peer]
-        channel.send(control.write(channel.outgoing))
+            self._channels[peer] = BlobChannel(self._transport, peer, tag=tags.CONTROL)
+        self._channels[peer].post(control.encode(previous))
         self._sent[peer] = control
         return Flag.CONTROL
 
@@ -133,22 +132,37 @@ class ControlReceiver:
 
     def __init__(self, transport: Transport, layout: Layout) -> None:
         self._transport = transport
-        self._nbytes = control_bytes(layout)
+        self._room = (len(layout.parameters) + 1) * _BYTES_PER_PARAMETER + _BYTES_OF_ATTRIBUTES
+        self._received = _NO_CHANGES
+        self._group: CollectiveTransport | None = None
+        self._common = _NO_CHANGES  # the result of the last broadcast in that group
 
     @cached_property
-    def _channel(self) -> Channel:
-        return self._transport.channel(self._transport.peers[tags.MASTER], tags.CONTROL, self._nbytes)
+    def _channel(self) -> BlobChannel:
+        return BlobChannel(self._transport, self._transport.peers[tags.MASTER], tag=tags.CONTROL)
 
     async def receive(self) -> Control:
         """Receive the `Control` that a reply has announced. Raises PeerLost."""
-        self._channel.post_recv()
-        await self._transport.wait([self._channel])
-        self._channel.recv_header()
-        return Control.read(self._channel.incoming)
+        self._received = Control.decode(await self._channel.receive_all(), self._received)
+        return self._received
 
     async def broadcast(self, workers: CollectiveTransport, control: Control) -> Control:
         """Send the `control` of the first of `workers` to all of them, and return it. Raises PeerLost."""
-        memory = torch.zeros(self._nbytes, dtype=torch.uint8, device="cpu")
-        control.write(memory)
-        await workers.wait([workers.broadcast(memory, 0)])
-        return Control.read(memory)
+        if workers is not self._group:  # the last broadcast of the old group may have reached only some
+            self._group = workers
+            self._common = _NO_CHANGES
+        message = control.encode(self._common) if workers.rank == 0 else b""
+        memory = torch.zeros(HEADER_BYTES + self._room, dtype=torch.uint8, device="cpu")
+        view = memory.numpy().data
+        received = bytearray()
+        while True:
+            piece = message[len(received) : len(received) + self._room]
+            Header(Kind.BLOB, nbytes=HEADER_BYTES + len(piece), count=len(message)).write(view)
+            view[HEADER_BYTES : HEADER_BYTES + len(piece)] = piece
+            await workers.wait([workers.broadcast(memory, 0)])
+            header = Header.read(view)
+            received += view[HEADER_BYTES : header.nbytes]
+            if len(received) == header.count:
+                break
+        self._common = Control.decode(bytes(received), self._common)
+        return self._common

@@ -33,12 +33,12 @@ from nnlo.torch_compat import MODULE_INTERNALS, own_buffers, own_modules, own_pa
 HOOK = "hook_"
 
 
-def is_plain(value: Any) -> bool:
-    """Whether a value is a number, a text, None, or a short list or tuple of plain values."""
+def is_plain(value: Any, most_elements: float = MOST_ELEMENTS) -> bool:
+    """Whether a value is a number, a text, None, or a list or tuple of at most `most_elements` plain values."""
     if isinstance(value, np.generic):
         value = value.item()
-    if type(value) in (list, tuple) and len(value) <= MOST_ELEMENTS:
-        return all(map(is_plain, value))
+    if type(value) in (list, tuple) and len(value) <= most_elements:
+        return set(map(type, value)).issubset(SCALARS) or all(is_plain(item, most_elements) for item in value)
     return type(value) in SCALARS
 
 
@@ -158,7 +158,8 @@ def assign_setting(owner: Any, key: Any, old: Any, value: Any) -> None:
         owner = owner.__func__
     if isinstance(old, tuple) and isinstance(value, list):
         value = tuple(value)
-    if isinstance(old, (list, set, deque)) and isinstance(value, list):
+    are_dicts = isinstance(old, dict) and isinstance(value, dict)
+    if are_dicts or (isinstance(old, (list, set, deque)) and isinstance(value, list)):
         refill(old, value)
     elif isinstance(owner, (dict, list)):
         owner[key] = value

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager
 from typing import Any
 from weakref import WeakValueDictionary
@@ -21,13 +21,17 @@ def record_calls() -> Iterator[set[type]]:
 
 
 @contextmanager
-def record_assignments() -> Iterator[Container[tuple[int, str]]]:
-    """Yields the module's id and the name for each attribute that the body assigns, even its present value."""
+def record_assignments(select: Callable[[str, Any], bool] | None = None) -> Iterator[Container[tuple[int, str]]]:
+    """Yields the module's id and the name for each attribute that the body assigns, even its present value.
+
+    Args:
+        select: Given the name and the value, tells whether to record an assignment. By default, all are recorded.
+    """
     assigned: WeakValueDictionary[tuple[int, str], nn.Module] = WeakValueDictionary()
     assign = nn.Module.__setattr__
 
     def record(module: nn.Module, name: str, value: Any) -> None:
-        if not torch.compiler.is_compiling():
+        if not torch.compiler.is_compiling() and (select is None or select(name, value)):
             assigned[id(module), name] = module
         assign(module, name, value)
 

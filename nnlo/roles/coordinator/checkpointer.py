@@ -91,6 +91,7 @@ class Checkpointer:
         self._log = HistoryLog(RECORD_FILE, options.keep)
         self._about: dict[str, Any] = {}
         self._at_end = False  # whether the checkpoint under way is written at the end of an epoch
+        self._is_last = False  # whether the job ends with it
         self._task: Task[None] | None = None
         self.best = math.nan
         self.last = None
@@ -156,6 +157,7 @@ class Checkpointer:
         closed = self.validation.sync_points.epochs_closed
         self._saved_before = (self._saved_epochs, self._saved_seconds)
         self._at_end = self._is_due_by_epoch or (over and closed > self._saved_epochs)
+        self._is_last = over or preempting
         self._saved_epochs = closed
         self._saved_seconds = self.seconds()
         self._draft = self._store.create_draft()
@@ -222,10 +224,8 @@ class Checkpointer:
         if self._draft is None:
             return
         best = self._is_best()
-        # Only a user's callbacks can change earlier entries of the history.
-        append_only = all(type(callback).__module__.startswith("nnlo.") for callback in self.owner.callbacks)
         with self.transport.trace.span("saving"):
-            self._add(RECORD_FILE, self._record(self._log.write(self._draft, self.history, append_only)))
+            self._add(RECORD_FILE, self._record(self._log.write(self._draft, self.history, self._is_last)))
         write = partial(self._write, self._draft, {**self._about, "is_best": best}, best, self._saved_seconds)
         self._draft = None
         self._task = self.transport.offload(write, "checkpoint")

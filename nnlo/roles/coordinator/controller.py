@@ -25,6 +25,7 @@ from nnlo.roles.control import Control
 from nnlo.roles.coordinator import resumed_schedule
 from nnlo.roles.coordinator.idle_optimizer import AbsentState, IdleOptimizer, to_plain_setting
 from nnlo.roles.coordinator.schedulers import build_schedulers, track_schedulers
+from nnlo.roles.model_metrics import PartialMetrics
 from nnlo.roles.plan import Backend
 from nnlo.storage.checkpoint.schedule_changes import Change, describe_changes, find_other_rate, list_scheduled_keys
 from nnlo.storage.checkpoint.serialize import Tree
@@ -72,6 +73,8 @@ class TrainingController:
         self._watches_callbacks = callbacks.may_change_training
         self._fingerprint: ModelFingerprint | None = None
         self.attributes = AttributeWatcher(job, context)
+        workers = job.topology.workers * job.topology.processes
+        self._partial_metrics = PartialMetrics(context.module, context.turn is not None, workers, lr_samples)
         self._use = resumed_schedule.read_optimizer_use(job, context)
         self._first_use = self._use  # when the training began, perhaps before a checkpoint
         self._saved_start = self._find_saved_start()
@@ -175,6 +178,7 @@ class TrainingController:
 
     def report_epoch(self, entry: Mapping[str, Any]) -> None:
         """Step the plateau schedulers with an epoch's entry in the history."""
+        self._partial_metrics.has_ended_epoch = True
         for config in self.schedulers:
             if config.monitor is not None and config.monitor in entry:
                 self._step_scheduler(config, entry[config.monitor])
@@ -187,7 +191,7 @@ class TrainingController:
         Raises TrainingError for what cannot take effect.
         """
         if not self._watches_callbacks:
-            with self._lend_model():
+            with self._lend_model(), self._partial_metrics.watch():
                 yield
             return
         state = self.idle.optimizer.state  # which builds it, for the model as it is before any callback has run
@@ -196,7 +200,7 @@ class TrainingController:
         step_hooks = list_step_hooks(self.idle.optimizer)
         with self._lend_model():
             self._fingerprint = ModelFingerprint(self._context.module)
-            with self.attributes.watch():
+            with self.attributes.watch(), self._partial_metrics.watch():
                 yield
             if self.idle.optimizer.state is not state or list_step_hooks(self.idle.optimizer) != step_hooks:
                 AbsentState().refuse()

@@ -54,7 +54,7 @@ class PeerCoordinator(Coordinator):
 
         self._membership = Membership(transport, self._workers, self._failure_detector)
         self._requester = FullReportRequester(transport, self._workers[0])
-        self._control_sender = ControlSender(transport, context.layout)
+        self._control_sender = ControlSender(transport)
         self._rounds = 0
         self._steps = 0
         self._held_round: tuple[list[RoundStats], int] | None = None  # its statistics and flags

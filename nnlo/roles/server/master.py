@@ -99,7 +99,7 @@ class Master(Coordinator):
         self._applied_batches = 0  # counted only with `_counts_batches`
         self._pacer = self._make_pacer()
         self._rate_ratio = 1.0  # of the last step, which may have had fewer updates than there are workers
-        sender = ControlSender(transport, context.layout)
+        sender = ControlSender(transport)
         self._replies = ReplyQueue(
             plan, wire, self._scheduler, self._store, self.recorder, self._links, self.controller, sender, self._pacer
         )

@@ -22,6 +22,7 @@ from nnlo.model.inspect.object_state import ObjectState
 from nnlo.model.inspect.settings import list_settings
 from nnlo.model.inspect.walker import walk
 from nnlo.roles.attributes import AttributeFollower, AttributeWatcher
+from nnlo.roles.control import Control
 
 PACKAGE = """
 import sys
@@ -167,7 +168,7 @@ def test_a_workers_object_ends_equal(create, change):
         (lambda: [torch.relu, torch.tanh], lambda part: part.pop()),
         (dict, lambda part: part.update({3: 1.0})),
         (list, lambda part: part.append({"gain": 1.0})),
-        (lambda: [1.0] * 1000, lambda part: part.__setitem__(701, 0.0)),
+        (lambda: [1.0] * 1000, lambda part: part.__setitem__(701, torch.ones(2))),
         (lambda: torch.distributions.Normal(0.0, 1.0), lambda part: part.scale.mul_(2)),
     ],
     ids=["tensor", "new set", "deleted", "shortened", "number as new key", "dict in list", "long list", "distribution"],
@@ -286,3 +287,57 @@ def test_a_counter_that_is_no_longer_sent_is_named(caplog):
         with watcher.watch():
             model.part += nn.Identity()(4)
     assert caplog.text.count("'model.part' on rank 0 alone") == 1
+
+
+GROWTH = {
+    "numbers": (list, lambda part, epoch: part.append(epoch / 7)),
+    "texts": (list, lambda part, epoch: part.append(f"epoch {epoch}],")),
+    "pairs": (list, lambda part, epoch: part.append([epoch, "a"])),
+    "dict": (dict, lambda part, epoch: part.update({f"epoch.{epoch}": "done"})),
+    "dict of lists": (dict, lambda part, epoch: part.setdefault("loss", []).append(epoch)),
+    "deque": (deque, lambda part, epoch: part.append(epoch)),
+    "set": (set, lambda part, epoch: part.add(epoch)),
+    "nested": (lambda: [[], []], lambda part, epoch: part[0].append(epoch)),
+    "at the front": (list, lambda part, epoch: part.insert(0, epoch)),
+}
+
+
+@pytest.mark.parametrize("first", [250, 256, 1000])
+@pytest.mark.parametrize("kind", GROWTH)
+def test_a_container_may_grow(kind, first, caplog):
+    create, add = GROWTH[kind]
+    part, workers, resumed, plain = parts = [create() for _ in range(4)]
+    for one in parts:
+        for epoch in range(first):
+            add(one, epoch)
+    watcher = AttributeWatcher(*rank(Holder(part)))
+    follower = AttributeFollower(*rank(Holder(workers)))
+    received = Control()
+    for epoch in range(first, first + 10):
+        add(plain, epoch)
+        with watcher.watch():
+            add(part, epoch)
+        message = Control(attributes=watcher.changes).encode(received)
+        received = Control.decode(message, received)
+        follower.adopt(received.attributes)
+        assert workers == part == plain
+    assert len(message) < 250 or kind in ("set", "nested", "at the front")
+    AttributeWatcher(*rank(Holder(resumed))).restore(watcher.changes)
+    assert resumed == plain
+    assert (watcher.revision, watcher.has_unsent_changes, caplog.text) == (10, False, "")
+
+
+def test_an_early_item_of_a_grown_list_may_change():
+    def change(part):
+        part += [[0] for _ in range(300)]
+        part[5][0] += 1
+
+    workers = []
+    carry(change, [], workers, times=3)
+    assert workers == [[0]] * 5 + [[3]] + [[0]] * 894
+
+
+def test_a_dict_with_objects_that_grows_long_gives_one_warning(caplog):
+    part = {"object": object(), **{str(number): 0 for number in range(250)}}
+    carry(lambda part: part.update({str(len(part)): 1}), part, dict(part), times=10)
+    assert caplog.text.count("on rank 0 alone") == 1

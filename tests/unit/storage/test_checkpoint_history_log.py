@@ -26,9 +26,9 @@ class Writer:
         self.store = CheckpointStore(base, keep)
         self.log = HistoryLog(RECORD_FILE, keep)
 
-    def draft(self, content):
+    def draft(self, content, is_last=False):
         draft = self.store.create_draft()
-        record = serialize({"history": self.log.write(draft, content)})
+        record = serialize({"history": self.log.write(draft, content, is_last)})
         draft.open_file(RECORD_FILE)
         draft.write(record)
         draft.close_file()
@@ -163,6 +163,33 @@ def test_changes_to_earlier_entries_reach_later_checkpoints_only(change, keep, t
         expected[writer.draft(content).finish({}, f"{number:06d}")] = copy.deepcopy(content)
     for path, written_content in expected.items():
         np.testing.assert_equal(SavedCheckpoint(path).read_tree(RECORD_FILE)["history"], written_content)
+
+
+def test_a_late_checkpoint_compares_no_more_entries_than_an_early_one(tmp_path):
+    class Entry(dict):
+        def __eq__(self, other):
+            compared[-1] += 1
+            return super().__eq__(other)
+
+    compared = []
+    for epochs in (200, 2000):
+        compared.append(0)
+        writer = Writer(tmp_path / str(epochs))
+        content = {"epochs": [Entry(epoch=epoch) for epoch in range(epochs)]}
+        for name in ("000001", "000002"):
+            writer.draft(content).finish({}, name)
+    assert compared[0] == compared[1]
+
+
+@pytest.mark.parametrize(("checkpoints", "is_last"), [(1, True), (8, False)])
+def test_a_change_to_a_very_old_entry_is_found(checkpoints, is_last, tmp_path):
+    writer = Writer(tmp_path)
+    content = {"epochs": [{"epoch": epoch} for epoch in range(500)]}
+    writer.draft(content).finish({}, "000001")
+    content["epochs"][300]["note"] = "best"
+    for _ in range(checkpoints):
+        path = writer.draft(content, is_last).finish({}, writer.store.next_name())
+    assert SavedCheckpoint(path).read_tree(RECORD_FILE)["history"] == content
 
 
 def test_a_callback_may_change_earlier_epochs(tmp_path):
