@@ -157,7 +157,7 @@ class RankScoring:
         if self._shared and self._shared.obstacle == _SIGNALLED:
             cause = cause or _SIGNALLED
         if cause:
-            raise Preempted(f"stopped by {cause} while scoring --test-data: --restore auto gives the missing score")
+            raise Preempted(f"stopped by {cause} while scoring --test-data: resume the job to get the score")
 
     def _open_loader(self, data: ValidationDataPlan) -> BatchLoader:
         return data.open_loader(parameter_dtype(self._module), is_shared=len(self.ranks) > 1)
