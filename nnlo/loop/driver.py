@@ -96,7 +96,7 @@ class RoleDriver:
         self._topology = topology
         self._devices = devices
         self._objects = objects
-        self._build_manager = build_manager
+        self._build_manager: Callable[[Length, JobSeeds], MPIManager] | None = build_manager
         self._session: Session | None = None
         self._wanted: tuple[Length, tuple[Any, ...]] | None = None
         self._swallowed: BaseException | None = None
@@ -260,6 +260,8 @@ class RoleDriver:
 
     def _release(self, error: BaseException | None = None) -> None:
         self._parent_only.release()
+        self._parent_only.give_up = None
+        self._build_manager = None  # both would be reference cycles
         self._detach()
         self.at_close.close()
         if error is None:
@@ -293,6 +295,8 @@ class RoleDriver:
         wanted = next(filter(None, await all_gather_object(transport, self._wanted if is_worker else None)), None)
         if wanted:
             await self._train(transport, Length(*wanted[0]), JobSeeds(*wanted[1]))
+        if is_worker and transport.shares_process:  # let the coordinator end, since it holds the model
+            await transport.wait([], transport.clock())
         if has_script:
             await self.handover.pause(Stage.DONE)
 
@@ -334,12 +338,14 @@ class RoleDriver:
     def _open_session(self, length: Length, seeds: JobSeeds) -> Session:
         if self._session is None:  # two roles may share this process
             self.at_end.enter_context(name_keywords(training_options))
+            assert self._build_manager is not None
             manager = self._build_manager(length, seeds)
             manager.build_warnings.prepend(self._early_warnings.texts)
             assert isinstance(manager.job.loop, LoopRoles)
             self.roles = manager.job.loop
             self.files = manager.files
             self.at_end.callback(self.roles.release)
+            self.at_end.callback(setattr, self, "_session", None)
             self._session = self.at_end.enter_context(manager.open_session())
             self.at_end.enter_context(self.last_checks)
         return self._session

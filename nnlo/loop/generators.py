@@ -53,6 +53,7 @@ class Generators:
         self._script = self._worker = None
         if self.same_numbers in LOOP_NUMBERS:
             LOOP_NUMBERS.remove(self.same_numbers)
+        self.same_numbers = None
 
     def hold(self, holder: object) -> None:
         """Use the worker's RNG state until `release(holder)`. `holder` is an iterator, `STEPS` or `LOOSE_PART`."""

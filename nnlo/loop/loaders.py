@@ -151,6 +151,7 @@ class Fetcher:
         self.gathered_lists = ListMemory()
         self.has_own_collation = False
         self.on_part: Callable[[ExitStack], None] = lambda until: None
+        self._driver.at_close.callback(setattr, self, "on_part", self.on_part)
         progress.on_start.append(self._follow_start)
         self._driver.at_end.callback(self._iterators.end_processes)
         self._driver.at_end.callback(self._iterators.stop_tracking)
@@ -476,6 +477,8 @@ class Fetcher:
             engine = self._driver.engine
             if iterator.source.trains or engine.activity is Activity.TRAINING:
                 engine.restart_timer()
+            if not iterator.is_trained:
+                engine.heartbeats.send_if_due()
         is_next_pass = not queue.fetched and iterators.lead is None and handover.micro_step is None
         is_next = self._has_trained and (iterator.is_trained or is_next_pass)
         skipped = iterators.end_group(iterator)

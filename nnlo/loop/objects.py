@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
+from weakref import WeakSet, WeakValueDictionary
 
 import torch
 from torch import Tensor, nn
@@ -62,7 +63,9 @@ class LoopObjects:
     module: nn.Module
 
     def __init__(self) -> None:
-        self.modules: list[nn.Module] = []
+        self._modules: list[nn.Module] = []
+        self._released_modules: WeakValueDictionary[int, nn.Module] = WeakValueDictionary()
+        self._released_optimizers: WeakSet[Optimizer] = WeakSet()
         self.optimizers: list[Optimizer] = []
         self.others: list[Any] = []
         self.parts: list[Any] = []
@@ -81,7 +84,28 @@ class LoopObjects:
         self._late_changes: list[Change] = []
 
     def __contains__(self, item: object) -> bool:
-        return any(item is other for other in (*self.modules, *self.optimizers, *self.others))
+        prepared = (*self.modules, *self.optimizers, *self._released_optimizers, *self.others)
+        return any(item is other for other in prepared)
+
+    @property
+    def modules(self) -> list[nn.Module]:
+        """The prepared models; after `release`, only the models that the script still has."""
+        return [*self._released_modules.values(), *self._modules] if self._released_modules else self._modules
+
+    def release(self) -> None:
+        """Once the training is finished, stop keeping the prepared objects alive."""
+        self._released_modules = WeakValueDictionary(enumerate(self.modules))
+        self._released_optimizers.update(self.optimizers)
+        self._modules = []
+        self.module = nn.Module()
+        self.optimizers.clear()
+        self.others.clear()
+        self.parts.clear()
+        self.lazy_tensors.clear()
+        self.uses.clear()
+        self._optimizer_states.clear()
+        self._at_start = {kind: [] for kind in self._at_start}
+        self._late.clear()
 
     @contextmanager
     def internal_call(self) -> Iterator[None]:
@@ -95,7 +119,7 @@ class LoopObjects:
     def add(self, item: Any, moment: str) -> None:
         """Register a prepared object. `moment`, such as "epoch 3", matches it with its saved state after a resume."""
         if isinstance(item, nn.Module):
-            self.modules.append(item)
+            self._modules.append(item)
             self.lazy_tensors += filter(is_lazy, named_tensors(item).values())
             if has_shards(item):
                 self._sharded_parameters[item] = list(item.parameters())

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -36,6 +37,11 @@ class EpochPolicy(ABC):
         self._progress = progress
         self._state = progress.state
         self._handover = progress.driver.handover
+
+    def release(self) -> None:
+        """Stop keeping the `Progress` alive, which refers to this policy in turn."""
+        if not isinstance(self._progress, weakref.ProxyType):
+            self._progress = weakref.proxy(self._progress)
 
     @property
     @abstractmethod
@@ -111,6 +117,7 @@ class Progress:
         self.phases = 0
         self.before_start: list[Callable[[], None]] = []
         self.on_start: list[Callable[[Length], None]] = []
+        self.driver.at_close.callback(self._break_cycles, self.policy)
         self.at_finish = self.driver.at_close.enter_context(ExitStack())
         self.micro_steps = 0
         self.ended_passes = 0
@@ -152,6 +159,7 @@ class Progress:
             before_start()
         self.seeding.begin_stream()
         driver.start(length, self.seeding.seeds)
+        self.at_finish.callback(delattr, driver.roles, "optimizers")
         self.seeding.fix(driver.roles.seeds)
         for on_start in self.on_start:
             on_start(length)
@@ -361,3 +369,18 @@ class Progress:
                 self.end_epoch(FINISH)
         self.is_finished = True
         self.at_finish.close()
+        self._release_objects()
+
+    def _release_objects(self) -> None:
+        """Let go of the models and optimizers. The run itself lives on, for `Run.mean` and the prepared loaders."""
+        self.before_start.clear()
+        self.on_start.clear()
+        self.final_buffers = None
+        self.state.objects.release()
+
+    def _break_cycles(self, first_policy: EpochPolicy) -> None:
+        """Let a closed run, with its data and its connections, be freed without a garbage collection."""
+        self.awaits_first_loss = lambda: False
+        first_policy.release()
+        if self.phase_policy:
+            self.phase_policy.release()

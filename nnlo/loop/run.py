@@ -214,6 +214,7 @@ class Run:
         seeding = Seeding(options.get("seed"), driver.stream, state)
         self._driver = driver
         self._progress = Progress(rendezvous, seeding, partial(PlainLoop, epochs=options.get("epochs")))
+        self._progress.at_finish.callback(keywords.pop, "callbacks")  # which refer to the model
         self._fetcher = Fetcher(self._progress, choose_sharding(options, algo.algorithm, driver.worker))
         self._collectives = Collectives(self._progress, self._fetcher, options, keywords["verbose"])
         self._drawn = DrawnBatches(self._collectives)

@@ -75,6 +75,7 @@ class Watchdog:
         work: What `watched` is timing.
         ends_job: Whether the job cannot go on without this rank.
         on_check: Called at each check with the activity and the seconds of all work under way, except training batches.
+        on_restart: Called by `restart_timers`.
         is_device_waiting: Tells whether this rank's GPU waits for other workers, and so holds its batch up.
     """
 
@@ -95,6 +96,7 @@ class Watchdog:
         self.name = name
         self.ends_job = True
         self.on_check: Callable[[str, float], None] | None = None
+        self.on_restart: Callable[[], None] | None = None
         self.is_device_waiting: Callable[[], bool] = lambda: False
         self._since: float | None = None
         self._trains = False
@@ -146,6 +148,10 @@ class Watchdog:
         for work in list(self.work):
             if work.activity == SET_UP:
                 work.since = running_time()
+        if self.on_restart:
+            self.on_restart()
+        if self._outer:
+            self._outer.restart_timers()
 
     def _monitor(self) -> None:
         interval = min(self.seconds, MIN_SECONDS) / CHECKS

@@ -41,9 +41,9 @@ def weaken_links(manager: Any) -> None:
     config = _copy_with(manager.job.config, callbacks=(), rules=())
     fallback = _copy_with(manager, callbacks=[], job=_copy_with(manager.job, config=config))
     for callback in manager.callbacks:
-        if isinstance(inspect.getattr_static(type(callback), "manager", None), ManagerLink):
-            if callback.manager is manager:
-                vars(callback)["manager"] = _FormerManager(weakref.ref(manager), fallback)
+        link = inspect.getattr_static(type(callback), "manager", None)  # a subclass may have its own attribute
+        if isinstance(link, ManagerLink) and callback.manager is manager:
+            vars(callback)["manager"] = _FormerManager(weakref.ref(manager), fallback)
 
 
 def _copy_with(original: Any, **changes: Any) -> Any:

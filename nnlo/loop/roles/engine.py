@@ -16,6 +16,7 @@ from nnlo.data.scheduler import BatchSpan
 from nnlo.loop.handover import CheckpointStatus, Handover, MicroStep, Stage
 from nnlo.loop.optimizers import OptimizerLink
 from nnlo.loop.roles.device_timer import DeviceTimer
+from nnlo.loop.roles.heartbeats import HeartbeatSender
 from nnlo.loop.roles.step_log import StepLogWriter
 from nnlo.loop.state import LoopState
 from nnlo.model.metric_sums import update_weight
@@ -50,6 +51,7 @@ class LoopEngine(GradientEngine):
 
     activity = Activity.RESTED
     update: ComputeResult
+    heartbeats: HeartbeatSender
 
     def __init__(
         self,
@@ -167,7 +169,12 @@ class LoopEngine(GradientEngine):
         self._expect_micro_step(before)
         if self.activity is Activity.TRAINING:
             self._watchdog.begin()
-        await self.hand_over(Stage.TRAINING)
+        self.heartbeats.postpone()
+        self._watchdog.on_restart = self.heartbeats.send_if_due  # for the batches of `nnlo.evaluate`
+        try:
+            await self.hand_over(Stage.TRAINING)
+        finally:
+            self._watchdog.on_restart = None
         micro_step = handover.micro_step
         handover.micro_step = None
         return micro_step

@@ -17,6 +17,7 @@ from nnlo.logs import LOG
 from nnlo.loop.handover import CheckpointStatus
 from nnlo.loop.logs import LOOP_SUMS, VALIDATION_PREFIX, merge_logs
 from nnlo.loop.roles.dispatcher import BatchDispatcher
+from nnlo.loop.roles.heartbeats import HeartbeatReceiver
 from nnlo.loop.roles.sync_points import Announcer, IdleSyncPoints
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.accounting import ReceivedUpdate, StepRecorder, UpdateFilter
@@ -133,15 +134,19 @@ class LossFilter(UpdateFilter):
 class LoopFailureDetector(FailureDetector):
     """A `FailureDetector` that pauses its timeouts from a sync point to the next update, as while scripts validate."""
 
-    def __init__(self, arrived: Counter[int], *arguments: Any) -> None:
+    def __init__(self, links: ScriptLinks, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self._arrived = arrived
+        self._arrived = links.arrived
+        self._heartbeats = links.heartbeats
 
     def deadline(self) -> float | None:
         return super().deadline() if self._arrived else None
 
     def find_silent(self, awaited: Iterable[int]) -> list[int]:
-        return super().find_silent(awaited if self._arrived else ())
+        # One heartbeat excuses all workers, since the others may be waiting for the worker that validates.
+        expects_updates = self._arrived and not self._heartbeats.has_heard
+        self._heartbeats.has_heard = False
+        return super().find_silent(awaited if expects_updates else ())
 
 
 class MicroStepScheduler(BatchScheduler):
@@ -247,6 +252,7 @@ class ScriptLinks:
     Attributes:
         announcer: Announces sync points to the scripts, and collects their reports.
         dispatcher: Hands out batches on demand; None in a synchronous mode.
+        heartbeats: Hears from the scripts that validate between two steps.
         sync_points: When to announce a sync point.
         clock: Converts counts of samples to epochs.
         monitored: The metric names that callbacks and options follow.
@@ -255,6 +261,7 @@ class ScriptLinks:
 
     announcer: Announcer
     dispatcher: BatchDispatcher | None
+    heartbeats: HeartbeatReceiver
     sync_points: IdleSyncPoints
     clock: EpochClock
     monitored: list[str]
@@ -283,9 +290,11 @@ class LoopValidation(ValidationScheduler):
         return bool(self._links.arrived)
 
     def sources(self) -> list[Waitable]:
-        return self._links.dispatcher.sources() if self._links.dispatcher else []
+        claims = self._links.dispatcher.sources() if self._links.dispatcher else []
+        return [*claims, *self._links.heartbeats.channels]
 
     def collect(self) -> None:
+        self._links.heartbeats.receive()
         if self._links.dispatcher:
             self._links.dispatcher.answer()
 

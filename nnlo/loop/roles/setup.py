@@ -32,6 +32,7 @@ from nnlo.loop.optimizers import OptimizerLink
 from nnlo.loop.roles import rank_zero
 from nnlo.loop.roles.dispatcher import BatchDispatcher, Claims
 from nnlo.loop.roles.engine import AllreduceEngine, GuidedEngine, LocalStepEngine, LoopEngine, SendingEngine
+from nnlo.loop.roles.heartbeats import HeartbeatReceiver, HeartbeatSender
 from nnlo.loop.roles.peers import AllreduceWorker, EncodingWorker, LoopCollectiveWorker, LoopNode
 from nnlo.loop.roles.progress_line import LoopProgress
 from nnlo.loop.roles.resume import ScriptStates, load_script_state
@@ -197,6 +198,7 @@ class LoopRoles(OwnLoop):
         elif job.topology.nodes[transport.rank].worker:
             follower = Follower(transport, self.handover, self.state, self.optimizers, centre, context.signals)
             self.follower = follower
+            follower.heartbeats = HeartbeatSender(transport, job.config.fault_tolerance.stall_timeout)
             self.claims = Claims(transport) if shares_by_speed else None
             context = replace(context, idle_wait=follower.wait)
         if context.resuming:
@@ -215,7 +217,8 @@ class LoopRoles(OwnLoop):
             sync_points.step = context.restored.master["marks"].get("step", 0)
             for entry in context.restored.history["epochs"]:
                 clock.close_epoch(entry["samples"])
-        links = rank_zero.ScriptLinks(announcer, dispatcher, sync_points, clock, self.monitored)
+        heartbeats = HeartbeatReceiver(transport, list(announcer.channels))
+        links = rank_zero.ScriptLinks(announcer, dispatcher, heartbeats, sync_points, clock, self.monitored)
 
         def count_steps() -> int:
             return max(sync_points.step, self.state.step)
@@ -228,7 +231,7 @@ class LoopRoles(OwnLoop):
             step_recorder=partial(self.step_recorder, clock, counts_steps),
             update_filter=self.update_filter,
             step_log=partial(LoopStepLog, transport, list(announcer.channels), clock.locate),
-            failure_detector=partial(rank_zero.LoopFailureDetector, links.arrived),
+            failure_detector=partial(rank_zero.LoopFailureDetector, links),
             validation=partial(rank_zero.LoopValidation, links),
             checkpointer=partial(rank_zero.LoopCheckpointer, list_shards),
             batch_scheduler=partial(rank_zero.MicroStepScheduler, sync_points),
@@ -281,6 +284,7 @@ class LoopRoles(OwnLoop):
     def make_engine(self, *arguments: Any) -> LoopEngine:
         assert self.follower is not None
         self.follower.engine = self.engine(self.handover, self.state, self.optimizers, *arguments)
+        self.follower.engine.heartbeats = self.follower.heartbeats
         return self.follower.engine
 
     def release(self) -> None:

@@ -18,6 +18,7 @@ from nnlo.errors import PeerLost
 from nnlo.loop.handover import CheckpointStatus, Handover, Stage
 from nnlo.loop.optimizers import OptimizerLink, read_rate
 from nnlo.loop.roles.engine import Activity, LoopEngine, SendingEngine
+from nnlo.loop.roles.heartbeats import HeartbeatSender
 from nnlo.loop.state import LoopState
 from nnlo.roles.sync_points import NEVER, SyncPointSchedule
 from nnlo.storage.blob_channel import BlobChannel
@@ -116,9 +117,11 @@ class Follower:
     Attributes:
         engine: The worker's engine, once it is built.
         channel: The channel to rank 0.
+        heartbeats: What the engine sends during a validation between two steps.
     """
 
     engine: LoopEngine
+    heartbeats: HeartbeatSender
 
     def __init__(
         self,

@@ -69,6 +69,8 @@ class Stepping(ABC):
         self.state = collectives.state
         self.handover = self._driver.handover
         self.trainable: dict[Tensor, None] = {}
+        self._progress.at_finish.callback(self._watched.clear)
+        self._progress.at_finish.callback(self.trainable.clear)
         self._progress.at_finish.enter_context(register_optimizer_step_pre_hook(self._refuse_unprepared))
 
     def adopt(self, optimizer: Optimizer) -> None:

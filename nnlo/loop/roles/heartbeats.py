@@ -1,0 +1,61 @@
+"""Tells rank 0 that a script is getting on with a validation between two steps, during which no update arrives."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+
+from nnlo.comm import tags
+from nnlo.comm.base import Transport
+from nnlo.comm.messages import Header, Kind
+from nnlo.errors import PeerLost
+from nnlo.tensors.flat import HEADER_BYTES
+
+#: The least time between two heartbeats, as a fraction of `stall_timeout`.
+_INTERVAL = 1 / 8
+
+
+class HeartbeatSender:
+    """A worker's end. A short validation sends nothing."""
+
+    def __init__(self, transport: Transport, stall_timeout: float) -> None:
+        self._transport = transport
+        self._channel = transport.channel(transport.peers[tags.MASTER], tags.HEARTBEATS, HEADER_BYTES)
+        self._interval = _INTERVAL * stall_timeout or math.inf
+        self.postpone()
+
+    def postpone(self) -> None:
+        """Begin a new interval without a heartbeat."""
+        self._due = self._transport.clock() + self._interval
+
+    def send_if_due(self) -> None:
+        if self._transport.clock() >= self._due:
+            self._channel.send_header(Header(Kind.IDLE))
+            self._transport.progress()
+            self.postpone()
+
+
+class HeartbeatReceiver:
+    """Rank 0's end; `workers` are peer ids in `transport`.
+
+    Attributes:
+        channels: The channel from each worker that is not lost.
+        has_heard: Set by each heartbeat, and reset by its reader.
+    """
+
+    def __init__(self, transport: Transport, workers: Sequence[int]) -> None:
+        self.channels = [transport.channel(peer, tags.HEARTBEATS, HEADER_BYTES) for peer in workers]
+        self.has_heard = False
+        for channel in self.channels:
+            channel.post_recv()
+
+    def receive(self) -> None:
+        """Take the heartbeats that have arrived. Does not block."""
+        for channel in [channel for channel in self.channels if channel.ready]:
+            try:
+                channel.recv_header()
+            except PeerLost:  # the coordinator finds that out on its own channels
+                self.channels.remove(channel)
+                continue
+            channel.post_recv()
+            self.has_heard = True
