@@ -94,6 +94,8 @@ OPEN = {
     "load_data": ("plain.h5", Loaded),
     "open-path": ("plain.h5", lambda features: "plain.h5"),
 }
+#: The forms whose file the script has open for writing, so that nnlo shares its handle.
+SHARED = ("open-path",)
 
 
 def compare(batch):
@@ -139,7 +141,7 @@ def list_endings(use, form):
             source = f"{form}.h5"
             if form in OPEN:
                 file, make = OPEN[form]
-                features = stack.enter_context(h5py.File(file))["features"]
+                features = stack.enter_context(h5py.File(file, "r+" if form in SHARED else "r"))["features"]
                 source = make(features)
             calls.value = 0
             first.value = number

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import importlib
 import math
 import os
@@ -218,7 +219,9 @@ def list_filters(dataset: h5py.Dataset) -> list[Filter]:
 def open_file(file: str) -> h5py.File:
     """Open a file read-only and without file locks, which network file systems may lack. Raises DataError.
 
-    HDF5 demands the same locking wherever a process opens a file, so a file that the user has open gets h5py's default.
+    HDF5 demands the same locking of all handles that a process has of a file, but only among those of one driver. So
+    nnlo takes the log driver, which without flags reads as the default one does. A file that the script has open for
+    writing is shared with the script instead, since its rows may not be on disk yet.
     """
     if not is_file(file):
         raise DataError(f"{file}: {'is a folder' if os.path.isdir(file) else 'no such file'}")
@@ -226,6 +229,8 @@ def open_file(file: str) -> h5py.File:
     access.set_file_locking(False, ignore_when_disabled=False)
     access.set_sieve_buf_size(0)  # see `guard_shared_buffer`
     try:
+        if not _is_open_for_writing(os.stat(file)):
+            access.set_fapl_log(b"", 0, 0)
         try:
             return h5py.File(h5py.h5f.open(os.fsencode(file), h5py.h5f.ACC_RDONLY, access))
         except OSError as error:
@@ -237,9 +242,23 @@ def open_file(file: str) -> h5py.File:
         raise DataError(f"{file}: cannot be read: {fault}") from None
 
 
+def _is_open_for_writing(status: os.stat_result) -> bool:
+    """Whether a descriptor of this process may write to the file. Asking h5py for its handles takes far longer."""
+    descriptors: list[str] = []
+    with suppress(OSError):  # a system without this folder
+        descriptors = os.listdir("/dev/fd")
+    for descriptor in map(int, descriptors):
+        try:
+            if fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_RDWR and os.path.samestat(os.fstat(descriptor), status):
+                return True
+        except OSError:  # it was closed meanwhile
+            continue
+    return False
+
+
 @contextmanager
 def guard_shared_buffer(dataset: h5py.Dataset) -> Iterator[None]:
-    """A context for reading a dataset, which raises FileSystemError for an I/O error if the script has its file open.
+    """A context for reading a dataset, which raises FileSystemError for an I/O error if the script shares its handle.
 
     After a failed read, HDF5's sieve buffer gives other rows to all handles of a dataset. `open_file` turns that
     buffer off, but the first handle of a file decides.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import fcntl
 import os
 import subprocess
 import sys
@@ -325,8 +326,30 @@ def test_locks_are_not_asked_for(tmp_path):
     path = pieces(tmp_path, 1)[0]
     data = H5Data(1)
     data.count_file(path)
-    with h5py.File(path, "r", locking=False) as handle:  # HDF5 refuses other locking than that of an open handle
-        assert handle.id.fileno == data._handles[path].id.fileno and data._handles[path].mode == "r"
+    with open(path) as file:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    assert data._handles[path].mode == "r"
+
+
+@pytest.mark.parametrize("is_script_first", [False, True])
+@pytest.mark.parametrize("locking", [None, False])
+def test_the_script_opens_a_file_that_is_being_read(tmp_path, locking, is_script_first):
+    path = pieces(tmp_path, 1)[0]
+    data = H5Data(1)
+    if is_script_first:
+        with h5py.File(path, locking=locking is False):
+            data.count_file(path)
+    rows = data.read_rows(path, 0, 3)[0]
+    with h5py.File(path, locking=locking) as file:
+        assert np.array_equal(file["features"], rows)
+    assert np.array_equal(data.read_rows(path, 0, 3)[0], rows)
+
+
+@pytest.mark.parametrize("locking", [None, False])
+def test_rows_that_the_script_has_not_flushed_are_read(tmp_path, locking):
+    with h5py.File(tmp_path / "new.h5", "w", locking=locking) as file:
+        file.update(features=[[1.0], [2.0]], labels=[0, 1])
+        assert H5Data(1).read_rows(file.filename, 0, 2)[0].tolist() == [[1.0], [2.0]]
 
 
 @pytest.mark.parametrize("loss", ["mse", f"{__name__}:broken"])
