@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import errno
 import os
+import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import lru_cache
 from pathlib import Path
 
@@ -16,6 +17,8 @@ from nnlo.logs import LOG
 from nnlo.runtime.disk import fsync_path
 from nnlo.storage.io.temporary import TEMPORARY_PREFIX as TEMPORARY_PREFIX
 from nnlo.storage.io.temporary import remove_stale_files, temporary_path
+
+_FULL_DISK = (errno.ENOSPC, errno.EDQUOT)
 
 
 class WriteError(StorageError):
@@ -30,7 +33,7 @@ class WriteError(StorageError):
 
 def is_disk_full(error: BaseException | None) -> bool:
     """Whether an error says that a disk or a quota has no room left."""
-    return isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
+    return isinstance(error, OSError) and error.errno in _FULL_DISK
 
 
 def unwritable_folder_error(subject: str, error: OSError, advice: str) -> NnloError:
@@ -67,11 +70,40 @@ def try_side_by_side(first: Callable[[], object], second: Callable[[], object]) 
 
 
 def try_overwrite(write: Callable[[], object]) -> WriteError | None:
-    """Like `try_write`, for files that take the place of earlier ones. A warning names those that stay."""
+    """Like `try_write`, for files that take the place of earlier ones. A warning names those that stay.
+
+    A full disk may have room for only one version. So there is a second attempt, with the earlier files in memory.
+    """
     error = try_write(write)
+    is_full = error and any(os.strerror(code) in str(error.reason) for code in _FULL_DISK)  # safetensors has only text
+    if error and is_full and (earlier := list(filter(os.path.isfile, error.paths))):
+        with ExitStack() as stack:
+            for path in earlier:
+                with suppress(OSError, MemoryError):
+                    stack.callback(_put_back, path, path.read_bytes())
+                    path.unlink()
+            error = try_write(write)
     if error:
         warn_of_earlier_files(error.paths)
     return error
+
+
+def _put_back(path: Path, content: bytes) -> None:
+    """Restore an earlier file unless it has a successor: in its place, or else in the system's temporary folder."""
+    if path.exists():
+        return
+    temporary = temporary_path(path)
+    try:
+        temporary.write_bytes(content)
+        os.replace(temporary, path)
+    except OSError:
+        remove_if_possible(temporary)
+        try:
+            rescued = Path(tempfile.mkdtemp(prefix="nnlo-")) / path.name
+            rescued.write_bytes(content)
+            LOG.warning("%s: the disk is full, so the earlier file is now %s", path, rescued)
+        except OSError as error:
+            LOG.error("%s: the earlier file is lost (%s)", path, error.strerror)
 
 
 def warn_of_earlier_files(unwritten: Iterable[Path]) -> None:

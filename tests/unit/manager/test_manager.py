@@ -231,7 +231,8 @@ def test_weights_that_fit_are_kept_on_a_full_disk(tmp_path: Path) -> None:
     refused = r"^\S+/Built_t_weights\.pt: cannot write \(File too large\): make room"
     with ExitStack() as full, pytest.raises(DataError, match=refused):
         manager(None, tmp_path, trial_name="t", overwrite=True, callbacks=[Fills()]).train()
-    assert endings(tmp_path) == {"history.json", "weights.safetensors"}
+    assert endings(tmp_path) == {"history.json", "weights.safetensors", "weights.pt"}
+    assert (tmp_path / "Built_t_weights.pt").read_bytes() == b"of an earlier run"
 
 
 def test_results_take_the_room_of_those_that_they_replace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -100,6 +100,15 @@ def test_an_earlier_result_stays_without_a_successor(code, monkeypatch):
     assert path.read_text() == "earlier"
 
 
+def test_an_earlier_result_is_rescued_from_a_disk_that_stays_full(tmp_path, monkeypatch):
+    path = Path("history.json")
+    path.write_text("earlier")
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    monkeypatch.setattr(os, "replace", refuse(errno.EDQUOT))
+    assert try_overwrite(lambda: write_history(path, {}))
+    assert next(tmp_path.glob("nnlo-*/history.json")).read_text() == "earlier"
+
+
 @pytest.mark.parametrize("name", [None, "a"])
 def test_a_restart_removes_what_its_job_on_another_host_has_left(name, monkeypatch):
     fit(trial_name=name, checkpoint="cp")
