@@ -4,6 +4,12 @@ python benchmarks/micro/long_runs.py --epochs 200 --trials 100 --runs 20 --out g
 
 All of it trains a tiny model in this process, so that bookkeeping shows; start-up is not counted. The exit code is 1 if
 a ratio of wall times is above the limit.
+
+python benchmarks/micro/long_runs.py --endurance steps epochs fits loops
+
+This runs long jobs on 2 real ranks instead: 100,000 steps; 10,000 epochs with a callback and a checkpoint each; 300
+runs of `fit`; 300 runs of a custom loop. The exit code is 1 if the memory (with the history), the descriptors or the
+time of an epoch or run are over 20 % higher in the last tenth than in the second.
 """
 
 from __future__ import annotations
@@ -22,6 +28,7 @@ from typing import Any
 import h5py
 import numpy as np
 import torch
+from helpers import endurance, launch
 from helpers.quick import parse_with_quick
 
 from nnlo import Algo, H5Data, ModelPytorch, MPIManager
@@ -43,6 +50,7 @@ from nnlo.training.signals import SignalCatcher
 
 FACTOR = 10
 LIMIT = 13.0
+ENDURANCE_LIMIT = 1.2
 #: About how long a trial takes, for the virtual clock.
 TRIAL_SECONDS = 0.03
 
@@ -114,14 +122,41 @@ def measure(work: Callable[[int], None], size: int) -> dict[str, float]:
         return {"size": size, "wall": time.perf_counter() - wall, "cpu": time.process_time() - cpu}
 
 
+def check_endurance(names: list[str], is_quick: bool, out: Path | None) -> int:
+    """Run each of these jobs on 2 ranks, and print how it has grown; returns the exit code."""
+    print("| job | median | second tenth | last tenth | ratio |\n" + "| --- " * 5 + "|")
+    command = ["mpirun", "-np", "2", launch.PYTHON, str(Path(__file__).resolve()), "--rank"]
+    figures = {}
+    worst = 0.0
+    for name in names:
+        _, full_length, quick_length = endurance.JOBS[name]
+        length = quick_length if is_quick else full_length
+        with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder):
+            figures[name] = launch.figures([*command, name, str(length)], seconds=3600)
+        for quantity, (early, late) in figures[name].items():
+            worst = max(worst, late / early)
+            print(f"| {length:,} {name} | {quantity} | {early:.1f} | {late:.1f} | {late / early:.2f} |", flush=True)
+    if out:
+        out.write_text(json.dumps(figures, indent=1) + "\n")
+    return int(not is_quick and worst > ENDURANCE_LIMIT)
+
+
 def main() -> int:
     works = {"epochs": (run_epochs, 200), "trials": (run_trials, 100), "runs": (run_experiment, 20)}
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     for name, (_, size) in works.items():
         parser.add_argument(f"--{name}", type=int, default=size, help=f"the smaller number of {name}; 0 for none")
     parser.add_argument("--out", type=Path, help="write the results to this JSON file")
+    parser.add_argument("--endurance", nargs="+", choices=list(endurance.JOBS), help="run these long jobs instead")
+    parser.add_argument("--rank", nargs=2, help=argparse.SUPPRESS)
     arguments = parse_with_quick(parser, epochs=2, trials=1, runs=1)
     torch.set_num_threads(1)
+    if arguments.rank:
+        if medians := endurance.measure_job(arguments.rank[0], int(arguments.rank[1])):
+            print(json.dumps(medians))
+        return 0
+    if arguments.endurance:
+        return check_endurance(arguments.endurance, arguments.quick, arguments.out)
     print("| work | sizes | wall, s | ratio | processor, s | ratio |\n" + "| --- " * 6 + "|")
     figures = {}
     for name, (work, _) in works.items():
