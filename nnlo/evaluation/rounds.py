@@ -181,11 +181,11 @@ async def serve_requests(channel: BlobChannel, scorer: Scorer, open_loader: Call
     """A helper's part in a pass. The caller sets eval mode, and restores the random generators."""
     while request := await channel.receive_all():
         with torch.no_grad():
-            answer, kind = answer_request(request, scorer, open_loader)
+            answer, kind = _answer_request(request, scorer, open_loader)
         await channel.send(answer, kind)
 
 
-def answer_request(message: bytes, scorer: Scorer, open_loader: Callable[[], BatchLoader]) -> tuple[bytes, Kind]:
+def _answer_request(message: bytes, scorer: Scorer, open_loader: Callable[[], BatchLoader]) -> tuple[bytes, Kind]:
     """On a helper, score the run that `message` asks for; returns the answer and its kind."""
     scores: list[BatchScore] = []
     try:

@@ -39,6 +39,8 @@ from nnlo.training.callbacks import Callback
 from nnlo.training.job import Job
 
 _DATA_ROOTS = ("dataset", "sampler", "collate_fn")
+#: The root of what only a validation reads. Hooks may change that freely, and rank 0 then validates alone.
+_VALIDATION_ROOT = "validation"
 #: Of a long list or dict, only this many numbers at its start are compared, since that is done around every hook.
 _MOST_NUMBERS = 1 << 15
 #: Follows the path of a metric that workers are to reset.
@@ -89,6 +91,11 @@ def _list_data_objects(data: Any) -> dict[str, Any]:
     return {"dataset": getattr(dataset, "arrays", dataset), "sampler": sampler, "collate_fn": collate_fn}
 
 
+def _list_validation_objects(job: Job) -> dict[str, Any]:
+    metrics = [metric.function for metric in job.metrics]
+    return {"step": job.given_loss.step.validation, "metrics": metrics, **_list_data_objects(job.val_data)}
+
+
 def _find_shared(job: Job, context: RankContext) -> set[str]:
     """The roots whose objects rank 0 shares with the workers in its process, so that no change has to be sent."""
     group = context.exchange_group
@@ -123,6 +130,10 @@ class AttributeFollower:
                 self._set(path, _json_of(text))
         self._adopted = changes
 
+    def adopt_early(self, changes: Mapping[str, str]) -> None:
+        """Take over some changes before the `Control` that has all of them."""
+        self.adopt({**self._adopted, **changes})
+
     def _set(self, path: str, text: str) -> None:
         owner, key, old = _find(self._roots, path)
         with suppress(KeyError):
@@ -145,13 +156,13 @@ class AttributeWatcher:
     Attributes:
         changes: The plain values that hooks have set, as JSON, by path. If a value is set again, a second line has a
             serial number, so that workers, whose steps may have changed the value, set it again too.
-        revision: Grows with each change that is to be sent to the workers, also if a checkpoint restores it.
-        has_unsent_changes: Whether a hook has changed something in the model, the loss or the step on rank 0 alone.
-        has_unsent_changes: Whether a hook has changed something in the model or the loss on rank 0 alone.
+        has_unsent_changes: Whether a hook has changed something on rank 0 alone that a validation may read.
     """
 
     def __init__(self, job: Job, context: RankContext) -> None:
         self._roots = {"model": context.module, **_list_loss_objects(job.given_loss), **_list_data_objects(job.data)}
+        if job.shares_validation and context.val_data and job.topology.workers > 1:
+            self._roots[_VALIDATION_ROOT] = _list_validation_objects(job)  # last, so that other roots keep their paths
         self._shared = _find_shared(job, context)
         self._has_teams = job.topology.processes > 1
         # Validation may use a copy of the loss on a device.
@@ -162,8 +173,6 @@ class AttributeWatcher:
         self._logs: set[str] = set()  # the loggers and caches that have been warned of
         self._unsent: tuple[str, ...] = ()  # the starts of the paths in loggers that workers lack
         self.changes: dict[str, str] = {}
-        self.revision = 0
-        self.has_unsent_changes = False
         self.has_unsent_changes = False
 
     def restore(self, changes: Mapping[str, str]) -> None:
@@ -176,7 +185,6 @@ class AttributeWatcher:
                 raise _refusal(path, "that object is None now: create it before training")
             assign_setting(owner, key, old, json.loads(_json_of(text)))
         self.changes |= changes
-        self.revision += len(changes)
         self._for_validation.adopt(dict(self.changes))
         self._last = None  # or the restored values would count as volatile
 
@@ -201,6 +209,9 @@ class AttributeWatcher:
             root = _root_of(path)
             # The rough comparison of a long container can miss new items.
             is_resized = old is not None and new.long_size != old.long_size
+            if root == _VALIDATION_ROOT:
+                self.has_unsent_changes |= is_resized or new.differs_from(old)
+                continue
             if not (new.differs_from(old) or (is_resized and self._encode_long(new, old))):
                 if was_changed(new.member.value, assigned) and is_metric(new.member.value):
                     self._follow_metric(path, new.member.value)
@@ -286,7 +297,6 @@ class AttributeWatcher:
         """Put a value's JSON into `changes`, with a higher serial number if the same JSON is there already."""
         last, _, serial = self.changes.get(path, "").partition("\n")
         self.changes[path] = f"{text}\n{int(serial or 0) + 1}" if text == last else text
-        self.revision += 1
 
     def _note_unsent(self, path: str) -> None:
         if _root_of(path) not in (*_DATA_ROOTS, *self._shared):
@@ -320,7 +330,6 @@ class AttributeWatcher:
             LOG.warning("a callback has changed '%s' on rank 0 alone. If training depends on it: %s", path, obstacle)
         self._logs.add(log)
         self._note_unsent(path)
-        self.has_unsent_changes |= _root_of(path) not in _DATA_ROOTS
         # Workers lack the object at `path`, so they could not follow a later change within it either.
         self._unsent = tuple({*self._unsent, f"{path}."})
 

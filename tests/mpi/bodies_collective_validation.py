@@ -65,6 +65,25 @@ def body_a_batch_that_fails_on_another_rank_is_scored_on_rank_0(comm):
     assert "out of memory" in compare(comm, (180, 30, 0), build=Failing)
 
 
+def body_a_callback_that_changes_the_validation_data_keeps_them_on_rank_0(comm):
+    class Scaled(torch.utils.data.TensorDataset):
+        factor = 1
+
+        def __getitem__(self, row):
+            x, y = super().__getitem__(row)
+            return self.factor * x, y
+
+    class Resizing(nnlo.Callback):
+        def on_epoch_end(self, epoch, logs):
+            data.factor = 5
+
+        def on_train_end(self, logs):
+            data.factor = 1
+
+    data = Scaled(*VAL)
+    assert "a callback has set" in compare(comm, (120, 30, 30), val_data=data, callbacks=[Resizing()])
+
+
 def body_a_resumed_run_is_exact(comm):
     weights, scores, _, _ = fit(comm, ema=0.8, validate_every=1)
     with shared_folder(comm) as folder:

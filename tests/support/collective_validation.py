@@ -69,6 +69,9 @@ class Stream(IterableDataset):
 
 
 class Annealing(nnlo.Callback):
+    def on_test_begin(self, logs):
+        self.manager.model.gain *= 3
+
     def on_epoch_end(self, epoch, logs):
         self.manager.model.gain /= 2
 

@@ -96,7 +96,7 @@ class PeerWorker(ABC):
         self._idle_wait = context.idle_wait
         if transport.id in list_helpers(transport, job, context):
             spare = None if context.plan.step is StepKind.MANUAL else self.model.gradient  # which may outlast a round
-            self._idle_wait = ValidationHelper(transport, job, context, self._engine.flat, spare).wait
+            self._idle_wait = ValidationHelper(transport, job, context, self._engine.flat, spare, self._attributes).wait
         if job.loop:
             self._engine.follow_settings = self._follow_loop
 

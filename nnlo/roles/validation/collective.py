@@ -1,8 +1,9 @@
 """A validation that all workers of a collective wait for, and share by `nnlo.evaluation.rounds`.
 
 After a full report, every worker has the weights that rank 0 validates. So rank 0 invites each helper with only what
-may differ: the buffers, such as BatchNorm's statistics, and any moving average, which rank 0 alone keeps. The rounds
-follow, and a STOP. A helper then undoes all that the pass has changed, and waits for rank 0's decision as before.
+may differ: the buffers, such as BatchNorm's statistics, what callbacks have just set, and any moving average, which
+rank 0 alone keeps. The rounds follow, and a STOP. A helper then undoes all that the pass has changed, and waits for
+rank 0's decision as before.
 
 If a helper dies, rank 0 scores its batches. If rank 0 dies, the job ends.
 """
@@ -10,7 +11,7 @@ If a helper dies, rank 0 scores its batches. If rank 0 dies, the job ends.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import cache, partial
@@ -27,6 +28,7 @@ from nnlo.evaluation.rounds import SENT_RUN, SharedEvaluation, dismiss_helpers, 
 from nnlo.evaluation.scorer import Scorer
 from nnlo.model.inspect.state import LARGE, keep_attributes
 from nnlo.model.step import eval_mode
+from nnlo.roles.attributes import AttributeFollower
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.failures import FailureDetector
 from nnlo.roles.validation.model import ValidationModel
@@ -82,10 +84,13 @@ class ValidationLead:
         self.reason = describe_few_batches(batches)
         self.has_given_up = False
 
-    async def validate(self) -> dict[str, float]:
-        """Go through the validation data with the helpers, which must be waiting; returns the means by name."""
+    async def validate(self, attributes: Mapping[str, str]) -> dict[str, float]:
+        """Go through the validation data with the helpers, which must be waiting; returns the means by name.
+
+        `attributes` are the changes of callbacks that the helpers may lack.
+        """
         invited = self._channels[: self._batches - 1] if self._batches else list(self._channels)
-        await self._invite(invited)
+        await self._invite(invited, attributes)
         with self._validator.open_pass() as (scorer, loader, epoch):
             shared = SharedEvaluation(scorer, loader, self._batches, invited, epoch)
             means = await shared.run()
@@ -100,10 +105,11 @@ class ValidationLead:
             self.has_given_up = True
         return means
 
-    async def _invite(self, channels: Sequence[BlobChannel]) -> None:
+    async def _invite(self, channels: Sequence[BlobChannel], attributes: Mapping[str, str]) -> None:
         average = self._model.average
         place = list(self._validator.locate())
-        messages = [{**self._model.read_buffers(), "place": place, "has_average": average is not None}]
+        invitation = {"place": place, "attributes": attributes, "has_average": average is not None}
+        messages: list[dict[str, Any]] = [invitation | self._model.read_buffers()]
         if average is not None:
             messages += [{"part": part} for part in torch.split(average, _PART_ELEMENTS)]
         for message in messages:
@@ -121,16 +127,24 @@ class ValidationHelper:
         context: This rank's model and data.
         flat: The worker's weights and buffers.
         spare: Memory of the weights' size that holds nothing between two rounds; None if there is none.
+        attributes: Repeats what callbacks have set.
     """
 
     def __init__(
-        self, transport: Transport, job: Job, context: RankContext, flat: FlatModel, spare: Tensor | None
+        self,
+        transport: Transport,
+        job: Job,
+        context: RankContext,
+        flat: FlatModel,
+        spare: Tensor | None,
+        attributes: AttributeFollower,
     ) -> None:
         assert context.val_data is not None
         self._channel = BlobChannel(transport, transport.peers[tags.MASTER], tag=tags.EVALUATION)
         self._job = job
         self._flat = flat
         self._spare = spare
+        self._attributes = attributes
         self._open_loader = cache(partial(context.val_data.open_loader, context.layout.input_dtype, is_shared=True))
 
     async def wait(self, transport: Transport, sources: Sequence[Waitable]) -> list[Waitable]:
@@ -144,6 +158,7 @@ class ValidationHelper:
     async def _validate(self, invitation: dict[str, Any]) -> None:
         flat = self._flat
         module = flat.module
+        self._attributes.adopt_early(invitation["attributes"])
         objective = (self._job.loss, self._job.metrics)
         loss, metrics = copy_objective(module, *objective) or objective
         seed = derive_seed(self._job.seed, SeedPurpose.VALIDATION)

@@ -44,6 +44,7 @@ class ValidationRanks:
         self._job = job
         self._validator = validator
         self._attributes = attributes
+        self._delivered: dict[str, str] = {}
         self._local_state = context.local_state
         self._size = 1 if transport.is_one_process or not context.val_data else len(set(transport.job_ranks))
         batches = context.val_data.batches if context.val_data else 0
@@ -64,6 +65,14 @@ class ValidationRanks:
         self._obstacle = self._obstacle or absence
         return None if self._obstacle else self._lead
 
+    def note_delivery(self) -> None:
+        """Note that the workers are about to get all that callbacks have set so far."""
+        self._delivered = dict(self._attributes.changes)
+
+    def list_new_attributes(self) -> dict[str, str]:
+        """What callbacks have set since then, as in `on_test_begin`."""
+        return {path: text for path, text in self._attributes.changes.items() if self._delivered.get(path) != text}
+
     def call_assistants(self) -> bool:
         """Return whether the validation that has begun is to take its passes from `dispatcher`."""
         return self.dispatcher.begin(not self._obstacle)
@@ -83,7 +92,7 @@ class ValidationRanks:
 
     def _find_obstacle_to_pieces(self) -> str:
         cause = self._validator.find_unshared()
-        if self._attributes.revision:  # which waiting workers may not have yet
+        if self._attributes.changes:  # which waiting workers may not have yet
             cause = cause or "a model whose attributes a callback sets"
         return cause and f"this mode cannot share {cause}: {sharing.advise_collective(self._job)}"
 

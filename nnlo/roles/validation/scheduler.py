@@ -192,6 +192,7 @@ class ValidationScheduler:
         if self._pending and (awaits_result or (self.validates_centre and not finished)):
             can_preempt = self._pending.entry is not None and not (finished or stop)
             await self._wait_unless_preempted(self._pending.task, is_preempted if can_preempt else None)
+        self.ranks.note_delivery()
         # Other runs stop at the next sync point, whether or not they happen to have waited for this validation.
         stops_on_result = awaits_result and self._job.config.ranks.split_batches
         if stops_on_result and self._stop_request.stop_training and not (finished or stop):
@@ -301,7 +302,8 @@ class ValidationScheduler:
         validator.copy_objects()
         if lead := self.ranks.choose_lead(absence):
             began = self._transport.trace.now()
-            task = run_now(partial(validator.complete, await lead.validate(), with_training_set))
+            means = await lead.validate(self.ranks.list_new_attributes())
+            task = run_now(partial(validator.complete, means, with_training_set))
             self._transport.trace.add("validation", began, cost)
             return task
         if self.ranks.call_assistants():
