@@ -1,11 +1,13 @@
 """Tells an I/O error, which a file server has now and then, from a missing or damaged file, and tries again after it.
 
 Code that goes on without a file after a DataError or an OSError must first call `raise_if_io_error`.
+A file system that cannot sync or lock has no error: see `fsync_path` and `take_advisory_lock`.
 """
 
 from __future__ import annotations
 
 import errno
+import fcntl
 import logging
 import os
 import re
@@ -36,6 +38,10 @@ _CODES = (
 )
 #: How Python, HDF5 and safetensors write the code. Their exceptions, and those of other processes, may have only text.
 _WRITTEN_CODE = re.compile(rf"(?:\[Errno|errno =|\(os error) ({'|'.join(map(str, _CODES))})\b")
+#: What a file system without `fsync` answers. Other errors mean that data are lost.
+_NO_SYNC = (errno.EINVAL, errno.ENOSYS, errno.ENOTSUP, errno.EOPNOTSUPP)
+#: Further answers where a folder cannot be opened or synced like a file.
+_NO_FOLDER_SYNC = (errno.EACCES, errno.EPERM, errno.EBADF, errno.EISDIR, errno.EROFS)
 
 
 def find_io_error(error: BaseException | str | None) -> OSError | None:
@@ -124,3 +130,51 @@ def is_file(path: str | Path) -> bool:
     """Like `os.path.isfile`, which takes an I/O error for a missing file. Raises FileSystemError."""
     status = stat_file(path)
     return status is not None and stat.S_ISREG(status.st_mode)
+
+
+def fsync_descriptor(descriptor: int) -> None:
+    """Force an open file to disk, if the file system can."""
+    try:
+        os.fsync(descriptor)
+    except OSError as error:
+        if error.errno not in _NO_SYNC:
+            raise
+
+
+def fsync_path(path: Path) -> None:
+    """Force a file, or the entries of a folder, to disk, if the file system can."""
+    try:
+        descriptor = os.open(path, os.O_RDONLY)
+        try:
+            fsync_descriptor(descriptor)
+        finally:
+            os.close(descriptor)
+    except OSError as error:
+        if error.errno not in _NO_FOLDER_SYNC or not path.is_dir():
+            raise
+
+
+def take_advisory_lock(descriptor: int, path: Path, waits: bool = False) -> bool:
+    """Lock the open file `path`, which others must still be able to read and write.
+
+    Returns:
+        False if the file system has no locks, or only mandatory ones, as SMB has. The file is then not locked.
+
+    Raises:
+        BlockingIOError: If the file is locked already, unless the call `waits`.
+    """
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX if waits else fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        raise
+    except OSError:
+        return False
+    try:
+        with path.open("rb") as file:
+            file.read(1)
+    except (PermissionError, BlockingIOError):
+        fcntl.flock(descriptor, fcntl.LOCK_UN)
+        return False
+    except OSError:  # such as a file that was just removed, which says nothing of the lock
+        pass
+    return True

@@ -12,7 +12,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from nnlo.doctor.verdict import FAIL, OK, WARN, Verdict
-from nnlo.runtime.disk import fsync_descriptor
+from nnlo.io_errors import fsync_descriptor
 
 #: The free space that a run needs at least, in bytes.
 MIN_FREE_BYTES = 100 << 20

@@ -20,10 +20,9 @@ from pathlib import Path
 from typing import Any
 
 from nnlo.errors import DataError, OptionsError
-from nnlo.io_errors import read_file
+from nnlo.io_errors import fsync_descriptor, fsync_path, read_file
 from nnlo.logs import LOG
 from nnlo.optimize.trial import BusyInterval, Status, Trial
-from nnlo.runtime.disk import fsync_descriptor, fsync_path
 from nnlo.runtime.reservation import Reservation
 from nnlo.runtime.status import supervised_status
 from nnlo.storage.checkpoint.store import write_all

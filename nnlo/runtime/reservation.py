@@ -22,8 +22,8 @@ from typing import Any
 import psutil
 
 from nnlo.errors import OptionsError, Superseded
+from nnlo.io_errors import take_advisory_lock
 from nnlo.runtime.clock import running_time
-from nnlo.runtime.disk import take_advisory_lock
 from nnlo.runtime.forks import ParentOnly
 
 #: The name of that file in a checkpoint folder.

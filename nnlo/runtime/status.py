@@ -18,9 +18,8 @@ from pathlib import Path
 from typing import Any
 
 from nnlo.errors import Cause, FileSystemError, Finished, NnloError, Preempted, describe_with_location
-from nnlo.io_errors import find_io_error, read_file
+from nnlo.io_errors import find_io_error, fsync_path, read_file
 from nnlo.observer import Observer
-from nnlo.runtime.disk import fsync_path
 from nnlo.runtime.forks import reset_in_children
 from nnlo.runtime.launcher import launched_rank
 from nnlo.text.redaction import redact_message

@@ -29,7 +29,7 @@ from numpy.typing import NDArray
 from nnlo.data.cache import RunFolder, remove_stale_folders
 from nnlo.data.prepare.home import list_paths, prepared
 from nnlo.errors import DataError, OptionsError
-from nnlo.runtime.disk import fsync_path
+from nnlo.io_errors import fsync_path
 
 _PIECE_NAME = re.compile(r"(train|test)_\d{3,}\.h5")
 #: The most samples that are converted at a time.

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, BinaryIO
 
-from nnlo.runtime.disk import take_advisory_lock
+from nnlo.io_errors import take_advisory_lock
 from nnlo.runtime.status import read_json
 
 #: The variables that say where a run goes, without their library's prefix.

@@ -30,9 +30,8 @@ from pathlib import Path
 from typing import Any
 
 from nnlo.errors import DataError, StorageError
-from nnlo.io_errors import is_file, raise_if_io_error, read_file, retry_io, suppress_bad_file
+from nnlo.io_errors import fsync_path, is_file, raise_if_io_error, read_file, retry_io, suppress_bad_file
 from nnlo.logs import LOG, warn_once
-from nnlo.runtime.disk import fsync_path
 from nnlo.runtime.status import ATTEMPTS_FILE
 from nnlo.storage.checkpoint.checksums import HashingThreads, WrittenFile
 from nnlo.storage.checkpoint.serialize import PIECE_BYTES, Tree, TreeReader

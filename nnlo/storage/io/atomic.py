@@ -12,9 +12,8 @@ from functools import lru_cache
 from pathlib import Path
 
 from nnlo.errors import FileSystemError, NnloError, OptionsError, StorageError
-from nnlo.io_errors import find_io_error
+from nnlo.io_errors import find_io_error, fsync_path
 from nnlo.logs import LOG
-from nnlo.runtime.disk import fsync_path
 from nnlo.storage.io.temporary import TEMPORARY_PREFIX as TEMPORARY_PREFIX
 from nnlo.storage.io.temporary import remove_stale_files, temporary_path
 

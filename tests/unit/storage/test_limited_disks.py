@@ -14,8 +14,8 @@ from safetensors.torch import load_file
 
 import nnlo
 from nnlo.errors import OptionsError
+from nnlo.io_errors import fsync_path
 from nnlo.runtime import reservation
-from nnlo.runtime.disk import fsync_path
 from nnlo.runtime.status import read_json, read_status
 from nnlo.storage.checkpoint.serialize import read_outline, read_tree, write_tree
 from nnlo.storage.checkpoint.store import find_latest_checkpoint
