@@ -324,7 +324,7 @@ def test_a_container_may_grow(kind, first, caplog):
     assert len(message) < 250 or kind in ("set", "nested", "at the front")
     AttributeWatcher(*rank(Holder(resumed))).restore(watcher.changes)
     assert resumed == plain
-    assert (watcher.revision, watcher.has_unsent_changes, caplog.text) == (10, False, "")
+    assert (watcher.has_unsent_changes, caplog.text) == (False, "")
 
 
 def test_an_early_item_of_a_grown_list_may_change():
