@@ -51,7 +51,7 @@ from nnlo.storage.io.files import write_history
 from nnlo.torch_compat import skip_compiler_import
 from nnlo.training.algo import Algo
 from nnlo.training.best_weights import BestWeightsRestorer
-from nnlo.training.callbacks import Callback, CallbackList
+from nnlo.training.callbacks import Callback, CallbackList, weaken_links
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import OutputArguments, ScheduleArguments, TrainingArguments
 from nnlo.training.config.devices import DeviceArguments
@@ -61,7 +61,6 @@ from nnlo.training.config.run_config import RunConfig
 from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.history import History
 from nnlo.training.job import Job
-from nnlo.training.manager_link import weaken_links
 from nnlo.training.recorder import EpochRecorder
 from nnlo.training.replay import ReplayArguments
 from nnlo.training.save_best import SaveBest

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import copy
 import difflib
+import inspect
 import weakref
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import AbstractContextManager, ExitStack, nullcontext
@@ -22,7 +24,6 @@ from nnlo.runtime.forks import EndForks
 from nnlo.runtime.status import supervised_status
 from nnlo.runtime.watchdog import Watchdog, watched
 from nnlo.runtime.worker_info import WorkerContext
-from nnlo.training.manager_link import ManagerLink
 
 Logs = dict[str, Any]
 
@@ -32,6 +33,49 @@ _VALIDATION_HOOKS = ("on_test_begin", "on_test_end", "on_epoch_end", "on_epoch_b
 _STEP_HOOKS = ("on_train_batch_end", "on_steps_logged")
 #: Endings of the names that Keras, Lightning and transformers give their hooks.
 _HOOK_ENDINGS = ("_begin", "_start", "_end")
+
+
+@dataclass(eq=False)
+class _FormerManager:
+    original: weakref.ref[Any]
+    fallback: Any
+
+
+class _ManagerLink:
+    """The descriptor of `Callback.manager`, which leaves no reference cycle around the model after the training.
+
+    A script may keep the manager, to train again, or only a callback, to read `callback.manager.model`. So after the
+    training, a callback refers to its manager weakly, and falls back on a shallow copy that has no callbacks.
+    """
+
+    def __get__(self, callback: object, owner: type | None = None) -> Any:
+        manager = None if callback is None else vars(callback).get("manager")
+        if isinstance(manager, _FormerManager):
+            return manager.original() or manager.fallback
+        return manager
+
+    def __set__(self, callback: object, manager: Any) -> None:
+        vars(callback)["manager"] = manager
+
+    def __delete__(self, callback: object) -> None:
+        vars(callback).pop("manager", None)
+
+
+def weaken_links(manager: Any) -> None:
+    """Stop the callbacks of `manager` from keeping it alive. Call this when a training has ended."""
+    config = _copy_with(manager.job.config, callbacks=(), rules=())
+    fallback = _copy_with(manager, callbacks=[], job=_copy_with(manager.job, config=config))
+    for callback in manager.callbacks:
+        link = inspect.getattr_static(type(callback), "manager", None)  # a subclass may have its own attribute
+        if isinstance(link, _ManagerLink) and callback.manager is manager:
+            vars(callback)["manager"] = _FormerManager(weakref.ref(manager), fallback)
+
+
+def _copy_with(original: Any, **changes: Any) -> Any:
+    """Return a shallow copy with `changes`. Unlike `dataclasses.replace`, this repeats no checks and warnings."""
+    changed = copy.copy(original)
+    vars(changed).update(changes)
+    return changed
 
 
 class Callback:
@@ -60,7 +104,7 @@ class Callback:
         [0.5, 0.25]
     """
 
-    manager: Any = ManagerLink()
+    manager: Any = _ManagerLink()
     #: Whether on_steps_logged, on_test_end and on_epoch_end are called again for all earlier entries when training
     #: resumes from a checkpoint: for callbacks that write a whole run to one file.
     retells = False
