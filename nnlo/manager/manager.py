@@ -161,7 +161,7 @@ class MPIManager:
         monitor: The seconds between two samples of each process's CPU, memory and GPU load; True for 1.
         log_every: Also records the loss, the metrics and the learning rate for every so many updates.
         track: Records the run in "mlflow", in "wandb", or in both.
-        thread_validation: Accepted for NNLO's scripts; validation always runs beside the training.
+        thread_validation: Accepted for NNLO's scripts; the mode decides where validation runs.
         team_backend: How the ranks of one worker sum their gradients: "mpi", or "gloo" or "nccl" of torch.distributed.
         collective_backend: How workers combine their updates: "mpi", "torch" (torch.distributed) or "auto".
         device: What workers compute on: "auto", "cpu", a type of device such as "cuda", or "cuda:N".

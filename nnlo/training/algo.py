@@ -30,7 +30,7 @@ from nnlo.training.config.core import (
     TrainingArguments,
     check_mode_options,
 )
-from nnlo.training.legacy_algo import read_legacy_arguments
+from nnlo.training.config.legacy_algo import read_legacy_arguments
 from nnlo.training.metric_monitor import custom_modes
 from nnlo.training.scale import AutoScale, has_rate
 

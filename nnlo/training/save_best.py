@@ -10,7 +10,7 @@ from typing import Any
 
 from nnlo.errors import DataError
 from nnlo.logs import LOG
-from nnlo.storage.io.atomic import atomic_write, catch_write_errors, remove_if_possible
+from nnlo.storage.io.atomic import atomic_write, remove_if_possible, warn_of_earlier_files
 from nnlo.storage.io.weights import WeightFiles, write_keras, write_weights
 from nnlo.training.callbacks import Logs
 from nnlo.training.metric_monitor import ScoreKeeper, check_mode, make_monitor
@@ -60,15 +60,10 @@ class SaveBest(OutputCallback, ScoreKeeper):
         return (*self.weights, self.weights.keras)
 
     def on_train_begin(self, logs: Logs) -> None:
-        """Delete an earlier run's files, so that they are not mistaken for this run's; a resumed run keeps its own."""
         self.best = math.nan
         self.epoch = math.nan
-        if self.manager.restored:
-            return
-        self._interrupted = []
-        for path in self._paths:
-            with catch_write_errors(path):
-                path.unlink(missing_ok=True)
+        if not self.manager.restored:
+            self._interrupted = []
 
     def state_dict(self) -> dict[str, Any]:
         """The optional key "unnamed" has the prefixes of the training's files that are named by a time stamp."""
@@ -115,7 +110,9 @@ class SaveBest(OutputCallback, ScoreKeeper):
         if math.isfinite(self.epoch):
             LOG.info("best %s %.6g, in epoch %.4g", self._monitor.name, self.best, self.epoch)
             self._remove_outdated()
-        elif self._has_value and not self._has_finite_value:
+            return
+        warn_of_earlier_files(self._paths)
+        if self._has_value and not self._has_finite_value:
             LOG.warning("%s: %s was never a finite number, so no weights were saved", _FLAG, self._monitor.name)
 
     def _remove_outdated(self) -> None:
@@ -137,7 +134,8 @@ class SaveBest(OutputCallback, ScoreKeeper):
         """Write the weights. If that fails, as on a full disk, training goes on, and the best value stays as it was."""
         try:
             write_weights(self.weights, self.manager.model)
-            write_keras(self.weights.keras, self.manager.model)
+            if not write_keras(self.weights.keras, self.manager.model):
+                remove_if_possible(self.weights.keras)  # it would have other weights than the new files
         except DataError as error:
             LOG.error("%s; training goes on, without the best weights so far", error)
         else:

@@ -56,14 +56,14 @@ class SnapshotKeeper(OutputCallback):
         path = self.folder / f"epoch_{epoch:09.4f}.safetensors"
         state = copy_state_dict(self.manager.model)
         try:
+            with atomic_write(path) as scratch:
+                save_safetensors(state, scratch)
             with catch_write_errors(self.folder):
                 if not self._has_kept:
                     for stale_epoch, stale in _find_snapshots(self.folder):
-                        if stale_epoch >= epoch:
+                        if stale_epoch >= epoch and stale != path:
                             stale.unlink()
             self._has_kept = True
-            with atomic_write(path) as scratch:
-                save_safetensors(state, scratch)
         except (DataError, SafetensorError) as error:
             LOG.error("%s; training goes on, without the snapshot of epoch %.4g", error, epoch)
 

@@ -122,12 +122,14 @@ def test_a_full_disk_ends_no_training(tmp_path: Path, caplog: pytest.LogCaptureF
     assert (best.best, best.epoch) == (0.625, 3.0), "what could not be saved is not the best"
 
 
-def test_files_of_an_earlier_run_go_when_training_begins(tmp_path: Path) -> None:
+def test_files_of_an_earlier_run_stay_until_this_run_has_best_weights(tmp_path: Path) -> None:
     (tmp_path / "m_t_best.pt").touch()
     with pytest.raises(OptionsError, match=r"m_t_best.pt already there: give another --trial-name"):
         begun(tmp_path)
-    begun(tmp_path, overwrite=True)
-    assert not list(tmp_path.iterdir())
+    best = begun(tmp_path, overwrite=True)
+    assert (tmp_path / "m_t_best.pt").read_bytes() == b""
+    best.on_test_end({"val_loss": 0.5, "val_acc": 0.5, "epoch": 1.0})
+    assert (tmp_path / "m_t_best.pt").read_bytes()
 
 
 def test_the_end_says_what_was_best(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
