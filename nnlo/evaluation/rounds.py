@@ -46,7 +46,7 @@ SHORT_RUN = 2
 #: The batches of a run if rank 0 sends them.
 SENT_RUN = 4
 
-STATEFUL = "the model keeps a state from one batch to the next: store nothing in it in eval mode"
+STATEFUL = "the model keeps a state between batches: store nothing in eval mode, and give metric objects as metrics="
 NOT_ADDITIVE = "the state of a Keras metric is no sum: keep only totals in its variables"
 
 

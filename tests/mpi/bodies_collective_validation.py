@@ -54,6 +54,8 @@ def body_a_state_wastes_the_other_ranks_work_only_once_and_leaves_no_trace(comm)
             return super().forward(x)
 
     assert "the model keeps a state" in compare(comm, (180, 30, 30), build=Remembering)
+    history = nnlo.fit(Remembering(), TRAIN, VAL, split_batches=True, batch=12, share_validation=True, comm=comm)
+    assert "rank 0 validates alone, since the model keeps a state" in str(history["warnings"])
 
 
 def body_a_batch_that_fails_on_another_rank_is_scored_on_rank_0(comm):

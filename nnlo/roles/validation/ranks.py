@@ -54,8 +54,14 @@ class ValidationRanks:
         self._lead = ValidationLead(channels, validator, model, batches) if channels else None
         self._fixed_obstacle = sharing.find_fixed_obstacle(transport, job, context)
         self._obstacle = self._find_obstacle()
-        if self._obstacle and job.config.ranks.share_validation and self._size > 1:
-            LOG.warning("rank 0 validates alone, since %s", self._obstacle)
+        self._warns = bool(job.config.ranks.share_validation) and self._size > 1
+        self.warn_of_obstacle()
+
+    def warn_of_obstacle(self) -> None:
+        """Warn once if the user has asked for all ranks, and something leaves the validations to rank 0."""
+        if self._warns and (obstacle := self._find_obstacle()):
+            self._warns = False
+            LOG.warning("rank 0 validates alone, since %s", obstacle)
 
     def choose_lead(self, absence: str) -> ValidationLead | None:
         """Begin a validation; returns its lead if helpers take part. `absence` says why they are not waiting for it."""

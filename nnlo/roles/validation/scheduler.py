@@ -193,6 +193,7 @@ class ValidationScheduler:
             can_preempt = self._pending.entry is not None and not (finished or stop)
             await self._wait_unless_preempted(self._pending.task, is_preempted if can_preempt else None)
         self.ranks.note_delivery()
+        self.ranks.warn_of_obstacle()
         # Other runs stop at the next sync point, whether or not they happen to have waited for this validation.
         stops_on_result = awaits_result and self._job.config.ranks.split_batches
         if stops_on_result and self._stop_request.stop_training and not (finished or stop):
