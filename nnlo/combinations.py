@@ -210,7 +210,7 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              "batch_shares='auto' cannot tell work from waiting within {kind}: list the shares, such as [3, 3, 2, 2]"),
     ),
     "Samples of unequal size": (
-        Rule("--sample-sizes", _FOR_PARTS, without="--split-batches"),
+        Rule("--sample-sizes | --shuffle-shards", _FOR_PARTS, without="--split-batches"),
         Rule("--sample-sizes", beside="--collate-whole",
              message="--collate-whole pads every part to the largest sample of the batch, so --sample-sizes would "
              "gain nothing: drop one"),
@@ -337,11 +337,11 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
         Rule(f"{_SPLIT} | --preload-data | --data-split | --classes | --on-bad-file skip", beside=GENERATOR,
              message="{subject} does not apply: generate_data() of {data_class} makes its own batches: drop it, or "
              "override load_data() instead"),
-        Rule("--shuffle-buffer | --on-bad-file skip", beside=DATASET,
+        Rule("--shuffle-buffer | --shuffle-shards | --on-bad-file skip", beside=DATASET,
              message="{subject} is for files, and the training data are a dataset: drop it"),
         Rule(f"{_SPLIT} | --data-split | --classes | --batch all", beside=SAMPLER,
              message="{subject} and the {sampler} both choose the samples to train on: drop one"),
-        Rule("--no-shuffle", _CLASH, beside=f"--shuffle-buffer | {SHUFFLING_LOADER} | {SAMPLER}"),
+        Rule("--no-shuffle", _CLASH, beside=f"--shuffle-buffer | --shuffle-shards | {SHUFFLING_LOADER} | {SAMPLER}"),
         _unread(f"{SHUFFLE} | --no-shuffle", "on a DataLoader or a generator, which has its own order",
                 beside=OWN_ORDER),
         Rule("--sample-weights-name", without=TRAINING_FILES,
@@ -355,7 +355,7 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
                 without=f"{FILES} | {DATASET} | {GENERATOR}"),
         _unread("--preload-data | --cache-data | --copy-command",
                 "unless the data are given as paths of files", without=FILES),
-        _unread("--shuffle-buffer", "on the batches of a generator", beside=GENERATOR),
+        _unread("--shuffle-buffer | --shuffle-shards", "on the batches of a generator", beside=GENERATOR),
         _unread("--pairwise", "without validation data", without=VALIDATION),
         Rule(f"--validate-every | {VALIDATION_STEP}", without=VALIDATION, warns=True,
              message="{subject} is given, and there is nothing to validate on: give validation data, or drop it"),

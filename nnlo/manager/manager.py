@@ -134,6 +134,7 @@ class MPIManager:
         val_batch: The samples in a batch of the validation data; None for the size that they have.
         shuffle: False to train on arrays, datasets, files and the batches of a `PyDataset` in their order.
         shuffle_buffer: The number of samples shuffled together; None for all up to 256 MiB, else 32 to 512 MiB.
+        shuffle_shards: With `split_batches`, the number of shards of the shuffle buffer; None for at most 16.
         train_split: Validates on a part of the training samples instead of `val_list`. A number is the share to train
             on; a `nnlo.data.fold.Fold` is the fold to validate on.
         data_split: How training samples are assigned to workers: "even", "shared", "label" or "dirichlet:alpha=0.5".
@@ -251,6 +252,7 @@ class MPIManager:
         val_batch: int | None = None,
         shuffle: bool | None = None,
         shuffle_buffer: int | None = None,
+        shuffle_shards: int | None = None,
         train_split: float | Fold | None = None,
         data_split: str | None = None,
         classes: str | None = None,

@@ -80,6 +80,7 @@ LATE_OPTIONS = (
     "restore_best_weights",
     "share_validation",
     "val_batch",
+    "shuffle_shards",
     *option_names(ScoreArguments),
 )
 

@@ -57,7 +57,7 @@ _EVALUATION_OPTIONS = {
         "share_validation",
         "stall_timeout",
     ),
-} - {"train_split", "data_split", "shuffle", "shuffle_buffer"}
+} - {"train_split", "data_split", "shuffle", "shuffle_buffer", "shuffle_shards"}
 
 
 @dataclass(frozen=True)

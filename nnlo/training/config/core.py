@@ -129,6 +129,13 @@ class DataArguments(Options):
         metavar="N",
         at_least=1,
     )
+    shuffle_shards: int | None = option(
+        None,
+        help="with --split-batches, number of shards of the shuffle buffer; up to this many workers read the files "
+        "about once in an epoch (default at most 16)",
+        metavar="N",
+        at_least=1,
+    )
 
     def check(self) -> None:
         for name in ("train_data", "val_data"):
@@ -139,7 +146,7 @@ class DataArguments(Options):
         recorded = super().recorded()
         if self.shuffle is not False:
             del recorded["shuffle"]
-        for name in ("val_features_name", "val_labels_name", "val_batch"):
+        for name in ("val_features_name", "val_labels_name", "val_batch", "shuffle_shards"):
             if recorded[name] is None:
                 del recorded[name]
         return recorded
