@@ -122,6 +122,7 @@ class TrainingDataPlan:
         digest_order: Given an epoch that this worker has finished, returns a number that must be equal on all
             workers, or None if there is no such number.
         longest_assignment: Replaces a lower `batches_per_assignment`, which checkpoints compare, for large windows.
+        window_batches: The number of batches in a window of the shuffle buffer; 0 if the data stay in memory.
         reading: What a dry run says of how often the files are read; empty without files.
         rewind: Gives the generators that the data hold their states from before the set-up has read any batch.
     """
@@ -146,6 +147,7 @@ class TrainingDataPlan:
     is_replicated: bool = field(default=False, kw_only=True)
     digest_order: Callable[[int], int | None] = field(default=lambda epoch: None, kw_only=True)
     longest_assignment: int = field(default=0, kw_only=True)
+    window_batches: int = field(default=0, kw_only=True)
     reading: str = field(default="", kw_only=True)
     rewind: Callable[[], None] | None = field(default=None, kw_only=True)
 

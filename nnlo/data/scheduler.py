@@ -74,6 +74,7 @@ class BatchLocator:
         sharers: The number of workers that draw on that pool.
         is_lockstep: Whether each of them takes an `even_share`, so that their first batches make the first step.
         count_batches: Gives `batches` for each epoch, if that may vary.
+        share: The number of consecutive batches that each asynchronous worker reserves; 0 if they reserve none.
     """
 
     worker: int
@@ -82,6 +83,7 @@ class BatchLocator:
     sharers: int = 1
     is_lockstep: bool = False
     count_batches: Callable[[int], int] | None = None
+    share: int = 0
 
     @property
     def stride(self) -> int:
@@ -94,7 +96,12 @@ class BatchLocator:
         if self.count_batches:
             batches = self.count_batches(epoch)
             earlier = sum(-(-self.count_batches(number) // self.sharers) for number in range(epoch))
-        step = find_share(k, batches, self.sharers)[1] if self.is_lockstep else k // self.sharers
+        if self.is_lockstep:
+            step = find_share(k, batches, self.sharers)[1]
+        elif self.share:
+            step = min(k % self.share, (batches - 1) // self.sharers)
+        else:
+            step = k // self.sharers
         return WorkerInfo(self.worker, self.workers, epoch, earlier + step)
 
     def at(self, epochs: float) -> WorkerInfo:
@@ -125,6 +132,14 @@ class _BatchPool:
     def oldest(self) -> int:
         """The first epoch with batches that are still to be assigned."""
         return self.returned[0].epoch if self.returned else self.epoch
+
+    def take(self, count: int) -> BatchSpan:
+        """Remove the next `count` batches, or the rest of the epoch if that is less."""
+        span = BatchSpan(self.epoch, self.next, min(count, self.batches - self.next))
+        self.next = span.stop
+        if self.next >= self.batches:
+            self.next_epoch()
+        return span
 
     def next_epoch(self) -> None:
         """Go on to the next epoch."""
@@ -177,9 +192,12 @@ class BatchScheduler:
     def epoch(self) -> int:
         """The first epoch with a batch that is not done."""
         if self._epoch is None:
-            in_progress = (spans[0].epoch for spans in self.assigned.values() if spans)
-            self._epoch = min((*in_progress, *(pool.oldest for pool in self.pools)))
+            self._epoch = self._find_epoch()
         return self._epoch
+
+    def _find_epoch(self) -> int:
+        in_progress = (spans[0].epoch for spans in self.assigned.values() if spans)
+        return min((*in_progress, *(pool.oldest for pool in self.pools)))
 
     @property
     def is_finished(self) -> bool:
@@ -209,12 +227,7 @@ class BatchScheduler:
             return None
         if self.count_batches:
             pool.batches = self.count_batches(pool.epoch)
-        count = min(self._span_length(worker, pool), pool.batches - pool.next)
-        span = BatchSpan(pool.epoch, pool.next, count)
-        pool.next += count
-        if pool.next >= pool.batches:
-            pool.next_epoch()
-        return self._add_assignment(worker, span)
+        return self._add_assignment(worker, pool.take(self._span_length(worker, pool)))
 
     def _add_assignment(self, worker: int, span: BatchSpan) -> BatchSpan:
         insort(self.assigned[worker], span)

@@ -13,6 +13,7 @@ from torch.nn.parameter import is_lazy
 from nnlo.comm.base import Transport, Waitable
 from nnlo.comm.torch_group import TorchGroup
 from nnlo.data.plan import TrainingDataPlan, ValidationDataPlan
+from nnlo.data.share_scheduler import EPOCH_SHARES
 from nnlo.logs import RunWarnings
 from nnlo.model.local_state import LocalState
 from nnlo.optim.groups import OptimizedModel
@@ -103,6 +104,8 @@ class RankContext:
         """What a checkpoint or a record stores to recognise the job that wrote it; `as_earlier`, to compare them."""
         data = self.train_data
         same = fingerprint(job, self.layout, data.samples, data.batches_per_assignment, data.files_digest, data.order)
+        if data.locator.share:
+            same[EPOCH_SHARES] = True
         if as_earlier:
             same["digest"] = self.layout.earlier_digest or self.layout.digest
         if job.data.is_full_batch:  # a step is a whole epoch, whose micro-batches may get another size

@@ -11,7 +11,6 @@ from nnlo.data.cut import divide_rows
 from nnlo.data.h5 import H5Data
 from nnlo.data.index import SampleIndex
 from nnlo.data.order.shuffle import MOST_STREAMS, divide_streams
-from nnlo.data.scheduler import SPANS_PER_WORKER, SPANS_PER_WORKER_AT_BARRIER
 from nnlo.manager.order.order_choices import OrderChoice, OrderChoices
 from nnlo.text.formatting import format_size
 
@@ -51,25 +50,9 @@ def _count_window_readers(choices: OrderChoices, choice: OrderChoice) -> float:
     job = choices.job
     workers = job.topology.workers
     windows = choices.index.samples / choice.window
-    if _shares_spans(choices):
-        usual = _count_span_readers(workers, windows, SPANS_PER_WORKER)
-        in_last_epoch = _count_span_readers(workers, windows, SPANS_PER_WORKER_AT_BARRIER)
-        readers = usual + (in_last_epoch - usual) / max(1, job.epochs)
-        return min(readers, 1 + choice.window / choices.source.data.batch_size)
     # The window at the border between the samples of two workers is read by both.
     borders = (min(workers, choice.streams) if job.splits_batches else workers) - 1
     return min(workers, _count_stream_readers(choices, choice.streams) * (1 + borders / windows))
-
-
-def _shares_spans(choices: OrderChoices) -> bool:
-    """Whether workers take spans of batches as they become free."""
-    return not (choices.job.algorithm.synchronous or choices.has_own_parts) and choices.job.topology.workers > 1
-
-
-def _count_span_readers(workers: int, windows: float, spans_per_worker: int) -> float:
-    """The mean number of workers that read a window, if a span is a fixed share of what is left of the epoch."""
-    windows_left = np.arange(1, math.ceil(windows) + 1)
-    return float(np.minimum(workers, 1 + spans_per_worker * workers / windows_left).mean())
 
 
 def _count_stream_readers(choices: OrderChoices, streams: int) -> float:
@@ -114,8 +97,6 @@ def describe_large_units(choices: OrderChoices, cheapest: OrderChoice) -> str:
         return ""
     file = max(choices.units, key=choices.units.__getitem__)
     fixes = [_suggest_storage(choices, file)]
-    if _shares_spans(choices) and choices.unit <= cheapest.window:
-        fixes = ["asynchronous workers share these, so give --synchronous or --split-batches if reading is slow"]
     for doublings in range(MOST_STREAMS.bit_length()):
         buffer = choices.unit << doublings
         if estimate_reads(choices, choices.list_aligned(buffer)[0]) < _WARNED_FACTOR * unavoidable:

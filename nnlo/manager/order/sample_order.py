@@ -17,6 +17,7 @@ from nnlo.data.order.shuffle import FileOrder, WindowShuffle
 from nnlo.data.plan import FileSource, TrainingDataPlan
 from nnlo.logs import LOG
 from nnlo.manager.data_setup import DATASET_ORDER, count_least_window, is_classification
+from nnlo.manager.order.epoch_shares import plan_shares
 from nnlo.manager.order.label_probe import probe_skew
 from nnlo.manager.order.order_choices import OrderChoice, OrderChoices
 from nnlo.manager.order.read_factor import describe_large_units, describe_reading, estimate_reads
@@ -61,7 +62,7 @@ async def choose_order(transport: Transport, job: Job, context: RankContext, cle
     plan = await _mix(transport, job, context, source, stored[0] if stored else None, cleanup)
     if stored and stored != [plan.order] and context.restored and len(plan.epoch_batches) == 1:
         LOG.warning("--restore: the training files have other chunks: samples of this epoch may count twice")
-    return replace(context, train_data=plan)
+    return replace(context, train_data=await plan_shares(transport, job, context, plan))
 
 
 def _make_ordered_loader(source: FileSource, window: int, dtype: torch.dtype, stride: int) -> IndexedLoader:
@@ -117,6 +118,7 @@ async def _mix(
         make_loader=partial(_open_loader, source, choices.build(choice), cleanup),
         order=choices.name(choice),
         longest_assignment=_ASSIGNED_WINDOWS * choice.window // batch if choice.is_aligned else 0,
+        window_batches=0 if stays_in_memory else -(-choice.window // batch),
         reading=plan.reading if stays_in_memory else describe_reading(choices, choice),
     )
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from nnlo.comm.base import Transport, Waitable
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.comm.trace import Mark
 from nnlo.data.scheduler import BatchSpan
+from nnlo.data.share_scheduler import ShareScheduler
 from nnlo.errors import PeerLost, Preempted, ProtocolError, RanksLost, TrainingError
 from nnlo.logs import LOG
 from nnlo.roles.context import RankContext
@@ -83,7 +85,10 @@ class Master(Coordinator):
         if not context.slices:
             self.controller.idle.find_stepper = self._store.find_stepper
 
-        self._scheduler = find_parts(context).batch_scheduler(
+        make_scheduler = find_parts(context).batch_scheduler
+        if context.train_data.locator.share and len(workers) > 1:
+            make_scheduler = partial(ShareScheduler, window=context.train_data.window_batches)
+        self._scheduler = make_scheduler(
             context.train_data.epoch_batches,
             workers,
             job.epochs if job.rounds is None else NEVER,  # rejected updates do not count towards --rounds
