@@ -2,6 +2,7 @@
 
     python benchmarks/data.py --rounds 20 --out data.json
     python benchmarks/data.py --reading
+    python benchmarks/data.py --asynchronous --megabytes 2000
 
 The mnist network with two workers. The contenders take turns (`helpers/turns.py`). Workers keep data of up to 256 MiB
 in memory, so the lists name each file four times; "gzip, kept" is a short list. The limit for compressed files is a
@@ -23,6 +24,7 @@ from typing import Any
 
 import h5py
 import numpy as np
+from helpers.asynchronous_reads import count_passes_on_ranks, print_passes
 from helpers.driver_command import DOWNPOUR, training
 from helpers.file_reads import count_on_ranks, print_reads
 from helpers.launch import CONTENDERS, PYTHON, ranks_of
@@ -140,11 +142,18 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=1.0, help="that each contender computes in a round")
     parser.add_argument("--out", type=Path, help="JSON file for all results")
     parser.add_argument("--reading", action="store_true", help="only count the reads and opens of an epoch")
+    parser.add_argument("--asynchronous", action="store_true", help="the same for --ranks asynchronous workers")
     parser.add_argument("--megabytes", type=int, default=320, help="of the data for --reading")
     parser.add_argument("--ranks", type=int, default=8, help="that --reading compares with one")
     parser.add_argument("--only", default="", help="for --reading, a part of the names of its rows, such as gzip")
     parser.add_argument("--rank", help=argparse.SUPPRESS)
     arguments = parse_with_quick(parser, rounds=1, seconds=0.2, megabytes=4, ranks=2)
+    if arguments.rank and arguments.asynchronous:
+        count_passes_on_ranks(Path(arguments.rank))
+        return
+    if arguments.asynchronous:
+        print_passes(__file__, arguments.megabytes, arguments.ranks)
+        return
     if arguments.rank and arguments.reading:
         count_on_ranks(Path(arguments.rank))
         return
