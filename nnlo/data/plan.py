@@ -112,6 +112,7 @@ class TrainingDataPlan:
         files_digest: A digest of the file list; None if a generator makes the batches.
         source: The files; None if a generator makes the batches.
         order: Names the sample order in checkpoints and recorded runs; None for blocks of consecutive samples.
+        order_settings: What they store to build that order again, if it uses a shuffle buffer.
         locator: Says where in the training a batch of this rank is.
         index: The samples of all ranks, if they are in files.
         generated_batches: About how many batches the generators of all workers make in an epoch; 0 without them.
@@ -138,6 +139,7 @@ class TrainingDataPlan:
     files_digest: str | None = None
     source: FileSource | None = None
     order: str | None = None
+    order_settings: dict[str, Any] | None = field(default=None, kw_only=True)
     locator: BatchLocator = field(kw_only=True)
     index: SampleIndex | None = field(default=None, kw_only=True)
     generated_batches: int = field(default=0, kw_only=True)

@@ -106,6 +106,7 @@ def load_checkpoint(
         OptionsError: If the checkpoint is that of another job, or the output files are those of another run.
     """
     fingerprint = context.fingerprint(job, as_earlier=True)
+    fingerprint["shuffle_buffer"] = job.config.data.shuffle_buffer  # to compare with the settings of the stored order
     restored = RestoredCheckpoint.load(source, fingerprint, fresh=job.config.checkpoints.is_auto_restore)
     if restored is None:
         LOG.info("--restore auto: no checkpoint in %s yet, training begins", source)

@@ -28,7 +28,7 @@ from nnlo.tensors.flat import Layout
 from nnlo.tensors.ownership import ModelTurn
 from nnlo.tensors.placement import HOST
 from nnlo.tensors.slices import LayoutSlice
-from nnlo.training.checkpoint_contents import ANY, RestoredCheckpoint, fingerprint
+from nnlo.training.checkpoint_contents import ANY, ORDER_SETTINGS, RestoredCheckpoint, fingerprint
 from nnlo.training.job import Job
 from nnlo.training.signals import SignalCatcher
 
@@ -106,6 +106,8 @@ class RankContext:
         same = fingerprint(job, self.layout, data.samples, data.batches_per_assignment, data.files_digest, data.order)
         if data.locator.share:
             same[EPOCH_SHARES] = True
+        if data.order_settings:
+            same[ORDER_SETTINGS] = data.order_settings
         if as_earlier:
             same["digest"] = self.layout.earlier_digest or self.layout.digest
         if job.data.is_full_batch:  # a step is a whole epoch, whose micro-batches may get another size

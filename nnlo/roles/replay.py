@@ -14,6 +14,7 @@ from nnlo.logs import LOG
 from nnlo.storage.provenance import check_provenance
 from nnlo.tensors.flat import Arena
 from nnlo.text.redaction import equal_but_for_secrets
+from nnlo.training.checkpoint_contents import ORDER_SETTINGS
 from nnlo.training.job import Job
 from nnlo.training.replay import CHECKPOINT_CODE, LOST_WORKER_CODE, RecordedRun, RecordedRunWriter, read_recorded_run
 
@@ -138,7 +139,8 @@ def open_message_order(job: Job, settings: Mapping[str, Any]) -> MessageOrder:
     recorded = read_recorded_run(job.config.replay.replay)
     for name, value in {**settings, "scale": settings.get("scale")}.items():
         before = recorded.job_info.get(name)
-        if name != "provenance" and not equal_but_for_secrets(before, value):
+        # The order has been built from the recorded settings, which records up to version 0.9.0 lack.
+        if name not in ("provenance", ORDER_SETTINGS) and not equal_but_for_secrets(before, value):
             raise OptionsError(f"{source}: {name} was {before} then and is {value} now: give the same value")
     check_provenance(source, recorded.job_info.get("provenance", {}), settings.get("provenance", {}))
     return ReplayOrder(recorded, source)

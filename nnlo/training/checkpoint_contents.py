@@ -33,6 +33,8 @@ ANY = "any"
 SEEDED_BATCHES = "seeded_batches"
 #: In the same places, the key that tells that files are validated in batches of the size that the user has given.
 EXACT_VAL_BATCHES = "exact_val_batches"
+#: In a fingerprint, the key of the settings of the sample order (see `nnlo.manager.order.stored_order`).
+ORDER_SETTINGS = "order_settings"
 
 #: The parts of the fingerprint, which must be the same when a job resumes, and what error messages call them.
 _FINGERPRINT_LABELS = {
@@ -283,6 +285,9 @@ def _check_fingerprint(base: Path, saved: Mapping[str, Any], current: Mapping[st
     saved = {"sharded": False, "split_batches": False, "in_order": False, **saved}
     if _has_rebatched(saved, current) and not saved["split_batches"]:
         current = {**current, "batch": ANY, "samples": ANY}
+    order = saved.get(ORDER_SETTINGS)
+    if isinstance(order, dict) and order.get("shuffle_buffer") == current.get("shuffle_buffer"):
+        current = {**current, "grain": ANY}  # the run takes over the stored buffer, whatever the default is now
     for name, template in _FINGERPRINT_LABELS.items():
         if name in saved and current.get(name, False) not in (saved[name], ANY):
             old, new = (template.format(value) for value in (saved[name], current.get(name, False)))

@@ -26,8 +26,6 @@ from nnlo.data.scheduler import BatchSpan, even_share, interleave_shares
 
 #: Multiples of this number, modulo 1, are spread evenly however few of them are taken.
 _GOLDEN_RATIO = (5**0.5 - 1) / 2
-#: Up to this many workers can split a batch without reading one another's samples.
-MOST_STREAMS = 16
 
 
 def count_training_batches(samples: int, batch: int) -> int:
@@ -80,7 +78,7 @@ class SampleOrder(ABC):
     samples: int
     batch: int
     buffer: int
-    #: The number of windows that are in use side by side.
+    #: The number of windows that are in use side by side. Users know them as the shards of the shuffle buffer.
     streams = 1
 
     @property
@@ -324,9 +322,10 @@ class StreamedShuffle(StratifiedShuffle):
     another size takes the end of the order.
     """
 
-    streams = MOST_STREAMS
-
-    def __init__(self, edges: NDArray[np.int64], batch: int, buffer: int, seed: int, redraws: bool) -> None:
+    def __init__(
+        self, edges: NDArray[np.int64], batch: int, buffer: int, seed: int, redraws: bool, streams: int
+    ) -> None:
+        self.streams = streams
         super().__init__(edges, batch, buffer, seed, redraws)
         self._full_batches = self.batches - (self.samples % batch > 0)
         self._stream_rows = divide_streams(batch, self.streams)

@@ -3,6 +3,9 @@
 A *unit* is what has to be decoded together: the rows of a chunk, or a file that only `load_data` can read. Small units
 go into windows of one size. For larger ones, a window holds at least one unit, and there are as many streams as the
 memory allows. Nothing here depends on the number of ranks.
+
+Users know the streams as *shards*. `--shuffle-shards` fixes their number, and the default buffer then grows with it:
+each stream keeps its usual size, and holds a unit. That suits many workers, since each holds only its own streams.
 """
 
 from __future__ import annotations
@@ -15,11 +18,13 @@ from functools import cached_property
 from nnlo.data.buffer import count_most_samples
 from nnlo.data.index import SampleIndex
 from nnlo.data.order.aligned_shuffle import AlignedShuffle
-from nnlo.data.order.shuffle import MOST_STREAMS, StratifiedShuffle, StreamedShuffle, WindowShuffle
+from nnlo.data.order.shuffle import StratifiedShuffle, StreamedShuffle, WindowShuffle
 from nnlo.data.order.stretches import MIXING_LEVELS, MixingLevel, stretch_edges
 from nnlo.data.plan import FileSource
 from nnlo.training.job import Job
 
+#: By default, up to this many workers can split a batch without reading one another's samples.
+DEFAULT_STREAMS = 16
 #: Windows of one size, each of which cuts a unit, have to hold this many units. They then read up to a quarter more.
 _LEAST_UNITS = 4
 #: A window grows to this many units before units are cut to mix sorted samples.
@@ -37,12 +42,14 @@ class OrderChoice:
         window: The most samples in a window.
         streams: The number of windows that are in use side by side.
         is_aligned: Whether the order is an `AlignedShuffle`.
+        redraws: Whether other stretches share a window in each epoch.
     """
 
     level: MixingLevel
     window: int
     streams: int
     is_aligned: bool
+    redraws: bool = True
 
 
 @dataclass(frozen=True)
@@ -57,6 +64,7 @@ class OrderChoices:
         sample_bytes: The size of a sample in the shuffle buffer.
         stays_in_memory: Whether all windows are kept once they have been read.
         has_own_parts: Whether each worker has samples of its own.
+        shards: The number of streams that the user asks for, if any.
     """
 
     job: Job
@@ -66,6 +74,7 @@ class OrderChoices:
     sample_bytes: int
     stays_in_memory: bool
     has_own_parts: bool
+    shards: int | None
 
     @cached_property
     def units(self) -> dict[str, int]:
@@ -82,10 +91,30 @@ class OrderChoices:
         return max(self.units.values())
 
     @property
+    def most_streams(self) -> int:
+        """The number of streams for split batches, unless the default memory holds too few units."""
+        return min(self.shards, self.source.data.batch_size) if self.shards else DEFAULT_STREAMS
+
+    @property
+    def default_limit(self) -> int:
+        """The most samples in a shuffle buffer that no option has changed."""
+        return max(count_most_samples(self.sample_bytes), self.source.capacity)
+
+    @property
     def most_samples(self) -> int:
         """The limit for the windows of all streams together."""
-        default = max(count_most_samples(self.sample_bytes), self.source.capacity)
-        return self.job.config.data.shuffle_buffer or default
+        limit = self.default_limit
+        if self.shards:
+            window = max(limit // self._buffer_divisor, min(self.unit, limit))
+            limit = window * self.most_streams
+        return self.job.config.data.shuffle_buffer or limit
+
+    @property
+    def _buffer_divisor(self) -> int:
+        """The number of streams that divide the buffer. Further streams enlarge the default buffer instead."""
+        if self.job.config.data.shuffle_buffer:
+            return self.most_streams
+        return min(self.most_streams, DEFAULT_STREAMS)
 
     def list_for_new_run(self) -> list[OrderChoice]:
         """The orders to try in turn, until one mixes the labels well enough."""
@@ -97,15 +126,21 @@ class OrderChoices:
             return [*aligned, fixed[-1]]
         return aligned
 
-    def find(self, name: str) -> OrderChoice | None:
-        """The order that a checkpoint or a record names; None if the files have other chunks now."""
-        choices = [*self._list_fixed(), *self.list_aligned(self.job.config.data.shuffle_buffer)]
+    def find(self, name: str | None, stored: OrderChoice | None) -> OrderChoice | None:
+        """The order of a checkpoint or a record; None if the files have other chunks now.
+
+        Up to version 0.9.0, the settings were not `stored`. They are then looked up among the defaults.
+        """
+        if stored:
+            return stored if self.name(stored) == name else None
+        defaults = replace(self, shards=None)
+        choices = [*defaults._list_fixed(), *defaults.list_aligned(self.job.config.data.shuffle_buffer)]
         return next((choice for choice in choices if self.name(choice) == name), None)
 
     def name(self, choice: OrderChoice) -> str:
         """Checkpoints and records store this name, so it has to go on standing for the same order."""
         level = choice.level
-        settings: list[object] = [level.stretches, level.reads, not self.stays_in_memory, [*self.chunk_rows.values()]]
+        settings: list[object] = [level.stretches, level.reads, choice.redraws, [*self.chunk_rows.values()]]
         if choice.is_aligned:
             settings += [choice.window, choice.streams]
         digest = hashlib.sha256(repr(tuple(settings)).encode()).hexdigest()[:12]
@@ -116,35 +151,38 @@ class OrderChoices:
         index = self.source.index
         batch = self.source.data.batch_size
         seed = self.source.order.seed
-        windows = WindowShuffle(index.samples, batch, choice.window, seed)
+        window = choice.window if choice.is_aligned else min(choice.window, index.samples)
+        windows = WindowShuffle(index.samples, batch, window, seed)
         if choice.is_aligned:
             rows = self.chunk_rows if self.source.data.whole_files else self.units
             edges = stretch_edges(index, rows, windows, choice.level)
-            return AlignedShuffle(edges, batch, choice.window, seed, choice.streams)
+            return AlignedShuffle(edges, batch, window, seed, min(choice.streams, batch))
         edges = stretch_edges(index, self.chunk_rows, windows, choice.level)
-        shuffle = StreamedShuffle if choice.streams > 1 else StratifiedShuffle
-        return shuffle(edges, batch, choice.window, seed, not self.stays_in_memory)
+        if choice.streams > 1:
+            return StreamedShuffle(edges, batch, window, seed, choice.redraws, choice.streams)
+        return StratifiedShuffle(edges, batch, window, seed, choice.redraws)
 
     def _needs_alignment(self) -> bool:
         buffer = self.source.buffer
         if self.job.splits_batches:
-            return self.source.data.whole_files or self.unit > max(1, buffer // (MOST_STREAMS * _LEAST_UNITS))
+            return self.source.data.whole_files or self.unit > max(1, buffer // (self._buffer_divisor * _LEAST_UNITS))
         return self.unit > max(1, buffer // _LEAST_UNITS)
 
     def _list_fixed(self) -> list[OrderChoice]:
         """The orders with windows of one size, which runs before version 0.9.0 took for all files."""
         has_streams = self.job.splits_batches and not (self.stays_in_memory or self.source.data.whole_files)
-        streams = MOST_STREAMS if has_streams else 1
-        window = -(-self.source.order.buffer // streams)
-        return [OrderChoice(level, window, streams, is_aligned=False) for level in MIXING_LEVELS]
+        streams = self.most_streams if has_streams else 1
+        window = -(-self.source.buffer // min(streams, self._buffer_divisor))
+        redraws = not self.stays_in_memory
+        return [OrderChoice(level, window, streams, is_aligned=False, redraws=redraws) for level in MIXING_LEVELS]
 
     def list_aligned(self, shuffle_buffer: int | None) -> list[OrderChoice]:
         """The aligned orders for a value of that option: with the least memory, with more, and then with cut units."""
         most_samples = shuffle_buffer or self.most_samples
-        streams = MOST_STREAMS if self.job.splits_batches else 1
+        streams = self.most_streams if self.job.splits_batches else 1
         holds_all = self.index.samples + self.unit <= most_samples  # further streams then share their windows
-        most_streams = min(self.source.data.batch_size, streams if holds_all else most_samples // self.unit)
-        while streams > max(1, most_streams):
+        fitting = min(self.source.data.batch_size, streams if holds_all else most_samples // self.unit)
+        while not self.shards and streams > max(1, fitting):
             streams //= 2  # so that the usual numbers of workers share no stream
         room = max(most_samples // streams, self.unit if holds_all else 1)
         if self.unit > room:
@@ -153,7 +191,7 @@ class OrderChoices:
         elif shuffle_buffer:
             least = most = room
         else:
-            least = max(self.unit, self.source.capacity // streams)
+            least = max(self.unit, self.source.capacity // min(streams, self._buffer_divisor))
             most = max(least, min(room, _MOST_UNITS * self.unit, -(-self.index.samples // streams)))
         levels = list(MIXING_LEVELS)
         if self.job.splits_batches:

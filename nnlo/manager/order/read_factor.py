@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 
 import numpy as np
 
@@ -10,7 +11,7 @@ from nnlo.data.buffer import KEPT_WINDOWS
 from nnlo.data.cut import divide_rows
 from nnlo.data.h5 import H5Data
 from nnlo.data.index import SampleIndex
-from nnlo.data.order.shuffle import MOST_STREAMS, divide_streams
+from nnlo.data.order.shuffle import divide_streams
 from nnlo.manager.order.order_choices import OrderChoice, OrderChoices
 from nnlo.text.formatting import format_size
 
@@ -84,7 +85,44 @@ def describe_reading(choices: OrderChoices, choice: OrderChoice) -> str:
     """The factor and the memory, for the report of a dry run."""
     factor = estimate_reads(choices, choice)
     samples = choice.window * choice.streams
-    return f"an epoch reads the files about {factor:.1f} times, through a shuffle buffer of {samples:,} samples"
+    shards = f" in {choice.streams} shards" if choice.streams > 1 else ""
+    return f"an epoch reads the files about {factor:.1f} times, through a shuffle buffer of {samples:,} samples{shards}"
+
+
+def describe_shared_shards(choices: OrderChoices, choice: OrderChoice) -> str:
+    """A warning if there are more workers than shards; else an empty string."""
+    if not _has_too_few_shards(choices, choice):
+        return ""
+    factor = estimate_reads(choices, choice)
+    shards = "one shard" if choice.streams == 1 else f"{choice.streams} shards"
+    cause = f"{choices.job.topology.workers} workers share {shards} of the shuffle buffer"
+    return f"an epoch reads the files about {factor:.1f} times, since {cause}: {_suggest_shards(choices)}"
+
+
+def describe_large_shards(choices: OrderChoices, choice: OrderChoice) -> str:
+    """A warning if so few workers hold the shards that each exceeds the usual memory; else an empty string."""
+    config = choices.job.config
+    holders = choices.job.topology.workers if config.sample_sizes is None else 1
+    shards = math.ceil(choice.streams / holders)
+    samples = min(shards * choice.window, choices.index.samples)
+    # Rounding up each window may exceed the limit by a sample.
+    if config.data.shuffle_buffer or samples <= choices.default_limit + shards:
+        return ""
+    memory = format_size(KEPT_WINDOWS * samples * choices.sample_bytes)
+    return f"a worker holds {shards} shards, which take up to {memory}: start a new run with fewer if memory is short"
+
+
+def _has_too_few_shards(choices: OrderChoices, choice: OrderChoice) -> bool:
+    config = choices.job.config
+    reads_own_shards = config.ranks.split_batches and config.sample_sizes is None
+    return reads_own_shards and choices.job.topology.workers > choice.streams
+
+
+def _suggest_shards(choices: OrderChoices) -> str:
+    workers = choices.job.topology.workers
+    wider = replace(choices, shards=workers)
+    factor = estimate_reads(wider, wider.list_for_new_run()[0])
+    return f"start a new run with --shuffle-shards {workers} (about {factor:.1f} times, unless the files are sorted)"
 
 
 def describe_large_units(choices: OrderChoices, cheapest: OrderChoice) -> str:
@@ -92,12 +130,14 @@ def describe_large_units(choices: OrderChoices, cheapest: OrderChoice) -> str:
     if not cheapest.is_aligned:
         return ""
     factor = estimate_reads(choices, cheapest)
-    unavoidable = _count_fixed_readers(choices) or _count_stream_readers(choices, MOST_STREAMS)
+    unavoidable = _count_fixed_readers(choices) or _count_stream_readers(choices, choices.most_streams)
     if factor < _WARNED_FACTOR * unavoidable:
         return ""
     file = max(choices.units, key=choices.units.__getitem__)
     fixes = [_suggest_storage(choices, file)]
-    for doublings in range(MOST_STREAMS.bit_length()):
+    if _has_too_few_shards(choices, cheapest):
+        fixes.insert(0, _suggest_shards(choices))
+    for doublings in range((2 * choices.most_streams - 1).bit_length()):
         buffer = choices.unit << doublings
         if estimate_reads(choices, choices.list_aligned(buffer)[0]) < _WARNED_FACTOR * unavoidable:
             memory = format_size(KEPT_WINDOWS * buffer * choices.sample_bytes)
@@ -110,8 +150,8 @@ def describe_large_units(choices: OrderChoices, cheapest: OrderChoice) -> str:
 
 def _suggest_storage(choices: OrderChoices, file: str) -> str:
     data = choices.source.data
-    parts = max(MOST_STREAMS, choices.job.topology.workers)
-    rows = max(1, min(choices.most_samples // MOST_STREAMS, choices.index.samples // (2 * parts)))
+    parts = max(choices.most_streams, choices.job.topology.workers)
+    rows = max(1, min(choices.most_samples // choices.most_streams, choices.index.samples // (2 * parts)))
     if isinstance(data, H5Data) and not data.whole_files:
         return f"store {data.suggest_chunks(file, rows)}"
     return f"store at most {rows:,} samples in each {'file' if data.whole_files else 'chunk'}"

@@ -20,14 +20,22 @@ from nnlo.manager.data_setup import DATASET_ORDER, count_least_window, is_classi
 from nnlo.manager.order.epoch_shares import plan_shares
 from nnlo.manager.order.label_probe import probe_skew
 from nnlo.manager.order.order_choices import OrderChoice, OrderChoices
-from nnlo.manager.order.read_factor import describe_large_units, describe_reading, estimate_reads
+from nnlo.manager.order.read_factor import (
+    describe_large_shards,
+    describe_large_units,
+    describe_reading,
+    describe_shared_shards,
+    estimate_reads,
+)
+from nnlo.manager.order.stored_order import StoredOrder, read_order_entries, record_settings
 from nnlo.model.sync_norm.layers import list_norms
 from nnlo.roles.context import RankContext
 from nnlo.training.job import Job
-from nnlo.training.replay import read_recorded_run
 
 #: The name of the order of data that are shuffled as a whole.
 _WHOLE = "whole"
+#: What a dry run says of data that stay in memory.
+_READ_ONCE = "each worker reads its files once, and keeps the samples in memory"
 #: Assigned spans do not end where aligned windows do. With this many in a span, few are read by two workers.
 _ASSIGNED_WINDOWS = 8
 
@@ -44,9 +52,10 @@ async def choose_order(transport: Transport, job: Job, context: RankContext, cle
     source = context.train_data.source
     if source is None and context.train_data.order is None:
         return context
-    stored = []
+    stored = None
     if context.resuming or job.config.replay.replay is not None:
-        stored = await run_and_broadcast(transport, partial(_stored_order, job, context))
+        entries = await run_and_broadcast(transport, partial(read_order_entries, job, context))
+        stored = StoredOrder.parse(entries, job) if entries else None
     if source is not None and job.config.keeps_order:
         stride = context.train_data.locator.stride
         window = await _count_rows_in_order(transport, source, source.order.buffer)
@@ -54,14 +63,16 @@ async def choose_order(transport: Transport, job: Job, context: RankContext, cle
         plan = replace(context.train_data, make_loader=make_loader, order=f"{DATASET_ORDER}{stride}")
         context = replace(context, train_data=plan)
     if source is None or job.config.keeps_order:
-        return _keep_stride(context, stored[0] if stored else None)
-    if stored == [None]:
+        return _keep_stride(context, stored.name if stored else None)
+    if stored and stored.name is None:
         if source.largest_part > source.buffer and await _measure_skew(transport, job, context, None) > HARMFUL_SKEW:
             _warn(transport, job, "this run goes on in the order it began in: train anew to have the samples mixed")
         return context
-    plan = await _mix(transport, job, context, source, stored[0] if stored else None, cleanup)
-    if stored and stored != [plan.order] and context.restored and len(plan.epoch_batches) == 1:
+    plan = await _mix(transport, job, context, source, stored, cleanup)
+    if stored and stored.name != plan.order and context.restored and len(plan.epoch_batches) == 1:
         LOG.warning("--restore: the training files have other chunks: samples of this epoch may count twice")
+    if job.config.data.shuffle_shards and plan.reading == _READ_ONCE and transport.rank == 0:
+        LOG.warning("--shuffle-shards has no effect, since each worker keeps all samples in memory: drop it")
     return replace(context, train_data=await plan_shares(transport, job, context, plan))
 
 
@@ -78,30 +89,30 @@ def _keep_stride(context: RankContext, stored: str | None) -> RankContext:
     return replace(context, train_data=replace(context.train_data, make_loader=make_loader, order=stored))
 
 
-def _stored_order(job: Job, context: RankContext) -> list[str | None]:
-    """Return [name of the sample order] from the checkpoint or replayed run, [None] if unnamed; [] for a new run."""
-    if context.restored:
-        return [context.restored.checkpoint.manifest["job"].get("order")]
-    if job.config.replay.replay:
-        return [read_recorded_run(job.config.replay.replay).job_info.get("order")]
-    return []
-
-
 async def _mix(
-    transport: Transport, job: Job, context: RankContext, source: FileSource, stored: str | None, cleanup: ExitStack
+    transport: Transport,
+    job: Job,
+    context: RankContext,
+    source: FileSource,
+    stored: StoredOrder | None,
+    cleanup: ExitStack,
 ) -> TrainingDataPlan:
     """Return the data plan that shuffles all samples at once if memory and options allow, else buffer by buffer.
 
-    `stored` names the order of the run that is resumed or replayed.
+    `stored` is the order of the run that is resumed or replayed.
     """
-    plan = replace(context.train_data, reading="each worker reads its files once, and keeps the samples in memory")
-    if source.largest_part <= source.buffer:
+    plan = replace(context.train_data, reading=_READ_ONCE)
+    was_buffered = stored is not None and stored.choice is not None
+    if source.largest_part <= source.buffer and not was_buffered:
         return replace(plan, order=_WHOLE)
     batch = source.data.batch_size
     sample_bytes = _stored_bytes(source, context.layout.input_dtype)
     nbytes = source.largest_part * sample_bytes
     stays_in_memory = can_keep_all(nbytes) or source.largest_part <= KEPT_WINDOWS * source.capacity
-    if stays_in_memory and job.config.data.shuffle_buffer is None:
+    has_own_parts = len(plan.epoch_batches) > 1
+    # A worker's own part may have grown since, and a full batch may have had a larger buffer.
+    stays_whole = stored is not None and stored.name == _WHOLE and not (has_own_parts or job.data.is_full_batch)
+    if (stays_in_memory or stays_whole) and job.config.data.shuffle_buffer is None and not was_buffered:
         whole = WindowShuffle(source.index.samples, batch, source.index.samples, source.order.seed)
         rows = await _count_rows_in_order(transport, source, source.capacity)
         make_loader = partial(IndexedLoader, source.data, source.index, whole, rows_per_read=rows)
@@ -109,18 +120,38 @@ async def _mix(
 
     assert plan.index is not None
     chunk_rows = await _share_chunk_rows(transport, source)
-    has_own_parts = len(plan.epoch_batches) > 1
-    choices = OrderChoices(job, source, plan.index, chunk_rows, sample_bytes, stays_in_memory, has_own_parts)
-    choice = choices.find(stored) if stored else None
+    shards = job.config.data.shuffle_shards
+    choices = OrderChoices(job, source, plan.index, chunk_rows, sample_bytes, stays_in_memory, has_own_parts, shards)
+    choice = choices.find(stored.name, stored.choice) if stored else None
+    is_new = choice is None
     choice = choice or await _choose_by_labels(transport, job, context, choices)
+    await run_on_rank_zero(transport, partial(_warn_of_costs, choices, choice, is_new))
+    if stored and stored.grain:
+        plan = replace(plan, batches_per_assignment=stored.grain)
     return replace(
         plan,
         make_loader=partial(_open_loader, source, choices.build(choice), cleanup),
         order=choices.name(choice),
+        order_settings=record_settings(choice, job),
         longest_assignment=_ASSIGNED_WINDOWS * choice.window // batch if choice.is_aligned else 0,
         window_batches=0 if stays_in_memory else -(-choice.window // batch),
         reading=plan.reading if stays_in_memory else describe_reading(choices, choice),
     )
+
+
+def _warn_of_costs(choices: OrderChoices, choice: OrderChoice, is_new: bool) -> None:
+    """Warn if the order reads or holds much more than it has to, or has other shards than the user has asked for."""
+    if choices.stays_in_memory:
+        return
+    if choices.shards not in (None, choice.streams):
+        reason = "each shard fills at least one row of a batch" if is_new else "it keeps the order that it began in"
+        LOG.warning("--shuffle-shards: this run has %d, since %s: give that number", choice.streams, reason)
+    reading = describe_large_units(choices, choices.list_for_new_run()[0]) if is_new else ""
+    reading = reading or describe_shared_shards(choices, choice)
+    if reading:
+        LOG.warning("--train-data: %s", reading)
+    if memory := describe_large_shards(choices, choice):
+        LOG.warning("--shuffle-shards: %s", memory)
 
 
 def _open_loader(source: FileSource, order: WindowShuffle, cleanup: ExitStack, dtype: torch.dtype) -> IndexedLoader:
@@ -129,12 +160,8 @@ def _open_loader(source: FileSource, order: WindowShuffle, cleanup: ExitStack, d
 
 async def _choose_by_labels(transport: Transport, job: Job, context: RankContext, choices: OrderChoices) -> OrderChoice:
     """Return the cheapest order that mixes the labels well, or else the one that mixes them best."""
-    candidates = choices.list_for_new_run()
-    warning = await run_on_rank_zero(transport, partial(describe_large_units, choices, candidates[0]))
-    if warning:
-        LOG.warning("--train-data: %s", warning)
     skews = {}
-    for choice in candidates:
+    for choice in choices.list_for_new_run():
         skews[choice] = await _measure_skew(transport, job, context, choices.build(choice))
         if skews[choice] <= choice.level.tolerance:
             break

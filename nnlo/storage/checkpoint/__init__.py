@@ -6,6 +6,8 @@ A checkpoint opens without any of these keys; docs/upgrading.md says how it then
   gets: `batch`, `part`, or `none` if there was nothing to decide. A resumed run keeps that decision, unless you give
   `gather_loss`. `may_gather_loss` is always `true`.
 - `seeded_batches` (`job`, with a Keras `PyDataset`): marks that the run's seed shuffles the batches.
+- `order_settings` (`job`, with files that pass through the shuffle buffer): the settings from which a resumed run
+  builds the order of the samples. Without this key, it looks them up among the defaults, by the hash in `order`.
 - `lazy_shapes` (`job`, in a custom loop): the shapes of the tensors of lazy layers.
 - `schedule` (rank 0's state): the learning rates and schedulers as they were before the training, by which a resumed
   run finds a changed schedule.

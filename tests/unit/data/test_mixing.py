@@ -296,7 +296,7 @@ def test_one_warning_for_a_split_that_holds_out_whole_classes(classes, files, wa
 
 @pytest.mark.parametrize(("samples", "batch"), [(400, 40), (401, 40), (417, 23), (100, 3), (30, 50)])
 def test_streams_give_each_sample_once(samples, batch):
-    order = StreamedShuffle(np.arange(samples + 1), batch, 7, seed=0, redraws=True)
+    order = StreamedShuffle(np.arange(samples + 1), batch, 7, seed=0, redraws=True, streams=16)
     pieces = [piece for k in range(order.batches) for piece in order.batch_pieces(1, k)]
     taken = [sample for piece in pieces for sample in samples_in(order, piece.window)[piece.rows]]
     assert sorted(taken) == list(range(samples))
