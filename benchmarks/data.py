@@ -11,6 +11,7 @@ for one epoch on lists that name the same files 1, 10 and 50 times.
 
 `--reading` counts instead what one epoch with split batches reads, with its set-up (`helpers/file_reads.py`): for
 images, volumes, jets and a table, in each way of storing them with h5py's automatic chunks, and for a `load_data`.
+`--shards` counts the passes of 128 workers over 20 GB from the order alone (`helpers/shard_reads.py`).
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from helpers.driver_command import DOWNPOUR, training
 from helpers.file_reads import count_on_ranks, print_reads
 from helpers.launch import CONTENDERS, PYTHON, ranks_of
 from helpers.quick import parse_with_quick
+from helpers.shard_reads import print_shard_passes
 from helpers.turns import SPEED, Command, Speeds, compared
 from helpers.workloads import BATCH, FILES, RATE, WORKLOADS
 
@@ -146,6 +148,7 @@ def main() -> None:
     parser.add_argument("--megabytes", type=int, default=320, help="of the data for --reading")
     parser.add_argument("--ranks", type=int, default=8, help="that --reading compares with one")
     parser.add_argument("--only", default="", help="for --reading, a part of the names of its rows, such as gzip")
+    parser.add_argument("--shards", action="store_true", help="only count the passes of many workers")
     parser.add_argument("--rank", help=argparse.SUPPRESS)
     arguments = parse_with_quick(parser, rounds=1, seconds=0.2, megabytes=4, ranks=2)
     if arguments.rank and arguments.asynchronous:
@@ -159,6 +162,9 @@ def main() -> None:
         return
     if arguments.rank:
         rank(arguments.rank)
+        return
+    if arguments.shards:
+        print_shard_passes(arguments.quick)
         return
     if arguments.reading:
         print_reads(__file__, arguments.megabytes, arguments.ranks, arguments.only)
