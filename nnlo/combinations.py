@@ -357,7 +357,10 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
                 "unless the data are given as paths of files", without=FILES),
         _unread("--shuffle-buffer | --shuffle-shards", "on the batches of a generator", beside=GENERATOR),
         _unread("--pairwise", "without validation data", without=VALIDATION),
-        Rule(f"--validate-every | {VALIDATION_STEP}", without=VALIDATION, warns=True,
+        Rule("--validation-freq", beside="--validate-every", without="--validation-freq 1 | --validate-every 0",
+             message="--validation-freq counts epochs, and --validate-every counts batches: drop one"),
+        _unread("--min-delta", "without --early-stopping", without="--early-stopping"),
+        Rule(f"--validate-every | --validation-freq | {VALIDATION_STEP}", without=VALIDATION, warns=True,
              message="{subject} is given, and there is nothing to validate on: give validation data, or drop it"),
     ),
     "Steps and optimizers": (

@@ -35,7 +35,7 @@ _TAKEN = {
     *("mode", "epochs", "rounds", "seed", "early_stopping", "target_metric", "max_bad_updates", "data_split"),
     *("device", "max_gpus", "master_gpu", "deterministic", "n_servers", "master_trains", "collective_backend"),
     *("wait", "transport", "on_worker_loss", "stall_timeout", "min_workers", "split_batches", "batch_shares"),
-    *("sync_batchnorm", "collate_whole", "micro_batch", "fixed_micro_batches"),
+    *("sync_batchnorm", "collate_whole", "micro_batch", "fixed_micro_batches", "min_delta"),
 } - {"dry_run", "snapshots_per_epoch", "log_lr"}
 
 _OF_OPTIMIZER = ("worker_optimizer", "worker_optimizer_params", "elastic_lr", "elastic_momentum", "gem_lr")
@@ -50,6 +50,7 @@ _INSTEAD = {
     "restore_best_weights": "call run.save() when the model improves, and run.load() after the loop",
     "batch": "give your DataLoader a batch_size",
     "val_batch": "give your validation loader a batch_size",
+    "validation_freq": "validate in your loop, in the epochs that you choose",
     "share_validation": "prepare your validation loader",
     "amp": "use torch.autocast in your loop",
     "compile": "call torch.compile on your model",

@@ -115,7 +115,9 @@ class MPIManager:
         num_servers: The parameter servers, ranks 0 to `num_servers - 1`, each of which holds a slice of the weights.
         rounds: The number of steps of the centre weights to train for, instead of `num_epochs`.
         callbacks: Called on rank 0 during training.
+        validation_freq: Validates only after every so many epochs, and after the last.
         early_stopping: A rule such as "val_loss,~<,4"; see `EarlyStopping`.
+        min_delta: For `early_stopping`, a metric improves only if it gets better by more than this amount.
         target_metric: A rule such as "val_acc,>,0.97"; see `TargetMetric`.
         restore_best_weights: Ends with the best weights, by a `SaveBest`, else by `early_stopping`, else by val_loss.
         seed: The seed for all random numbers.
@@ -233,7 +235,9 @@ class MPIManager:
         num_servers: int = RanksArguments.n_servers,
         rounds: int | None = None,
         callbacks: Sequence[Callback] = (),
+        validation_freq: int | None = None,
         early_stopping: str | EarlyStopping | None = None,
+        min_delta: float | None = None,
         target_metric: str | TargetMetric | None = None,
         restore_best_weights: bool = False,
         seed: int = TrainingArguments.seed,

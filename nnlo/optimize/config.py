@@ -80,6 +80,8 @@ LATE_OPTIONS = (
     "restore_best_weights",
     "share_validation",
     "val_batch",
+    "validation_freq",
+    "min_delta",
     "shuffle_shards",
     *option_names(ScoreArguments),
 )

@@ -65,10 +65,6 @@ OTHER_WORDS = {
         "for a time series, give the last rows as validation data instead",
     ),
     "steps_per_epoch": ("rounds", f"{_UPDATES}. It is for the whole run: an epoch is always one pass over the data"),
-    "validation_freq": (
-        "validate_every",
-        ", in batches and not epochs; each epoch is validated too, unless the value is 0",
-    ),
     "initial_epoch": ("restore", f"{_CHECKPOINT}; it also loads the weights and the optimizer's state"),
     "class_weight": ("class_weights", "; unlike in Keras, they weight validation too, and are divided by their mean"),
     "warmup_steps": ("warmup", ", in epochs and not steps; the learning rate decays afterwards only with a schedule"),

@@ -24,6 +24,7 @@ from tests.combinations.problems import Problem
 OBSERVED = (
     *("metrics", "validate_every", "model_accuracy", "worker_accuracy", "pairwise", "count_usages", "log_every"),
     *("checkpoint", "keep_best", "record", "timeline", "csv", "jsonl", "save_best", "snapshots_per_epoch"),
+    "validation_freq",
 )
 #: What a training needs for an option to matter, besides its companions.
 _CIRCUMSTANCES = {
@@ -32,6 +33,7 @@ _CIRCUMSTANCES = {
     "seed": {"net": "dropout"},
     "micro_batch": {"net": "dropout"},
     "early_stopping": {"epochs": 4, "callback": "worsen"},
+    "min_delta": {"epochs": 4, "early_stopping": "loss,<,1"},
     "target_metric": {"epochs": 4},
     "rand_zero": {"net": "experts"},
     "zero": {"net": "experts"},

@@ -170,12 +170,24 @@ class TrainingArguments(Options):
         metavar="N",
         at_least=0,
     )
+    validation_freq: int | None = option(
+        None,
+        help="validate only after every N epochs, and after the last (default 1)",
+        metavar="N",
+        at_least=1,
+    )
     early_stopping: str | None = option(
         None,
         help="stop when a metric no longer improves, as metric,comparison,patience: 'val_loss,<,4' stops after 4 "
         "validations without a new best, 'val_loss,~<,4' compares the mean of the last 4 with the mean of the 4 "
         "before",
         metavar="RULE",
+    )
+    min_delta: float | None = option(
+        None,
+        help="for --early-stopping, a metric improves only if it gets better by more than this amount (default 0)",
+        metavar="AMOUNT",
+        at_least=0,
     )
     restore_best_weights: bool = option(
         False,
@@ -217,7 +229,8 @@ class TrainingArguments(Options):
     )
 
     def recorded(self) -> dict[str, Any]:
-        return {name: value for name, value in super().recorded().items() if value or name != "restore_best_weights"}
+        optional = ("restore_best_weights", "validation_freq", "min_delta")
+        return {name: value for name, value in super().recorded().items() if value or name not in optional}
 
 
 @dataclass(frozen=True, kw_only=True)

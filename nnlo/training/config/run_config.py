@@ -31,7 +31,7 @@ from nnlo.training.config.scored_set import VALIDATION_SET, ScoredSet
 from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.config.weights import WeightsArguments
 from nnlo.training.replay import ReplayArguments
-from nnlo.training.stopping import StoppingRule, make_stopping_rules
+from nnlo.training.stopping import EarlyStopping, StoppingRule, make_stopping_rules
 
 _SECTIONS: dict[str, type[Options]] = {
     "training": TrainingArguments,
@@ -173,6 +173,7 @@ class RunConfig:
         for section in (schedule_options, *sections.values()):
             facts |= section.facts()
         facts |= {FOLDER: folder is not None, "--export": bool(exports), "--n-fold": fold is not None}
+        facts["--early-stopping"] = any(isinstance(rule, EarlyStopping) for rule in rules)
         facts["--sample-sizes"] |= sizes is not None
         facts["--tensorboard"] = options.get("tensorboard") is not None
         facts[SHUFFLE] = sections["data"].shuffle is True

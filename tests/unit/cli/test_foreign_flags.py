@@ -75,7 +75,6 @@ def test_weight_decay_is_not_the_decay_of_the_bounds(mode, warnings, capsys):
         ("precision", "amp"),
         ("validation_split", "train_split"),
         ("steps_per_epoch", "rounds"),
-        ("validation_freq", "validate_every"),
         ("initial_epoch", "restore"),
     ],
 )
