@@ -344,6 +344,10 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
         Rule("--no-shuffle", _CLASH, beside=f"--shuffle-buffer | --shuffle-shards | {SHUFFLING_LOADER} | {SAMPLER}"),
         _unread(f"{SHUFFLE} | --no-shuffle", "on a DataLoader or a generator, which has its own order",
                 beside=OWN_ORDER),
+        Rule("--drop-last", _CLASH, beside="--batch all"),
+        Rule("--drop-last", beside=f"{OWN_ORDER} | {GENERATOR} | {SAMPLER}",
+             message="--drop-last is for files, arrays and map-style datasets: drop it, and let your DataLoader or "
+             "generator leave out the last batch"),
         Rule("--sample-weights-name", without=TRAINING_FILES,
              message="--sample-weights-name names a dataset in HDF5 files, and no such paths are given: give "
              "sample_weights to fit(), or sample_weights_name to H5Data"),

@@ -36,7 +36,16 @@ DESCRIPTION = "Measure the shape of a minimum: mpirun -np 4 nnlo landscape --mod
 RESULTS = "landscape.json"
 #: The sections that mean the same as for a training, and those of their options that only concern its workers.
 _TRAINING_SECTIONS = (ModelArguments, DataArguments, DataLoadingArguments)
-_HIDDEN = ("shuffle", "shuffle_buffer", "shuffle_shards", "data_split", "check_data", "master_gpu", "compile")
+_HIDDEN = (
+    "shuffle",
+    "shuffle_buffer",
+    "shuffle_shards",
+    "drop_last",
+    "data_split",
+    "check_data",
+    "master_gpu",
+    "compile",
+)
 
 
 @dataclass(frozen=True, kw_only=True)

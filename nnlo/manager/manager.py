@@ -137,6 +137,7 @@ class MPIManager:
         shuffle: False to train on arrays, datasets, files and the batches of a `PyDataset` in their order.
         shuffle_buffer: The number of samples shuffled together; None for all up to 256 MiB, else 32 to 512 MiB.
         shuffle_shards: With `split_batches`, the number of shards of the shuffle buffer; None for at most 16.
+        drop_last: Whether to drop the last incomplete training batch of files, arrays or a map-style dataset.
         train_split: Validates on a part of the training samples instead of `val_list`. A number is the share to train
             on; a `nnlo.data.fold.Fold` is the fold to validate on.
         data_split: How training samples are assigned to workers: "even", "shared", "label" or "dirichlet:alpha=0.5".
@@ -257,6 +258,7 @@ class MPIManager:
         shuffle: bool | None = None,
         shuffle_buffer: int | None = None,
         shuffle_shards: int | None = None,
+        drop_last: bool = False,
         train_split: float | Fold | None = None,
         data_split: str | None = None,
         classes: str | None = None,
@@ -680,6 +682,7 @@ def _recorded_settings(config: RunConfig, algo: Algo, data: Data) -> dict[str, A
         **weighting_of(data).recorded(),
         "batch": data.requested_batch,
         **({"shuffle": False} if config.keeps_order else {}),
+        **({"drop_last": True} if config.data.drop_last else {}),
         "epochs": config.training.epochs,
         "rounds": config.training.rounds,
         "schedule": config.schedule.recorded(),

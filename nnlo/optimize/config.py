@@ -83,6 +83,7 @@ LATE_OPTIONS = (
     "validation_freq",
     "min_delta",
     "shuffle_shards",
+    "drop_last",
     *option_names(ScoreArguments),
 )
 

@@ -57,7 +57,7 @@ _EVALUATION_OPTIONS = {
         "share_validation",
         "stall_timeout",
     ),
-} - {"train_split", "data_split", "shuffle", "shuffle_buffer", "shuffle_shards"}
+} - {"train_split", "data_split", "shuffle", "shuffle_buffer", "shuffle_shards", "drop_last"}
 
 
 @dataclass(frozen=True)

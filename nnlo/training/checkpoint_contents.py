@@ -43,6 +43,7 @@ _FINGERPRINT_LABELS = {
     "split_batches": "--split-batches: {}",
     "mode": "--mode {}",
     "optimizer": "--optimizer {}",
+    "drop_last": "--drop-last: {}",
     "samples": "{} training samples",
     "split": "{}",
     "batch": "--batch {}",
@@ -105,6 +106,7 @@ def fingerprint(
         **({"may_gather_loss": True, "loss_gets": job.loss_rule.decision} if may_gather_loss else {}),
         "mode": type(job.algorithm).__name__.lower(),
         "optimizer": job.optimizer and job.optimizer.name,
+        **({"drop_last": True} if job.config.data.drop_last else {}),
         "samples": samples,
         "split": f"data_split: {job.data_split or 'as the mode says'}, classes: {classes}",
         "batch": job.data.requested_batch,
@@ -282,7 +284,7 @@ def _has_rebatched(saved: Mapping[str, Any], current: Mapping[str, Any]) -> bool
 
 
 def _check_fingerprint(base: Path, saved: Mapping[str, Any], current: Mapping[str, Any]) -> None:
-    saved = {"sharded": False, "split_batches": False, "in_order": False, **saved}
+    saved = {"sharded": False, "split_batches": False, "in_order": False, "drop_last": False, **saved}
     if _has_rebatched(saved, current) and not saved["split_batches"]:
         current = {**current, "batch": ANY, "samples": ANY}
     order = saved.get(ORDER_SETTINGS)

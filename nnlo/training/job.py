@@ -131,6 +131,9 @@ class Job:
             if data.is_full_batch and not (data.makes_batches or config.ranks.split_batches):
                 data = copy.copy(data)
                 data.batch_size = config.ranks.micro_batch
+        if config.data.drop_last and isinstance(data, DatasetData):
+            data = copy.copy(data)
+            data.drops_last_in_training = True
         chooses_samples = config.train_split is not None or config.data_loading.classes or data.is_full_batch
         if config.ranks.split_batches and not chooses_samples:
             data = with_seeded_order(data, val_data)

@@ -25,6 +25,7 @@ CHANGING = {
     "batch": [3, 7, 14, "all"],
     "shuffle": [False],
     "shuffle_buffer": [8],
+    "drop_last": [True],
     "train_split": [0.7],
     "data_split": ["even", "label", "dirichlet:alpha=5"],
     "classes": ["0-1"],
@@ -166,7 +167,7 @@ WHOLE_BATCH = ("gather_loss", "sync_batchnorm", "collate_whole", "fixed_micro_ba
 #: What an option needs beside it. Most cases get that, so that they are not refused.
 COMPANIONS = {
     **{name: {"source": "files"} for name in ("sample_weights_name", "features_name", "labels_name", "cache_data")},
-    **{name: {"source": "files"} for name in ("shuffle", "shuffle_buffer", "preload_data")},
+    **{name: {"source": "files"} for name in ("shuffle", "shuffle_buffer", "drop_last", "preload_data")},
     **{name: {"graph": "random"} for name in ("graph_p", "graph_seed", "graph_count")},
     **{name: {"output": "@/output"} for name in ("timeline", "csv", "jsonl", "save_best", "snapshots_per_epoch")},
     "train_split": {"validates": False},

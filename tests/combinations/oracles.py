@@ -148,7 +148,8 @@ def _takes_each_sample_once(case):
     repeats = case.get("optimizer") == "lbfgs" or case.get("amp") == "fp16"
     repeats |= "micro_batch" in case and case.get("objective") == "dice"  # in two passes
     fills_up = case.get("objective") == "manual" and case["mode"] == "allreduce"  # with samples that do not count
-    return not (stops or repeats or fills_up or _is_on_a_graph(case) or case.keys() & {"train_split", "classes"})
+    leaves_out = case.keys() & {"train_split", "classes", "drop_last"}
+    return not (stops or repeats or fills_up or leaves_out or _is_on_a_graph(case))
 
 
 def _has_known_validation(case):

@@ -111,7 +111,7 @@ def make_evaluation_order(data: DatasetData, index: SampleIndex, seed: int) -> B
 
 def count_epoch(data: DatasetData, samples: int, trains: bool = True) -> tuple[int, int]:
     """The batches that an epoch makes of so many samples, and the samples in them."""
-    if data.drop_last:
+    if data.drop_last or (trains and data.drops_last_in_training):
         return samples // data.batch_size, samples - samples % data.batch_size
     if trains and data.joins_single_sample:
         return count_training_batches(samples, data.batch_size), samples

@@ -187,6 +187,8 @@ class DatasetData(Data):
 
     #: Whether `dataset` is a Subset that stands for the sampler of the user's DataLoader.
     is_loaders_subset = False
+    #: As `drop_last`, but an evaluation keeps all samples.
+    drops_last_in_training = False
 
     def __init__(
         self,

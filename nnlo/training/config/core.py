@@ -136,6 +136,9 @@ class DataArguments(Options):
         metavar="N",
         at_least=1,
     )
+    drop_last: bool = option(
+        False, help="drop the last incomplete batch of each training epoch; validation keeps all samples"
+    )
 
     def check(self) -> None:
         for name in ("train_data", "val_data"):
@@ -146,6 +149,8 @@ class DataArguments(Options):
         recorded = super().recorded()
         if self.shuffle is not False:
             del recorded["shuffle"]
+        if not self.drop_last:
+            del recorded["drop_last"]
         for name in ("val_features_name", "val_labels_name", "val_batch", "shuffle_shards"):
             if recorded[name] is None:
                 del recorded[name]
