@@ -46,15 +46,18 @@ class AlignedShuffle(WindowShuffle):
         buffer: The most samples in a window. A longer stretch is cut.
         seed: Determines the order.
         streams: The number of windows that are in use side by side; at most `batch`.
+        drop_last: Whether to drop the last incomplete batch.
     """
 
-    def __init__(self, edges: NDArray[np.int64], batch: int, buffer: int, seed: int, streams: int) -> None:
+    def __init__(
+        self, edges: NDArray[np.int64], batch: int, buffer: int, seed: int, streams: int, drop_last: bool = False
+    ) -> None:
         self.streams = streams
-        super().__init__(int(edges[-1]), batch, buffer, seed)
+        super().__init__(int(edges[-1]), batch, buffer, seed, drop_last)
         self._edges = edges
         self._windows = lru_cache(maxsize=2)(self._cut_windows)
         self._stream_rows = divide_streams(batch, streams)
-        self._full_batches = self.batches - (self.samples % batch > 0)
+        self._full_batches = self.batches - (self.samples % batch > 0 and not drop_last)
         rest = self.samples - self._full_batches * batch
         last_rows = divide_rows(rest, [1] * streams, least=0 if rest >= streams else LEAST_PART)
         lengths = [

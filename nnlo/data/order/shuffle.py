@@ -4,7 +4,7 @@ Samples are numbered across the whole file list and divided into windows. A wind
 up to `buffer` samples: consecutive ones in `WindowShuffle`, stretches from all over the list in `StratifiedShuffle`.
 Each epoch visits the windows in random order, and the samples within each in random order. Batch k is the k-th slice
 of that order. The last batch may be short, but a single sample joins the batch before it, since layers such as
-BatchNorm cannot train on one.
+BatchNorm cannot train on one. With `drop_last`, the samples after the last full batch are left out.
 """
 
 from __future__ import annotations
@@ -28,9 +28,11 @@ from nnlo.data.scheduler import BatchSpan, even_share, interleave_shares
 _GOLDEN_RATIO = (5**0.5 - 1) / 2
 
 
-def count_training_batches(samples: int, batch: int) -> int:
+def count_training_batches(samples: int, batch: int, drop_last: bool = False) -> int:
     """The number of batches in an epoch of training: a single sample that is left over makes none of its own."""
     full, rest = divmod(samples, batch)
+    if drop_last:
+        return full
     return full + (rest > 1 or samples == 1 < batch)
 
 
@@ -80,6 +82,7 @@ class SampleOrder(ABC):
     buffer: int
     #: The number of windows that are in use side by side. Users know them as the shards of the shuffle buffer.
     streams = 1
+    drop_last = False
 
     @property
     def batches(self) -> int:
@@ -95,6 +98,8 @@ class SampleOrder(ABC):
         return self.span(k)
 
     def _start(self, k: int) -> int:
+        if self.drop_last:
+            return min(k, self.batches) * self.batch
         return k * self.batch if k < self.batches else self.samples
 
     @property
@@ -176,17 +181,18 @@ def identity_order(samples: int) -> NDArray[np.int64]:
 class WindowShuffle(SampleOrder):
     """A new random order in each epoch, shuffled in windows of `buffer` consecutive samples."""
 
-    def __init__(self, samples: int, batch: int, buffer: int, seed: int) -> None:
+    def __init__(self, samples: int, batch: int, buffer: int, seed: int, drop_last: bool = False) -> None:
         self.samples = samples
         self.batch = batch
         self.buffer = buffer
         self.seed = seed
+        self.drop_last = drop_last
         self._window_order = lru_cache(maxsize=2)(self._permute_windows)
         self._sample_order = lru_cache(maxsize=4 * self.streams)(self._permute_samples)
 
     @property
     def batches(self) -> int:
-        return count_training_batches(self.samples, self.batch)
+        return count_training_batches(self.samples, self.batch, self.drop_last)
 
     def _pieces_between(self, epoch: int, start: int, stop: int) -> list[WindowSlice]:
         order, ends = self._window_order(epoch)
@@ -223,8 +229,8 @@ class FileOrder(WindowShuffle):
     With a `stride`, they are numbered so that this many workers in lockstep take consecutive batches in each step.
     """
 
-    def __init__(self, samples: int, batch: int, buffer: int, stride: int) -> None:
-        super().__init__(samples, batch, buffer, seed=0)
+    def __init__(self, samples: int, batch: int, buffer: int, stride: int, drop_last: bool = False) -> None:
+        super().__init__(samples, batch, buffer, seed=0, drop_last=drop_last)
         self._stride = stride
 
     def batch_span(self, k: int) -> Span:
@@ -263,10 +269,13 @@ class StratifiedShuffle(WindowShuffle):
         seed: Determines the order.
         redraws: Whether other stretches meet in each epoch; windows are then numbered on through the epochs. Without
             it, windows that stay in memory need not be read again.
+        drop_last: Whether to drop the last incomplete batch.
     """
 
-    def __init__(self, edges: NDArray[np.int64], batch: int, buffer: int, seed: int, redraws: bool) -> None:
-        super().__init__(int(edges[-1]), batch, buffer, seed)
+    def __init__(
+        self, edges: NDArray[np.int64], batch: int, buffer: int, seed: int, redraws: bool, drop_last: bool = False
+    ) -> None:
+        super().__init__(int(edges[-1]), batch, buffer, seed, drop_last)
         self.redraws = redraws
         strata = -(-(len(edges) - 1) // self.num_windows)
         self._edges = np.pad(edges, (0, strata * self.num_windows + 1 - len(edges)), mode="edge")
@@ -323,11 +332,18 @@ class StreamedShuffle(StratifiedShuffle):
     """
 
     def __init__(
-        self, edges: NDArray[np.int64], batch: int, buffer: int, seed: int, redraws: bool, streams: int
+        self,
+        edges: NDArray[np.int64],
+        batch: int,
+        buffer: int,
+        seed: int,
+        redraws: bool,
+        streams: int,
+        drop_last: bool = False,
     ) -> None:
         self.streams = streams
-        super().__init__(edges, batch, buffer, seed, redraws)
-        self._full_batches = self.batches - (self.samples % batch > 0)
+        super().__init__(edges, batch, buffer, seed, redraws, drop_last)
+        self._full_batches = self.batches - (self.samples % batch > 0 and not drop_last)
         self._stream_rows = divide_streams(batch, self.streams)
 
     def _positions(self, k: int) -> list[Span]:

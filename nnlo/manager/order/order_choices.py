@@ -151,16 +151,17 @@ class OrderChoices:
         index = self.source.index
         batch = self.source.data.batch_size
         seed = self.source.order.seed
+        drop_last = self.source.order.drop_last
         window = choice.window if choice.is_aligned else min(choice.window, index.samples)
         windows = WindowShuffle(index.samples, batch, window, seed)
         if choice.is_aligned:
             rows = self.chunk_rows if self.source.data.whole_files else self.units
             edges = stretch_edges(index, rows, windows, choice.level)
-            return AlignedShuffle(edges, batch, window, seed, min(choice.streams, batch))
+            return AlignedShuffle(edges, batch, window, seed, min(choice.streams, batch), drop_last)
         edges = stretch_edges(index, self.chunk_rows, windows, choice.level)
         if choice.streams > 1:
-            return StreamedShuffle(edges, batch, window, seed, choice.redraws, choice.streams)
-        return StratifiedShuffle(edges, batch, window, seed, choice.redraws)
+            return StreamedShuffle(edges, batch, window, seed, choice.redraws, choice.streams, drop_last)
+        return StratifiedShuffle(edges, batch, window, seed, choice.redraws, drop_last)
 
     def _needs_alignment(self) -> bool:
         buffer = self.source.buffer
@@ -173,7 +174,8 @@ class OrderChoices:
         has_streams = self.job.splits_batches and not (self.stays_in_memory or self.source.data.whole_files)
         streams = self.most_streams if has_streams else 1
         window = -(-self.source.buffer // min(streams, self._buffer_divisor))
-        redraws = not self.stays_in_memory
+        # Without redrawing, `drop_last` would take its samples from the same window in every epoch.
+        redraws = not self.stays_in_memory or self.source.order.drop_last
         return [OrderChoice(level, window, streams, is_aligned=False, redraws=redraws) for level in MIXING_LEVELS]
 
     def list_aligned(self, shuffle_buffer: int | None) -> list[OrderChoice]:

@@ -77,7 +77,7 @@ async def choose_order(transport: Transport, job: Job, context: RankContext, cle
 
 
 def _make_ordered_loader(source: FileSource, window: int, dtype: torch.dtype, stride: int) -> IndexedLoader:
-    order = FileOrder(source.index.samples, source.data.batch_size, window, stride)
+    order = FileOrder(source.index.samples, source.data.batch_size, window, stride, source.order.drop_last)
     return IndexedLoader(source.data, source.index, order, dtype)
 
 
@@ -113,7 +113,9 @@ async def _mix(
     # A worker's own part may have grown since, and a full batch may have had a larger buffer.
     stays_whole = stored is not None and stored.name == _WHOLE and not (has_own_parts or job.data.is_full_batch)
     if (stays_in_memory or stays_whole) and job.config.data.shuffle_buffer is None and not was_buffered:
-        whole = WindowShuffle(source.index.samples, batch, source.index.samples, source.order.seed)
+        whole = WindowShuffle(
+            source.index.samples, batch, source.index.samples, source.order.seed, source.order.drop_last
+        )
         rows = await _count_rows_in_order(transport, source, source.capacity)
         make_loader = partial(IndexedLoader, source.data, source.index, whole, rows_per_read=rows)
         return replace(plan, make_loader=make_loader, order=_WHOLE)
