@@ -368,6 +368,8 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              message="{subject} is given, and there is nothing to validate on: give validation data, or drop it"),
     ),
     "Steps and optimizers": (
+        Rule("--warmup-steps", beside="--warmup",
+             message="--warmup-steps and --warmup both set the warm-up: drop one, or give --warmup 0"),
         Rule("--scheduler-interval step", without=SCHEDULER,
              message="--scheduler-interval step has no effect without a scheduler: give a scheduler, or drop it"),
         Rule(SUMMED_LOSS, beside=AVERAGING,

@@ -685,7 +685,7 @@ def _recorded_settings(config: RunConfig, algo: Algo, data: Data) -> dict[str, A
         **({"drop_last": True} if config.data.drop_last else {}),
         "epochs": config.training.epochs,
         "rounds": config.training.rounds,
-        "schedule": config.schedule.recorded(),
+        "schedule": config.describe_schedule(),
         **({} if config.ema is None else {"ema": config.ema}),
         **config.ranks.recorded(),
         **config.devices.recorded(),

@@ -28,6 +28,8 @@ SchedulerFunction: TypeAlias = "Callable[[Any], Any]"
 
 #: The number of points at which a schedule is checked before training.
 _CHECKED_POINTS = 1000
+#: Keeps a whole number of steps from being rounded down because of a floating-point error.
+_STEP_TOLERANCE = 1e-6
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -175,13 +177,17 @@ class Plateau(Schedule):
 
     by: float = option(0.1, help="factor by which each reduction multiplies the learning rate", above=0, below=1)
     patience: int = option(10, help="epochs without improvement that are tolerated", at_least=0)
+    min_lr: float | None = option(None, help="lower bound on the learning rate", at_least=0)
 
     def decay(self, epoch: float, epochs: float) -> float:
         return 1.0
 
     def build_scheduler(self, optimizer: Optimizer) -> ReduceLROnPlateau:
         """The scheduler that makes the reductions."""
-        return ReduceLROnPlateau(optimizer, factor=self.by, patience=self.patience)
+        return ReduceLROnPlateau(optimizer, factor=self.by, patience=self.patience, min_lr=self.min_lr or 0)
+
+    def recorded(self) -> dict[str, Any]:
+        return {name: value for name, value in super().recorded().items() if value is not None or name != "min_lr"}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -233,6 +239,27 @@ def choose_scheduler(
             raise OptionsError("--schedule plateau is a scheduler itself: drop it, or scheduler")
         return schedule.build_scheduler
     return given or hook
+
+
+def factor_by_steps(schedule: Schedule, warmup_steps: float, epoch: float, epochs: float, epoch_steps: float) -> float:
+    """The factor of a schedule that follows a warm-up in steps, as in transformers.
+
+    The step follows from the epoch, so that the schedule still ends with a run that loses workers, or resumes with
+    others. Rounding down gives the exact step if only the last one of an epoch has fewer samples.
+
+    Args:
+        schedule: What follows the warm-up.
+        warmup_steps: The steps of the warm-up, or below 1 their share of all steps.
+        epoch: The epochs that are over, with a fraction.
+        epochs: The length of the run.
+        epoch_steps: The steps of an epoch.
+    """
+    step = math.floor(epoch * epoch_steps + _STEP_TOLERANCE)
+    steps = round(epochs * epoch_steps)
+    warmup = int(warmup_steps) if warmup_steps >= 1 else math.ceil(steps * warmup_steps)
+    if step < warmup:
+        return step / warmup
+    return schedule.factor((step - warmup) / epoch_steps, (steps - warmup) / epoch_steps)
 
 
 def _progress(epoch: float, epochs: float) -> float:

@@ -80,6 +80,7 @@ LATE_OPTIONS = (
     "restore_best_weights",
     "share_validation",
     "val_batch",
+    "warmup_steps",
     "validation_freq",
     "min_delta",
     "shuffle_shards",
@@ -307,7 +308,11 @@ class SearchConfig:
 
     @property
     def _names(self) -> SearchedNames:
-        return SearchedNames(self.space, self.source, self._options, self._searchable_options())
+        names = SearchedNames(self.space, self.source, self._options, self._searchable_options())
+        late = "warmup_steps"  # which sets the option only if none of the user's functions takes it
+        if late in self.space.names and not self.source.takes_param(late) and names.is_left_over(late):
+            return replace(names, searchable=names.searchable | {late})
+        return names
 
     # A single trial.
 
@@ -463,7 +468,7 @@ class SearchConfig:
             restore=search.opt_restore,
             overwrite=self.output.overwrite,
             settings={  # the keys are stored in the journal
-                **{name: getattr(search, name) for name in names},
+                **{name: to_plain_value(getattr(search, name)) for name in names},
                 "training": keep_stored_sizes(self._stored_options(), self._resumed_settings),
                 SYNCHRONOUS_RECIPES: True,
                 **({KEEPS_OPTIONS: True} if self._keeps_options else {}),

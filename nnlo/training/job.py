@@ -32,7 +32,7 @@ from nnlo.model.step import sum_names
 from nnlo.optim import OptimizerSpec
 from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.instances import OptimizerInstances
-from nnlo.optim.schedules import SchedulerFunction, choose_scheduler
+from nnlo.optim.schedules import SchedulerFunction, choose_scheduler, factor_by_steps
 from nnlo.tensors.flat import Layout
 from nnlo.topology import Topology
 from nnlo.training.algo import Algo
@@ -61,6 +61,7 @@ class Job:
         topology: The roles of the ranks.
         epochs: The number of epochs; with `rounds`, of those that they reach into.
         rounds_in_epochs: The length of `rounds` in epochs, with a fraction; None without `rounds`.
+        epoch_steps: The steps of an epoch, once the data are known; only `warmup_steps` needs them.
         has_default_metrics: The user has named no metrics, so a step or a model with a loss of its own has none.
         is_optimizer_chosen: The user or the model file has named the optimizer.
         has_user_rate: The learning rate is the user's choice.
@@ -98,6 +99,7 @@ class Job:
     seeds: JobSeeds
     scheduler: SchedulerFunction | None = None
     rounds_in_epochs: float | None = None
+    epoch_steps: int = field(default=1, kw_only=True)
     has_default_metrics: bool = False
     is_optimizer_chosen: bool = True
     has_user_rate: bool = False
@@ -246,6 +248,7 @@ class Job:
         counts_steps = (
             self.rounds is not None or self.config.ema is not None or self.config.scheduler_interval == "step"
         )
+        counts_steps |= (self.config.warmup_steps or 0) >= 1
         situation = Situation(
             self.topology.workers,
             self.data.batch_size,
@@ -327,7 +330,12 @@ class Job:
     def schedule_factor(self, clock: int, samples: int) -> float:
         """The schedule's factor for learning rates when the master's clock is at `clock`, with `samples` per epoch."""
         epoch = self.schedule_epoch(clock, samples)
-        factor = self.config.schedule.factor(epoch, self.rounds_in_epochs or self.epochs)
+        epochs = self.rounds_in_epochs or self.epochs
+        if self.config.warmup_steps is None:
+            factor = self.config.schedule.factor(epoch, epochs)
+        else:
+            epoch_steps = self.rounds / epochs if self.rounds else self.epoch_steps
+            factor = factor_by_steps(self.config.schedule, self.config.warmup_steps, epoch, epochs, epoch_steps)
         return factor * self.scale.factor(epoch) if self.scale else factor
 
     def schedule_epoch(self, clock: int, samples: int) -> float:

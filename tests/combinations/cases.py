@@ -46,6 +46,7 @@ CHANGING = {
     "schedule": ["cosine", "linear", "exponential", "plateau"],
     "schedule_params": [{"by": 0.5}],
     "warmup": [0.8],
+    "warmup_steps": [3, 0.4],
     "scale": ["auto", "off"],
     "scheduler_interval": ["step"],
     "ema": [0.7],

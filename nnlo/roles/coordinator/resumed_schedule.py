@@ -139,7 +139,7 @@ def find_scheduler_changes(
 def find_formula_changes(job: Job, restored: RestoredCheckpoint, schedule: Tree) -> list[Change]:
     """How the schedules that have no state differ from the saved ones: --schedule, and one within the optimizer."""
     changes = []
-    new = job.config.schedule.recorded()
+    new = job.config.describe_schedule()
     old = restored.history["arguments"].get("schedule")
     if isinstance(old, dict) and _name_schedule(old) != _name_schedule(new):
         changes.append(Change(_name_schedule(old), _name_schedule(new)))

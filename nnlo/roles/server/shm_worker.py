@@ -49,6 +49,7 @@ class SharedMemoryWorker(Worker):
         self._shared.share_optimizer(self._store.state, accumulators, copy_values=False)
         # A checkpoint may bring the factor of another schedule.
         self._lr_varies = context.resuming or job.config.schedule != Constant() or job.scale is not None
+        self._lr_varies |= bool(job.config.warmup_steps)
 
     def _adopt_control(self, control: Control) -> None:
         super()._adopt_control(control)

@@ -196,8 +196,8 @@ class TrainingArguments(Options):
     )
     restore_best_weights: bool = option(
         False,
-        help="end with the best weights instead of the last, by the metric of --save-best, else of --early-stopping, "
-        "else by val_loss; a search ranks each trial by its best epoch",
+        help="end with the best weights instead of the last, by the metric that is watched for saving or "
+        "early stopping, else by val_loss; a search ranks each trial by its best epoch",
     )
     target_metric: str | None = option(
         None, help="stop when a metric reaches a value, as metric,comparison,value: 'val_acc,>,0.97'", metavar="RULE"
@@ -287,14 +287,20 @@ class ScheduleArguments(Options):
     schedule_params: dict[str, Any] = option(
         {},
         help="parameters of the schedule, as key=value,key=value: every (epochs) and by (factor) for step; by for "
-        "exponential; end (final learning rate as a fraction of its initial value) for cosine, linear and log; by and "
-        "patience (epochs) for plateau",
+        "exponential; end (final learning rate as a fraction of its initial value) for cosine, linear and log; by, "
+        "patience (epochs) and min_lr for plateau",
         metavar="K=V,...",
     )
     warmup: float = option(
         0.0,
         help="number of epochs in which the learning rate rises from 0, before the schedule starts",
         metavar="EPOCHS",
+        at_least=0,
+    )
+    warmup_steps: float | None = option(
+        None,
+        help="the warm-up as a number of steps, or below 1 as a share of all steps, as in transformers",
+        metavar="N",
         at_least=0,
     )
     scale: str | None = option(

@@ -70,6 +70,7 @@ class RunConfig:
         train_split: The share of the samples to train on, or the fold to validate on.
         sample_sizes: The sizes of the training samples, or the name of their dataset in the files.
         schedule: The learning rate schedule.
+        warmup_steps: The steps of a warm-up before it, or below 1 their share of all steps.
         has_warmup: Whether the user has set its warm-up, even to 0.
         scheduler: A function from the optimizer to a scheduler of torch's.
         scheduler_interval: When that is stepped.
@@ -103,6 +104,7 @@ class RunConfig:
     train_split: float | Fold | None
     sample_sizes: SampleSizes | str | None
     schedule: Schedule
+    warmup_steps: float | None
     has_warmup: bool
     scheduler: SchedulerFunction | None
     scheduler_interval: str
@@ -127,6 +129,11 @@ class RunConfig:
     def keeps_order(self) -> bool:
         """Whether the user has turned shuffling off."""
         return self.data.shuffle is False
+
+    def describe_schedule(self) -> dict[str, Any]:
+        """The schedule and its warm-up, as the history records them."""
+        warmup = {} if self.warmup_steps is None else {"warmup_steps": self.warmup_steps}
+        return self.schedule.recorded() | warmup
 
     @classmethod
     def of(cls, *layers: Mapping[str, Any], **keywords: Any) -> RunConfig:
@@ -175,6 +182,7 @@ class RunConfig:
         facts |= {FOLDER: folder is not None, "--export": bool(exports), "--n-fold": fold is not None}
         facts["--early-stopping"] = any(isinstance(rule, EarlyStopping) for rule in rules)
         facts["--sample-sizes"] |= sizes is not None
+        facts["--warmup"] |= schedule.warmup > 0
         facts["--tensorboard"] = options.get("tensorboard") is not None
         facts[SHUFFLE] = sections["data"].shuffle is True
         defaults = options.keys() - overrides.keys() - set(layers[0] if layers else ())
@@ -188,7 +196,8 @@ class RunConfig:
             train_split=sections["data_loading"].train_split if fold is None else fold,
             sample_sizes=sizes or sections["ranks"].sample_sizes,
             schedule=schedule,
-            has_warmup="warmup" in options or schedule.warmup > 0,
+            warmup_steps=schedule_options.warmup_steps,
+            has_warmup="warmup" in options or schedule.warmup > 0 or schedule_options.warmup_steps is not None,
             scheduler=scheduler,
             scheduler_interval=schedule_options.scheduler_interval,
             ema=schedule_options.ema,
