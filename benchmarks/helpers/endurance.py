@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import statistics
 import time
+from functools import partial
 from typing import Any
 
 import psutil
@@ -55,16 +56,17 @@ def make_wide_model() -> nn.Module:
     return nn.Sequential(nn.Linear(8, 24_000), nn.Linear(24_000, 2))
 
 
-def fit_with_curve(meter: Meter, epochs: int, batches: int, **options: Any) -> None:
-    """Train with a callback that keeps the loss curve in the model."""
+def fit_with_curve(meter: Meter, epochs: int, batches: int, is_in_model: bool = True, **options: Any) -> None:
+    """Train with a callback that keeps the loss curve. In the model, every checkpoint has to store it."""
 
     class KeepCurve(nnlo.Callback):
         def on_epoch_end(self, epoch: int, logs: dict[str, Any]) -> None:
-            self.manager.model.curve.append(logs["loss"])
+            curve.append(logs["loss"])
             meter.record()
 
     model: Any = nn.Linear(8, 2)
-    model.curve = []
+    curve: list[float] = []
+    model.curve = curve if is_in_model else []
     nnlo.fit(model, make_data(batches), batch=BATCH, epochs=epochs, callbacks=[KeepCurve()], **OPTIONS, **options)
 
 
@@ -73,8 +75,8 @@ def run_steps(meter: Meter, steps: int) -> None:
     fit_with_curve(meter, epochs, steps // epochs)
 
 
-def run_epochs(meter: Meter, epochs: int) -> None:
-    fit_with_curve(meter, epochs, 1, checkpoint="checkpoints", checkpoint_interval=1)
+def run_epochs(meter: Meter, epochs: int, is_in_model: bool = False) -> None:
+    fit_with_curve(meter, epochs, 1, is_in_model, checkpoint="checkpoints", checkpoint_interval=1)
 
 
 def run_fits(meter: Meter, runs: int) -> None:
@@ -100,6 +102,7 @@ def run_loops(meter: Meter, runs: int) -> None:
 JOBS = {
     "steps": (run_steps, 100_000, 1000),
     "epochs": (run_epochs, 10_000, 30),
+    "curve-epochs": (partial(run_epochs, is_in_model=True), 10_000, 30),
     "fits": (run_fits, 300, 10),
     "loops": (run_loops, 300, 10),
 }

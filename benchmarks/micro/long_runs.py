@@ -5,7 +5,7 @@ python benchmarks/micro/long_runs.py --epochs 200 --trials 100 --runs 20 --out g
 All of it trains a tiny model in this process, so that bookkeeping shows; start-up is not counted. The exit code is 1 if
 a ratio of wall times is above the limit.
 
-python benchmarks/micro/long_runs.py --endurance steps epochs fits loops
+python benchmarks/micro/long_runs.py --endurance steps epochs curve-epochs fits loops
 
 This runs long jobs on 2 real ranks instead: 100,000 steps; 10,000 epochs with a callback and a checkpoint each; 300
 runs of `fit`; 300 runs of a custom loop. The exit code is 1 if the memory (with the history), the descriptors or the

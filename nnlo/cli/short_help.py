@@ -18,7 +18,9 @@ _COMMON = """
     mode optimizer lr device output trial_name overwrite dry_run
 """
 _TRAINING = "test_data train_split restore_best_weights seed checkpoint restore weights evaluate predict"
-_SEARCH = "model_params block_size num_iterations hyper_opt search_space figure_of_merit n_fold pruner opt_restore"
+_SEARCH = """
+    model_params block_size num_iterations hyper_opt search_space figure_of_merit n_fold pruner checkpoint opt_restore
+"""
 
 #: By the name of the command.
 SHORT_HELP = {

@@ -44,6 +44,7 @@ _ACCUMULATION = (
     "size, and multiply the batch size by the accumulation steps",
 )
 _UPDATES = ", the number of updates; with a parameter server, each worker's update may count by itself"
+_VALIDATION_INTERVAL = ("validate_every", ", a number of batches; epochs are validated at their ends too")
 _MIXED = " with bf16 or fp16, for mixed precision; the weights keep their type"
 _CHECKPOINT = ", to go on from a checkpoint of nnlo's, and not from other files"
 #: Words of Keras, Lightning, transformers and accelerate, each with the option that takes its place here and a remark
@@ -67,10 +68,34 @@ OTHER_WORDS = {
     "steps_per_epoch": ("rounds", f"{_UPDATES}. It is for the whole run: an epoch is always one pass over the data"),
     "initial_epoch": ("restore", f"{_CHECKPOINT}; it also loads the weights and the optimizer's state"),
     "class_weight": ("class_weights", "; unlike in Keras, they weight validation too, and are divided by their mean"),
-    "warmup_steps": ("warmup", ", in epochs and not steps; the learning rate decays afterwards only with a schedule"),
     "resume_from_checkpoint": ("restore", _CHECKPOINT),
     "output_dir": ("output", ", for the results; checkpoints have a folder of their own"),
+    "overwrite_output_dir": ("overwrite", ""),
+    "run_name": ("trial_name", ""),
+    "report_to": ("track", " for mlflow or wandb"),
+    "eval_steps": _VALIDATION_INTERVAL,
+    "val_check_interval": _VALIDATION_INTERVAL,
+    "check_val_every_n_epoch": ("validation_freq", "; the last epoch is validated too"),
+    "validation_data": ("val_data", ""),
+    "val_dataloaders": ("val_data", ", one set of data"),
+    "validation_batch_size": ("val_batch", ""),
+    "per_device_eval_batch_size": ("val_batch", ""),
+    "logging_steps": ("log_every", ", a number of updates"),
+    "log_every_n_steps": ("log_every", ", a number of updates"),
+    "save_steps": ("checkpoint_every", ", a time such as 10m: checkpoints go by time or by epochs, and not by steps"),
+    "save_total_limit": ("keep", ""),
+    "save_best_only": ("save_best", " with the name of a metric"),
+    "load_best_model_at_end": ("restore_best_weights", ""),
+    "patience": ("early_stopping", ", a rule that ends with the patience, such as 'val_loss,<,4'"),
+    "warmup_ratio": ("warmup_steps", "; below 1, it is a share of all steps"),
+    "lr_scheduler_type": ("schedule", ", whose names are nnlo's own"),
+    "optim": ("optimizer", ", by a name such as adamw"),
+    "dataloader_drop_last": ("drop_last", "; validation keeps all its samples"),
+    "torch_compile": ("compile", ""),
+    "devices": ("max_gpus", ", the GPUs of each host, and start one rank for each"),
 }
+#: Their words that look like a misspelt option, but mean something else.
+FALSE_FRIENDS = frozenset(("fsdp", "logger", "loss_weights", "project", "tf32"))
 
 
 def translate_foreign_options(values: Mapping[str, Any], convert: Callable[[str, Any], Any]) -> dict[str, Any]:

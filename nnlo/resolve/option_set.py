@@ -10,7 +10,7 @@ from typing import Any
 from nnlo.errors import OptionsError
 from nnlo.observer import Observer
 from nnlo.options import Options, fields_of, hints_of, validate_option
-from nnlo.resolve.foreign_flags import OTHER_WORDS, translate_foreign_options
+from nnlo.resolve.foreign_flags import FALSE_FRIENDS, OTHER_WORDS, translate_foreign_options
 from nnlo.text.yaml_reader import convert_option
 
 Values = Mapping[str, Any]
@@ -70,10 +70,17 @@ class OptionSet:
         return validate_option(field, hint, convert_option(name, value, hint, field.metadata["several"]))
 
     def _suggest(self, name: str, known: Sequence[str]) -> str:
-        """The end of an error message: the known name that is closest to `name`, or how to list all options."""
+        """The end of an error message: the known name that `name` stands for, or how to list all options."""
         bare = {other.strip("-"): other for other in known}
         own, remark = OTHER_WORDS.get(name.strip("-").replace("-", "_"), ("", ""))
         if spelled := bare.get(own) or bare.get(own.replace("_", "-")):
             return f": give {spelled}{remark}"
-        near = difflib.get_close_matches(name.strip("-"), bare, 1)
+        word = name.strip("-")
+        near = [other for other in difflib.get_close_matches(word, bare) if _is_misspelling(word, other)]
         return f": did you mean {bare[near[0]]}?" if near else f": {self._help_command} lists the options"
+
+
+def _is_misspelling(word: str, name: str) -> bool:
+    """Whether they differ in at most two letters. Names that only share a part, such as "_steps", are unrelated."""
+    common = sum(block.size for block in difflib.SequenceMatcher(None, word, name).get_matching_blocks())
+    return max(len(word), len(name)) - common <= 2 and word.replace("-", "_") not in FALSE_FRIENDS

@@ -46,7 +46,7 @@ class FunctionSearchKeywords(TypedDict, total=False):
     random_state: Integer
     ga_populations: Integer
     grid_points: Integer
-    optuna_sampler: Name
+    optuna_sampler: Name | Function
     opt_restore: Switch
     epochs: Integer
     seed: Integer
@@ -108,7 +108,7 @@ class SearchSignature(Protocol):
         random_state: Integer = None,
         ga_populations: Integer = None,
         grid_points: Integer = None,
-        optuna_sampler: Name = None,
+        optuna_sampler: Name | Function = None,
         opt_restore: Switch = None,
         loss: Name | Function = None,
         metrics: Any = None,
@@ -126,6 +126,8 @@ class SearchSignature(Protocol):
         val_batch: Integer = None,
         shuffle: Switch = None,
         shuffle_buffer: Integer = None,
+        shuffle_shards: Integer = None,
+        drop_last: Switch = None,
         feature_columns: Words = None,
         label_columns: Words = None,
         sample_axis: Name = None,
@@ -142,7 +144,9 @@ class SearchSignature(Protocol):
         epochs: Integer = None,
         rounds: Integer = None,
         validate_every: Integer = None,
+        validation_freq: Integer = None,
         early_stopping: EarlyStoppingRule = None,
+        min_delta: Number = None,
         restore_best_weights: Switch = None,
         target_metric: TargetMetricRule = None,
         amp: Name = None,
@@ -165,6 +169,7 @@ class SearchSignature(Protocol):
         schedule: RateSchedule = None,
         schedule_params: Settings = None,
         warmup: Number = None,
+        warmup_steps: Number = None,
         scale: Name = None,
         scheduler_interval: Name = None,
         ema: Number = None,

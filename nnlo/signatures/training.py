@@ -42,6 +42,8 @@ class FitKeywords(TypedDict, total=False):
     val_batch: Integer
     shuffle: Switch
     shuffle_buffer: Integer
+    shuffle_shards: Integer
+    drop_last: Switch
     feature_columns: Words
     label_columns: Words
     sample_axis: Name
@@ -58,7 +60,9 @@ class FitKeywords(TypedDict, total=False):
     epochs: Integer
     rounds: Integer
     validate_every: Integer
+    validation_freq: Integer
     early_stopping: EarlyStoppingRule
+    min_delta: Number
     restore_best_weights: Switch
     target_metric: TargetMetricRule
     amp: Name
@@ -81,6 +85,7 @@ class FitKeywords(TypedDict, total=False):
     schedule: RateSchedule
     schedule_params: Settings
     warmup: Number
+    warmup_steps: Number
     scale: Name
     scheduler_interval: Name
     ema: Number
@@ -215,6 +220,7 @@ class InitKeywords(TypedDict, total=False):
     epochs: Integer
     rounds: Integer
     early_stopping: Text
+    min_delta: Number
     target_metric: Text
     max_bad_updates: Integer
     seed: Integer

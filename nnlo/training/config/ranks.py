@@ -22,7 +22,7 @@ class RanksArguments(Options):
     split_batches: bool = option(
         False,
         help="make --batch the global batch, of which each worker takes a part: any "
-        "number of ranks gives the weights of one process; implies --mode allreduce and --master-trains",
+        "number of ranks gives the weights of one process; implies --mode allreduce, and rank 0 trains too",
     )
     batch_shares: str | None = option(
         None,

@@ -76,6 +76,10 @@ def test_weight_decay_is_not_the_decay_of_the_bounds(mode, warnings, capsys):
         ("validation_split", "train_split"),
         ("steps_per_epoch", "rounds"),
         ("initial_epoch", "restore"),
+        ("eval_steps", "validate_every"),
+        ("logging_steps", "log_every"),
+        ("save_steps", "checkpoint_every"),
+        ("warmup_ratio", "warmup_steps"),
     ],
 )
 def test_the_words_of_other_libraries_get_the_option_that_takes_their_place(word, option):
@@ -84,6 +88,12 @@ def test_the_words_of_other_libraries_get_the_option_that_takes_their_place(word
         command.checked({word: 1})
     with pytest.raises(OptionsError, match=f": give --{option.replace('_', '-')}"):
         command.parse([f"--{word}", "1"])
+
+
+@pytest.mark.parametrize("word", ["gradient_checkpointing", "limit_val_batches", "validation_steps", "loss_weights"])
+def test_a_word_without_a_counterpart_gets_no_hint(word):
+    with pytest.raises(OptionsError, match=f"unknown option '{word}': TrainingDriver --help-all lists the options"):
+        TrainingDriver.command().checked({word: 1})
 
 
 @pytest.mark.parametrize(

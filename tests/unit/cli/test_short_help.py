@@ -31,6 +31,14 @@ def test_help_lists_the_common_options_and_help_all_lists_all(prog, capsys):
 
 
 @pytest.mark.parametrize("prog", SHORT_HELP)
+def test_help_lists_each_flag_that_it_mentions(prog, capsys, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "1000")  # so that no flag is broken at a hyphen
+    text = print_help(prog, "--help", capsys)
+    mentioned = {name.replace("-", "_") for name in re.findall(r"--([a-z][\w-]+)", text)}
+    assert mentioned - {"learning_rate"} == listed_options(text)  # which stands beside --lr
+
+
+@pytest.mark.parametrize("prog", SHORT_HELP)
 def test_examples_parse(prog):
     examples = re.findall(rf"mpirun -np \d+ {prog} (.*)", SHORT_HELP[prog].ending.replace("\\\n", ""))
     assert len(examples) == 2

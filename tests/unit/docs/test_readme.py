@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from docs.pictures import speed
+from docs.pictures import split
 from nnlo.drivers import OptimizationDriver, TrainingDriver
 from tests.support.pages import blocks_of
 
@@ -72,10 +72,9 @@ def test_the_speeds_are_those_of_the_benchmarks():
     ]
     expected = [(f"{float(cells[2]):.1f}", cells[0]) for cells in transformer]
     expected += [("", read_benchmark(row)[0]) for row in others]
+    expected.insert(3, tuple(read_benchmark("`fit` with a torch model")))
     assert re.findall(r"\| ([\d.]*) ?\| ([\d.]+) \|$", read_section("Speed"), re.MULTILINE) == expected
 
 
-def test_the_picture_of_the_speeds_is_up_to_date():
-    assert len(speed.read_speeds()) == 7
-    drawn = speed.draw().svg()
-    assert (speed.PICTURES / "speed.svg").read_text() == drawn, "python -m docs.pictures.speed draws it anew"
+def test_the_diagram_is_up_to_date():
+    assert split.PATH.read_text() == split.draw().svg(), "python -m docs.pictures.split draws it anew"
