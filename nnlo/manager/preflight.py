@@ -25,6 +25,7 @@ from nnlo.manager.data_probe import read_first_batch
 from nnlo.manager.data_setup import plan_training_data, unsharded_copy
 from nnlo.manager.facts import check_facts, warn_of_unread_options
 from nnlo.manager.provenance import adopt_names
+from nnlo.manager.schedule_check import count_epoch_steps
 from nnlo.manager.setup.agree import Agreement, agree
 from nnlo.manager.setup.collation import plan_training_collation, plan_validation_collation
 from nnlo.manager.setup.lightning import attach_stand_ins, count_optimizer_steps, list_stand_ins, warn_of_hooks
@@ -115,6 +116,8 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
         await shape_and_place(transport, job, module, train_data.sample, place)
     job = await run_on_all(transport, partial(adopt_schedulers, job, module))
     job = await run_on_all(transport, partial(fit_scale, job, train_data, module))
+    if job.config.warmup_steps is not None:
+        job = replace(job, epoch_steps=count_epoch_steps(job, train_data))
     with report_if_slow("counting the labels"):
         job = await resolve_weights(transport, job, module, is_replicated=train_data.is_replicated)
     if adapter_of(module).is_keras:
