@@ -46,7 +46,7 @@ class FunctionSearchKeywords(TypedDict, total=False):
     random_state: Integer
     ga_populations: Integer
     grid_points: Integer
-    optuna_sampler: Name | Function
+    optuna_sampler: Any
     opt_restore: Switch
     epochs: Integer
     seed: Integer
@@ -108,7 +108,7 @@ class SearchSignature(Protocol):
         random_state: Integer = None,
         ga_populations: Integer = None,
         grid_points: Integer = None,
-        optuna_sampler: Name | Function = None,
+        optuna_sampler: Any = None,
         opt_restore: Switch = None,
         loss: Name | Function = None,
         metrics: Any = None,

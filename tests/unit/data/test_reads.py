@@ -57,13 +57,15 @@ def test_an_aligned_epoch_has_each_sample_once(lengths, batch, window, streams, 
 
 
 class CountedChunks(nnlo.H5Data):
-    """Counts each chunk that a read touches. Its copies share `decoded`."""
+    """Counts each chunk that a read touches. Its copies share `decoded` and `rows`."""
 
     def __init__(self, **options):
         super().__init__(BATCH, **options)
         self.decoded = Counter()
+        self.rows = Counter()
 
     def count(self, file, spans):
+        self.rows[file] += sum(stop - start for start, stop in spans)
         self.decoded.update({(file, row // CHUNK_ROWS) for span in spans for row in range(*span)})
 
     def read_spans(self, file, spans):
@@ -180,6 +182,31 @@ def test_units_that_are_too_large_get_one_warning_whose_buffer_helps(kind, worke
     advised = int(re.search(r"shuffle.buffer.(\d+)", warning)[1])
     assert count_reads(kind(), files, workers, most_samples=220, shuffle_buffer=advised) - counting < 1.3
     assert "reads the files" not in caplog.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("chunk_rows", [None, CHUNK_ROWS])
+def test_more_workers_than_shards_get_one_warning_whose_shards_help(chunk_rows, tmp_path, monkeypatch, caplog):
+    def count_row_reads(**options):
+        data = CountedChunks()
+        count_reads(data, files, 6, most_samples=220, **options)
+        return data.rows.total() / 3200
+
+    monkeypatch.setattr("nnlo.manager.order.order_choices.DEFAULT_STREAMS", 2)
+    files = write_files(tmp_path, [200] * 16, chunk_rows)
+    reads = count_row_reads()
+    [warning] = [text for text in caplog.messages if "reads the files" in text]
+    assert float(re.search(r"about ([\d.]+) times", warning)[1]) == pytest.approx(reads, abs=0.2)
+    assert re.search(r"6 workers share 2 shards .*shuffle.shards.6", warning)
+    caplog.clear()
+    assert count_row_reads(shuffle_shards=6) < 1.3
+    assert "shards" not in caplog.text
+
+
+def test_a_worker_with_too_many_shards_is_warned_of_their_memory(tmp_path, caplog):
+    files = write_files(tmp_path, [200] * 4, CHUNK_ROWS)
+    count_reads(CountedChunks(), files, 1, most_samples=220, shuffle_shards=6)
+    assert caplog.text.count("a worker holds 6 shards") == 1
 
 
 def test_a_dry_run_prints_the_factor(tmp_path):
