@@ -354,6 +354,8 @@ class MPIManager:
             config = replace(config, ranks=replace(config.ranks, master_trains=False))
         self.world = choose_world(comm, config.training.wait, config.training.transport, config.ranks.master_trains)
         facts = config.facts | algo.facts() | describe_world(self.world) | describe_data(data)
+        if config.training.validation_freq and algo.validate_every:
+            facts["--validate-every"] = True
         facts["--preload-data"] |= config.data_loading.preload_data > 0
         facts[SCHEDULER] = bool(config.scheduler or model_builder.get_scheduler or isinstance(config.schedule, Plateau))
         if optimizer := algo.algorithm.worker_optimizer or algo.optimizer:
@@ -645,8 +647,9 @@ class MPIManager:
         """The last validation loss, or the last training loss without validation; None on ranks other than 0."""
         if not self.history or not self.history["epochs"]:
             return None
-        last = self.history["epochs"][-1]
-        return float(last.get("val_loss", last["loss"]))
+        epochs = self.history["epochs"]
+        val_losses = [entry["val_loss"] for entry in epochs if "val_loss" in entry]
+        return float(val_losses[-1] if val_losses else epochs[-1]["loss"])
 
     def record_details(self, json_name: str | Path) -> None:
         """Write the history to the file `json_name`; does nothing on ranks other than 0."""
@@ -689,5 +692,7 @@ def _recorded_settings(config: RunConfig, algo: Algo, data: Data) -> dict[str, A
         **({} if config.ema is None else {"ema": config.ema}),
         **config.ranks.recorded(),
         **config.devices.recorded(),
+        **({"validation_freq": config.training.validation_freq} if config.training.validation_freq else {}),
+        **({"min_delta": config.training.min_delta} if config.training.min_delta else {}),
         **{rule.name: str(rule) for rule in config.rules},
     }

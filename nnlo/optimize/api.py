@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from nnlo.errors import OptionsError
 from nnlo.manager import MPIManager
 from nnlo.optimize.arguments import SearchArguments
 from nnlo.optimize.files import SearchFiles
@@ -13,7 +14,7 @@ from nnlo.optimize.first_points import read_points
 from nnlo.optimize.launch import divide_ranks, launch_search
 from nnlo.optimize.objective import DEFAULT_OBJECTIVE, FigureOfMerit, choose_objectives
 from nnlo.optimize.plan import SearchPlan
-from nnlo.optimize.pruners import check_folds, pruner_of
+from nnlo.optimize.pruners import Pruner, check_folds, pruner_of
 from nnlo.optimize.search import Limits, Search
 from nnlo.optimize.searchers import SEARCHERS
 from nnlo.optimize.space import Space
@@ -106,6 +107,10 @@ def optimize(
     )
 
     def build_trial(block: Any, parameters: Parameters, **options: Any) -> MPIManager:
-        return build(block, method.space.decode(parameters), **options)
+        manager = build(block, method.space.decode(parameters), **options)
+        prunes_by_validation = type(plan.pruner) is not Pruner and objective.needs_validation
+        if prunes_by_validation and manager.job.config.training.validation_freq not in (None, 1):
+            raise OptionsError("the pruner does not know the manager's validation_freq: drop one, or use nnlo.search")
+        return manager
 
     return launch_search(comm, blocks, plan, build_trial, plan.checkpoint_folder(checkpoints))

@@ -26,6 +26,7 @@ from nnlo.optimize.launch import divide_ranks
 from nnlo.optimize.objective import BEST, DEFAULT_OBJECTIVE, LAST, RESOURCES, FigureOfMerit, choose_objectives
 from nnlo.optimize.plan import SYNCHRONOUS_RECIPES, SearchPlan
 from nnlo.optimize.pruners import pruner_of
+from nnlo.optimize.pruners.validated import ValidatedEpochsPruner
 from nnlo.optimize.searchers import SEARCHERS
 from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import ALIASES, as_space, read_space
@@ -459,9 +460,13 @@ class SearchConfig:
             raise OptionsError("--restore-best-weights ranks each trial by its best epoch: drop it, or --rank-by last")
         searcher = search.build_searcher(space)
         names = ("hyper_opt", "pruner", "random_state", "n_fold", "fold_by", *SEARCHERS[search.hyper_opt].settings)
+        pruner = pruner_of(search.pruner, self.resolved.training.epochs, searcher.trials)
+        validation_freq = self.resolved.training.validation_freq or 1
+        if validation_freq > 1 and self.objective.needs_validation:
+            pruner = ValidatedEpochsPruner(pruner, validation_freq)
         return SearchPlan(
             searcher,
-            pruner_of(search.pruner, self.resolved.training.epochs, searcher.trials),
+            pruner,
             replace(self.objective, rank_by=BEST if restores_best or self._stops_early(space) else LAST),
             limits=search.limits,
             folder=self.folder,

@@ -125,6 +125,15 @@ class FigureOfMerit:
         """The names of all objectives."""
         return [one.name for one in self.all]
 
+    @property
+    def needs_validation(self) -> bool:
+        """Whether a validation measures any of the objectives."""
+        return any(name.startswith("val_") for name in self.names)
+
+    def lacks_validation(self, metrics: Mapping[str, Any]) -> bool:
+        """Whether these are the metrics of an epoch that cannot be ranked, since it was not validated."""
+        return self.needs_validation and "loss" in metrics and not any(name.startswith("val_") for name in metrics)
+
     def check(self, measured: Collection[str]) -> None:
         """Raises OptionsError if an objective is not among the metrics of a run, or has the wrong direction."""
         for one in self.all:

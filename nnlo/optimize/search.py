@@ -243,7 +243,7 @@ class Search:
         earlier = trial.values_by_epoch[: epoch - 1]
         ranked = trial.values if trial.values and epoch > trial.epochs else self.figure.ranked_values(earlier)
         self.last_metrics[number] = metrics
-        if self.figure.replaces(values, ranked):
+        if self.figure.replaces(values, ranked) and not self.figure.lacks_validation(metrics):
             trial = replace(trial, metrics=metrics)
             ranked = values
         self.trials[number] = trial.with_epochs([*earlier, values]).with_values(ranked)

@@ -32,9 +32,10 @@ class BestWeightsRestorer(ScoreKeeper):
 
     may_stop = False
 
-    def __init__(self, metric: str, mode: str | None) -> None:
+    def __init__(self, metric: str, mode: str | None, min_delta: float = 0.0) -> None:
         self.metric = metric
         self._mode = mode
+        self._min_delta = min_delta
         self._names: Collection[str] = ()
         self._state: dict[str, Any] = {}
         self._is_latest_best = False
@@ -47,7 +48,7 @@ class BestWeightsRestorer(ScoreKeeper):
                 return cls(*callback.get_monitor_and_mode())
         for callback in callbacks:
             if isinstance(callback, EarlyStopping):
-                return cls(callback.metric, "min" if "<" in callback.comparison else "max")
+                return cls(callback.metric, "min" if "<" in callback.comparison else "max", callback.min_improvement)
         return cls("val_loss", None)
 
     def check(self, measured: Collection[str]) -> None:
@@ -97,7 +98,9 @@ class BestWeightsRestorer(ScoreKeeper):
 
     def _keep_if_best(self, logs: Logs) -> None:
         value = logs[self._monitor.name]
-        self._is_latest_best = self._monitor.is_better(value, self._state["best"]["value"] if self._state else math.nan)
+        best_value = self._state["best"]["value"] if self._state else math.nan
+        margin = self._min_delta if self._monitor.mode == "min" else -self._min_delta
+        self._is_latest_best = self._monitor.is_better(value + margin, best_value)
         if not self._is_latest_best:
             return
         model = self.manager.model

@@ -138,7 +138,7 @@ class Job:
             data.drops_last_in_training = True
         chooses_samples = config.train_split is not None or config.data_loading.classes or data.is_full_batch
         if config.ranks.split_batches and not chooses_samples:
-            data = with_seeded_order(data, val_data)
+            data = with_seeded_order(data, val_data, training.validation_freq or 1)
         if not training.rounds:
             config.schedule.checked(training.epochs, step_epochs=1.0)  # and again once the data are known
         has_scheduler = bool(config.scheduler or builder.get_scheduler)

@@ -77,12 +77,16 @@ class EarlyStopping(StoppingRule):
     With `comparison` < or >, that is after `patience` values in a row that are not better than the best so far. With ~<
     or ~>, it is when the mean of the last `patience` values is not better than the mean of the `patience` values before
     them. NaN is never better.
+
+    Attributes:
+        min_improvement: The run's `min_delta`: a value counts as better only if it is so by more than this.
     """
 
     metric: str
     comparison: str
     patience: int
     flag: ClassVar[str] = "--early-stopping"
+    min_improvement = 0.0
 
     def __post_init__(self) -> None:
         self.metric = canonical_metric_name(self.metric)
@@ -90,7 +94,6 @@ class EarlyStopping(StoppingRule):
             raise OptionsError(f"{self.flag}: comparison {self.comparison!r} is none of <, >, ~<, ~>")
         if isinstance(self.patience, bool) or not isinstance(self.patience, int) or self.patience < 1:
             raise OptionsError(f"{self.flag}: the patience must be a whole number, at least 1, not {self.patience!r}")
-        self._is_better = _COMPARISONS[self.comparison.removeprefix("~")]
         if self.metric.removeprefix("val_") == "loss":  # any other name may belong to a user's metric
             self._check_direction()
         self.reset()
@@ -138,6 +141,11 @@ class EarlyStopping(StoppingRule):
     def observe_value(self, value: float) -> str | None:
         return self._compare_means(value) if self.comparison.startswith("~") else self._compare_with_best(value)
 
+    def _is_better(self, value: float, reference: float) -> bool:
+        if "<" in self.comparison:
+            return value + self.min_improvement < reference
+        return value - self.min_improvement > reference
+
     def _compare_with_best(self, value: float) -> str | None:
         if self._is_better(value, self._best) or (math.isnan(self._best) and not math.isnan(value)):
             self._best = value
@@ -146,7 +154,8 @@ class EarlyStopping(StoppingRule):
         self._since_best += 1
         if self._since_best < self.patience:
             return None
-        return f"nothing better than {self._best:g} in the last {self.patience}"
+        margin = f" by more than {self.min_improvement:g}" if self.min_improvement else ""
+        return f"nothing better than {self._best:g}{margin} in the last {self.patience}"
 
     def _compare_means(self, value: float) -> str | None:
         self._values = [*self._values, value][-2 * self.patience :]

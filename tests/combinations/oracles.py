@@ -192,7 +192,9 @@ def _run_general_path(problem, is_real):
     if is_reproducible(case) and (is_real or case.keys() & NEUTRAL.keys()):
         changes = dict.fromkeys((*NEUTRAL, "output"))
         if case.keys() & _STOPPING or case.get("callback") == "stop":  # which takes effect at a validation
-            del changes["validate_every"]
+            del changes["validate_every"], changes["validation_freq"]
+        elif case.get("schedule") == "plateau":  # whose patience counts validations
+            del changes["validation_freq"]
         if case.keys() & {"compress", "compress_down", "rand_zero", "zero"}:  # slices are encoded one by one
             del changes["n_servers"]
         else:

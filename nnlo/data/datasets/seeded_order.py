@@ -24,12 +24,14 @@ class _PlainPasses:
     Attributes:
         sampler: Yields the batches.
         loader: The training loader.
-        val_loader: A loader that shares the generator, and is read once after each epoch.
+        val_loader: A loader that shares the generator, and is read once in each validation.
+        validation_freq: The epochs from one validation to the next.
     """
 
     sampler: Iterable[Any]
     loader: DataLoader[Any]
     val_loader: DataLoader[Any] | None
+    validation_freq: int
     epoch: int = 0
 
     def set_epoch(self, epoch: int) -> None:
@@ -37,14 +39,15 @@ class _PlainPasses:
         set_sampler_epoch(self.sampler, epoch)
 
     def __iter__(self) -> Iterator[Any]:
-        yield from self._begin_pass(self.loader, self.sampler)
-        if self.val_loader is not None:
-            deque(self._begin_pass(self.val_loader, self.val_loader.batch_sampler or ()), maxlen=0)
+        yield from self._begin_pass(self.loader, self.sampler, self.epoch == 0)
+        if self.val_loader is not None and (self.epoch + 1) % self.validation_freq == 0:
+            is_first = self.epoch < self.validation_freq
+            deque(self._begin_pass(self.val_loader, self.val_loader.batch_sampler or (), is_first), maxlen=0)
 
-    def _begin_pass(self, loader: DataLoader[Any], sampler: Iterable[Any]) -> Iterator[Any]:
-        """`iter(loader)` draws a seed for the loader's processes, unless they persist from the epoch before."""
+    def _begin_pass(self, loader: DataLoader[Any], sampler: Iterable[Any], is_first: bool) -> Iterator[Any]:
+        """`iter(loader)` draws a seed for the loader's processes, unless they persist from the pass before."""
         batches = iter(sampler)
-        if loader.generator is not None and not (self.epoch and loader.persistent_workers):
+        if loader.generator is not None and (is_first or not loader.persistent_workers):
             draw_base_seed(loader.generator)
         return batches
 
@@ -64,7 +67,7 @@ def find_any_sampler_generator(data: Data | None) -> torch.Generator | None:
     return None
 
 
-def with_seeded_order(data: Data, val_data: Data | None) -> Data:
+def with_seeded_order(data: Data, val_data: Data | None, validation_freq: int) -> Data:
     """A copy of the training data in the order that their `generator` gives; without a generator, `data` itself."""
     generator = find_any_sampler_generator(data)
     if generator is None:
@@ -84,5 +87,5 @@ def with_seeded_order(data: Data, val_data: Data | None) -> Data:
         batches = BatchSampler(loader.batch_sampler.sampler, data.batch_size, data.drop_last)
     data = copy.copy(data)
     data.sampler = SampledEpochs(batches)
-    data.sampler.source = _PlainPasses(batches, loader, val_loader)
+    data.sampler.source = _PlainPasses(batches, loader, val_loader, validation_freq)
     return data

@@ -278,7 +278,6 @@ class LoopValidation(ValidationScheduler):
     ) -> None:
         super().__init__(transport, job, context, *arguments)
         self._links = links
-        self._signals = context.signals
         self.sync_points = links.sync_points
         self.clock = links.clock
         self._controller.awaits_validation = True

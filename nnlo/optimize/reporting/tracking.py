@@ -50,7 +50,9 @@ class SearchTracker:
         known = before.epochs if before else 0
         for epoch, values in enumerate(trial.values_by_epoch[known:], known + 1):
             metrics = self._search.last_metrics.get(trial.number, {}) if epoch == trial.epochs else {}
-            self._client.log(key, epoch, {**metrics, **self._search.figure.name_values(values)})
+            if not self._search.figure.lacks_validation(metrics):
+                metrics = {**metrics, **self._search.figure.name_values(values)}
+            self._client.log(key, epoch, metrics)
         if trial.status is Status.RUNNING:
             return
         if trial.figure is not None:

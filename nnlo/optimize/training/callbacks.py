@@ -20,7 +20,7 @@ from nnlo.runtime.clock import running_time
 from nnlo.storage.io.packed_state import pack_state, unpack_state
 from nnlo.tensors.pt_files import read_pt
 from nnlo.training.callbacks import Callback, Logs
-from nnlo.training.recorder import RESTORED_EPOCH
+from nnlo.training.recorder import RESTORED_EPOCH, split_metrics
 
 #: Seconds between checks within an epoch for a new verdict from the dispatcher.
 POLL_SECONDS = 0.05
@@ -69,8 +69,19 @@ class WeightKeeper(Callback):
     def __init__(self, objective: FigureOfMerit) -> None:
         self._objective = objective
         self.ranked = RankedEpoch()
+        self._unvalidated: Logs | None = None
+
+    def on_test_end(self, logs: Logs) -> None:
+        """With --validation-freq, an epoch at whose end a callback stops the training may be validated afterwards."""
+        entry = self._unvalidated
+        if entry and entry["samples"] == logs["samples"] and self.manager.stop_training:
+            _, val_metrics = split_metrics(logs)
+            self.on_epoch_end(entry["epoch"] - 1, {**entry, **val_metrics})
 
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
+        self._unvalidated = logs if self._objective.lacks_validation(logs) else None
+        if self._unvalidated:
+            return
         if self._objective.rank_by != BEST and logs.get(RESTORED_EPOCH, epoch + 1) != epoch + 1:
             return
         values = self._objective.values_of(measure_epoch(logs, self.manager.model, self._objective))

@@ -138,8 +138,13 @@ def train_val_curves(history: History, name: str, axis: XAxis = EPOCHS) -> tuple
     key = f"val_{name}"
     points = history.get("validations") or ()
     if len(points) <= len(history["epochs"]):
-        points = history["epochs"]
+        points = _drop_gaps(history["epochs"], key)
     return train_curve, _read_curve(points, key, [key], axis)._replace(mode=train_curve.mode)
+
+
+def _drop_gaps(epochs: Sequence[Entry], key: str) -> Sequence[Entry]:
+    """The epochs that have measured `key`, so that a line joins them; all epochs if none has."""
+    return [entry for entry in epochs if key in entry] or epochs
 
 
 def step_curve(history: History, name: str, axis: XAxis = EPOCHS) -> Curve:
@@ -157,7 +162,8 @@ def training_set_curve(history: History, name: str, axis: XAxis = EPOCHS) -> Cur
     """A loss or metric on all training samples, at the ends of epochs and at the validations that have measured it."""
     ends = {entry.get("samples") for entry in history["epochs"]}
     measured = [point for point in history.get("validations") or () if point.get("training_set")]
-    entries = [*history["epochs"], *(point for point in measured if point.get("samples") not in ends)]
+    epochs = _drop_gaps(history["epochs"], "training_set")
+    entries = [*epochs, *(point for point in measured if point.get("samples") not in ends)]
     entries.sort(key=lambda entry: entry["epoch"])
     return _read_curve(entries, f"training set {name}", ["training_set", name], axis)
 

@@ -79,7 +79,7 @@ class PendingValidation:
 class ValidationScheduler:
     """Closes epochs and starts validations at sync points, and reports both to the history and to callbacks.
 
-    Only one validation runs at a time, and no end of an epoch is skipped: each sync point waits for the validation of
+    Only one validation runs at a time, and none that is due is skipped: each sync point waits for the validation of
     the previous one. If that makes a callback stop training, it takes effect here, however far training has gone.
     If a scheduler or a callback may change the training, a sync point also waits for its own validation. With split
     batches, it waits for a stopping rule too, and a stop takes effect at the validation that has caused it.
@@ -149,6 +149,8 @@ class ValidationScheduler:
         self._lost_workers = len(history["lost"])
         self._has_val_data = val_loader is not None
         self._validates_within_epochs = self._has_val_data and job.validate_every is not None
+        self._validation_freq = (job.config.training.validation_freq or 1) if self._has_val_data else 1
+        self._signals = context.signals
         self._val_samples = 0
         if context.val_data:
             self._val_samples = context.val_data.samples or 0
@@ -247,7 +249,25 @@ class ValidationScheduler:
         # Right after a loss, workers may be a round behind rank 0.
         has_lost = len(self._history["lost"]) > self._lost_workers
         self._lost_workers = len(self._history["lost"])
-        await self._start(entry, progress.samples_done, LOST_WORKER if has_lost else "")
+        absence = LOST_WORKER if has_lost else ""
+        if entry is None or entry["epoch"] % self._validation_freq == 0 or finished or self._is_stopping:
+            await self._start(entry, progress.samples_done, absence)
+        else:
+            await self._skip_validation(entry, progress.samples_done, absence)
+
+    @property
+    def _is_stopping(self) -> bool:
+        """Whether a callback ends the training. A run that a signal interrupts goes on later."""
+        return self._stop_request.stop_training and self._signals.caught is None
+
+    async def _skip_validation(self, entry: Entry, samples: int, absence: str) -> None:
+        """Publish an epoch without a validation. If a callback then makes it the last epoch, validate it after all."""
+        self._publish(entry)
+        if self._is_stopping:
+            await self._start(None, samples, absence)
+            await self.wait()
+            _, results = self._latest
+            entry.update(results)
 
     def _close_epoch(self, epoch: int, progress: TrainingProgress) -> Entry:
         entry = self._recorder.close_epoch(epoch, progress.samples_done, progress.learning_rate)

@@ -180,7 +180,10 @@ class RunConfig:
         for section in (schedule_options, *sections.values()):
             facts |= section.facts()
         facts |= {FOLDER: folder is not None, "--export": bool(exports), "--n-fold": fold is not None}
-        facts["--early-stopping"] = any(isinstance(rule, EarlyStopping) for rule in rules)
+        for rule in rules:
+            if isinstance(rule, EarlyStopping):
+                rule.min_improvement = sections["training"].min_delta or 0.0
+                facts["--early-stopping"] = True
         facts["--sample-sizes"] |= sizes is not None
         facts["--warmup"] |= schedule.warmup > 0
         facts["--tensorboard"] = options.get("tensorboard") is not None
