@@ -195,6 +195,8 @@ def _format_type(option_set: OptionSet, name: str) -> str:
     """Spell the type of all values that `OptionSet.checked` converts for an option."""
     metadata = option_set.fields()[name].metadata
     kind, _ = unwrap_optional(option_set.hint(name))
+    if name == "optuna_sampler":  # or an object of Optuna, which may not be installed
+        return "Any"
     if metadata["or_function"]:
         return "Name | Function"
     if metadata["choices"]:

@@ -13,6 +13,7 @@ from nnlo.optimize.objective import BEST, DEFAULT_OBJECTIVE, LAST
 from nnlo.optimize.pruners import PRUNERS, check_folds
 from nnlo.optimize.search import MAX_FAILURES, Limits
 from nnlo.optimize.searchers import SEARCHERS, Searcher
+from nnlo.optimize.searchers.optuna import GivenSampler
 from nnlo.optimize.space import Space
 from nnlo.options import Options, flag_of, option
 from nnlo.training.config.checkpoint import parse_duration
@@ -104,7 +105,9 @@ class SearchArguments(Options):
     grid_points: int = option(
         GRID_POINTS, help="values of each real or integer parameter in --hyper-opt grid", metavar="N", at_least=2
     )
-    optuna_sampler: str = option("tpe", help="sampler for --hyper-opt optuna", choices=lambda: SAMPLERS)
+    optuna_sampler: str | GivenSampler = option(
+        "tpe", help="sampler for --hyper-opt optuna", choices=lambda: SAMPLERS, or_function=True
+    )
     opt_restore: bool = option(
         False,
         help="continue the search found in --checkpoint, or otherwise in --output; if there is none, start a new "

@@ -23,7 +23,7 @@ from nnlo.optimize.pruners import pruner_of
 from nnlo.optimize.python.keywords import check_space, translate_keywords
 from nnlo.optimize.searchers import SEARCHERS
 from nnlo.optimize.space import Space
-from nnlo.options import Options, build_options, option
+from nnlo.options import Options, build_options, option, to_plain_value
 from nnlo.resolve.fit import OBJECT_KEYWORDS
 from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.training import training_sections
@@ -109,7 +109,7 @@ class FunctionSearchConfig:
         searcher = search.build_searcher(self._space)
         epochs = self.options.get("epochs")
         names = ("hyper_opt", "pruner", "random_state", *SEARCHERS[search.hyper_opt].settings)
-        settings = {name: getattr(search, name) for name in names}  # the keys are stored in the journal
+        settings = {name: to_plain_value(getattr(search, name)) for name in names}  # the journal stores the keys
         settings |= {"function": self._function_name, "seed": seed, "epochs": epochs, RELEASE: __version__}
         return SearchPlan(
             searcher,

@@ -10,6 +10,7 @@ from nnlo.errors import OptionsError
 from nnlo.optimize.arguments import SearchArguments
 from nnlo.optimize.objective import UNNAMED, attach_modes
 from nnlo.optimize.pruners import PRUNERS
+from nnlo.optimize.searchers.optuna import GivenSampler
 from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import as_space
 from nnlo.options import build_options
@@ -48,6 +49,9 @@ def translate_keywords(keywords: Mapping[str, Any], trials: int | None, default_
             options[name] = f"{options[name]:f}s"
     if not isinstance(options.get("pruner"), str | None):
         raise OptionsError(f"pruner takes a name, not an object: give one of {', '.join(PRUNERS)}")
+    if not isinstance(options.get("optuna_sampler"), str | None):
+        options["optuna_sampler"] = GivenSampler(options["optuna_sampler"])
+        options["hyper_opt"] = options.get("hyper_opt") or "optuna"
     for name in ("direction", "directions"):  # Optuna has both
         if (direction := options.pop(name, None)) is not None:
             options |= _add_directions(options, direction, default_figure)

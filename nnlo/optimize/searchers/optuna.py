@@ -10,7 +10,7 @@ from __future__ import annotations
 import importlib
 import json
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -30,6 +30,31 @@ SAMPLERS: dict[str, Callable[[Any, int], Any]] = {
 }
 
 
+@dataclass(frozen=True)
+class GivenSampler:
+    """A user's sampler object, in the form of the functions in SAMPLERS. It keeps its own seed.
+
+    Raises:
+        OptionsError: If the object is not a sampler of Optuna.
+    """
+
+    sampler: object
+
+    def __post_init__(self) -> None:
+        if not isinstance(self.sampler, _import_optional("optuna").samplers.BaseSampler):
+            raise OptionsError(
+                f"optuna_sampler must be one of {', '.join(SAMPLERS)}, or an object such as "
+                f"optuna.samplers.TPESampler(), not {self.sampler!r:.60}"
+            )
+
+    def __call__(self, samplers: Any, seed: int) -> object:
+        return self.sampler
+
+    def __str__(self) -> str:
+        """What the journal stores, and a resumed search compares."""
+        return type(self.sampler).__name__
+
+
 class OptunaSearcher(Searcher):
     """Tree-structured Parzen estimators ("tpe"), CMA-ES ("cmaes", with random categorical values) or NSGA-II ("nsga2").
 
@@ -43,9 +68,9 @@ class OptunaSearcher(Searcher):
     settings: ClassVar[Mapping[str, str]] = {"optuna_sampler": "sampler"}
     asks_ahead = False
 
-    def __init__(self, space: Space, seed: int, iterations: int, *, sampler: str = "tpe") -> None:
+    def __init__(self, space: Space, seed: int, iterations: int, *, sampler: str | GivenSampler = "tpe") -> None:
         super().__init__(space, seed, iterations)
-        if sampler not in SAMPLERS:
+        if not isinstance(sampler, GivenSampler) and sampler not in SAMPLERS:
             raise OptionsError(f"--optuna-sampler: unknown sampler '{sampler}': choose one of {', '.join(SAMPLERS)}")
         self.sampler = sampler
         self._optuna = _import_optional("optuna")
@@ -55,7 +80,9 @@ class OptunaSearcher(Searcher):
         self._study: _ReplayedStudy | None = None
 
     def check_objectives(self, count: int) -> None:
-        if self.sampler == "cmaes" and count > 1:
+        given = self.sampler.sampler if isinstance(self.sampler, GivenSampler) else None
+        is_cmaes = self.sampler == "cmaes" or isinstance(given, self._optuna.samplers.CmaEsSampler)
+        if is_cmaes and count > 1:
             raise OptionsError(f"--optuna-sampler cmaes takes one objective, not {count}: choose tpe or nsga2")
 
     def _complete(self, number: int, point: Parameters) -> Parameters:
@@ -100,8 +127,21 @@ class OptunaSearcher(Searcher):
 
     def _new_study(self) -> _ReplayedStudy:
         """A study that has seen no events."""
-        sampler = SAMPLERS[self.sampler](self._optuna.samplers, self.seed % 2**32)
+        make_sampler = SAMPLERS[self.sampler] if isinstance(self.sampler, str) else self.sampler
+        sampler = make_sampler(self._optuna.samplers, self.seed % 2**32)
         return _ReplayedStudy(self._optuna, self.space, sampler, len(self.modes))
+
+
+def _create_study(optuna: Any, sampler: Any, objectives: int) -> Any:
+    """A study in memory that minimizes all objectives."""
+
+    class Study(optuna.Study):  # type: ignore[misc]
+        def stop(self) -> None:
+            """GridSampler calls this after its last point. Optuna's own method raises an error outside `optimize`."""
+
+    storage = optuna.storages.InMemoryStorage()
+    name = optuna.create_study(storage=storage, directions=["minimize"] * objectives).study_name
+    return Study(name, storage, sampler)
 
 
 class _ReplayedStudy:
@@ -109,7 +149,7 @@ class _ReplayedStudy:
 
     def __init__(self, optuna: Any, space: Space, sampler: Any, objectives: int) -> None:
         self._fail_state = optuna.trial.TrialState.FAIL
-        self._study = optuna.create_study(sampler=sampler, directions=["minimize"] * objectives)
+        self._study = _create_study(optuna, sampler, objectives)
         self._space = space
         self._trials: dict[int, Any] = {}
         self.seen: list[Candidate] = []
