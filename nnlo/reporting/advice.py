@@ -53,11 +53,13 @@ def describe_default_mode(job: Job) -> str:
 def announce_server_wait(job: Job, waits: Sequence[float], seconds: float) -> None:
     """Say so if workers have waited long for the server in a run of so many `seconds`.
 
-    The shortest of their `waits` counts, since the others include waiting for slower workers.
+    The shortest of their `waits` counts, since the others include waiting for slower workers. The line gives no
+    percentage, since those of `describe_time` include the set-up, and list the server's work separately.
     """
     if waits and min(waits) > _LONG_WAIT * seconds > 0:
         announce(
-            f"workers spent {min(1, min(waits) / seconds):.0%} of the run waiting for the server: train without a "
-            f"server by {_OPTION}, or relieve it by --n-servers, --compress or --sync-every",
+            f"workers spent {min(*waits, seconds):,.1f} s of {seconds:,.1f} s of training waiting for the server, "
+            "including its optimizer steps and other work: "
+            f"train without a server by {_OPTION}, or relieve it by --n-servers, --compress or --sync-every",
             job.config.verbose,
         )

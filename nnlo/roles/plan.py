@@ -37,7 +37,7 @@ class ReplyContent(Enum):
     WEIGHTS = "weights"
     WEIGHTS_BEFORE_STEP = "weights before the step"
     #: The compressed difference between the centre weights and those that the worker holds.
-    DELTA = "delta"
+    DELTA = "change of the weights"
     #: The result of `merge`, which is sent before the step is taken.
     MERGED_UPDATE = "merged update"
 
@@ -219,8 +219,12 @@ class ExchangePlan:
             return "gossip, in step with neighbours on a graph"
         if self.pattern is Pattern.COLLECTIVE:
             return f"collective, lockstep, among all workers {self.route}".strip()
-        protocol = f"{self.participation.value}, {self.order.value}, reply: {self.reply.value}"
-        return f"parameter server, {protocol}, through {self.backend.value}"
+        protocol = f"workers send updates and get the {self.reply.value}"
+        if self.order is Order.PULL_PUSH:
+            protocol = f"workers get the {self.reply.value} and then send updates"
+        elif self.order is Order.PIPELINED:
+            protocol += " while they compute"
+        return f"parameter server, {self.participation.value}, {protocol}, through {self.backend.value}"
 
 
 def _with_server_protocol(plan: ExchangePlan, algorithm: ServerAlgorithm) -> ExchangePlan:

@@ -11,8 +11,10 @@ from typing import Any
 
 import numpy as np
 import pytest
+import torch
 from torch import nn
 
+import nnlo
 from nnlo import Algo
 from nnlo.cli.command import run
 from nnlo.comm.costs import Costs, Fault, FaultKind
@@ -48,6 +50,24 @@ def test_a_line_does_not_run_into_the_bar(capsys: pytest.CaptureFixture[str]) ->
     before, after = capsys.readouterr().err.split("a line\n")
     assert LINE.match(before.rpartition("\r")[2] + "a line") and "epoch 1/2" in before
     assert "epoch 1/2" in after
+
+
+def test_the_log_counts_no_data_that_a_loop_reads_itself(caplog: pytest.LogCaptureFixture) -> None:
+    model = nn.Linear(8, 4)
+    with caplog.at_level("INFO", "nnlo"), nnlo.init() as loop:
+        model, optimizer = loop.prepare(model, torch.optim.SGD(model.parameters(), lr=0.1))
+        for _ in loop.steps(1):
+            loop.backward(model(torch.ones(2, 8)).mean())
+            optimizer.step()
+    assert "training data: left to the custom loop" in caplog.messages
+    assert "validation data: left to the custom loop" in caplog.messages
+
+
+def test_the_log_counts_no_files_for_arrays(caplog: pytest.LogCaptureFixture) -> None:
+    with caplog.at_level("INFO", "nnlo"):
+        nnlo.fit(nn.Linear(8, 4), (X, Y), epochs=1)
+    assert "training data: 96 samples" in caplog.messages
+    assert "validation data: none" in caplog.messages
 
 
 def test_the_file_logs_the_run_and_the_screen_its_beginning(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

@@ -37,8 +37,12 @@ class RunLogger(Callback):
             ranks = list(group)
             threads = ", ".join(str(history["threads"][peers[rank]]) for rank in ranks)
             LOG.info("%s on %s, torch threads: %s", _describe_ranks(ranks), host, threads, extra=DETAIL)
-        LOG.info("training data: %s", _describe_data(job.train_files, history["train_samples"]), extra=DETAIL)
-        LOG.info("validation data: %s", _describe_data(job.val_files, history["val_samples"]), extra=DETAIL)
+        train_data = _describe_data(job.train_files, history["train_samples"])
+        val_data = _describe_data(job.val_files, history["val_samples"])
+        # The history has 0 samples for the data that a loop reads by itself.
+        absent = "left to the custom loop" if job.loop else "none"
+        LOG.info("training data: %s", train_data or absent, extra=DETAIL)
+        LOG.info("validation data: %s", val_data or absent, extra=DETAIL)
 
     def on_test_begin(self, logs: Logs) -> None:
         LOG.debug("validation begins")
@@ -77,9 +81,11 @@ def log_command() -> None:
 
 
 def _describe_data(files: Sequence[str], samples: int | None) -> str:
-    """The size of a data set, as text; `samples` is None if only its generator knows how many there are."""
-    source = f"{len(files)} file{'s' * (len(files) != 1)}" if files else "no files"
-    return f"{source}, {'any number of' if samples is None else f'{samples:,}'} samples"
+    """The size of a data set, as text; empty without data. `samples` is None if only its generator knows them."""
+    size = "any number of samples" if samples is None else f"{samples:,} samples"
+    if files:
+        return f"{len(files)} file{'s' * (len(files) != 1)}, {size}"
+    return "" if samples == 0 else size
 
 
 def _describe_ranks(ranks: list[int]) -> str:

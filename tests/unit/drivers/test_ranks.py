@@ -110,7 +110,7 @@ def test_gpus_that_are_not_there_are_refused(
                 r"  ranks 1-3   workers on .*, cpu, \d+ threads?, .* of memory each",
                 r"  data        60 samples: 6 batches of 10 an epoch, some 2 for each worker",
                 r"  validation  20 samples, on rank 0",
-                r"  protocol    parameter server, asynchronous, push-pull, reply: weights, through .*",
+                r"  protocol    parameter server, asynchronous, workers send updates and get the weights, through .*",
                 r"  arena       384 bytes: .*",
                 r"  exchange    a worker sends 384 bytes and gets 384, after every batch",
                 r"  memory      .*",

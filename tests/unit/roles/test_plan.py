@@ -17,23 +17,43 @@ SERVER = "parameter server, "
 @pytest.mark.parametrize(
     ("shares_memory", "options", "expected"),
     [
-        (False, {}, SERVER + "asynchronous, push-pull, reply: weights, through messages"),
-        (True, {}, SERVER + "asynchronous, push-pull, reply: weights, through shared memory"),
-        (True, {"synchronous": True}, SERVER + "synchronous, push-pull, reply: weights, through shared memory"),
-        (True, {"pipeline": True}, SERVER + "asynchronous, pipelined, reply: weights, through messages"),
-        (True, {"compress_down": "fp16"}, SERVER + "asynchronous, push-pull, reply: delta, through messages"),
+        (False, {}, SERVER + "asynchronous, workers send updates and get the weights, through messages"),
+        (True, {}, SERVER + "asynchronous, workers send updates and get the weights, through shared memory"),
+        (
+            True,
+            {"synchronous": True},
+            SERVER + "synchronous, workers send updates and get the weights, through shared memory",
+        ),
+        (
+            True,
+            {"pipeline": True},
+            SERVER + "asynchronous, workers send updates and get the weights while they compute, through messages",
+        ),
+        (
+            True,
+            {"compress_down": "fp16"},
+            SERVER + "asynchronous, workers send updates and get the change of the weights, through messages",
+        ),
         (
             True,
             {"hogwild": True},
-            SERVER + "asynchronous, push-pull, reply: weights, through shared memory without a lock",
+            SERVER + "asynchronous, workers send updates and get the weights, through shared memory without a lock",
         ),
-        (False, {"mode": "gem"}, SERVER + "asynchronous, pull-push, reply: weights, through messages"),
+        (
+            False,
+            {"mode": "gem"},
+            SERVER + "asynchronous, workers get the weights and then send updates, through messages",
+        ),
         (
             False,
             {"mode": "easgd"},
-            SERVER + "asynchronous, push-pull, reply: weights before the step, through messages",
+            SERVER + "asynchronous, workers send updates and get the weights before the step, through messages",
         ),
-        (False, {"mode": "vote"}, SERVER + "lockstep, push-pull, reply: merged update, through messages"),
+        (
+            False,
+            {"mode": "vote"},
+            SERVER + "lockstep, workers send updates and get the merged update, through messages",
+        ),
         (True, {"mode": "vote", "exchange": "collective"}, "collective, lockstep, among all workers"),
         (False, {"mode": "dsgt"}, "gossip, in step with neighbours on a graph"),
     ],
