@@ -272,18 +272,23 @@ async def _plan_files(transport: Transport, job: Job, data: Data) -> TrainingDat
     parts = await run_on_all(transport, partial(_partition_samples, job, data, index))
     own_index = parts[data.worker] if parts else index
     seed = derive_seed(job.seed, SeedPurpose.SHUFFLE, data.worker if parts else 0)
-    shuffle = WindowShuffle(own_index.samples, data.batch_size, min(buffer, own_index.samples), seed)
+    drop_last = job.config.data.drop_last
+    shuffle = WindowShuffle(own_index.samples, data.batch_size, min(buffer, own_index.samples), seed, drop_last)
     grain = max(1, min(buffer, index.samples) // data.batch_size)
     measured_index = own_index if node.worker else index
     measured = _measured_batches(node, data, measured_index, shuffle.buffer, whole=bool(parts))
-    pools = tuple(count_training_batches(part.samples, data.batch_size) for part in parts or [index])
+    pools = tuple(count_training_batches(part.samples, data.batch_size, drop_last) for part in parts or [index])
+    samples = index.samples
+    if drop_last:
+        await run_on_all(transport, partial(require_full_batch, data, min(pools), "--train-data"))
+        samples = min(samples, sum(pools) * data.batch_size)
     make_loader = partial(IndexedLoader, data, own_index, shuffle)
     ahead = data.preloading * grain
     largest_part = max(part.samples for part in parts or [index])
     source = FileSource(data, own_index, shuffle, sample, buffer, capacity, largest_part, labels)
     locator = _make_locator(job, data, pools)
     return TrainingDataPlan(
-        index.samples,
+        samples,
         pools,
         grain,
         sample,
