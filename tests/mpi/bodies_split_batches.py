@@ -13,6 +13,7 @@ import nnlo
 from tests.combinations.oracles import wait_for_all
 from tests.mpi.bodies import bodies_test
 from tests.support import worsening
+from tests.support.large_files import CLASSES, small_limits, write_files
 from tests.support.rank_files import on_rank_0, shared_folder
 from tests.support.split_cases import FIXED, FORMS, Case, WholeBatchCase, assert_same_training, assert_same_weights
 from tests.support.torch_losses import LOSSES, check_loss
@@ -32,6 +33,22 @@ def body_a_run_is_resumed_on_more_ranks(comm, seed):
 @pytest.mark.parametrize("seed", list(range(int(os.environ.get("NNLO_TEST_JOBS", "0")))) or [0, 1, 3, 4])
 def body_a_run_that_needs_whole_batches_is_resumed_with_shares(comm, seed):
     resume_on_more_ranks(comm, WholeBatchCase, seed, batch_shares=[1, 3, 1, 2, 2])
+
+
+@pytest.mark.parametrize("chunk_rows", [None, 20])
+def body_shards_give_one_order_on_any_ranks(comm, chunk_rows):
+    def fit(ranks, shards):
+        torch.manual_seed(0)
+        model = nn.Linear(8, CLASSES).double()
+        nnlo.fit(model, files, batch=50, epochs=1, split_batches=True, shuffle_shards=shards, verbose=False, comm=ranks)
+        return model.weight
+
+    alone = comm.Split(comm.rank)
+    with shared_folder(comm) as folder, small_limits():
+        files = comm.bcast(write_files(folder, [200, 170, 233], chunk_rows) if comm.rank == 0 else None)
+        weights = fit(comm, 20)
+        torch.testing.assert_close(weights, fit(alone, 20), rtol=0, atol=1e-12)
+        assert not torch.allclose(weights, fit(alone, None), rtol=0, atol=1e-9)
 
 
 def resume_on_more_ranks(comm, make_case, seed, **changes):
