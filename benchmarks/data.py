@@ -12,6 +12,7 @@ for one epoch on lists that name the same files 1, 10 and 50 times.
 `--reading` counts instead what one epoch with split batches reads, with its set-up (`helpers/file_reads.py`): for
 images, volumes, jets and a table, in each way of storing them with h5py's automatic chunks, and for a `load_data`.
 `--shards` counts the passes of 128 workers over 20 GB from the order alone (`helpers/shard_reads.py`).
+`--lookups 10000 --ranks 9` counts the opens and stats of that many files up to the first step.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ import h5py
 import numpy as np
 from helpers.asynchronous_reads import count_passes_on_ranks, print_passes
 from helpers.driver_command import DOWNPOUR, training
+from helpers.file_lookups import print_lookups
 from helpers.file_reads import count_on_ranks, print_reads
 from helpers.launch import CONTENDERS, PYTHON, ranks_of
 from helpers.quick import parse_with_quick
@@ -145,6 +147,7 @@ def main() -> None:
     parser.add_argument("--out", type=Path, help="JSON file for all results")
     parser.add_argument("--reading", action="store_true", help="only count the reads and opens of an epoch")
     parser.add_argument("--asynchronous", action="store_true", help="the same for --ranks asynchronous workers")
+    parser.add_argument("--lookups", type=int, metavar="FILES", help="only count opens and stats up to the first step")
     parser.add_argument("--megabytes", type=int, default=320, help="of the data for --reading")
     parser.add_argument("--ranks", type=int, default=8, help="that --reading compares with one")
     parser.add_argument("--only", default="", help="for --reading, a part of the names of its rows, such as gzip")
@@ -165,6 +168,9 @@ def main() -> None:
         return
     if arguments.shards:
         print_shard_passes(arguments.quick)
+        return
+    if arguments.lookups:
+        print_lookups(arguments.lookups, arguments.megabytes, arguments.ranks)
         return
     if arguments.reading:
         print_reads(__file__, arguments.megabytes, arguments.ranks, arguments.only)

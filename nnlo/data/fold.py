@@ -7,12 +7,11 @@ The folds are a pure function of the seed, the files' sample counts and K.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
-from itertools import accumulate, islice
+from collections.abc import Sequence
+from dataclasses import dataclass, field
 
 import numpy as np
+from numpy.typing import NDArray
 
 from nnlo.data.base import Span
 from nnlo.data.index import SampleIndex
@@ -25,16 +24,16 @@ STRETCHES = 64
 
 @dataclass(frozen=True)
 class FoldSet(SplitSet):
-    """The training or validation set; `folds` holds each file's number of samples by fold, and `number` is held out."""
+    """The training or validation set; fold `number` of `folds` is held out."""
 
-    folds: tuple[tuple[int, ...], ...]
+    folds: Folds = field(compare=False)
     number: int
 
     def held_out(self, file_number: int, rng: np.random.Generator) -> list[Span]:
-        sizes = self.folds[file_number]
+        sizes = self.folds.count_in_file(file_number)
         # Each row is a stretch. Columns are folds in `lengths`, and positions within the stretch in the other arrays.
-        stretches = max(1, min(STRETCHES, max(sizes)))
-        lengths = np.diff(np.arange(stretches + 1)[:, None] * np.array(sizes) // stretches, axis=0)
+        stretches = max(1, min(STRETCHES, int(sizes.max())))
+        lengths = np.diff(np.arange(stretches + 1)[:, None] * sizes // stretches, axis=0)
         orders = rng.permuted(np.tile(np.arange(len(sizes)), (stretches, 1)), axis=1)
         stops = np.take_along_axis(lengths, orders, axis=1).cumsum()[orders.ravel() == self.number]
         begins = stops - lengths[:, self.number]
@@ -58,26 +57,46 @@ class Fold:
 
     def split(self, index: SampleIndex, seed: int) -> tuple[SplitSet, SplitSet]:
         """The training set, which is all other folds, and the validation set, which is this fold."""
-        numbers, counts = index.distinct_files()
-        by_number = list(_fold_sizes_by_file(counts, self.count, seed))
-        folds = tuple(by_number[number] for number in numbers)
-        sizes = tuple((sum(file_sizes) - file_sizes[self.number], file_sizes[self.number]) for file_sizes in folds)
-        train_ends, val_ends = (tuple(accumulate(file_sizes[side] for file_sizes in sizes)) for side in (0, 1))
-        return (
-            FoldSet(index.files, train_ends, sizes, numbers, seed, validates=False, folds=folds, number=self.number),
-            FoldSet(index.files, val_ends, sizes, numbers, seed, validates=True, folds=folds, number=self.number),
+        folds = Folds(index, self.count, seed)
+        return folds.make_set(self.number, validates=False), folds.make_set(self.number, validates=True)
+
+
+class Folds:
+    """All `count` folds of an index. Each is made when it is asked for, since a worker keeps only its own."""
+
+    def __init__(self, index: SampleIndex, count: int, seed: int) -> None:
+        self._index = index
+        self._count = count
+        self._seed = seed
+        self._numbers, counts = index.distinct_files()
+        self._samples = np.array(counts, np.int64)[list(self._numbers)]
+        self._remainders = _deal_remainders(counts, count, seed)[list(self._numbers)]
+
+    def count_in_file(self, file_number: int) -> NDArray[np.int64]:
+        """The number of samples that each fold has in a file."""
+        return np.asarray(self._samples[file_number] // self._count + self._remainders[file_number].astype(np.int64))
+
+    def make_set(self, number: int, validates: bool) -> FoldSet:
+        """Fold `number` if it `validates`, and otherwise all other folds together."""
+        held_out = self._samples // self._count + self._remainders[:, number]
+        others = self._samples - held_out
+        sizes = tuple(zip(others.tolist(), held_out.tolist(), strict=True))
+        ends = tuple(np.cumsum(held_out if validates else others).tolist())
+        index = self._index
+        return FoldSet(
+            index.files, ends, sizes, self._numbers, self._seed, validates, self, number, real_paths=index.real_paths
         )
 
 
-def _fold_sizes_by_file(counts: Sequence[int], folds: int, seed: int) -> Iterator[tuple[int, ...]]:
-    """For each file, the number of samples in each fold: equal parts, with the remainder given to the folds in turn."""
-    turns = _cycle_shuffled(folds, np.random.default_rng([seed, len(counts)]))  # [seed, i] is for file i
-    for count in counts:
-        rest = Counter(islice(turns, count % folds))
-        yield tuple(count // folds + rest[fold] for fold in range(folds))
-
-
-def _cycle_shuffled(folds: int, rng: np.random.Generator) -> Iterator[int]:
-    """Yield all folds in random order, then again in another order, endlessly."""
-    while True:
-        yield from map(int, rng.permutation(folds))
+def _deal_remainders(counts: Sequence[int], folds: int, seed: int) -> NDArray[np.uint8]:
+    """The samples that each fold gets of each file beyond an equal part. The folds take turns, in random orders."""
+    rng = np.random.default_rng([seed, len(counts)])  # [seed, i] is for file i
+    remainders = np.zeros((len(counts), folds), np.uint8)
+    turns: NDArray[np.int64] = np.empty(0, np.int64)
+    for file_number, count in enumerate(counts):
+        rest = count % folds
+        if len(turns) < rest:
+            turns = np.concatenate([turns, rng.permutation(folds)])
+        remainders[file_number] = np.bincount(turns[:rest], minlength=folds)
+        turns = turns[rest:]
+    return remainders

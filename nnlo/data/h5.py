@@ -154,6 +154,8 @@ class H5Data(Data):
         self._selections: dict[str, list[ArraySelection]] = {}
         self._cache_bytes: dict[str, int] = {}  # of the selections, from the oldest on
         self._metadata_bytes: dict[str, int] = {}  # of the open files, from the least recently read on
+        self._chunk_rows: dict[str, int] = {}  # of the files that this copy has described
+        self._kept_labels: Mapping[str, Arrays] = {}
         self._shared = OpenFileRegistry()
         self._pid = os.getpid()
 
@@ -264,6 +266,7 @@ class H5Data(Data):
             try:
                 selections = self._select(file, handle)
                 layout = describe_layout(handle, selections)
+                self._chunk_rows[file] = self._find_largest(file, handle).chunk_rows
                 if len(selections) == 1:
                     contents = describe_contents(file, handle, self._labels)
                     layout.missing_labels.extend([self.labels_name, contents, self._labels.name_flag])
@@ -274,6 +277,8 @@ class H5Data(Data):
     @_retried
     def chunk_rows(self, file: str) -> int:
         """The rows of a chunk of the dataset with the largest samples; 1 if that dataset has no chunks."""
+        if file in self._chunk_rows:
+            return self._chunk_rows[file]
         with self._use_layout(file) as handle:
             return self._find_largest(file, handle).chunk_rows
 
@@ -302,13 +307,33 @@ class H5Data(Data):
             start, stop, _ = slice(start, stop).indices(self.count_file(file))
         return self._convert(file, *self._read(file, [(start, sys.maxsize if stop is None else max(start, stop))]))
 
+    @_retried
+    def read_small_labels(self, file: str, most_bytes: int) -> Arrays | None:
+        """All labels of a file; None if that takes more than `most_bytes`, other files, or code of the user's."""
+        if self.whole_files or not self._selections.get(file):  # a subclass has inspected it in a way of its own
+            return None
+        with self._use_file(file) as handle:
+            arrays = [array for selection in self._select(file, handle)[1:] for array in selection.arrays]
+            nbytes = sum(array.dataset.nbytes for array in arrays)
+        if self._labels.adaptor or any(array.virtual for array in arrays) or not 0 < nbytes <= most_bytes:
+            return None
+        return self._read_sides(file, [(0, arrays[0].shape[0])], features=False)[0]
+
+    def keep_labels(self, labels: Mapping[str, Arrays]) -> None:
+        """Have `read_labels` of this copy take the labels of these files from memory, in place of any earlier ones."""
+        self._kept_labels = labels
+
     def read_labels(self, file: str, spans: Sequence[Span]) -> Arrays:
         if self.whole_files or not spans:
             return super().read_labels(file, spans)
         if self.schema and self.schema.layout.missing_labels:
             raise MissingDatasetError(file, *self.schema.layout.missing_labels)
-        low = min(start for start, _ in spans)
-        [labels] = self._read_sides(file, [(low, max(stop for _, stop in spans))], features=False)
+        if file in self._kept_labels:
+            low = 0
+            labels = copy.deepcopy(self._kept_labels[file])  # the caller may change them in place
+        else:
+            low = min(start for start, _ in spans)
+            [labels] = self._read_sides(file, [(low, max(stop for _, stop in spans))], features=False)
         return concatenate([slice_rows(labels, start - low, stop - low) for start, stop in spans])
 
     def read_spans(self, file: str, spans: Sequence[Span]) -> tuple[Arrays, Arrays]:
@@ -472,4 +497,6 @@ class H5Data(Data):
         clone._selections = {}
         clone._cache_bytes = {}
         clone._metadata_bytes = {}
+        clone._chunk_rows = {}
+        clone._kept_labels = {}
         return clone

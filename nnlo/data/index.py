@@ -6,8 +6,8 @@ import hashlib
 import os
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
-from functools import cached_property
+from dataclasses import dataclass, field
+from functools import cache, cached_property
 from itertools import accumulate, groupby
 
 import numpy as np
@@ -51,6 +51,8 @@ class SampleIndex:
 
     files: tuple[str, ...]
     ends: tuple[int, ...]
+    #: The real path of each file; empty if they have not been looked up.
+    real_paths: tuple[str, ...] = field(default=(), kw_only=True, compare=False, repr=False)
 
     @classmethod
     def of(cls, files: Sequence[str], counts: Sequence[int]) -> SampleIndex:
@@ -60,7 +62,7 @@ class SampleIndex:
     def distinct_files(self) -> tuple[tuple[int, ...], list[int]]:
         """The number of each file among the distinct ones, as a list may repeat a file, and the samples of these."""
         begins = (0, *self.ends)
-        files = [os.path.realpath(file) for file in self.files]
+        files = self.real_paths or find_real_paths(self.files)
         counts = {file: end - begin for file, begin, end in zip(files, begins, self.ends, strict=False)}
         numbers = {file: number for number, file in enumerate(counts)}
         return tuple(numbers[file] for file in files), list(counts.values())
@@ -123,6 +125,17 @@ class SampleIndex:
         """The samples [start, stop), at least one, as `data` reads them."""
         parts = [data.read_spans(file, spans) for file, spans in self.by_file(start, stop)]
         return concatenate([x for x, _ in parts]), concatenate([y for _, y in parts])
+
+
+def find_real_paths(files: Sequence[str]) -> list[str]:
+    """`os.path.realpath` of each file, with each folder looked up only once."""
+    resolve_folder = cache(os.path.realpath)
+    paths = []
+    for file in files:
+        folder, name = os.path.split(file)
+        path = os.path.normpath(os.path.join(resolve_folder(folder), name))
+        paths.append(os.path.realpath(path) if os.path.islink(path) else path)
+    return paths
 
 
 def slice_spans(spans: Sequence[Span], start: int, stop: int) -> Iterator[Span]:

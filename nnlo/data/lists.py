@@ -9,6 +9,7 @@ import unicodedata
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from hashlib import blake2b
+from itertools import chain
 from pathlib import Path
 from typing import TypeAlias
 
@@ -52,14 +53,29 @@ def read_list(path: str | Path, flag: str) -> list[str]:
     Raises:
         DataError: If there are none, a list cannot be read, or a variable is not set.
     """
+    return list(_iterate_files(path, flag))
+
+
+def find_first_file(source: FileList, flag: str) -> str:
+    """The first of `resolve_files`, without looking up the others. Raises DataError, or IndexError if there is none."""
+    if isinstance(source, (str, Path)):
+        return next(_iterate_files(source, flag))
+    return resolve_files(source, flag)[0]
+
+
+def _iterate_files(path: str | Path, flag: str) -> Iterator[str]:
     try:
         name = os.path.expanduser(path)
         parts = [name] if _exists(name) else split_paths(name) or [name]
         parts = [expand_path(part) for part in parts]
         if len(parts) == 1 and _is_list(parts[0]):
-            return _read_list_file(parts[0])
-        files = [file for part in parts for file in _find_files(part)]
-        return list(dict.fromkeys(files))
+            yield from _read_list_file(parts[0])
+            return
+        seen: set[str] = set()
+        for file in chain.from_iterable(map(_find_files, parts)):
+            if file not in seen:
+                seen.add(file)
+                yield file
     except TextError as error:
         raise DataError(f"{flag} {_shorten(path)}: {error.describe(_FIX)}") from None
     except OptionsError as error:
@@ -104,14 +120,26 @@ def find_hdf5_files(folder: str | Path) -> list[str]:
     A file named .h5 or .hdf5 counts even if it is damaged, so that it is reported and not left out. So do netCDF3
     files if there are no others; otherwise they are left out with a warning.
     """
-    paths = [os.path.join(folder, name) for name in _list_folder(folder) if not name.startswith(".")]
-    paths = [path for path in paths if not os.path.isdir(path)]
-    files = [path for path in paths if path.lower().endswith(_HDF5_SUFFIXES) or _is_hdf5(path)]
-    netcdf3 = list(filter(is_netcdf3, sorted(set(paths) - set(files))))
-    if files and netcdf3:
+    return list(_iterate_folder(folder))
+
+
+def _iterate_folder(folder: str | Path) -> Iterator[str]:
+    has_hdf5 = False
+    netcdf3 = []
+    for name in _list_folder(folder):
+        path = os.path.join(folder, name)
+        if name.startswith(".") or os.path.isdir(path):
+            continue
+        if path.lower().endswith(_HDF5_SUFFIXES) or _is_hdf5(path):
+            has_hdf5 = True
+            yield path
+        elif is_netcdf3(path):
+            netcdf3.append(path)
+    if not has_hdf5:
+        yield from netcdf3
+    elif netcdf3:
         others = f" and {len(netcdf3) - 1} more" if netcdf3[1:] else ""
         warn_once(f"{netcdf3[0]}{others}: left out as {NETCDF3_FAULT}")
-    return files or netcdf3
 
 
 def _list_folder(folder: str | Path) -> list[str]:
@@ -126,15 +154,21 @@ def _exists(path: str | Path) -> bool:
     return stat_file(path) is not None or os.path.islink(path)
 
 
-def _find_files(name: str) -> list[str]:
+def _find_files(name: str) -> Iterator[str]:
     """The data files that a file, a folder or a glob stands for. Raises OptionsError if there are none."""
     matches = _match(name, Path())
     if not matches:
         raise OptionsError(f"no file matches {name!r}: {_FIX}")
-    files = [file for match in matches for file in (find_hdf5_files(match) if os.path.isdir(match) else [match])]
-    if not files:
-        raise OptionsError(f"no HDF5 file in {name!r}: for files in subfolders, give '{Path(name)}/**/*.h5'")
-    return files
+    files = (file for match in matches for file in (_iterate_folder(match) if os.path.isdir(match) else [match]))
+    return _require_any(files, f"no HDF5 file in {name!r}: for files in subfolders, give '{Path(name)}/**/*.h5'")
+
+
+def _require_any(files: Iterator[str], fault: str) -> Iterator[str]:
+    """The same files. Raises OptionsError with `fault` if there are none."""
+    first = next(files, None)
+    if first is None:
+        raise OptionsError(fault)
+    return chain([first], files)
 
 
 def _match(pattern: str, folder: Path) -> list[str]:
@@ -148,11 +182,9 @@ def _match(pattern: str, folder: Path) -> list[str]:
     return sorted({str(folder / name) for name in glob.glob(pattern, root_dir=folder, recursive=True)})
 
 
-def _read_list_file(path: str) -> list[str]:
-    files = [file for line in read_list_lines(path) for file in _resolve_line(line, Path(path))]
-    if not files:
-        raise OptionsError("the list is empty: write one path per line")
-    return files
+def _read_list_file(path: str) -> Iterator[str]:
+    files = (file for line in read_list_lines(path) for file in _resolve_line(line, Path(path)))
+    return _require_any(files, "the list is empty: write one path per line")
 
 
 def _resolve_line(line: str, list_path: Path) -> list[str]:
@@ -210,8 +242,14 @@ def _expand_line(line: str) -> str:
 def summarize_files(source: FileList, flag: str) -> str:
     """The number of the files and a hash of their names, sizes and ends, wherever they lie: "8 files, 3f2a9c01"."""
     files = [Path(name) for name in resolve_files(source, flag)]
-    parts = [(file.name, *(_read_ends(file) if file.is_file() else ())) for file in files]
-    return f"{len(files)} files, {blake2b(repr(parts).encode(), digest_size=4).hexdigest()}"
+    # Stored searches have the hash of the `repr` of a list, which is too large to build at once.
+    digest = blake2b(b"[", digest_size=4)
+    for number, file in enumerate(files):
+        part = (file.name, *(_read_ends(file) if file.is_file() else ()))
+        separator = ", " if number else ""
+        digest.update(f"{separator}{part!r}".encode())
+    digest.update(b"]")
+    return f"{len(files)} files, {digest.hexdigest()}"
 
 
 def _read_ends(file: Path) -> tuple[int, bytes, bytes]:
@@ -226,6 +264,20 @@ def _read_ends(file: Path) -> tuple[int, bytes, bytes]:
 def materialize(source: FileList) -> FileList:
     """`source` in a form that can be read more than once, unlike an iterator such as that of `Path.glob`."""
     return list(source) if isinstance(source, Iterator) else source
+
+
+def expand_source(source: FileList, flag: str) -> list[str]:
+    """The names in `source` and in its list file, with this process's variables. No listed file is looked up.
+
+    Processes with the same result, file system and current folder get the same files from `resolve_files`.
+    """
+    if not isinstance(source, (str, Path)):
+        return resolve_files(source, flag)
+    names = [os.path.expandvars(os.path.expanduser(source))]
+    with suppress(TextError):  # which `resolve_files` reports
+        if is_file(names[0]) and _is_list(names[0]):
+            names += map(os.path.expandvars, read_list_lines(names[0]))
+    return [os.path.expanduser("~"), *names]
 
 
 def resolve_files(source: FileList, flag: str) -> list[str]:

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import accumulate, pairwise
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from nnlo.data.base import Data, Span
-from nnlo.data.fold import Fold
+from nnlo.data.fold import Folds
 from nnlo.data.index import SampleIndex
 from nnlo.data.scheduler import even_share
 from nnlo.errors import DataError, OptionsError
@@ -40,7 +41,8 @@ class SampleSubset(SampleIndex):
     def within(cls, whole: SampleIndex, chosen: Sequence[Sequence[Span]]) -> SampleSubset:
         """The samples in the spans `chosen`, which are given for each file, in order."""
         counts = (sum(high - low for low, high in spans) for spans in chosen)
-        return cls(whole.files, tuple(accumulate(counts)), whole, tuple(tuple(spans) for spans in chosen))
+        by_file = tuple(tuple(spans) for spans in chosen)
+        return cls(whole.files, tuple(accumulate(counts)), whole, by_file, real_paths=whole.real_paths)
 
     @classmethod
     def where(cls, whole: SampleIndex, mask: NDArray[np.bool_]) -> SampleSubset:
@@ -48,17 +50,49 @@ class SampleSubset(SampleIndex):
         return cls.within(whole, [_true_runs(mask[begin:end]) for begin, end in pairwise((0, *whole.ends))])
 
     def spans(self, file_number: int) -> list[Span]:
-        chosen = [(low, high) for low, high in self.chosen[file_number] if low < high]
-        if type(self.whole) is SampleIndex:
-            return chosen
-        return [span for low, high in chosen for span in self.whole.span_table(file_number).between(low, high)]
+        return _find_rows(self.whole, file_number, self.chosen[file_number])
+
+
+@dataclass(frozen=True)
+class _RestrictedSplit(SampleIndex):
+    """The samples of `whole` at the positions that `subset` has as its rows."""
+
+    whole: SampleIndex
+    subset: SampleIndex
+
+    def spans(self, file_number: int) -> list[Span]:
+        return _find_rows(self.whole, file_number, self.subset.spans(file_number))
+
+
+def _find_rows(whole: SampleIndex, file_number: int, positions: Sequence[Span]) -> list[Span]:
+    """The rows of a file that lie at these positions among the samples that `whole` has of it."""
+    chosen = [(low, high) for low, high in positions if low < high]
+    if type(whole) is SampleIndex:
+        return chosen
+    return [span for low, high in chosen for span in whole.span_table(file_number).between(low, high)]
+
+
+class _LazyParts(Sequence[SampleIndex]):
+    """The parts of all workers, each of which is made on access: together they would grow with files times workers."""
+
+    def __init__(self, workers: int, make_part: Callable[[int], SampleIndex]) -> None:
+        self._workers = range(workers)
+        self._make_part = make_part
+
+    def __len__(self) -> int:
+        return len(self._workers)
+
+    def __getitem__(self, key: int | slice) -> Any:
+        if isinstance(key, slice):
+            return list(map(self._make_part, self._workers[key]))
+        return self._make_part(self._workers[key])
 
 
 def restrict_split(whole: SampleIndex, subset: SampleIndex) -> SampleIndex:
     """Apply a split of `whole` to the samples that `whole` has, which may be only some of its files' rows."""
     if type(whole) is SampleIndex:
         return subset
-    return SampleSubset.within(whole, [subset.spans(file_number) for file_number in range(len(whole.files))])
+    return _RestrictedSplit(whole.files, subset.ends, whole, subset, real_paths=whole.real_paths)
 
 
 def _true_runs(mask: NDArray[np.bool_]) -> list[Span]:
@@ -67,9 +101,9 @@ def _true_runs(mask: NDArray[np.bool_]) -> list[Span]:
     return list(zip(edges[::2].tolist(), edges[1::2].tolist(), strict=True))
 
 
-def read_classes(data: Data, index: SampleIndex, flag: str) -> Classes:
-    """The class of every sample, from integer or one-hot labels. Raises DataError, naming `flag`, for other labels."""
-    files = index.by_file(0, index.samples)
+def read_classes(data: Data, index: SampleIndex, flag: str, samples: Span | None = None) -> Classes:
+    """The class of all or some `samples`, from integer or one-hot labels. Raises DataError, naming `flag`, if not."""
+    files = index.by_file(*(samples or (0, index.samples)))
     per_file = [
         labels_to_classes(data.read_labels(file, spans), file, flag, data.ignore_label) for file, spans in files
     ]
@@ -102,9 +136,14 @@ def parse_classes(text: str) -> list[int]:
     return sorted(classes)
 
 
-def select_classes(data: Data, index: SampleIndex, text: str) -> SampleIndex:
-    """The samples of the classes that `text` names, such as "0-4,7". Raises DataError if there are none."""
-    subset = SampleSubset.where(index, np.isin(read_classes(data, index, f"--classes {text}"), parse_classes(text)))
+def select_classes(data: Data, index: SampleIndex, text: str, classes: Classes | None = None) -> SampleIndex:
+    """The samples of the classes that `text` names, such as "0-4,7". Raises DataError if there are none.
+
+    The `classes` of the samples are read unless they are given.
+    """
+    if classes is None:
+        classes = read_classes(data, index, f"--classes {text}")
+    subset = SampleSubset.where(index, np.isin(classes, parse_classes(text)))
     if not subset.samples:
         raise DataError(f"--classes {text}: none of {index.samples} samples is in these classes: name other classes")
     return subset
@@ -134,30 +173,45 @@ class DataSplit:
     def __str__(self) -> str:
         return f"{self.name}:alpha={self.alpha:g}" if self.name == "dirichlet" else self.name
 
-    def parts(self, data: Data, index: SampleIndex, workers: int, seed: int) -> list[SampleIndex]:
-        """The samples of each worker. Raises DataError if one would have none."""
-        return SPLITS[self.name](self, data, index, workers, seed)
+    @property
+    def needs_classes(self) -> bool:
+        """Whether the parts depend on the labels."""
+        return self.name in ("label", "dirichlet")
+
+    def parts(
+        self, data: Data, index: SampleIndex, workers: int, seed: int, classes: Classes | None = None
+    ) -> Sequence[SampleIndex]:
+        """The samples of each worker; reads `classes` unless they are given. Raises DataError if a part is empty."""
+        if classes is None:
+            classes = read_classes(data, index, f"--data-split {self}") if self.needs_classes else np.empty(0, np.int64)
+        return SPLITS[self.name](self, data, index, workers, seed, classes)
 
 
-_SplitFunction = Callable[[DataSplit, Data, SampleIndex, int, int], list[SampleIndex]]
+_SplitFunction = Callable[[DataSplit, Data, SampleIndex, int, int, Classes], Sequence[SampleIndex]]
 SPLITS: Registry[_SplitFunction] = Registry("data split")
 
 
-def _split_evenly(split: DataSplit, data: Data, index: SampleIndex, workers: int, seed: int) -> list[SampleIndex]:
+def _split_evenly(
+    split: DataSplit, data: Data, index: SampleIndex, workers: int, seed: int, classes: Classes
+) -> Sequence[SampleIndex]:
     """Parts that differ by at most one sample, each spread over every file (see `nnlo.data.fold`)."""
     if workers == 1:
         return [index]
-    return [restrict_split(index, Fold(number, workers).split(index, seed)[1]) for number in range(workers)]
+    folds = Folds(index, workers, seed)
+    return _LazyParts(workers, lambda worker: restrict_split(index, folds.make_set(worker, validates=True)))
 
 
-def _share_all(split: DataSplit, data: Data, index: SampleIndex, workers: int, seed: int) -> list[SampleIndex]:
+def _share_all(
+    split: DataSplit, data: Data, index: SampleIndex, workers: int, seed: int, classes: Classes
+) -> Sequence[SampleIndex]:
     """Every worker has all samples."""
     return [index] * workers
 
 
-def _split_by_label(split: DataSplit, data: Data, index: SampleIndex, workers: int, seed: int) -> list[SampleIndex]:
+def _split_by_label(
+    split: DataSplit, data: Data, index: SampleIndex, workers: int, seed: int, classes: Classes
+) -> Sequence[SampleIndex]:
     """Whole classes, spread as evenly as possible; with more workers than classes, several workers share a class."""
-    classes = read_classes(data, index, f"--data-split {split}")
     is_ignored = np.asarray(classes == data.ignore_label)
     present = np.unique(classes[~is_ignored])
     owner = np.empty(len(classes), dtype=np.int64)
@@ -175,9 +229,10 @@ def _split_by_label(split: DataSplit, data: Data, index: SampleIndex, workers: i
     return _parts_by_owner(index, owner, workers, split)
 
 
-def _split_by_dirichlet(split: DataSplit, data: Data, index: SampleIndex, workers: int, seed: int) -> list[SampleIndex]:
+def _split_by_dirichlet(
+    split: DataSplit, data: Data, index: SampleIndex, workers: int, seed: int, classes: Classes
+) -> Sequence[SampleIndex]:
     """Divide each class in proportions from a symmetric Dirichlet distribution (Hsu et al. 2019, arXiv 1909.06335)."""
-    classes = read_classes(data, index, f"--data-split {split}")
     rng = np.random.default_rng(seed)
     owner = np.empty(len(classes), dtype=np.int64)
     for _ in range(_MAX_DRAWS):

@@ -67,6 +67,6 @@ def split_index(index: SampleIndex, fraction: float, seed: int) -> tuple[SplitSe
     sizes = tuple(parts[number] for number in numbers)
     ends = [tuple(accumulate(file_sizes[side] for file_sizes in sizes)) for side in (0, 1)]
     return (
-        SplitSet(index.files, ends[0], sizes, numbers, seed, validates=False),
-        SplitSet(index.files, ends[1], sizes, numbers, seed, validates=True),
+        SplitSet(index.files, ends[0], sizes, numbers, seed, validates=False, real_paths=index.real_paths),
+        SplitSet(index.files, ends[1], sizes, numbers, seed, validates=True, real_paths=index.real_paths),
     )

@@ -8,17 +8,20 @@ from contextlib import contextmanager
 from nnlo.errors import DataError
 from nnlo.io_errors import stat_file
 
+#: The size and the modification time of a file, as plain JSON; None if there is no such file.
+Stamp = list[int] | None
+
 
 class FileStamps:
     """The sizes and modification times that files had when they were inspected, on this host."""
 
     def __init__(self) -> None:
-        self._stamps: dict[str, dict[str, tuple[int, int] | None]] = {}
+        self._stamps: dict[str, dict[str, Stamp]] = {}
 
-    def add(self, file: str, sources: Sequence[str] = ()) -> None:
-        """Remember the state of a file, and of the other files that hold its samples."""
+    def add(self, file: str, sources: Sequence[str] = (), known: Mapping[str, Stamp] | None = None) -> None:
+        """Remember the state of a file, and of the other files that hold its samples; `known` saves look-ups."""
         stamps = self._stamps.setdefault(file, {})  # its training and validation sets may have different sources
-        stamps.update({path: _read_stamp(path) for path in (file, *sources)})
+        stamps.update({path: known[path] if known else read_stamp(path) for path in (file, *sources)})
 
     @contextmanager
     def guard(self, file: str, sources: Sequence[str] | None = None) -> Iterator[None]:
@@ -35,9 +38,9 @@ class FileStamps:
         yield
         self._check(file, stamps)
 
-    def _check(self, file: str, stamps: Mapping[str, tuple[int, int] | None]) -> None:
+    def _check(self, file: str, stamps: Mapping[str, Stamp]) -> None:
         for path, before in stamps.items():
-            now = _read_stamp(path)
+            now = read_stamp(path)
             if before is None or now == before:
                 continue
             if now is None and path == file:  # if it is open, it is intact; if not, opening it fails
@@ -51,6 +54,7 @@ class FileStamps:
             )
 
 
-def _read_stamp(path: str) -> tuple[int, int] | None:
+def read_stamp(path: str) -> Stamp:
+    """Look up a file. Raises FileSystemError."""
     status = stat_file(path)  # a user's class may read something other than a file
-    return None if status is None else (status.st_size, status.st_mtime_ns)
+    return None if status is None else [status.st_size, status.st_mtime_ns]

@@ -20,22 +20,26 @@ from nnlo.comm.base import Transport
 from nnlo.comm.virtual.local import LocalTransport
 from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.data.arrays.names import check_names
-from nnlo.data.base import Data, are_empty_labels, count_batch, split_batch
+from nnlo.data.base import Arrays, Data, are_empty_labels, count_batch, split_batch
 from nnlo.data.cut import Shares, choose_probe_rows
 from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.datasets.layout import BatchLayout
 from nnlo.data.datasets.reading import Collations, PartKeys, Reading, has_getitems
 from nnlo.data.datasets.samplers import digest_batches
 from nnlo.data.datasets.wrappers import DatasetData, rows_of
+from nnlo.data.h5 import H5Data
+from nnlo.data.hdf5.limits import OPEN_FILES
 from nnlo.data.hdf5.missing import OTHER_LAYOUTS, SCATTERED_SAMPLES, MissingDatasetError, common_missing_error
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import Batch, adopt_batch, join_sides, take_samples
 from nnlo.data.plan import ProbeBatch
 from nnlo.data.schema import FileLayout, Schema, describe_repeated_source
 from nnlo.errors import DataError, FileSystemError, OptionsError
-from nnlo.io_errors import report_io_error, suppress_unless_io_error
+from nnlo.io_errors import report_io_error, suppress_bad_file, suppress_unless_io_error
 from nnlo.logs import LOG
+from nnlo.manager.order.file_lookup import look_up_files
 from nnlo.manager.setup.file_consistency import check_same_files
+from nnlo.manager.sharing import all_gather_tensors
 from nnlo.model import user_code
 from nnlo.tensors.structure import Inputs
 from nnlo.text.formatting import pluralize
@@ -49,6 +53,9 @@ _NAMED_FILES = 10
 SAMPLE_ROWS = 2
 #: How often samples that differ between ranks are read again, to tell whether they differ on one rank too.
 _REREADS = 8
+#: The labels of a list with more files than this are read during the inspection, up to these bytes in all.
+_FEW_FILES = 16
+_KEPT_LABEL_BYTES = 32 << 20
 
 
 @dataclass
@@ -61,6 +68,7 @@ class FileSummary:
         layout: What else the file says about its samples.
         fault: Why the file cannot be used; empty if it can.
         absent: For a missing dataset or column, what `common_missing_error` needs.
+        real_path: Its real path on this host.
     """
 
     samples: int = 0
@@ -68,6 +76,7 @@ class FileSummary:
     layout: FileLayout = field(default_factory=FileLayout)
     fault: str = ""
     absent: Sequence[str] = ()
+    real_path: str = ""
 
 
 async def read_on_all(transport: Transport, read: Callable[[], T]) -> T:
@@ -95,9 +104,11 @@ def reads_with_rank_zero(transport: Transport) -> bool:
 
 
 async def count_files(
-    transport: Transport, data: Data, files: Sequence[str], flag: str, warns: bool = True
+    transport: Transport, data: Data, files: Sequence[str], flag: str, warns: bool = True, keeps_labels: bool = False
 ) -> SampleIndex:
     """Inspect the files of a list, and count their samples. With `warns`, warn of rows that were never written.
+
+    `keeps_labels` is as for `inspect_files`.
 
     Returns:
         The index of their samples.
@@ -105,7 +116,7 @@ async def count_files(
     Raises:
         DataError: On every rank, naming the bad files.
     """
-    summaries = await inspect_files(transport, data, files, flag)
+    summaries = await inspect_files(transport, data, files, flag, keeps_labels)
     if files and (wrong := common_missing_error(files, [summary.absent for summary in summaries], flag)):
         await raise_on_all(transport, wrong)
     if any(summary.fault for summary in summaries):
@@ -124,10 +135,13 @@ async def count_files(
     if warns and transport.rank == 0 and data.schema:
         named = [(file, each.layout.names) for file, each in zip(files, summaries, strict=True) if each.samples]
         check_names(named, data.schema.names, data.schema.named_file)
-    return SampleIndex.of(files, [summary.samples for summary in summaries])
+    index = SampleIndex.of(files, [summary.samples for summary in summaries])
+    return replace(index, real_paths=tuple(summary.real_path for summary in summaries))
 
 
-async def inspect_files(transport: Transport, data: Data, files: Sequence[str], flag: str) -> list[FileSummary]:
+async def inspect_files(
+    transport: Transport, data: Data, files: Sequence[str], flag: str, keeps_labels: bool = False
+) -> list[FileSummary]:
     """Inspect the files of a list on all ranks, compare them, and set `data.schema` to what they have in common.
 
     Args:
@@ -135,6 +149,7 @@ async def inspect_files(transport: Transport, data: Data, files: Sequence[str], 
         data: Reads the files. If it has a schema already, the files must match that as well.
         files: The list.
         flag: The flag that gave the list.
+        keeps_labels: Whether `data` keeps the labels of many small HDF5 files, so that no rank opens them again.
 
     Returns:
         A summary of each file; one that differs from those before it has a fault. Empty files are not compared.
@@ -144,7 +159,15 @@ async def inspect_files(transport: Transport, data: Data, files: Sequence[str], 
     """
     await check_same_files(transport, files, flag)
     own_files = files[transport.rank :: transport.size]
-    shares = await run_and_gather(transport, lambda: [asdict(_inspect(data, file)) for file in own_files])
+    label_bytes = _KEPT_LABEL_BYTES // len(files) if keeps_labels and len(files) > _FEW_FILES else 0
+    own_summaries, labels = await run_on_all(transport, partial(_inspect_share, data, own_files, label_bytes))
+    shares = await all_gather_object(transport, list(map(asdict, own_summaries)))
+    if label_bytes and isinstance(data, H5Data):
+        by_rank = await all_gather_tensors(transport, labels)
+        labels = [by_rank[number % transport.size][number // transport.size] for number in range(len(files))]
+        data.keep_labels({file: values for file, values in zip(files, labels, strict=True) if values is not None})
+    sources = [source for share in shares for each in share for source in each["layout"]["sources"]]
+    stamps, real_paths = await look_up_files(transport, list(dict.fromkeys([*files, *sources])))
     has_labels = any(each["samples"] and not each["layout"]["missing_labels"] for share in shares for each in share)
     has_labels |= data.schema is not None and not data.schema.layout.missing_labels
     summaries = []
@@ -161,23 +184,42 @@ async def inspect_files(transport: Transport, data: Data, files: Sequence[str], 
             except DataError as error:
                 summary.fault = str(error)
             else:
-                data.schema.stamps.add(file, summary.layout.sources)
+                data.schema.stamps.add(file, summary.layout.sources, stamps)
+        summary.real_path = real_paths[file]
         summaries.append(summary)
     return summaries
 
 
-def _inspect(data: Data, file: str) -> FileSummary:
+def _inspect_share(data: Data, files: Sequence[str], label_bytes: int) -> tuple[list[FileSummary], list[Arrays | None]]:
+    """The summary of each file, and its labels if they take at most `label_bytes`."""
+    summaries = []
+    all_labels = []
+    for file in files:
+        summary, labels = _inspect(data, file, label_bytes)
+        summaries.append(summary)
+        all_labels.append(labels)
+        if isinstance(data, H5Data) and len(files) > OPEN_FILES:  # h5py closes a file slowly while many are open
+            data.drop_handles()
+    return summaries, all_labels
+
+
+def _inspect(data: Data, file: str, label_bytes: int) -> tuple[FileSummary, Arrays | None]:
     try:
         with report_io_error(file):
-            return FileSummary(*data.inspect_file(file), data.describe_file(file))
+            samples, form = data.inspect_file(file)
+            labels = None
+            if label_bytes and isinstance(data, H5Data):
+                with suppress_bad_file(file):  # the rank that needs these labels reports it
+                    labels = data.read_small_labels(file, label_bytes)
+            return FileSummary(samples, form, data.describe_file(file)), labels
     except FileSystemError:
         raise
     except MissingDatasetError as error:
-        return _summarize_missing(error)
+        return _summarize_missing(error), None
     except DataError as error:
-        return FileSummary(fault=str(error))
+        return FileSummary(fault=str(error)), None
     except OSError as error:
-        return FileSummary(fault=f"{file}: {error.strerror or error}")
+        return FileSummary(fault=f"{file}: {error.strerror or error}"), None
 
 
 def _summarize_missing(error: MissingDatasetError) -> FileSummary:

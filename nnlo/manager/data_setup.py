@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 
@@ -24,7 +25,7 @@ from nnlo.data.loader import IndexedLoader, RowsLoader, mix_seed
 from nnlo.data.order.balance import has_simple_labels, label_skew, read_label_groups
 from nnlo.data.order.label_sample import LabelSample
 from nnlo.data.order.shuffle import SequentialOrder, WindowShuffle, count_training_batches
-from nnlo.data.partition import DataSplit, SampleSubset, restrict_split, select_classes
+from nnlo.data.partition import Classes, DataSplit, SampleSubset, restrict_split
 from nnlo.data.plan import BatchRange, FileSource, ProbeBatch, TrainingDataPlan
 from nnlo.data.scheduler import BatchLocator, even_share
 from nnlo.data.split import split_index
@@ -40,7 +41,13 @@ from nnlo.manager.data_probe import (
     read_on_all,
     require_pairs_for_teams,
 )
-from nnlo.manager.order.file_samples import read_first_unit, share_first_rows, share_labels
+from nnlo.manager.order.file_samples import (
+    read_first_unit,
+    select_classes_on_all,
+    share_classes,
+    share_first_rows,
+    share_labels,
+)
 from nnlo.manager.setup.generator_setup import plan_generator
 from nnlo.model import user_code
 from nnlo.storage.checkpoint.store import CheckpointStore
@@ -103,14 +110,14 @@ async def index_training_data(
         index = await count_dataset(transport, data, "--train-data")
     else:
         try:
-            index = await count_files(transport, data, job.train_files, "--train-data", warns)
+            index = await count_files(transport, data, job.train_files, "--train-data", warns, keeps_labels=True)
         except DataError as error:
             source = job.config.checkpoints.source
             if type(error) is DataError and source and CheckpointStore(source).list_names():
                 error.args = (f"{error}; a resumed run needs all its samples, so put an intact copy in a file's place",)
             raise
     if job.config.data_loading.classes is not None and index.samples:
-        index = await read_on_all(transport, partial(select_classes, data, index, job.config.data_loading.classes))
+        index = await select_classes_on_all(transport, data, index, job.config.data_loading.classes)
     held_out = None
     if job.config.train_split is not None:
         shares = await run_on_all(transport, partial(_split_samples, job, index))
@@ -269,7 +276,10 @@ async def _plan_files(transport: Transport, job: Job, data: Data) -> TrainingDat
     capacity = job.config.data.shuffle_buffer or count_buffer_capacity(data, index, sample)
     buffer = job.config.data.shuffle_buffer or _round_to_batches(capacity, data.batch_size)
     node = job.topology.nodes[transport.rank]
-    parts = await run_on_all(transport, partial(_partition_samples, job, data, index))
+    classes = None
+    if job.data_split and job.data_split.needs_classes:
+        classes = await share_classes(transport, data, index, f"--data-split {job.data_split}")
+    parts = await run_on_all(transport, partial(_partition_samples, job, data, index, classes))
     own_index = parts[data.worker] if parts else index
     seed = derive_seed(job.seed, SeedPurpose.SHUFFLE, data.worker if parts else 0)
     drop_last = job.config.data.drop_last
@@ -332,7 +342,9 @@ def _warn_of_uneven_split(job: Job, data: Data, counted: LabelSample | None, *pa
         )
 
 
-def _partition_samples(job: Job, data: Data, index: SampleIndex) -> list[SampleIndex]:
+def _partition_samples(
+    job: Job, data: Data, index: SampleIndex, classes: Classes | None = None
+) -> Sequence[SampleIndex]:
     """Each worker's own samples; empty if all share one pool of batches. Raises DataError.
 
     Nodes of a graph always have samples of their own; with `--data-split shared`, each of them has all.
@@ -342,7 +354,7 @@ def _partition_samples(job: Job, data: Data, index: SampleIndex) -> list[SampleI
     split = job.data_split or DataSplit(default_split)
     if split.name == "shared" and not on_graph:
         return []
-    return split.parts(data, index, job.topology.workers, derive_seed(job.split_seed, SeedPurpose.PARTS))
+    return split.parts(data, index, job.topology.workers, derive_seed(job.split_seed, SeedPurpose.PARTS), classes)
 
 
 def _measured_batches(node: Node, data: Data, index: SampleIndex, buffer: int, whole: bool) -> BatchRange:

@@ -18,14 +18,16 @@ from nnlo.comm.base import Transport, World
 from nnlo.comm.virtual.local import LocalWorld
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data.datasets.batches import PyDatasetData
-from nnlo.data.lists import FileList, resolve_files
-from nnlo.errors import DataError, OptionsError
+from nnlo.data.h5 import H5Data
+from nnlo.data.lists import FileList
+from nnlo.errors import OptionsError
 from nnlo.logs import LOG, announce, announce_if_slow
 from nnlo.manager.check_data import check_job_data
 from nnlo.manager.data_cache import CachedFiles
 from nnlo.manager.devices import DeviceAssignment, log_assignment, options_for_algorithm, take_devices
 from nnlo.manager.evaluation.run import Evaluator
 from nnlo.manager.evaluation.worker import measure_worker
+from nnlo.manager.order.file_lookup import share_file_list
 from nnlo.manager.order.sample_order import choose_order
 from nnlo.manager.outputs import prepare_exports, record_late_warnings
 from nnlo.manager.preflight import prepare_rank
@@ -124,7 +126,7 @@ class Session:
         self, transport: Transport, exports: Mapping[str, Path], is_shared: bool, restores_model: bool = False
     ) -> dict[str, float] | None:
         """Go through the validation data once, and write `exports`; returns loss and metrics on rank 0."""
-        job = await run_on_all(transport, partial(self._job_with_files, transport.rank == 0))
+        job = await self._find_files(transport, transport.rank == 0)
         model = self.state.model
         return await Evaluator(
             self.world, transport, job, model, exports, is_shared, restores_model, self.signals
@@ -132,7 +134,7 @@ class Session:
 
     async def check_data(self, transport: Transport) -> list[str]:
         """Check all files; returns the lines of the report."""
-        job = await run_on_all(transport, self._job_with_files)
+        job = await self._find_files(transport)
         with CachedFiles(job) as cache, redirect_default_device("cpu"):
             return await check_job_data(transport, await cache.copy_files(transport), job)
 
@@ -148,7 +150,7 @@ class Session:
         workers = [node.rank for node in self.job.topology.nodes if node.worker]
         options = options_for_algorithm(self.job.config.devices, self.job.algorithm, warns=transport.rank == 0)
         assignment = await take_devices(self.world, transport, options, workers, validators=[0])
-        job = await run_on_all(transport, partial(self._job_with_files, transport.rank == 0))
+        job = await self._find_files(transport, transport.rank == 0)
         with CachedFiles(job) as cache, ExitStack() as loan:
             if transport.rank in (0, *workers) and not job.loop:
                 loan.enter_context(redirect_default_device(assignment.devices[transport.rank]))
@@ -171,6 +173,8 @@ class Session:
             with report_if_slow("choosing the order of the samples"):
                 context = await choose_order(transport, job, context, loan)
                 context = await prepare_sizes(transport, job, context)
+            if (source := context.train_data.source) and isinstance(source.data, H5Data):
+                source.data.keep_labels({})  # only the set-up needs them
             with report_if_slow("trying the formats of --export"):
                 exports = await run_on_rank_zero(
                     transport, partial(prepare_exports, self.reporting.files, job, context)
@@ -244,15 +248,10 @@ class Session:
         if transport.rank == 0:
             self.state.warnings.extend(text for texts in gathered for text in texts)
 
-    def _job_with_files(self, needs_val_files: bool = True) -> Job:
-        """The job with the files that this rank finds in the file lists."""
-        train_files = resolve_files(self.train_list, "--train-data")
-        try:
-            val_files = resolve_files(self.val_list, self.job.config.scored_set.flag)
-        except DataError:
-            if needs_val_files:
-                raise
-            val_files = [str(self.val_list)]  # no list that rank 0 has, which then validates alone
+    async def _find_files(self, transport: Transport, needs_val_files: bool = True) -> Job:
+        """The job with the files that this rank's host finds in the file lists."""
+        train_files = await share_file_list(transport, self.train_list, "--train-data")
+        val_files = await share_file_list(transport, self.val_list, self.job.config.scored_set.flag, needs_val_files)
         return replace(self.job, train_files=train_files, val_files=val_files)
 
     def _check_output_files(self) -> None:

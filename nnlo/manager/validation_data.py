@@ -33,6 +33,7 @@ from nnlo.manager.data_setup import (
     require_full_batch,
     require_samples,
 )
+from nnlo.manager.order.file_samples import select_classes_on_all
 from nnlo.manager.setup.generator_setup import plan_generator_validation
 from nnlo.released.val_batches import enlarge_val_batch
 from nnlo.runtime.rng import has_random_draws
@@ -140,7 +141,7 @@ async def _plan_validation_files(
         data.adopt_schema(train_sample.schema)
     index = held_out or await count_files(transport, data, job.val_files, flag)
     if job.config.data_loading.classes is not None and held_out is None and index.samples:
-        index = await run_on_all(transport, partial(select_classes, data, index, job.config.data_loading.classes))
+        index = await select_classes_on_all(transport, data, index, job.config.data_loading.classes)
     sample = await run_on_all(transport, partial(_read_validation_sample, data, index, flag))
     batch = data.batch_size
     if job.enlarges_val_batches and job.config.data.val_batch is None:

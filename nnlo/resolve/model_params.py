@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from nnlo.data.hdf5.files import find_member, open_file
-from nnlo.data.lists import resolve_files
+from nnlo.data.lists import find_first_file
 from nnlo.io_errors import retry_io, suppress_bad_file
 from nnlo.model import user_code
 from nnlo.model.spec import ModelSpec
@@ -39,6 +39,6 @@ def read_model_params(
                 return dict(get_params(features, labels))
 
     with suppress_bad_file("--train-data"), suppress(IndexError):
-        first = resolve_files(files, "--train-data")[0]
+        first = find_first_file(files, "--train-data")
         return retry_io(first, lambda: read(first))
     return {}

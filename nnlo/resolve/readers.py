@@ -26,7 +26,7 @@ from nnlo.data import Data, H5Data, names_files
 from nnlo.data.cache import CacheSettings
 from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.datasets.wrappers import DatasetData, IterableData
-from nnlo.data.lists import FileList, resolve_files
+from nnlo.data.lists import FileList, find_first_file, resolve_files
 from nnlo.data.sources import list_own_files
 from nnlo.errors import DataError, NnloError
 from nnlo.io_errors import raise_if_io_error, suppress_unless_io_error
@@ -213,7 +213,7 @@ def find_prediction_reader(source: ModelSpec, files: FileList, seed: int, warns:
 def find_shared_datasets(train: H5Data, val: H5Data, files: FileList) -> list[str]:
     """Those of `NAME_OPTIONS` for which both readers take the same rows from the first of `files`."""
     with suppress(DataError, IndexError):  # the training reports a missing or bad file
-        file = resolve_files(files, "--train-data")[0]
+        file = find_first_file(files, "--train-data")
         places = zip(NAME_OPTIONS, train.locate_datasets(file), val.locate_datasets(file), strict=False)
         return [name for name, train_place, val_place in places if train_place == val_place]
     return []

@@ -25,6 +25,9 @@ TABLE_BYTES = 8 << 20
 #: The most bytes that are read in one piece to pick several spans from chunks that lie side by side.
 _MOST_AT_ONCE = 512 << 20
 _SUGGESTED_CHUNK = 256 << 10
+#: More spans than this are read with their gaps if there is one in so many bytes, which take less time than a call.
+_FEW_SPANS = 64
+_DENSE_SPAN_BYTES = 4096
 
 
 @dataclass(frozen=True)
@@ -123,7 +126,7 @@ class StoredArray:
 
         offset = 0
         with guard_shared_buffer(self.dataset):
-            for group in _group_by_chunk(spans, self.rows_at_once):
+            for group in _group_by_chunk(spans, self._count_rows_per_read(spans)):
                 begin = group[0][0]
                 part = target[offset : offset + sum(stop - start for start, stop in group)]
                 if len(part) == group[-1][1] - begin:
@@ -134,6 +137,15 @@ class StoredArray:
                     np.concatenate([slab[start - begin : stop - begin] for start, stop in group], out=part)
                 offset += len(part)
 
+    def _count_rows_per_read(self, spans: Sequence[Span]) -> int:
+        """`rows_at_once`, or more for many short spans that lie close together, such as those of some classes."""
+        if self.rows_at_once > 1 or len(spans) <= _FEW_SPANS:
+            return self.rows_at_once
+        rows = max(spans)[1] - min(spans)[0]
+        if rows * self.row_bytes > len(spans) * _DENSE_SPAN_BYTES:
+            return 1
+        return max(1, CACHED_CHUNK // max(1, self.row_bytes))
+
     def _split(self, spans: Sequence[Span]) -> Iterator[Span]:
         """The spans, cut at boundaries of chunks into pieces of about TABLE_BYTES."""
         return _cut_spans(spans, max(1, TABLE_BYTES // max(1, self.row_bytes * self.chunk_rows)) * self.chunk_rows)
@@ -142,8 +154,12 @@ class StoredArray:
 def _cut_spans(spans: Sequence[Span], step: int) -> Iterator[Span]:
     """The spans, cut at the multiples of `step`."""
     for start, stop in spans:
-        cuts = range((start // step + 1) * step, stop, step)
-        yield from zip((start, *cuts), (*cuts, stop), strict=True)
+        cut = (start // step + 1) * step
+        if stop <= cut:
+            yield start, stop
+        else:
+            cuts = range(cut, stop, step)
+            yield from zip((start, *cuts), (*cuts, stop), strict=True)
 
 
 def read_arrays(arrays: Sequence[StoredArray], spans: Sequence[Span]) -> list[Array]:
@@ -182,7 +198,7 @@ def _read_dataset(arrays: Sequence[StoredArray], spans: Sequence[Span]) -> list[
             source = source.fields(list(dict.fromkeys(array.key for array in arrays)))
     order = _axis_order(first.dataset, first.axis)
     parts: list[list[Array]] = [[] for _ in arrays]
-    for group in _group_by_chunk(spans, first.rows_at_once):
+    for group in _group_by_chunk(spans, first._count_rows_per_read(spans)):
         begin = group[0][0]
         whole = slice(begin, group[-1][1])
         slab: Any

@@ -6,6 +6,7 @@ import fcntl
 import importlib
 import math
 import os
+import stat
 import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -25,7 +26,7 @@ from nnlo.data.hdf5.netcdf import (
     read_packing,
 )
 from nnlo.errors import DataError
-from nnlo.io_errors import find_io_error, is_file, raise_if_io_error
+from nnlo.io_errors import find_io_error, is_file, raise_if_io_error, stat_file
 from nnlo.runtime.forks import reset_in_children
 
 #: The most names listed in the error for a missing dataset.
@@ -223,13 +224,14 @@ def open_file(file: str) -> h5py.File:
     nnlo takes the log driver, which without flags reads as the default one does. A file that the script has open for
     writing is shared with the script instead, since its rows may not be on disk yet.
     """
-    if not is_file(file):
+    status = stat_file(file)
+    if status is None or not stat.S_ISREG(status.st_mode):
         raise DataError(f"{file}: {'is a folder' if os.path.isdir(file) else 'no such file'}")
     access = h5py.h5p.create(h5py.h5p.FILE_ACCESS)
     access.set_file_locking(False, ignore_when_disabled=False)
     access.set_sieve_buf_size(0)  # see `guard_shared_buffer`
     try:
-        if not _is_open_for_writing(os.stat(file)):
+        if not _is_open_for_writing(status):
             access.set_fapl_log(b"", 0, 0)
         try:
             return h5py.File(h5py.h5f.open(os.fsencode(file), h5py.h5f.ACC_RDONLY, access))

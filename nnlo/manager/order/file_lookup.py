@@ -1,0 +1,64 @@
+"""Looks up the data files once on each host. On a parallel file system, each look-up is a request to one server."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import socket
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from nnlo.comm.agreement import all_gather_object, run_and_gather, run_on_all
+from nnlo.comm.base import Transport
+from nnlo.data.index import find_real_paths
+from nnlo.data.lists import FileList, expand_source, resolve_files
+from nnlo.data.stamps import Stamp, read_stamp
+from nnlo.errors import DataError
+
+
+async def share_file_list(transport: Transport, source: FileList, flag: str, is_needed: bool = True) -> list[str]:
+    """`resolve_files` for all ranks. Raises DataError on all of them if it fails where the list `is_needed`."""
+
+    def find(function: Callable[[FileList, str], list[str]]) -> list[str]:
+        try:
+            return function(source, flag)
+        except DataError:
+            if is_needed:
+                raise
+            return [str(source)]  # no list that rank 0 has, which then validates alone
+
+    return list(await _run_once_per_host(transport, partial(find, expand_source), partial(find, resolve_files)))
+
+
+async def look_up_files(transport: Transport, paths: Sequence[str]) -> tuple[dict[str, Stamp], dict[str, str]]:
+    """The stamp and the real path of each file on this host. Every rank must call this."""
+
+    def describe() -> object:
+        # Containers of one host may have different copies at the same path.
+        return paths, [read_stamp(path) for path in paths[:1]]
+
+    def look_up() -> object:
+        return list(map(read_stamp, paths)), find_real_paths(paths)
+
+    stamps, real_paths = await _run_once_per_host(transport, describe, look_up)
+    return dict(zip(paths, stamps, strict=True)), dict(zip(paths, real_paths, strict=True))
+
+
+async def _run_once_per_host(transport: Transport, describe: Callable[[], object], work: Callable[[], Any]) -> Any:
+    """Run `work` on the first rank with this host, current folder and result of `describe`; returns its plain JSON."""
+    folder = None
+    with suppress(OSError):  # it may have been removed
+        folder = os.getcwd()
+    keys = await run_and_gather(transport, lambda: _digest([socket.gethostname(), folder, describe()]))
+    first = keys.index(keys[transport.rank])
+    result = await run_on_all(transport, work if transport.rank == first else lambda: None)
+    # Hosts with a common file system have the same result, which only one of them sends.
+    digests = await all_gather_object(transport, _digest(result))
+    sender = digests.index(digests[first])
+    return (await all_gather_object(transport, result if transport.rank == sender else None))[sender]
+
+
+def _digest(value: object) -> str:
+    return hashlib.sha256(repr(value).encode()).hexdigest()[:16]
