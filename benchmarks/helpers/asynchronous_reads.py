@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import json
 import tempfile
+from itertools import product
 from pathlib import Path
+from typing import Any
 from unittest.mock import patch
 
+import h5py
 import numpy as np
 import psutil
 from torch import nn
@@ -15,12 +18,13 @@ import nnlo
 from helpers.file_reads import KINDS, write_files
 from helpers.launch import ranks_of
 from nnlo.comm import world_comm
-from nnlo.comm.virtual import Costs, VirtualWorld
+from nnlo.comm.costs import Costs
+from nnlo.comm.virtual import VirtualWorld
+from nnlo.training.job import BUFFER_BYTES
 
 MODES = ("easgd", "gem")
-#: The features of a simulated file, and their size.
-FILE_SHAPE = (400, 3200)
-FILE_MEGABYTES = 5
+#: A simulated sample has 8 features in float32, and a label.
+TINY_BYTES = 40
 
 
 def count_passes_on_ranks(folder: Path) -> None:
@@ -30,7 +34,7 @@ def count_passes_on_ranks(folder: Path) -> None:
     samples = np.zeros((64, 2), "f4"), np.zeros(64, "i8")
     passes = {}
     for mode in MODES:
-        options = {"mode": mode, "epochs": 1, "lr": 1e-4, "verbose": False}
+        options = {"mode": mode, "epochs": 1, "verbose": False}
         nnlo.fit(nn.Linear(2, 2), samples, batch=2, **options)  # imports would count as reads
         model = nn.Sequential(nn.Flatten(), nn.Linear(np.prod(shape), 10))
         before = psutil.Process().io_counters().read_chars
@@ -41,23 +45,42 @@ def count_passes_on_ranks(folder: Path) -> None:
         print(json.dumps(passes), flush=True)
 
 
-def simulate_slow_worker(megabytes: int, workers: int, has_shares: bool) -> tuple[float, float]:
-    """The seconds and the passes of an epoch on the virtual clock, where reading takes no time."""
-    loads = []
+def simulate_epoch(megabytes: int, workers: int, mode: str, slowdown: int, has_shares: bool) -> tuple[float, float]:
+    """The passes and the seconds of an epoch on the virtual clock, where reading takes no time.
 
-    class Ones(nnlo.Data):
-        def load_data(self, file: str) -> tuple[np.ndarray, np.ndarray]:
-            loads.append(file)
-            return np.broadcast_to(np.float32(1), FILE_SHAPE), np.arange(FILE_SHAPE[0]) % 2
+    The samples are tiny, but the file, its chunks and the shuffle buffer have as many of them as with the images.
+    """
+    shape, _, batch = KINDS["images"]
+    image_bytes = 4 * int(np.prod(shape))
+    rows = megabytes * 10**6 // image_bytes
+    decoded = []
 
-    files = -(-megabytes // FILE_MEGABYTES)
-    data = Ones(50)
-    data.set_file_names([f"part{number}" for number in range(files)])
-    costs = Costs(compute=lambda peer, samples: samples * (3e-3 if peer == 1 else 1e-3))
-    world = VirtualWorld(workers + 1, costs=costs)
-    with patch("nnlo.manager.order.epoch_shares._allows_shares", return_value=has_shares):
-        history = nnlo.fit(nn.Linear(FILE_SHAPE[1], 2), data, mode="easgd", epochs=1, comm=world, verbose=False)
-    return history["epochs"][-1]["seconds"], len(loads) / files - 1  # one load counts the samples
+    class Counted(nnlo.H5Data):
+        def read_spans(self, file: str, spans: Any) -> Any:
+            decoded.extend({row // chunk_rows for span in spans for row in range(*span)})
+            return super().read_spans(file, spans)
+
+        def fill_spans(self, file: str, spans: Any, x: Any, y: Any) -> None:
+            decoded.extend({row // chunk_rows for span in spans for row in range(*span)})
+            super().fill_spans(file, spans, x, y)
+
+    costs = Costs(compute=lambda peer, samples: samples * 1e-3 * (slowdown if peer == 1 else 1))
+    with (
+        tempfile.TemporaryDirectory() as root,
+        patch("nnlo.data.buffer.KEPT_BYTES", 0),
+        patch("nnlo.manager.data_setup.BUFFER_BYTES", BUFFER_BYTES // image_bytes * TINY_BYTES),
+        patch("nnlo.manager.order.epoch_shares._allows_shares", return_value=has_shares),
+    ):
+        with h5py.File(f"{root}/tiny.h5", "w") as file:
+            chunk_rows = file.create_dataset("images", (rows, *shape), "f4", chunks=True).chunks[0]
+            del file["images"]
+            file.create_dataset("features", data=np.ones((rows, 8), "f4"), chunks=(chunk_rows, 2), compression="gzip")
+            file["labels"] = np.arange(rows) % 2
+        data = Counted(batch)
+        data.set_file_names([f"{root}/tiny.h5"])
+        world = VirtualWorld(workers + 1, costs=costs)
+        history = nnlo.fit(nn.Linear(8, 2), data, mode=mode, epochs=1, comm=world, verbose=False)
+    return len(decoded) / len(set(decoded)), history["epochs"][-1]["seconds"]
 
 
 def print_passes(script: str, megabytes: int, workers: int) -> None:
@@ -66,6 +89,6 @@ def print_passes(script: str, megabytes: int, workers: int) -> None:
         write_files(folder, megabytes)
         for mode, passes in ranks_of(script, workers + 1, folder, "--asynchronous").items():
             print(f"{mode}, {workers} workers, {megabytes} MB: {passes:.2f} passes", flush=True)
-    for name, has_shares in {"with shares": True, "as in version 0.9.0": False}.items():
-        seconds, passes = simulate_slow_worker(megabytes, workers, has_shares)
-        print(f"one worker 3 times as slow, {name}: {seconds:.2f} virtual seconds, {passes:.2f} passes", flush=True)
+    for mode, slowdown, has_shares in product(MODES, (1, 3), (True, False)):
+        passes, seconds = simulate_epoch(megabytes, workers, mode, slowdown, has_shares)
+        print(f"virtual clock, {mode}, {slowdown=}, {has_shares=}: {passes:.2f} passes, {seconds:.2f} s", flush=True)

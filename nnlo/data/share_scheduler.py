@@ -23,6 +23,10 @@ EPOCH_SHARES = "epoch_shares"
 _SPANS_PER_WINDOW = 16
 #: A takeover costs the reading of a window, so it has to save the time of training on this fraction of one.
 _LEAST_SAVING = 0.5
+#: The same if the giver has less than half of the taker's speed, and so is unlikely to catch up.
+_LEAST_SAVING_IF_SLOW = 0.125
+#: A worker holds at least this many batches, and two updates, so that it can read ahead.
+_LEAST_HELD = 4
 
 
 def count_share(batches: int, workers: int, unit: int) -> int:
@@ -63,8 +67,8 @@ class ShareScheduler(BatchScheduler):
         span = self._reserved.get(worker) or self._find_batches(worker)
         if span is None:
             return None
-        # With two updates or more, a worker gains batches to read ahead.
-        length = max(self.least, 2 * self.unit, self.window // _SPANS_PER_WINDOW)
+        missing = max(_LEAST_HELD, 2 * self.unit) - self.outstanding(worker)
+        length = max(self.least, missing, self.window // _SPANS_PER_WINDOW)
         count = min(span.count, self._round_up_to_updates(length))
         self._reserve(worker, BatchSpan(span.epoch, span.first + count, span.count - count))
         return self._add_assignment(worker, BatchSpan(span.epoch, span.first, count))
@@ -106,7 +110,8 @@ class ShareScheduler(BatchScheduler):
         """How many of the giver's reserved batches the taker should do; 0 if that would save too little."""
         reserved = self._reserved[giver].count
         ratio = self._speeds[giver] / self._speeds[taker]
-        least = _LEAST_SAVING * self.window * ratio
+        saving = _LEAST_SAVING_IF_SLOW if ratio < 0.5 else _LEAST_SAVING
+        least = saving * self.window * ratio
         most = (reserved + self.outstanding(giver)) / (1 + ratio)  # both then finish at the same time
         if min(most, reserved) < least:
             return 0

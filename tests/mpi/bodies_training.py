@@ -18,6 +18,7 @@ from nnlo import Algo, Data, H5Data
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.storage.io.strict_json import dumps
 from tests.mpi.bodies import bodies_test
+from tests.support.buffered_runs import FILES, ROWS, list_samples, train_buffered
 from tests.support.jobs import Batch, Batches, Rows, Run, cut, labelled, same_bits, train, train_here
 from tests.support.real_and_virtual import Uneven, X, Y, check_equal, network
 
@@ -244,6 +245,13 @@ def body_training_on_copies_and_a_split_is_the_same(comm: MPI.Intracomm) -> None
         assert not list((folder / "cached").iterdir())
     if made:
         made.cleanup()
+
+
+@pytest.mark.parametrize("mode", ["easgd", "gem"])
+def body_asynchronous_workers_train_on_each_buffered_sample_once(comm: MPI.Intracomm, mode: str) -> None:
+    if workers(comm) > 1:
+        batches = comm.allreduce(train_buffered(comm, mode).batches)
+        assert list_samples(batches, 0) == list(range(FILES * ROWS))
 
 
 @pytest.mark.sampled(1)

@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from nnlo.data.index import SampleIndex
 from nnlo.data.order.shuffle import WindowShuffle
 from nnlo.data.scheduler import UNBOUNDED, BatchScheduler, BatchSpan
+from nnlo.data.share_scheduler import ShareScheduler
 
 
 class Simulation:
@@ -116,6 +117,31 @@ def test_each_sample_once_an_epoch(sizes, batch, workers, losses, **options):
         for piece in shuffle.batch_pieces(epoch, k):
             samples += [(epoch, shuffle.bounds(piece.window)[0] + row) for row in piece.rows.tolist()]
     assert sorted(samples) == [(epoch, sample) for epoch in range(options["epochs"]) for sample in range(sum(sizes))]
+
+
+@given(
+    batches=st.integers(1, 80),
+    workers=st.integers(2, 5),
+    losses=st.integers(0, 4),
+    window=st.integers(1, 20),
+    unit=shapes["unit"],
+    seed=shapes["seed"],
+)
+def test_shares_give_each_batch_once_and_a_resume_changes_nothing(batches, workers, losses, window, unit, seed):
+    ranks = list(range(1, workers + 1))
+    options = {"epochs": 2, "grain": max(4, 2 * unit), "unit": unit, "synchronous": False}
+    unbroken, resumed = (Simulation([batches], ranks, losses=0, seed=seed, **options) for _ in range(2))
+    for run in (unbroken, resumed):
+        run.scheduler = ShareScheduler([batches], ranks, window=window, **options)
+        for _ in range(batches // unit):
+            run.step()
+        if run is resumed:
+            state = run.scheduler.state_dict()
+            run.scheduler = ShareScheduler([batches], ranks, window=window, **options)
+            run.scheduler.load_state_dict(state, ranks)
+        run.losses = min(losses, workers - 1)
+        assert run.run().done == [{(epoch, k) for epoch in range(2) for k in range(batches)}]
+    assert resumed.scheduler.state_dict() == unbroken.scheduler.state_dict()
 
 
 @given(pools=st.lists(st.integers(0, 12), min_size=2, max_size=4), losses=st.integers(0, 3), **shapes)
