@@ -99,3 +99,17 @@ def test_evaluate_takes_the_class_weights_of_fit_or_says_whose_labels_it_counts(
     scores = nnlo.evaluate(model, (X[60:], Y[60:]), class_weights="balanced")
     assert scores["loss"] == score_plainly("model.pt", counted)
     assert ("count the labels of `data`" in caplog.text) == (counted == "test")
+
+
+def test_a_test_set_has_its_own_sample_weights():
+    features = X[ROWS["test"]]
+    labels = Y[ROWS["test"]]
+    weights = torch.linspace(0, 2, len(labels))
+    write_h5("test.h5", x_test=features.numpy(), y_test=labels.numpy(), w_test=weights.numpy())
+    write_h5("all.h5", x_train=X.numpy(), y_train=Y.numpy(), w_train=np.ones(len(Y), "f4"))
+    names = ["--sample-weights-name", "w_train", "--test-sample-weights-name", "w_test"]
+    TrainingDriver.train([*COMMON, *TEST, "--test-data", "test.h5", *names])
+    model = build()
+    model.load_state_dict(torch.load("net_t_weights.pt"))
+    expected = (weights * F.cross_entropy(model(features), labels, reduction="none")).mean()
+    assert read("net_t_history.json")["test"]["loss"] == pytest.approx(expected.item(), rel=1e-5)
