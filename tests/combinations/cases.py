@@ -192,6 +192,8 @@ COMPANIONS = {
 _WEIGHTS = {"checkpoint": 10, "net": 10, "objective": 8, "synchronous": 10, "callback": 4, "sync_every": 4}
 _WEIGHTS |= dict.fromkeys(("n_servers", "n_masters", "n_processes", "compress", "transport", "optimizer", "batch"), 3)
 _WEIGHTS |= dict.fromkeys(("master_trains", "micro_batch", "augments", *WHOLE_BATCH), 3)
+#: These are drawn after all else, so that a new option here leaves the rest of each seed's case as it is.
+_DRAWN_LAST = ("drop_last", "min_delta", "warmup_steps", "validation_freq")
 _FOR_LATE_UPDATES = ("aggregate", "staleness", "max_staleness", "delay_compensation", "hogwild")
 _MODES = [*MODES, *["downpour"] * 6, *["allreduce"] * 4, "local", "easgd"]
 #: The ranks of the job that runs cases on real ranks.
@@ -225,11 +227,12 @@ ON_A_DEVICE.append(ON_A_DEVICE[-2] | {"net": "experts", "batch": 5, "micro_batch
 
 
 def draw(seed):
-    """A mode, a kind of data, a number of ranks and 3 to 6 options."""
+    """A mode, a kind of data, a number of ranks and 3 to 6 options, and at times some of `_DRAWN_LAST`."""
     rng = random.Random(seed)
     mode = rng.choice(_MODES)
     case = {"mode": mode, "source": rng.choice(SOURCES + ["loader"] * 2 + ["files"])}
-    names = [name for name in VALUES if _suits(name, mode) or rng.random() < 0.005]
+    names = [name for name in VALUES if name not in _DRAWN_LAST]
+    names = [name for name in names if _suits(name, mode) or rng.random() < 0.005]
     for _ in range(rng.randint(3, 6)):
         weights = [_WEIGHTS.get(name, 2 if modes_with_option(name) else 1) for name in names]
         name = rng.choices(names, weights)[0]
@@ -248,6 +251,10 @@ def draw(seed):
     case["ranks"] = rng.choice([ranks for ranks in fitting if 2 <= ranks <= MOST_RANKS])
     if case["ranks"] == 2 and rng.random() < 0.5:
         case["ranks"] = 1
+    for name in _DRAWN_LAST:
+        if rng.random() < 0.03:
+            case |= COMPANIONS.get(name, {})
+            case[name] = rng.choice(VALUES[name])
     return case
 
 
