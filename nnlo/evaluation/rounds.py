@@ -47,6 +47,7 @@ SHORT_RUN = 2
 SENT_RUN = 4
 
 STATEFUL = "the model keeps a state between batches: store nothing in eval mode, and give metric objects as metrics="
+STATEFUL_LOSS = "the loss keeps a state between batches: store nothing in it under torch.no_grad()"
 NOT_ADDITIVE = "the state of a Keras metric is no sum: keep only totals in its variables"
 
 
@@ -204,15 +205,19 @@ def _answer_request(message: bytes, scorer: Scorer, open_loader: Callable[[], Ba
 
 
 def _score_run(scorer: Scorer, run: range, batches: Iterable[Batch], take: Callable[[BatchScore], None]) -> None:
-    """Hand each score of a run to `take`. Raises CannotShare afterwards if its last batch has changed the model."""
-    state = None
+    """Hand each score of a run to `take`. Raises CannotShare afterwards if its last batch has changed a module."""
+    modules = {STATEFUL: scorer.module}
+    if isinstance(scorer.loss.function, torch.nn.Module):
+        modules[STATEFUL_LOSS] = scorer.loss.function
+    states = {}
     for number, batch in zip(run, watched_batches(batches), strict=True):
         if number == run[-1]:  # earlier batches may fill caches
-            state = describe_state(scorer.module)
+            states = {reason: describe_state(module) for reason, module in modules.items()}
         for score in scorer.score(number, batch):
             take(score)
-    if state != describe_state(scorer.module):
-        raise CannotShare(STATEFUL)
+    for reason, module in modules.items():
+        if states[reason] != describe_state(module):
+            raise CannotShare(reason)
 
 
 def _divide(first: int, count: int, ranks: int) -> list[range]:

@@ -38,6 +38,7 @@ class Scorer:
     def __init__(self, module: nn.Module, loss: Loss, metrics: Sequence[Metric], seed: int | None) -> None:
         self.module = module
         self.metrics = metrics
+        self.loss = loss
         self.tracker = loss.step.tracker
         self.device = device_of(module)
         self.evaluation = Evaluation(loss, metrics)

@@ -56,7 +56,10 @@ def weighted_loss(job: Job) -> Loss:
     weighting = weighting_of(job.data)
     validation = weighting_of(job.val_data)
     if validation.has_sample_weights != weighting.has_sample_weights:
-        raise OptionsError("only one of data and val_data has sample weights: give both a sample_weights_name")
+        raise OptionsError(
+            "only one of data and val_data has sample weights: give both a sample_weights_name "
+            "(--test-sample-weights-name needs --sample-weights-name)"
+        )
     for name in ("class_weights", "ignore_label"):
         if getattr(validation, name) not in (None, getattr(weighting, name)):
             raise OptionsError(f"the {name} of data applies to validation too: give it only to data, not to val_data")

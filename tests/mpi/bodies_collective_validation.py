@@ -1,5 +1,8 @@
 """With split batches, all ranks share the validation, and the results are those of rank 0 alone."""
 
+from types import SimpleNamespace
+
+import numpy as np
 import pytest
 import torch
 
@@ -56,6 +59,67 @@ def body_a_state_wastes_the_other_ranks_work_only_once_and_leaves_no_trace(comm)
     assert "the model keeps a state" in compare(comm, (180, 30, 30), build=Remembering)
     history = nnlo.fit(Remembering(), TRAIN, VAL, split_batches=True, batch=12, share_validation=True, comm=comm)
     assert "rank 0 validates alone, since the model keeps a state" in str(history["warnings"])
+
+
+def body_a_state_within_a_plain_object_leaves_no_trace(comm):
+    class Centering(Net):
+        def __init__(self):
+            super().__init__()
+            self.running = SimpleNamespace(mean=0.0)
+
+        def forward(self, x):
+            self.running.mean = 0.8 * self.running.mean + 0.2 * x.mean().item()
+            return super().forward(x - self.running.mean)
+
+    assert "the model keeps a state" in compare(comm, (180, 30, 30), build=Centering)
+
+
+def body_a_count_in_an_array_is_a_state(comm):
+    class Counting(Net):
+        def __init__(self):
+            super().__init__()
+            self.counts = np.zeros(1)
+
+        def forward(self, x):
+            self.counts += len(x)
+            return super().forward(x)
+
+    assert "the model keeps a state" in compare(comm, (180, 30, 30), build=Counting)
+
+
+def body_a_model_may_store_a_tensor_of_vmap(comm):
+    class Mapping(Net):
+        def keep(self, row):
+            self.row = 2 * row
+            return self.row
+
+        def forward(self, x):
+            return super().forward(torch.vmap(self.keep)(x))
+
+    assert "the model keeps a state" in compare(comm, (180, 30, 30), build=Mapping)
+
+
+def body_a_loss_with_a_state_stays_on_rank_0(comm):
+    class Centered(torch.nn.Module):
+        center = 0.0
+
+        def forward(self, output, labels):
+            self.center = 0.5 * self.center + output.mean().item()
+            return torch.nn.functional.cross_entropy(output, labels) + self.center
+
+    _, scores, _, printed = fit(comm, loss=Centered())
+    assert scores == fit(comm, loss=Centered(), share_validation=False)[1]
+    assert "the loss keeps a state" in printed
+
+
+def body_a_step_evaluates_one_lazy_model_on_all_ranks(comm):
+    def score(model, batch):
+        return torch.nn.functional.cross_entropy(model(batch[0]), batch[1])
+
+    torch.manual_seed(0)
+    model = torch.nn.LazyLinear(2)
+    scores = nnlo.evaluate(model, VAL, step=score, batch=10, comm=comm)
+    assert scores["loss"] == pytest.approx(score(model, VAL).item())
 
 
 def body_a_batch_that_fails_on_another_rank_is_scored_on_rank_0(comm):

@@ -193,6 +193,18 @@ def body_large_weights_that_a_pass_changes_are_restored(comm, has_step):
     assert torch.equal(model.weight, before)
 
 
+def body_large_weights_that_a_step_initializes_are_restored(comm):
+    def step(model, batch):
+        nn.init.normal_(model.weight)
+        return F.cross_entropy(model(batch[0]), batch[1])
+
+    torch.manual_seed(0)
+    model = nn.Embedding(200_000, 2)
+    before = model.weight.detach().clone()
+    nnlo.evaluate(model, (torch.arange(len(Y)), Y), step=step, comm=comm)
+    assert torch.equal(model.weight, before)
+
+
 def body_a_state_that_is_written_through_data_keeps_the_pass_on_rank_0(comm):
     class Hidden(Counting):
         def forward(self, x):

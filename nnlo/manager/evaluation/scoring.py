@@ -29,7 +29,7 @@ from nnlo.manager.setup.loss_rule import plan_joining
 from nnlo.manager.setup.probe import StepFacts, adapt_job, probe_validation
 from nnlo.model.checks import with_input_names
 from nnlo.model.global_batch.step_group import GatherCalls
-from nnlo.model.inspect.state import SavedState
+from nnlo.model.inspect.state import SavedState, has_lazy_tensors
 from nnlo.model.replica import place_objective
 from nnlo.model.step import eval_mode
 from nnlo.runtime.forks import EndForks
@@ -80,7 +80,7 @@ class RankScoring:
     def __post_init__(self) -> None:
         self._module = self.state.module
         self._computes = self.transport.rank in self.ranks
-        self._has_step = self.job.loss.step.function(validates=True) is not None
+        self._learns_from_step = self.job.loss.step.function(validates=True) is not None
         self._first: FirstBatch | None = None
         self._loader: BatchLoader | None = None
         self._shared: SharedEvaluation | None = None
@@ -89,7 +89,9 @@ class RankScoring:
     async def adapt(self) -> None:
         """Adapt the job to the model. Without a step of the user's, try the model on a few samples."""
         await run_on_all(self.transport, self._adapt_to_model)
-        if not self._has_step:
+        if any(await all_gather_object(self.transport, self._computes and has_lazy_tensors(self._module))):
+            self._learns_from_step = False  # each rank would initialize the layer under the seed of another batch
+        if not self._learns_from_step:
             await self._learn_from(partial(probe_validation, self.job, self.state, self.sample), self.ranks)
             self.state.restore()
 
@@ -99,7 +101,7 @@ class RankScoring:
             if self._computes:
                 with self.state.watching():  # `eval()` may merge an adapter into the weights
                     modes.enter_context(eval_mode(self._module))
-            if self._has_step:
+            if self._learns_from_step:
                 await self._learn_from(partial(self._run_first_batch, data), [0])
             cutter = self.job.loss.step.micro_batching
             if cutter and cutter.needs_whole:  # the first micro-batch cannot be scored without the others
@@ -197,7 +199,7 @@ class RankScoring:
         channel = self._open_channel(0)
         open_loader = cache(partial(self._open_loader, data))
         scorer = self._make_scorer()
-        if self._has_step:  # no trial has shown which weights it writes to
+        if self._learns_from_step:  # no trial has shown which weights it writes to
             scorer.watch_next = self.state.watching
         await serve_requests(channel, scorer, open_loader)
 

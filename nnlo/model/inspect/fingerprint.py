@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
+import numpy as np
 from torch import Tensor, nn
 
-from nnlo.model.inspect.state import LARGE
+from nnlo.model.inspect.state import LARGE, has_escaped
 from nnlo.model.inspect.walker import CONTAINERS, count_items, list_members, walk
 from nnlo.tensors.hooks import list_users_hooks
 from nnlo.tensors.named import compute_checksum, named_tensors
@@ -57,6 +58,9 @@ def describe_state(module: nn.Module) -> list[object]:
             state.append(count_items(value))
         elif isinstance(value, Tensor) and not isinstance(value, nn.Parameter):
             state.append((_identify(value), 0 if value.is_inference() else tensor_version(value)))
-            if is_dense(value) and value.numel() < LARGE:  # a write through `.data` leaves the version as it is
+            # A write through `.data` leaves the version as it is.
+            if is_dense(value) and value.numel() < LARGE and not has_escaped(value):
                 state.append(compute_checksum(value))
+        elif type(value) is np.ndarray and value.size < LARGE:
+            state.append(hash(value.tobytes()))
     return state

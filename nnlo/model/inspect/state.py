@@ -7,15 +7,17 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from copy import copy
+from operator import is_
 from typing import Any, Protocol
 
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.overrides import TorchFunctionMode
+from torch.utils.data import Dataset
 
 from nnlo.errors import OptionsError
-from nnlo.model.inspect.walker import list_members, refill
+from nnlo.model.inspect.walker import is_holder, is_writer, list_members, refill, walk
 from nnlo.tensors.flat import StateChanges, is_all_finite
 from nnlo.tensors.named import as_bytes, named_tensors
 from nnlo.torch_compat import COMPILED_MODULE, is_compiler_imported, tensor_version
@@ -25,6 +27,7 @@ DECLARATION = "changing_state"
 
 _WRITING_OPERATORS = ("__setitem__", "__iadd__", "__isub__", "__imul__", "__itruediv__", "__ior__", "__iand__")
 _METADATA_METHODS = ("requires_grad_", "detach_", "share_memory_")
+_MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
 _COUNTER_TYPES = (torch.int32, torch.int64)
 #: The number of elements from which a tensor is large, so that a copy of it needs a reason.
 LARGE = 1 << 16
@@ -113,6 +116,8 @@ class SavedState:
 
     def __init__(self, module: nn.Module, is_sparing: bool = False) -> None:
         self.module = module
+        if any(isinstance(owner, getattr(torch.jit, "ScriptModule", ())) for owner in module.modules()):
+            is_sparing = False  # no write within TorchScript can be seen
         self._room = _SPARE_BYTES if is_sparing else math.inf
         self.tensors: dict[str, _SavedTensor] = {}
 
@@ -173,25 +178,64 @@ class SavedState:
 
 
 @contextmanager
-def keep_attributes(module: nn.Module, tensors: Iterable[Tensor] = ()) -> Iterator[None]:
-    """Afterwards, the modes and plain attributes of all submodules are as before, and so are `tensors`."""
+def keep_attributes(module: nn.Module, tensors: Iterable[Tensor] = (), is_deep: bool = False) -> Iterator[None]:
+    """Afterwards, the modes and plain attributes of all submodules are as before, and so are `tensors`.
+
+    With `is_deep`, that also holds for the user's objects within these attributes.
+    """
     owners = [owner for owner in module.modules() if not has_lazy_tensors(owner, recurse=False)]
     classes = [type(owner) for owner in owners]
     values = [value for owner in owners for value in list_members(owner).values()]
+    if is_deep:
+        values = list(_iter_nested(owners))
     containers = [*map(vars, owners), *(value for value in values if type(value) in (list, set, dict, OrderedDict))]
     contents = [copy(container) for container in containers]
     unregistered = [value for value in values if type(value) is Tensor and not value.requires_grad]
-    saved_tensors = [_SavedTensor(tensor) for tensor in (*unregistered, *tensors)]
+    saved_tensors = [_SavedTensor(tensor) for tensor in (*unregistered, *tensors) if not has_escaped(tensor)]
     try:
         yield
     finally:
         for container, content in zip(containers, contents, strict=True):
-            refill(container, content)
+            if not _has_same_items(container, content):  # a loader's thread may be reading shared settings
+                refill(container, content)
         for owner, original in zip(owners, classes, strict=True):
             if type(owner) is not original:  # a lazy layer with loaded weights changes its class at the first batch
                 owner.__class__ = original
         for saved in saved_tensors:
             saved.restore(is_thorough=False)
+
+
+def _iter_nested(owners: Sequence[nn.Module]) -> Iterator[object]:
+    """The values within the modules' attributes, an object as its `vars`. Datasets and loggers are not entered."""
+    for owner in owners:
+        attributes = list_members(owner)
+        yield from attributes.values()
+        plain = {name: value for name, value in attributes.items() if name not in _MODULE_ATTRIBUTES}
+        for member in walk(plain, lambda _, value: list_members(value) if _belongs_to_model(value) else {}):
+            value = member.value
+            if is_holder(value) and _belongs_to_model(value):
+                yield getattr(value, "__dict__", None)
+            elif member.owner is not None and not (isinstance(value, Tensor) and value.numel() >= LARGE):
+                yield value
+
+
+def _belongs_to_model(value: object) -> bool:
+    return not (isinstance(value, (nn.Module, Dataset)) or is_writer(value))
+
+
+def _has_same_items(container: Any, content: Any) -> bool:
+    if len(container) != len(content) or not all(map(is_, container, content)):
+        return False
+    return not isinstance(container, dict) or all(map(is_, container.values(), content.values()))
+
+
+def has_escaped(tensor: Tensor) -> bool:
+    """Whether the tensor was stored within `torch.vmap`, after which torch refuses any operation on it."""
+    try:
+        tensor.detach()
+    except RuntimeError:
+        return True
+    return False
 
 
 @contextmanager
@@ -263,7 +307,10 @@ class WriteRecorder(TorchFunctionMode):
         if not torch.compiler.is_compiling():
             name = getattr(func, "__name__", "")
             is_in_place = name.endswith("_") and not name.endswith("__") and name not in _METADATA_METHODS
-            self._record(args[0] if args and (is_in_place or name in _WRITING_OPERATORS) else kwargs.get("out"))
+            if is_in_place or name in _WRITING_OPERATORS:
+                self._record(args[0] if args else kwargs.get("tensor"))  # `nn.init` passes it by name
+            else:
+                self._record(kwargs.get("out"))
             if name in ("embedding", "embedding_bag") and kwargs.get("max_norm") is not None:
                 self._record(args[1])
         return func(*args, **kwargs)

@@ -182,7 +182,7 @@ class ValidationHelper:
         memory = [(parameter, parameter.data) for parameter in flat.module.parameters()]
         exchanged = {slot.name for slot in (*flat.layout.buffers, *flat.layout.counters)}
         others = [one for name, one in flat.module.named_buffers() if name not in exchanged and one.numel() < LARGE]
-        with keep_attributes(flat.module, others):
+        with keep_attributes(flat.module, others, is_deep=True):
             yield
         for parameter, data in memory:
             parameter.data = data
