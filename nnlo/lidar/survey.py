@@ -17,7 +17,7 @@ from nnlo.data.base import Data
 from nnlo.data.datasets.loader import count_epoch
 from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.index import SampleIndex
-from nnlo.data.partition import DataSplit, SampleSubset
+from nnlo.data.partition import Classes, DataSplit, SampleSubset
 from nnlo.errors import DataError, OptionsError
 from nnlo.lidar.floor_plan import FloorPlan, Points
 from nnlo.lidar.paths import Navigator, read_waypoints, resample, spline_path
@@ -153,7 +153,9 @@ class _RobotSplit(DataSplit):
 
     bounds: tuple[int, ...] = field(kw_only=True)
 
-    def parts(self, data: Data, index: SampleIndex, workers: int, seed: int) -> list[SampleIndex]:
+    def parts(
+        self, data: Data, index: SampleIndex, workers: int, seed: int, classes: Classes | None = None
+    ) -> list[SampleIndex]:
         return [SampleSubset.within(index, [[span]]) for span in pairwise(self.bounds)]
 
 
