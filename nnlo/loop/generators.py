@@ -47,13 +47,20 @@ class Generators:
             LOOP_NUMBERS.append(self.same_numbers)
 
     def end(self) -> None:
-        """Restore the script's RNG state for good, and discard the worker's."""
+        """Restore the script's RNG state, and discard the worker's."""
         if self._script and self.are_workers:
             self._script.restore()
         self._script = self._worker = None
+        self._withdraw_same_numbers()
+
+    def close(self) -> None:
+        """Let go of `same_numbers`, which refer to the run. After a mere `end`, another stream may begin."""
+        self._withdraw_same_numbers()
+        self.same_numbers = None
+
+    def _withdraw_same_numbers(self) -> None:
         if self.same_numbers in LOOP_NUMBERS:
             LOOP_NUMBERS.remove(self.same_numbers)
-        self.same_numbers = None
 
     def hold(self, holder: object) -> None:
         """Use the worker's RNG state until `release(holder)`. `holder` is an iterator, `STEPS` or `LOOSE_PART`."""

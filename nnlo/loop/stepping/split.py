@@ -35,6 +35,7 @@ class SplitStepping(AveragedStepping):
         self._same_numbers = SameNumbers(self._locate, lambda: self.state.generators.are_workers)
         self.state.generators.same_numbers = self._same_numbers
         self._driver.at_close.callback(delattr, self, "_same_numbers")  # a reference cycle
+        self._driver.at_close.callback(self.state.generators.close)
 
     def _locate(self) -> tuple[Hashable, Hashable]:
         """Return keys for the script's current step and batch, from which `same_random` derives its seed.

@@ -108,7 +108,8 @@ class Writer:
 
 def rank(model):
     loss = SimpleNamespace(function=None, step=SimpleNamespace(training=None))
-    job = SimpleNamespace(loss=loss, given_loss=loss, data=None, topology=SimpleNamespace(processes=1))
+    topology = SimpleNamespace(processes=1)
+    job = SimpleNamespace(loss=loss, given_loss=loss, data=None, topology=topology, shares_validation=False)
     return job, SimpleNamespace(module=model, exchange_group=None)
 
 
