@@ -49,6 +49,7 @@ class Merging(Net):
 
 def build_keras():
     keras = import_keras()
+    keras.utils.clear_session()  # the numbers in the layers' names decide the order of the `state_dict`
     keras.utils.set_random_seed(0)
 
     class Noisy(keras.layers.GaussianNoise):

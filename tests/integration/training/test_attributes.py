@@ -117,7 +117,8 @@ def test_values_of_a_loss_and_a_step_are_set_in_those_of_another_process():
         loss = Penalised()
         step, set_factors = make_step()
         given = SimpleNamespace(function=loss, step=SimpleNamespace(training=partial(step)))
-        job = SimpleNamespace(loss=given, given_loss=given, data=None, topology=SimpleNamespace(processes=1))
+        topology = SimpleNamespace(processes=1)
+        job = SimpleNamespace(loss=given, given_loss=given, data=None, topology=topology, shares_validation=False)
         return job, SimpleNamespace(module=Net(), exchange_group=None), set_factors
 
     (job, context, set_factors), (other_job, other_context, _) = create(), create()

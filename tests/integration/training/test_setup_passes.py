@@ -112,9 +112,9 @@ def test_a_worker_copies_its_weights_once(monkeypatch):
     copied = []
 
     class Counted(state._SavedTensor):
-        def __init__(self, tensor):
+        def __init__(self, tensor, **options):
             copied.append(tensor)
-            super().__init__(tensor)
+            super().__init__(tensor, **options)
 
     monkeypatch.setattr(state, "_SavedTensor", Counted)
     fit(nn.Linear(4, 4, bias=False), (X[:, 0], Y), loss=lambda output, labels: (output - labels).abs().sum())
