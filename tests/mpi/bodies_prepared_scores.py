@@ -16,7 +16,9 @@ from torch.utils.data import (
 
 import nnlo
 from nnlo.errors import OptionsError
+from nnlo.loop.distributed.process_group import end_process_group
 from tests.mpi.bodies import bodies_test
+from tests.support import sharded
 from tests.support.loops import classify, dataset, momentum_sgd, network, running
 
 test = bodies_test(ranks=(3,), sampled=True)
@@ -145,11 +147,14 @@ def body_a_shard_is_refused(comm, call):
 
 
 def body_a_script_with_a_process_group(comm):
-    check_training(comm, "distributed", process_group=True)
+    try:
+        check_training(comm, "distributed", process_group=True)
+    finally:
+        end_process_group()  # which would outlive the run, and change the later bodies of this job
 
 
 def body_a_sampler_of_one_shard_is_refused(comm):
-    with running(comm, process_group=True) as run:
+    with sharded.running(comm) as run:
         loader = run.prepare(DataLoader(SAMPLES, 12, sampler=range(comm.rank, len(X), comm.size)), train=False)
         with pytest.raises(OptionsError, match="prepared loader shards itself"):
             nnlo.evaluate(network(), loader, comm=comm)
