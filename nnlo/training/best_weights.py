@@ -48,7 +48,9 @@ class BestWeightsRestorer(ScoreKeeper):
                 return cls(*callback.get_monitor_and_mode())
         for callback in callbacks:
             if isinstance(callback, EarlyStopping):
-                return cls(callback.metric, "min" if "<" in callback.comparison else "max", callback.min_improvement)
+                return cls(
+                    callback.metric, "min" if "<" in callback.comparison else "max", callback.get_run_min_delta()
+                )
         return cls("val_loss", None)
 
     def check(self, measured: Collection[str]) -> None:

@@ -77,16 +77,13 @@ class EarlyStopping(StoppingRule):
     With `comparison` < or >, that is after `patience` values in a row that are not better than the best so far. With ~<
     or ~>, it is when the mean of the last `patience` values is not better than the mean of the `patience` values before
     them. NaN is never better.
-
-    Attributes:
-        min_improvement: The run's `min_delta`: a value counts as better only if it is so by more than this.
     """
 
     metric: str
     comparison: str
     patience: int
     flag: ClassVar[str] = "--early-stopping"
-    min_improvement = 0.0
+    __min_delta = 0.0  # mangled, since a subclass may have such a setting of its own
 
     def __post_init__(self) -> None:
         self.metric = canonical_metric_name(self.metric)
@@ -97,6 +94,13 @@ class EarlyStopping(StoppingRule):
         if self.metric.removeprefix("val_") == "loss":  # any other name may belong to a user's metric
             self._check_direction()
         self.reset()
+
+    def set_run_min_delta(self, min_delta: float) -> None:
+        """Count a value as better only if it is so by more than the run's `min_delta`."""
+        self.__min_delta = min_delta
+
+    def get_run_min_delta(self) -> float:
+        return self.__min_delta
 
     def check(self, measured: Collection[str]) -> None:
         super().check(measured)
@@ -141,20 +145,20 @@ class EarlyStopping(StoppingRule):
     def observe_value(self, value: float) -> str | None:
         return self._compare_means(value) if self.comparison.startswith("~") else self._compare_with_best(value)
 
-    def _is_better(self, value: float, reference: float) -> bool:
+    def __is_better(self, value: float, reference: float) -> bool:
         if "<" in self.comparison:
-            return value + self.min_improvement < reference
-        return value - self.min_improvement > reference
+            return value + self.__min_delta < reference
+        return value - self.__min_delta > reference
 
     def _compare_with_best(self, value: float) -> str | None:
-        if self._is_better(value, self._best) or (math.isnan(self._best) and not math.isnan(value)):
+        if self.__is_better(value, self._best) or (math.isnan(self._best) and not math.isnan(value)):
             self._best = value
             self._since_best = 0
             return None
         self._since_best += 1
         if self._since_best < self.patience:
             return None
-        margin = f" by more than {self.min_improvement:g}" if self.min_improvement else ""
+        margin = f" by more than {self.__min_delta:g}" if self.__min_delta else ""
         return f"nothing better than {self._best:g}{margin} in the last {self.patience}"
 
     def _compare_means(self, value: float) -> str | None:
@@ -163,7 +167,7 @@ class EarlyStopping(StoppingRule):
             return None
         before = fmean(self._values[: self.patience])
         now = fmean(self._values[self.patience :])
-        return None if self._is_better(now, before) else f"a mean of {now:g} after one of {before:g}"
+        return None if self.__is_better(now, before) else f"a mean of {now:g} after one of {before:g}"
 
 
 @dataclass(eq=False)

@@ -182,7 +182,7 @@ class RunConfig:
         facts |= {FOLDER: folder is not None, "--export": bool(exports), "--n-fold": fold is not None}
         for rule in rules:
             if isinstance(rule, EarlyStopping):
-                rule.min_improvement = sections["training"].min_delta or 0.0
+                rule.set_run_min_delta(sections["training"].min_delta or 0.0)
                 facts["--early-stopping"] = True
         facts["--sample-sizes"] |= sizes is not None
         facts["--warmup"] |= schedule.warmup > 0

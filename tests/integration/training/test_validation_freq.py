@@ -13,6 +13,7 @@ import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.reporting.plots.series import train_val_curves
+from nnlo.training.stopping import EarlyStopping
 
 X = torch.randn(12, 4, generator=torch.Generator().manual_seed(0))
 DATA = (X, X.sum(1, keepdim=True))
@@ -114,6 +115,19 @@ def test_the_options_are_recorded_only_if_given():
     assert not {"validation_freq", "min_delta"} & fit(validation_freq=None)["arguments"].keys()
     arguments = fit(early_stopping="loss,<,1", min_delta=0.5)["arguments"]
     assert (arguments["validation_freq"], arguments["min_delta"]) == (2, 0.5)
+
+
+def test_a_subclass_of_early_stopping_keeps_its_own_margin():
+    class Margin(EarlyStopping):
+        min_delta = 60
+        min_improvement = 40
+
+        def observe_value(self, value):
+            return "close enough" if value < self.min_delta + self.min_improvement else None
+
+    rule = Margin("loss", "<", 1)
+    assert len(fit(early_stopping=rule)["epochs"]) == 1
+    assert (rule.min_delta, rule.min_improvement) == (60, 40)
 
 
 def test_intervals_in_both_epochs_and_batches_are_refused():
