@@ -24,7 +24,7 @@ from nnlo.data.datasets.sharded import ShardedLoader
 from nnlo.data.h5 import H5Data
 from nnlo.data.sources import hint_at_several_sets
 from nnlo.errors import OptionsError
-from nnlo.logs import configure_logging
+from nnlo.logs import configure_logging, warn_once
 from nnlo.manager.checks import choose_masterless_world
 from nnlo.manager.setup.instances import load_trained_state
 from nnlo.manager.sharing import broadcast_model
@@ -267,7 +267,7 @@ def predict(
         model: The model; on every rank it gets the weights and buffers that it has on rank 0.
         data: Any data that `fit` takes, or their inputs alone. Nothing is shuffled. The last item of a tuple counts as
             the labels unless `forward` requires it; in `((a, b), None)`, all arrays are inputs. A loader from
-            `run.prepare` stands for the samples of all workers.
+            `run.prepare` stands for the samples of all workers, or with `comm=MPI.COMM_SELF` for those of this one.
         step: `step(model, batch)` returns the outputs, in place of a call of the model. The batch includes any labels,
             unless the data are files.
         verbose: Shows progress.
@@ -319,6 +319,12 @@ def _resolve_arguments(model: Any, data: Any, comm: Any, predicts: bool) -> tupl
     warn_of_older_weights(module)
     if isinstance(data, ShardedLoader):
         is_alone = ranks is None or ranks.size == 1  # the script may then join the workers' results by itself
+        if predicts and comm is not None and is_alone and data.count_shards() > 1:
+            warn_once(
+                "with a comm of one rank, nnlo.predict covers only this worker's shard of a prepared loader: "
+                "for all samples, give its dataset"
+            )
+            return module, data, ranks
         if comm is None and not data.can_share_evaluation():
             ranks = None
         data = data.join_shards(parameter_dtype(module), predicts, allows_shard=is_alone)

@@ -84,6 +84,9 @@ class PreparedLoader(ShardedLoader):
         """The size of this worker's current batch of this loader; 0 for a padding (dummy) batch."""
         return self._fetcher.count_samples(self._source)
 
+    def count_shards(self) -> int:
+        return self._source.options.worker.world_size
+
     def can_share_evaluation(self) -> bool:
         return self._fetcher.can_share_evaluation()
 

@@ -146,6 +146,19 @@ def body_a_shard_is_refused(comm, call):
             getattr(nnlo, call)(network(), loader, comm=comm)
 
 
+def body_each_rank_may_predict_its_own_shard(comm):
+    from mpi4py import MPI
+
+    with running(comm, split_batches=True) as run:
+        model = network()
+        loader = run.prepare(DataLoader(SAMPLES, 12), train=False)
+        with patch("nnlo.api.warn_once") as warn:
+            outputs = nnlo.predict(model, loader, comm=MPI.COMM_SELF)
+        torch.testing.assert_close(outputs, torch.cat([model(x) for x, _ in loader]))
+        assert comm.allreduce(len(outputs)) == len(X)
+        assert "give its dataset" in warn.call_args.args[0]
+
+
 def body_a_script_with_a_process_group(comm):
     try:
         check_training(comm, "distributed", process_group=True)

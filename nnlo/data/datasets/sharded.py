@@ -11,6 +11,10 @@ class ShardedLoader(ABC):
     """A loader that yields only one worker's share of the batches."""
 
     @abstractmethod
+    def count_shards(self) -> int:
+        """Return the number of workers that share the batches."""
+
+    @abstractmethod
     def can_share_evaluation(self) -> bool:
         """Return whether all ranks can evaluate together now, with rank 0's weights, and leave the run unchanged."""
 
