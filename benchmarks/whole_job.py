@@ -125,7 +125,12 @@ def train_by_ddp(model: nn.Module, sets: list[TensorDataset], folder: Path) -> f
 def train_by_fit(model: Any, sets: list[TensorDataset], folder: Path, micro_batch: int | None = None) -> float:
     train, val, test = sets
     options: dict[str, Any] = {"batch": BATCH, "val_batch": VAL_BATCH, "checkpoint": folder, "checkpoint_interval": 1}
-    options |= {"split_batches": True, "micro_batch": micro_batch, "restore_best_weights": True}
+    options |= {
+        "split_batches": True,
+        "share_validation": True,
+        "micro_batch": micro_batch,
+        "restore_best_weights": True,
+    }
     if isinstance(model, nn.Sequential):  # a Keras model brings its optimizer
         options["optimizer"] = torch.optim.AdamW(model.parameters(), LR)
     fit(model, train, val, epochs=EPOCHS, verbose=False, **options)

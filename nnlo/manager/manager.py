@@ -111,7 +111,7 @@ class MPIManager:
         collate_whole: Collate the whole batch, and then cut it by rows into the workers' parts and micro-batches.
         micro_batch: The most samples that the model gets at once. The weights stay those of the whole batch.
         fixed_micro_batches: With `split_batches`, micro-batches and their random numbers do not depend on the ranks.
-        share_validation: Whether all ranks validate, as by default with `split_batches`. True also shares `evaluate()`.
+        share_validation: Whether all ranks share the batches of validation and of `evaluate()`.
         num_servers: The parameter servers, ranks 0 to `num_servers - 1`, each of which holds a slice of the weights.
         rounds: The number of steps of the centre weights to train for, instead of `num_epochs`.
         callbacks: Called on rank 0 during training.
@@ -593,7 +593,7 @@ class MPIManager:
 
     def _run_evaluator(self, exports: Mapping[str, Path]) -> dict[str, float] | None:
         self.signals.caught = None  # a signal that has ended a training is not meant for this call
-        is_shared = bool(self.job.config.ranks.share_validation)
+        is_shared = self.job.shares_validation
         with self._exclusive_call("evaluate()"), self.job.release_on_exit(), watch_for_hangs(self._stall_timeout):
             means = self.world.run(partial(self._make_session().evaluate, exports=exports, is_shared=is_shared))
         return None if means is None else {f"val_{name}": value for name, value in means.items()}

@@ -134,9 +134,7 @@ class HeldOutFiles:
 
     def is_shared(self) -> bool:
         """Whether a training with these options shares its validation."""
-        manager = self._build_manager(None, **self._select_options("split_batches", "mode"))
-        manager.close()
-        return manager.job.shares_validation
+        return bool(self.options.get("share_validation"))
 
     def build_scoring(self, weights: nn.Module | Path | None, signals: SignalCatcher, comm: Any) -> MPIManager:
         """A manager that scores a model or a file of weights. Other ranks than 0 may give None, and get its weights."""

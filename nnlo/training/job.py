@@ -197,14 +197,11 @@ class Job:
 
     @property
     def shares_validation(self) -> bool:
-        """Whether all ranks are to validate and test together: if the user says so, or else with split batches.
+        """Whether all ranks are to validate and test together.
 
-        A step of the user's may collect its results, so it gets all batches on rank 0 by default.
+        The user has to ask for it, since a step, a hook, a loss or a metric may collect the batches that it sees.
         """
-        ranks = self.config.ranks
-        if ranks.share_validation is not None:
-            return ranks.share_validation
-        return ranks.split_batches and self.given_loss.step.function(validates=True) is None
+        return bool(self.config.ranks.share_validation)
 
     @property
     def needs_all_samples(self) -> bool:

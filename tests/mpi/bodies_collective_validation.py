@@ -1,4 +1,4 @@
-"""With split batches, all ranks share the validation, and the results are those of rank 0 alone."""
+"""With `share_validation`, all ranks share the validation, and the results are those of rank 0 alone."""
 
 from types import SimpleNamespace
 
@@ -8,7 +8,7 @@ import torch
 
 import nnlo
 from tests.mpi.bodies import bodies_test
-from tests.support.collective_validation import CASES, TRAIN, VAL, Net, compare, compare_searches, fit, step
+from tests.support.collective_validation import CASES, TRAIN, VAL, Net, compare, compare_searches, fit
 from tests.support.rank_files import shared_folder
 
 test = bodies_test(ranks=(3,), seconds=120, sampled=True)
@@ -33,14 +33,24 @@ def body_a_search_goes_on_after_a_trial_whose_validation_fails(comm):
         return model
 
     options = {"split_batches": True, "batch": 12, "epochs": 1, "hyper_opt": "grid", "block_size": 2}
-    result = nnlo.search(build, {"fails": [True, False]}, TRAIN, VAL, comm=comm, **options)
+    result = nnlo.search(build, {"fails": [True, False]}, TRAIN, VAL, share_validation=True, comm=comm, **options)
     assert result.best_params == {"fails": False}
     assert torch.is_grad_enabled()
 
 
-def body_a_step_is_shared_only_when_asked(comm):
-    printed = compare(comm, (180, 0, 0), step=step)
-    assert "on 1 of 3 ranks, since a step may collect its results" in printed
+def body_by_default_a_hook_on_rank_0_collects_all_batches(comm):
+    inputs = []
+
+    def collect(module, arguments):
+        if not module.training and nnlo.get_worker_info().step:
+            inputs.append(arguments[0].clone())
+
+    model = Net()
+    model.register_forward_pre_hook(collect)
+    *_, printed = fit(comm, build=lambda: model, epochs=1, share_validation=None)
+    if comm.rank == 0:
+        torch.testing.assert_close(torch.cat(inputs), VAL[0])
+    assert "on 1 of 3 ranks, since your code may collect its batches" in printed
     assert "share_validation=True" in printed
 
 

@@ -32,7 +32,7 @@ FLAGS = [
     *("--model=net.py", "--train-data=train.h5", "--val-data=wrong.h5", "--test-data=test.h5"),
     *("--batch=10", "--epochs=2", "--stall-timeout=500"),
 ]
-SAVING = ["--split-batches", "--checkpoint=cp"]
+SAVING = ["--split-batches", "--share-validation", "--checkpoint=cp"]
 SHARED = [30, 30, 30]
 ALONE = [90, 0, 0]
 
@@ -104,14 +104,14 @@ def check_score(comm, scale=1.0, scores="net_*_history.json", weights="net_*_wei
 @pytest.mark.parametrize(
     ("flags", "rows", "scale"),
     [
-        ("--split-batches --restore-best-weights --lr=0.1 --callback=net.py:Idle", SHARED, 1),
-        ("--split-batches --ema=0.9 --lr=0.1", SHARED, 1),
+        ("--split-batches --share-validation --restore-best-weights --lr=0.1 --callback=net.py:Idle", SHARED, 1),
+        ("--split-batches --share-validation --ema=0.9 --lr=0.1", SHARED, 1),
         ("--mode=allreduce --share-validation", SHARED, 1),
         ("--mode=downpour --share-validation", SHARED, 1),
         ("--mode=allreduce", ALONE, 1),
-        ("--split-batches --no-share-validation", ALONE, 1),
-        ("--split-batches --callback=net.py:Late", ALONE, 3),
-        ("--split-batches --callback=net.py:Last", ALONE, 3),
+        ("--split-batches", ALONE, 1),
+        ("--split-batches --share-validation --callback=net.py:Late", ALONE, 3),
+        ("--split-batches --share-validation --callback=net.py:Last", ALONE, 3),
     ],
 )
 def body_the_ranks_share_the_test_where_that_gives_the_same_score(comm, flags, rows, scale):
@@ -128,7 +128,7 @@ def body_only_rank_zero_needs_the_test_files(comm):
         for name in ["net.py", "train.h5", "wrong.h5"] + ([] if comm.rank else ["test.h5"]):
             shutil.copy2(name, folder)
         with chdir(folder):
-            TrainingDriver.train([*FLAGS, "--split-batches"])
+            TrainingDriver.train([*FLAGS, "--split-batches", "--share-validation"])
             check_score(comm)
 
 

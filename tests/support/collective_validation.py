@@ -90,9 +90,9 @@ CASES = {
     "stream": {"val_data": Stream()},
     "callback": {"callbacks": [Annealing()]},
     "merged weights": {"build": Merging},
-    "step": {"step": step, "share_validation": True},
-    "allreduce": {"split_batches": False, "mode": "allreduce", "share_validation": True},
-    "local": {"split_batches": False, "mode": "local", "master_trains": True, "share_validation": True},
+    "step": {"step": step},
+    "allreduce": {"split_batches": False, "mode": "allreduce"},
+    "local": {"split_batches": False, "mode": "local", "master_trains": True},
 }
 
 
@@ -101,6 +101,7 @@ def fit(comm, build=Net, val_data=VAL, **options):
     model = build()
     rows.clear()
     options = {"split_batches": True, "batch": 12, "val_batch": 10, "epochs": 2, "seed": 1, **options}
+    options.setdefault("share_validation", True)
     with contextlib.redirect_stderr(io.StringIO()) as printed:
         history = nnlo.fit(model, TRAIN, val_data, comm=comm, **options)
     scores = [{name: entry[name] for name in entry if name.startswith("val_")} for entry in history["epochs"]]
@@ -122,7 +123,7 @@ def compare(comm, expected_rows=(60, 60, 60), **options):
 def compare_searches(comm):
     """Rank 0 chooses the trials, and the other two ranks are one block."""
     outcomes = []
-    for shares in (None, False):
+    for shares in (True, False):
         rows.clear()
         options = {"split_batches": True, "batch": 12, "val_batch": 15, "epochs": 1, "share_validation": shares}
         space = {"lr": [0.01, 0.1]}

@@ -54,7 +54,7 @@ class ValidationRanks:
         self._lead = ValidationLead(channels, validator, model, batches) if channels else None
         self._fixed_obstacle = sharing.find_fixed_obstacle(transport, job, context)
         self._obstacle = self._find_obstacle()
-        self._warns = bool(job.config.ranks.share_validation) and self._size > 1
+        self._warns = job.shares_validation and self._size > 1
         self.warn_of_obstacle()
 
     def warn_of_obstacle(self) -> None:

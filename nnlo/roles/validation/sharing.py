@@ -35,7 +35,7 @@ def find_fixed_obstacle(transport: Transport, job: Job, context: RankContext) ->
     if ranks.share_validation is False:
         return "--no-share-validation (share_validation=False) says so"
     if ranks.split_batches and not job.shares_validation:
-        return "a step may collect its results: if it does not, give --share-validation (share_validation=True)"
+        return "your code may collect its batches: if it does not, give --share-validation (share_validation=True)"
     if data.samples and not data.batches:
         return "the other ranks cannot read its files: put them on all hosts"
     if is_collective(transport, job):
@@ -55,7 +55,7 @@ def advise_collective(job: Job) -> str:
     """How to get a validation that all workers wait for."""
     if job.algorithm.pattern is Pattern.COLLECTIVE:
         return "give --share-validation (share_validation=True)"
-    return "give --split-batches (split_batches=True)"
+    return "give --split-batches and --share-validation (split_batches=True, share_validation=True)"
 
 
 def list_helpers(transport: Transport, job: Job, context: RankContext) -> list[int]:

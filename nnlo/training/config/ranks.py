@@ -66,8 +66,8 @@ class RanksArguments(Options):
     )
     share_validation: bool | None = option(
         None,
-        help="let all ranks share the batches of validation, --test-data and --evaluate; by default, a training with "
-        "--split-batches shares them unless it has a step of your own, which may collect its results",
+        help="let all ranks share the batches of validation, --test-data and --evaluate; your steps, hooks and "
+        "metric functions then see only the batches of their rank",
     )
     master_trains: bool = option(
         False,

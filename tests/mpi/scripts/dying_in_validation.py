@@ -19,7 +19,7 @@ X = torch.randn(90, 5)
 Y = X.argmax(1)
 model = torch.nn.Linear(5, 5)
 model.register_forward_pre_hook(die)
-history = nnlo.fit(model, (X, Y), (X, Y), split_batches=True, batch=10, lr=0, epochs=3)
+history = nnlo.fit(model, (X, Y), (X, Y), split_batches=True, share_validation=True, batch=10, lr=0, epochs=3)
 if nnlo.rank() == 0:
     expected = pytest.approx(torch.nn.functional.cross_entropy(model(X), Y).item())
     print(len(history["lost"]), [entry["val_loss"] == expected for entry in history["epochs"]])
