@@ -35,7 +35,7 @@ from nnlo.manager.data_setup import (
 )
 from nnlo.manager.order.file_samples import select_classes_on_all
 from nnlo.manager.setup.generator_setup import plan_generator_validation
-from nnlo.released.val_batches import enlarge_val_batch
+from nnlo.released.val_batches import choose_val_batch
 from nnlo.runtime.rng import has_random_draws
 from nnlo.training.job import Job
 from nnlo.training.seeds import SeedPurpose, derive_seed
@@ -143,9 +143,7 @@ async def _plan_validation_files(
     if job.config.data_loading.classes is not None and held_out is None and index.samples:
         index = await select_classes_on_all(transport, data, index, job.config.data_loading.classes)
     sample = await run_on_all(transport, partial(_read_validation_sample, data, index, flag))
-    batch = data.batch_size
-    if job.enlarges_val_batches and job.config.data.val_batch is None:
-        batch = enlarge_val_batch(batch, sample.bytes_per_sample)
+    batch = choose_val_batch(job, data.batch_size, index.samples, sample.bytes_per_sample, warns=transport.rank == 0)
     least = await run_on_all(transport, partial(count_least_window, data, index, sample))
     capacity = max(least, count_buffer_capacity(data, index, sample))
     piece_capacity = capacity if data.whole_files else max(least, _PIECE_BYTES // max(1, sample.bytes_per_sample))

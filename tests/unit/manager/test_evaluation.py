@@ -1,5 +1,6 @@
 """What `nnlo.evaluate` holds, and the sizes of the batches that are scored."""
 
+import h5py
 import pytest
 import torch
 import torch.nn.functional as F
@@ -48,6 +49,42 @@ def test_batch_all_gives_the_loss_all_samples():
     y = Y.repeat(4)
     expected = contrastive(build()(x), y).item()
     assert nnlo.evaluate(build(), (x, y), loss=contrastive, batch="all")["loss"] == pytest.approx(expected)
+
+
+@pytest.fixture
+def file_of_33(tmp_path):
+    with h5py.File(tmp_path / "data.h5", "w") as file:
+        file.update(features=X[:33], labels=Y[:33])
+    return tmp_path / "data.h5"
+
+
+def size(output, labels):
+    return torch.tensor(float(len(labels)))
+
+
+def step_with_size(model, batch):
+    return {"loss": step(model, batch)["loss"], "size": size(*batch)}
+
+
+@pytest.mark.parametrize("options", [{"metrics": [size]}, {"validation_step": step_with_size}])
+@pytest.mark.parametrize(("val_batch", "expected"), [(None, 33), (11, 11)])
+def test_code_that_scores_a_batch_of_a_file_gets_small_ones_only_on_request(file_of_33, options, val_batch, expected):
+    history = nnlo.fit(build(), file_of_33, file_of_33, batch=11, val_batch=val_batch, epochs=1, **options)
+    assert history["epochs"][-1]["val_size"] == expected
+    assert ("batches of 256, not 11" in str(history.get("warnings"))) == (val_batch is None)
+
+
+def test_evaluate_obeys_its_batch_with_a_metric_function(file_of_33):
+    assert nnlo.evaluate(build(), file_of_33, batch=11, metrics=[size])["size"] == 11
+
+
+def test_a_loss_that_squeezes_gets_no_single_sample_of_a_file(file_of_33):
+    def loss(output, labels):
+        return F.binary_cross_entropy_with_logits(output.squeeze(), (labels > 0).float())
+
+    model = nn.Linear(5, 1)
+    history = nnlo.fit(model, (X[:32], Y[:32]), file_of_33, loss=loss, batch=16, epochs=1)
+    assert history["epochs"][-1]["val_loss"] == pytest.approx(loss(model(X[:33]), Y[:33]).item())
 
 
 def test_val_batch_applies_to_a_split():
