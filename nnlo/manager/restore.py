@@ -15,7 +15,7 @@ from nnlo.manager.outputs import ResultWriter, draw_samples, prepare_exports
 from nnlo.manager.rank_zero import RunState
 from nnlo.manager.result import load_result
 from nnlo.manager.setup.instances import keep_finished_state
-from nnlo.manager.setup.old_scores import withdraw_early_stop
+from nnlo.manager.setup.old_scores import warn_of_outdated_stop
 from nnlo.reporting.files import OutputFiles
 from nnlo.roles.attributes import AttributeWatcher
 from nnlo.roles.context import RankContext
@@ -112,8 +112,8 @@ def load_checkpoint(
         LOG.info("--restore auto: no checkpoint in %s yet, training begins", source)
         return None
     state.warnings.prepend(restored.read_warnings())
-    withdraw_early_stop(restored, context.provenance)
     if reason := restored.finished_reason(job, rules):
+        warn_of_outdated_stop(restored, context.provenance)
         if job.config.training.restore_best_weights and not (job.config.is_trial or find_saved_best(restored.record)):
             LOG.warning("--restore-best-weights has no effect, since the finished run has not kept its best weights")
         is_own = job.config.checkpoints.checkpoint == source

@@ -22,11 +22,11 @@ from nnlo.training.metric_monitor import ScoreKeeper
 from nnlo.training.stopping import EarlyStopping
 
 
-def withdraw_early_stop(restored: RestoredCheckpoint, provenance: Provenance) -> None:
-    """Let a run go on if its patience has run out on other validation data."""
+def warn_of_outdated_stop(restored: RestoredCheckpoint, provenance: Provenance) -> None:
+    """Warn if the patience of a finished run has run out on other validation data."""
     is_early_stop = (restored.record["stop"] or "").startswith(f"{EarlyStopping.flag} val_")
     if is_early_stop and has_other_validation(restored.provenance, provenance):
-        restored.record.update(stop=None, stopping=False)
+        LOG.warning("--restore: the saved run stopped early on other validation data: to go on, give another patience")
 
 
 def review_old_scores(coordinator: Coordinator, context: RankContext, callbacks: Sequence[Callback]) -> None:

@@ -84,6 +84,10 @@ def test_all_scores_start_anew_and_the_earlier_files_stay(caplog):
     options["early_stopping"] = "val_loss,<,2"
     options["scheduler"] = lambda optimizer: torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=2)
     assert len(fit((X, -Y), 7, **options)["epochs"]) == 3
+    assert len(fit((X, 9 * Y), 7, **options)["epochs"]) == 3
+    assert "give another patience" in caplog.text
+    caplog.clear()
+    options["early_stopping"] = "val_loss,<,3"
     history = fit((X, 9 * Y), 7, **options)
     assert caplog.text.count(OTHER) == 1
     assert history["best_weights"]["epoch"] == 7
