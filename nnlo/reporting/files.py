@@ -18,7 +18,7 @@ from nnlo.reporting.plots.style import try_drawing
 from nnlo.storage.io.atomic import (
     WriteError,
     atomic_write,
-    warn_of_earlier_files,
+    set_aside,
 )
 from nnlo.storage.io.export import FORMATS
 from nnlo.storage.io.files import check_writable, file_stem, time_stamp, write_history
@@ -145,14 +145,13 @@ class OutputFiles:
     def write_failed_run(self, history: Mapping[str, Any]) -> tuple[Path, ...]:
         """Write the history of a run that failed, and the report if it is selected.
 
-        The other files of an earlier run of the same name stay, with a warning. If this run was resumed, they are
-        its own.
+        The other files of an earlier run of the same name are renamed. If this run was resumed, they are its own.
         """
         self.write_history(history)
         if self.selection.report:
             self.write_report(history)
         if not history.get("restored"):
-            warn_of_earlier_files(path for path in self._own_paths() if path not in self.written)
+            set_aside(path for path in self._own_paths() if path not in self.written)
         return self.written
 
     def mark_written(self, *paths: Path) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 
 from nnlo.errors import DataError
 from nnlo.logs import LOG
-from nnlo.storage.io.atomic import atomic_write, remove_if_possible, warn_of_earlier_files
+from nnlo.storage.io.atomic import atomic_write, remove_if_possible, set_aside
 from nnlo.storage.io.weights import WeightFiles, write_keras, write_weights
 from nnlo.training.callbacks import Logs
 from nnlo.training.metric_monitor import ScoreKeeper, check_mode, make_monitor
@@ -111,7 +111,8 @@ class SaveBest(OutputCallback, ScoreKeeper):
             LOG.info("best %s %.6g, in epoch %.4g", self._monitor.name, self.best, self.epoch)
             self._remove_outdated()
             return
-        warn_of_earlier_files(self._paths)
+        if not self.manager.restored:
+            set_aside(self._paths)
         if self._has_value and not self._has_finite_value:
             LOG.warning("%s: %s was never a finite number, so no weights were saved", _FLAG, self._monitor.name)
 

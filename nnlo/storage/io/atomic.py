@@ -83,7 +83,7 @@ def try_overwrite(write: Callable[[], object]) -> WriteError | None:
                     path.unlink()
             error = try_write(write)
     if error:
-        warn_of_earlier_files(error.paths)
+        _warn_of_earlier_files(error.paths)
     return error
 
 
@@ -105,10 +105,22 @@ def _put_back(path: Path, content: bytes) -> None:
             LOG.error("%s: the earlier file is lost (%s)", path, error.strerror)
 
 
-def warn_of_earlier_files(unwritten: Iterable[Path]) -> None:
+def _warn_of_earlier_files(unwritten: Iterable[Path]) -> None:
     """Name those of the files that exist, since they could be mistaken for this run's results."""
     if earlier := [str(path) for path in unwritten if os.path.isfile(path)]:
         LOG.warning("%s: not replaced, so still from an earlier run", ", ".join(earlier))
+
+
+def set_aside(unwritten: Iterable[Path]) -> None:
+    """Rename those of the files that exist, so that no script takes them for the results of this run."""
+    paths = [path for path in unwritten if os.path.isfile(path)]
+    renamed = []
+    for path in paths:
+        with suppress(OSError):
+            renamed.append(path.replace(f"{path}.earlier"))
+    if renamed:
+        LOG.warning("files of an earlier run were not replaced, and are kept as %s", ", ".join(map(str, renamed)))
+    _warn_of_earlier_files(paths)
 
 
 def merge_write_errors(errors: Iterable[WriteError | None]) -> WriteError | None:

@@ -138,14 +138,15 @@ def test_a_report_is_written_where_it_is_selected(tmp_path: Path) -> None:
 
 
 def test_of_a_run_that_failed_there_are_history_and_report(tmp_path: Path) -> None:
-    """The files of an earlier one that have no successor stay."""
+    """The files of an earlier one that have no successor are renamed."""
     outputs = OutputFiles(tmp_path, "m", "t", wanted=OutputSelection(report=True))
     outputs.write_selected_weights(nn.Linear(2, 2))
     earlier = outputs.write({"epochs": []})
     outputs = OutputFiles(tmp_path, "m", "t", overwrite=True, wanted=OutputSelection(report=True))
     outputs.write_failed_run({"epochs": [], "outcome": "failed: no"})
     assert outputs.written == (outputs.history, outputs.report)
-    assert {tmp_path / name for name in os.listdir(tmp_path)} == set(earlier)
+    kept = {Path(f"{path}.earlier") for path in earlier if path not in outputs.written}
+    assert set(tmp_path.iterdir()) == {*outputs.written, *kept}
     assert "failed: no" in outputs.report.read_text()
 
 
