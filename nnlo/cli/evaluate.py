@@ -97,9 +97,13 @@ def evaluate(manager: MPIManager, user_options: Values, test_files: HeldOutFiles
     metrics |= {f"test_{name}": value for name, value in (tested or {}).items()}
     if "output" in user_options:
         paths += _write_metrics(files, {"model": builder.name, "weights": str(builder.origin), **metrics})
-    for path in paths:  # not on stdout, from which scripts read the one line of metrics
-        announce(f"wrote {path}", verbose=True)
-    print(f"{builder.name}: {format_metrics(metrics)} ({builder.origin})", flush=True)
+    lines = [f"{builder.name}: {format_metrics(metrics)} ({builder.origin})"]
+    for path in paths:
+        if files.exports:
+            lines.append(f"  {path}")
+        else:  # not on stdout, from which scripts read the one line of metrics
+            announce(f"wrote {path}", verbose=True)
+    print(*lines, sep="\n", flush=True)
 
 
 def _write_metrics(files: OutputFiles, document: Mapping[str, Any]) -> list[Path]:

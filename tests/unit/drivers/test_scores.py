@@ -175,10 +175,11 @@ def test_the_metrics_are_the_only_line_of_an_evaluation_that_writes_files(capsys
     assert "scores/mlp_t_evaluation.json" in printed.err
 
 
-def test_saved_weights_are_exported():
+def test_saved_weights_are_exported(capsys):
     run_driver("--epochs", "1")
     evaluate("mlp_t_weights.pt", "--val-data", "val.list", "--export", "torch-export")
     (path,) = Path("scores").glob("*.pt2")
+    assert f"  {path}" in capsys.readouterr().out.splitlines()
     x = torch.from_numpy(X)
     torch.testing.assert_close(torch.export.load(path).module()(x), load_model("mlp_t_weights.pt")(x))
 
