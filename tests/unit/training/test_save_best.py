@@ -132,6 +132,12 @@ def test_files_of_an_earlier_run_stay_until_this_run_has_best_weights(tmp_path: 
     assert (tmp_path / "m_t_best.pt").read_bytes()
 
 
+def test_files_of_an_earlier_run_are_renamed_if_this_run_has_no_best_weights(tmp_path: Path) -> None:
+    (tmp_path / "m_t_best.pt").touch()
+    begun(tmp_path, overwrite=True).on_train_end({})
+    assert [path.name for path in tmp_path.iterdir()] == ["m_t_best.pt.earlier"]
+
+
 def test_the_end_says_what_was_best(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     LOG.addHandler(caplog.handler)
     try:
