@@ -63,7 +63,7 @@ from nnlo.runtime.watchdog import Hung, interrupt_hangs, watched_build
 from nnlo.topology import Topology
 from nnlo.training.checkpoint_contents import EXACT_VAL_BATCHES, SEEDED_BATCHES
 from nnlo.training.config.checkpoint import CheckpointArguments
-from nnlo.training.config.core import ModelArguments, OutputArguments, model_option_names, option_names
+from nnlo.training.config.core import NEWER_OPTIONS, ModelArguments, OutputArguments, model_option_names, option_names
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
@@ -79,13 +79,7 @@ LATE_OPTIONS = (
     "output_kind",
     "class_axis",
     "restore_best_weights",
-    "share_validation",
-    "val_batch",
-    "warmup_steps",
-    "validation_freq",
-    "min_delta",
-    "shuffle_shards",
-    "drop_last",
+    *NEWER_OPTIONS,
     *option_names(ScoreArguments),
 )
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
@@ -115,7 +115,11 @@ class DataArguments(Options):
         at_least=1,
     )
     val_batch: int | None = option(
-        None, help="samples per batch in validation and tests (default --batch)", metavar="N", at_least=1
+        None,
+        help="samples per batch in validation and tests (default --batch, but up to 256 for files with a metric "
+        "function, a validation step, or a last batch of one sample)",
+        metavar="N",
+        at_least=1,
     )
     shuffle: bool | None = option(
         None,
@@ -359,9 +363,28 @@ class OutputArguments(Options):
         return "debug" if self.verbose else self.log_level
 
 
+#: Options whose names a released program may have given to parameters of its own.
+NEWER_OPTIONS = (
+    "share_validation",
+    "val_batch",
+    "warmup_steps",
+    "validation_freq",
+    "min_delta",
+    "shuffle_shards",
+    "drop_last",
+)
+
+
 def modes_with_option(name: str) -> list[str]:
     """The modes that have an option of that name; none for one that has nothing to do with modes."""
     return [mode for mode in MODES if name in option_names(MODES[mode].options)]
+
+
+def without_names_of_mode(options: Mapping[str, Any]) -> dict[str, Any]:
+    """The options without those newer ones that their mode declares too, and therefore gets alone."""
+    mode = MODES[options.get("mode", TrainingArguments.mode)]
+    taken = set(option_names(mode.options)).intersection(NEWER_OPTIONS)
+    return {name: value for name, value in options.items() if name not in taken}
 
 
 def check_mode_options(mode: str, names: Iterable[str]) -> None:

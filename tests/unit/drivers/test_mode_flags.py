@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import pytest
 
@@ -12,10 +12,12 @@ from nnlo.algos.base import ServerOptions
 from nnlo.algos.downpour import Downpour, DownpourOptions
 from nnlo.cli.training import command
 from nnlo.errors import OptionsError
+from nnlo.loop.options import check_options
 from nnlo.options import build_options, option
 from nnlo.resolve.training import make_algo
 from nnlo.training.algo import Algo
 from nnlo.training.config.core import ModelArguments, TrainingArguments
+from nnlo.training.config.run_config import RunConfig
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -43,6 +45,21 @@ def test_options_that_modes_share_are_shown_once_and_read_by_both() -> None:
         sync_every=3, pull=0.25
     )
     assert algo("--sync-every", "3").mode_options == DownpourOptions(sync_every=3)
+
+
+def test_a_mode_keeps_an_option_whose_name_nnlo_has_too() -> None:
+    @dataclass(frozen=True, kw_only=True)
+    class LateOptions(ToyOptions):
+        """A late toy (--mode toy)."""
+
+        warmup_steps: int = option(4, help="steps without a pull")
+
+    MODES._entries["toy"] = replace(MODES["toy"], options=LateOptions)
+    flags = ("--mode", "toy", "--warmup-steps", "6")
+    assert algo(*flags).mode_options == LateOptions(warmup_steps=6)
+    options = dict(command().parse(flags))
+    assert not RunConfig.of(options).has_warmup
+    check_options(options)  # a custom loop refuses nnlo's own warm-up
 
 
 def test_the_defaults_of_a_model_do_not_disturb_a_mode_without_optimizer() -> None:
