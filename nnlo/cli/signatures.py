@@ -210,7 +210,7 @@ def _format_type(option_set: OptionSet, name: str) -> str:
 
 def _is_loop_option(name: str) -> bool:
     try:
-        check_options({"mode": "local", "split_batches": True, name: 1})
+        check_options({name: 1, "mode": "local", "split_batches": True})
     except OptionsError:
         return False
     return True

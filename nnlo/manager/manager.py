@@ -133,7 +133,7 @@ class MPIManager:
         report: Writes an HTML report.
         export: Other formats to write the model in: "onnx", "torchscript" or "torch-export".
         val_data: The validation data, in the same forms as `data`; None if `data` reads the files of `val_list`.
-        val_batch: The samples in a batch of the validation data; None for the size that they have.
+        val_batch: The samples in a batch of the validation data; None for the default of --val-batch.
         shuffle: False to train on arrays, datasets, files and the batches of a `PyDataset` in their order.
         shuffle_buffer: The number of samples shuffled together; None for all up to 256 MiB, else 32 to 512 MiB.
         shuffle_shards: With `split_batches`, the number of shards of the shuffle buffer; None for at most 16.

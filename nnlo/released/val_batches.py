@@ -24,18 +24,17 @@ def choose_val_batch(job: Job, batch: int, samples: int, bytes_per_sample: int, 
         return enlarged
     if samples <= batch:
         return batch
-    step = job.loss.step
     # Such a function may have no value for a small batch, as a recall without positive samples.
     if any(type(metric) is CustomMetric for metric in job.metrics):
         reason = "a metric's function scores each batch"
-    elif step.validation is not None:
-        reason = "a validation_step scores each batch"
+    elif job.loss.step.function(validates=True) is not None:
+        reason = "a step scores each batch"
     elif samples % batch == 1 and samples % enlarged != 1:  # `squeeze()` would remove its batch dimension
         reason = "the last batch would have a single sample"
-        warns = warns and (job.loss.reduction is not LossReduction.MEAN or step.training is not None)
+        warns = warns and job.loss.reduction is not LossReduction.MEAN
     else:
         return batch
     if warns:
-        fix = "batch" if job.config.scored_set is GIVEN_SET else "--val-batch (val_batch)"
+        fix = "batch" if job.config.scored_set is GIVEN_SET else "--val-batch"
         warn_once(f"files are scored in batches of {enlarged}, not {batch}, since {reason}: to choose, give {fix}")
     return enlarged

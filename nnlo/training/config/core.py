@@ -117,7 +117,7 @@ class DataArguments(Options):
     val_batch: int | None = option(
         None,
         help="samples per batch in validation and tests (default --batch, but up to 256 for files with a metric "
-        "function, a validation step, or a last batch of one sample)",
+        "function, a step, or a last batch of one sample)",
         metavar="N",
         at_least=1,
     )

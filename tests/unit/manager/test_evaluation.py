@@ -66,7 +66,9 @@ def step_with_size(model, batch):
     return {"loss": step(model, batch)["loss"], "size": size(*batch)}
 
 
-@pytest.mark.parametrize("options", [{"metrics": [size]}, {"validation_step": step_with_size}])
+@pytest.mark.parametrize(
+    "options", [{"metrics": [size]}, {"step": step_with_size}, {"validation_step": step_with_size}]
+)
 @pytest.mark.parametrize(("val_batch", "expected"), [(None, 33), (11, 11)])
 def test_code_that_scores_a_batch_of_a_file_gets_small_ones_only_on_request(file_of_33, options, val_batch, expected):
     history = nnlo.fit(build(), file_of_33, file_of_33, batch=11, val_batch=val_batch, epochs=1, **options)
