@@ -13,6 +13,7 @@ from typing import Any
 from torch import nn
 
 from nnlo.errors import OptionsError
+from nnlo.logs import LOG
 from nnlo.reporting.plots.curves import draw_curves
 from nnlo.reporting.plots.style import try_drawing
 from nnlo.storage.io.atomic import (
@@ -147,11 +148,13 @@ class OutputFiles:
 
         The other files of an earlier run of the same name are renamed. If this run was resumed, they are its own.
         """
+        if not history.get("restored"):
+            replaced = (*self.written, self.history, self.report)
+            if earlier := set_aside(path for path in self._own_paths() if path not in replaced):
+                LOG.warning("the files of an earlier run are kept as %s", ", ".join(map(str, earlier)))
         self.write_history(history)
         if self.selection.report:
             self.write_report(history)
-        if not history.get("restored"):
-            set_aside(path for path in self._own_paths() if path not in self.written)
         return self.written
 
     def mark_written(self, *paths: Path) -> None:

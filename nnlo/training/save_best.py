@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import shutil
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -35,6 +35,8 @@ class SaveBest(OutputCallback, ScoreKeeper):
 
     #: Set if the training has failed, although it has written final weights.
     has_failed = False
+    #: The renamed files of an earlier run, which stay until this run has saved its own.
+    _earlier_files: Sequence[Path] = ()
 
     def __init__(self, monitor: str = "val_loss", mode: str | None = None) -> None:
         check_mode(mode, _FLAG)
@@ -64,6 +66,7 @@ class SaveBest(OutputCallback, ScoreKeeper):
         self.epoch = math.nan
         if not self.manager.restored:
             self._interrupted = []
+            self._earlier_files = set_aside(self._paths)
 
     def state_dict(self) -> dict[str, Any]:
         """The optional key "unnamed" has the prefixes of the training's files that are named by a time stamp."""
@@ -110,10 +113,7 @@ class SaveBest(OutputCallback, ScoreKeeper):
         if math.isfinite(self.epoch):
             LOG.info("best %s %.6g, in epoch %.4g", self._monitor.name, self.best, self.epoch)
             self._remove_outdated()
-            return
-        if not self.manager.restored:
-            set_aside(self._paths)
-        if self._has_value and not self._has_finite_value:
+        elif self._has_value and not self._has_finite_value:
             LOG.warning("%s: %s was never a finite number, so no weights were saved", _FLAG, self._monitor.name)
 
     def _remove_outdated(self) -> None:
@@ -140,6 +140,9 @@ class SaveBest(OutputCallback, ScoreKeeper):
         except DataError as error:
             LOG.error("%s; training goes on, without the best weights so far", error)
         else:
+            for path in self._earlier_files:
+                remove_if_possible(path)
+            self._earlier_files = ()
             self.best = value
             self.epoch = epoch
 

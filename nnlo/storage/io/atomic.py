@@ -111,16 +111,15 @@ def _warn_of_earlier_files(unwritten: Iterable[Path]) -> None:
         LOG.warning("%s: not replaced, so still from an earlier run", ", ".join(earlier))
 
 
-def set_aside(unwritten: Iterable[Path]) -> None:
-    """Rename those of the files that exist, so that no script takes them for the results of this run."""
+def set_aside(unwritten: Iterable[Path]) -> list[Path]:
+    """Rename those of the files that exist, so that no script takes them for this run's. Returns the new paths."""
     paths = [path for path in unwritten if os.path.isfile(path)]
     renamed = []
     for path in paths:
         with suppress(OSError):
             renamed.append(path.replace(f"{path}.earlier"))
-    if renamed:
-        LOG.warning("files of an earlier run were not replaced, and are kept as %s", ", ".join(map(str, renamed)))
     _warn_of_earlier_files(paths)
+    return renamed
 
 
 def merge_write_errors(errors: Iterable[WriteError | None]) -> WriteError | None:

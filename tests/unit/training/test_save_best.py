@@ -127,15 +127,10 @@ def test_files_of_an_earlier_run_stay_until_this_run_has_best_weights(tmp_path: 
     with pytest.raises(OptionsError, match=r"m_t_best.pt already there: give another --trial-name"):
         begun(tmp_path)
     best = begun(tmp_path, overwrite=True)
-    assert (tmp_path / "m_t_best.pt").read_bytes() == b""
+    assert [path.name for path in tmp_path.iterdir()] == ["m_t_best.pt.earlier"]
     best.on_test_end({"val_loss": 0.5, "val_acc": 0.5, "epoch": 1.0})
     assert (tmp_path / "m_t_best.pt").read_bytes()
-
-
-def test_files_of_an_earlier_run_are_renamed_if_this_run_has_no_best_weights(tmp_path: Path) -> None:
-    (tmp_path / "m_t_best.pt").touch()
-    begun(tmp_path, overwrite=True).on_train_end({})
-    assert [path.name for path in tmp_path.iterdir()] == ["m_t_best.pt.earlier"]
+    assert not list(tmp_path.glob("*.earlier"))
 
 
 def test_the_end_says_what_was_best(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
