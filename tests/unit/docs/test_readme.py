@@ -68,10 +68,11 @@ def test_the_speeds_are_those_of_the_benchmarks():
         "`fit` with an optimizer object",
         "8 hosts at 1 Gbit/s, one 3 times as slow",
         "`fit` with `bins:bits=8`",
-        "8 hosts at 100 Mbit/s, fp16",
     ]
     expected = [(f"{float(cells[2]):.1f}", cells[0]) for cells in transformer]
     expected += [("", read_benchmark(row)[0]) for row in others]
+    fp16 = float(read_benchmark("`fit` with `fp16`")[0]) / float(read_benchmark("DDP with its fp16 hook")[0])
+    expected.append(("", f"{fp16:.2f}"))
     expected.insert(3, tuple(read_benchmark("`fit` with a torch model")))
     assert re.findall(r"\| ([\d.]*) ?\| ([\d.]+) \|$", read_section("Speed"), re.MULTILINE) == expected
 
