@@ -165,6 +165,11 @@ class Options:
         """Create the options from Python keywords; overridden where a keyword does not mean the same as its flag."""
         return cls(**keywords)
 
+    @classmethod
+    def _select_own_values(cls, values: Mapping[str, Any]) -> dict[str, Any]:
+        """Of all the options of a call, those that are meant for this class."""
+        return {field.name: values[field.name] for field in fields_of(cls) if field.name in values}
+
     def recorded(self) -> dict[str, Any]:
         """The options as plain values, as the history records them."""
         return {f.name: to_plain_value(getattr(self, f.name)) for f in fields_of(type(self))}
@@ -175,11 +180,10 @@ T = TypeVar("T", bound=Options)
 
 def build_options(section: type[T], *layers: Mapping[str, Any]) -> T:
     """An instance of `section` from dictionaries of values; the first one that contains a name takes precedence."""
-    names = {field.name for field in fields_of(section)}
     values: dict[str, Any] = {}
     for layer in reversed(layers):
-        values.update({k: v for k, v in layer.items() if k in names})
-    return section(**values)
+        values.update(layer)
+    return section(**section._select_own_values(values))
 
 
 def to_plain_value(value: Any) -> Any:

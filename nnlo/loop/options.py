@@ -24,9 +24,9 @@ from nnlo.training.config.core import (
     ScheduleArguments,
     modes_with_option,
     option_names,
-    without_names_of_mode,
 )
 from nnlo.training.config.monitoring import MonitoringArguments
+from nnlo.training.config.newer_options import without_names_of_mode
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.tracking import TrackingArguments
 

@@ -49,6 +49,7 @@ from nnlo.optimize.training.stored import (
 )
 from nnlo.optimize.trial import Parameters, Trial
 from nnlo.options import build_options, flag_of, to_plain_value
+from nnlo.released.option_names import NEWER_OPTIONS
 from nnlo.released.search_sizes import keep_stored_sizes
 from nnlo.resolve.compiled import select_compiled_optimizer
 from nnlo.resolve.fit import plain_options
@@ -63,7 +64,7 @@ from nnlo.runtime.watchdog import Hung, interrupt_hangs, watched_build
 from nnlo.topology import Topology
 from nnlo.training.checkpoint_contents import EXACT_VAL_BATCHES, SEEDED_BATCHES
 from nnlo.training.config.checkpoint import CheckpointArguments
-from nnlo.training.config.core import NEWER_OPTIONS, ModelArguments, OutputArguments, model_option_names, option_names
+from nnlo.training.config.core import ModelArguments, OutputArguments, model_option_names, option_names
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
@@ -16,6 +16,7 @@ from nnlo.model.scores.threshold import THRESHOLDS
 from nnlo.optim import OPTIMIZERS, SCHEDULES
 from nnlo.optim.spec import GivenOptimizer
 from nnlo.options import Options, fields_of, flag_of, option
+from nnlo.training.config.newer_options import SectionWithNewerOptions
 
 _LOG_LEVELS = ("debug", "info", "warning", "warn", "error")
 
@@ -65,7 +66,7 @@ class ModelArguments(Options):
 
 
 @dataclass(frozen=True, kw_only=True)
-class DataArguments(Options):
+class DataArguments(SectionWithNewerOptions):
     """Data"""
 
     data: str | None = option(
@@ -162,7 +163,7 @@ class DataArguments(Options):
 
 
 @dataclass(frozen=True, kw_only=True)
-class TrainingArguments(Options):
+class TrainingArguments(SectionWithNewerOptions):
     """Training"""
 
     epochs: int = option(10, help="passes over the training data", metavar="N", at_least=1)
@@ -280,7 +281,7 @@ class OptimizerArguments(Options):
 
 
 @dataclass(frozen=True, kw_only=True)
-class ScheduleArguments(Options):
+class ScheduleArguments(SectionWithNewerOptions):
     """Learning rate"""
 
     schedule: str = option(
@@ -363,28 +364,9 @@ class OutputArguments(Options):
         return "debug" if self.verbose else self.log_level
 
 
-#: Options whose names a released program may have given to parameters of its own.
-NEWER_OPTIONS = (
-    "share_validation",
-    "val_batch",
-    "warmup_steps",
-    "validation_freq",
-    "min_delta",
-    "shuffle_shards",
-    "drop_last",
-)
-
-
 def modes_with_option(name: str) -> list[str]:
     """The modes that have an option of that name; none for one that has nothing to do with modes."""
     return [mode for mode in MODES if name in option_names(MODES[mode].options)]
-
-
-def without_names_of_mode(options: Mapping[str, Any]) -> dict[str, Any]:
-    """The options without those newer ones that their mode declares too, and therefore gets alone."""
-    mode = MODES[options.get("mode", TrainingArguments.mode)]
-    taken = set(option_names(mode.options)).intersection(NEWER_OPTIONS)
-    return {name: value for name, value in options.items() if name not in taken}
 
 
 def check_mode_options(mode: str, names: Iterable[str]) -> None:

@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from typing import Any
 
 from nnlo.errors import OptionsError
-from nnlo.options import Options, option, split_words
+from nnlo.options import option, split_words
+from nnlo.training.config.newer_options import SectionWithNewerOptions
 
 #: The mode of --split-batches.
 SPLIT_MODE = "allreduce"
@@ -16,7 +17,7 @@ _COLLECTIVE_BACKENDS = ("auto", "mpi", "mpi-native", "torch")
 
 
 @dataclass(frozen=True, kw_only=True)
-class RanksArguments(Options):
+class RanksArguments(SectionWithNewerOptions):
     """Ranks"""
 
     split_batches: bool = option(

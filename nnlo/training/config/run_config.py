@@ -21,13 +21,7 @@ from nnlo.options import Options, build_options, flag_of
 from nnlo.storage.io.export import resolve_export_formats
 from nnlo.training.callbacks import Callback, check_callbacks
 from nnlo.training.config.checkpoint import CheckpointArguments
-from nnlo.training.config.core import (
-    DataArguments,
-    OutputArguments,
-    ScheduleArguments,
-    TrainingArguments,
-    without_names_of_mode,
-)
+from nnlo.training.config.core import DataArguments, OutputArguments, ScheduleArguments, TrainingArguments
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments, choose_start_timeout
 from nnlo.training.config.monitoring import MonitoringArguments
@@ -169,7 +163,7 @@ class RunConfig:
         sizes = None
         if not isinstance(overrides.get("sample_sizes"), str | None):
             sizes = SampleSizes.of(overrides.pop("sample_sizes"))
-        options = without_names_of_mode(ChainMap(overrides, *map(dict, layers)))
+        options: dict[str, Any] = dict(ChainMap(overrides, *map(dict, layers)))
         if Observer.current:
             options = Observer.current.begin_training(options | {"is_trial": is_trial})
             callbacks = ()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, make_dataclass, replace
 
 import pytest
 
@@ -13,10 +13,10 @@ from nnlo.algos.downpour import Downpour, DownpourOptions
 from nnlo.cli.training import command
 from nnlo.errors import OptionsError
 from nnlo.loop.options import check_options
-from nnlo.options import build_options, option
+from nnlo.options import build_options, flag_of, option
 from nnlo.resolve.training import make_algo
 from nnlo.training.algo import Algo
-from nnlo.training.config.core import ModelArguments, TrainingArguments
+from nnlo.training.config.core import DataArguments, ModelArguments, TrainingArguments
 from nnlo.training.config.run_config import RunConfig
 
 
@@ -60,6 +60,21 @@ def test_a_mode_keeps_an_option_whose_name_nnlo_has_too() -> None:
     options = dict(command().parse(flags))
     assert not RunConfig.of(options).has_warmup
     check_options(options)  # a custom loop refuses nnlo's own warm-up
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [("validation_freq", 0.5), ("min_delta", -1.0), ("drop_last", 2), ("val_batch", 0), ("shuffle_shards", True)],
+)
+def test_such_an_option_keeps_the_type_and_the_range_of_the_mode(name, value) -> None:
+    declared = (name, type(value) | None, option(None, help="the mode's own"))
+    own_options = make_dataclass("OwnOptions", [declared], bases=(ToyOptions,), frozen=True, kw_only=True)
+    MODES._entries["toy"] = replace(MODES["toy"], options=own_options)
+    flag = flag_of(name) if value is True else f"{flag_of(name)}={value}"
+    assert getattr(algo("--mode", "toy", flag).mode_options, name) == value
+    config = RunConfig.of(command().parse(["--mode", "toy", flag]))
+    assert config.training == TrainingArguments(mode="toy")
+    assert config.data == DataArguments()
 
 
 def test_the_defaults_of_a_model_do_not_disturb_a_mode_without_optimizer() -> None:
