@@ -175,6 +175,15 @@ def test_the_metrics_are_the_only_line_of_an_evaluation_that_writes_files(capsys
     assert "scores/mlp_t_evaluation.json" in printed.err
 
 
+def test_the_path_of_a_test_score_follows_its_metrics(capsys):
+    run_driver("--epochs", "1")
+    capsys.readouterr()
+    evaluate("mlp_t_weights.pt", "--test-data", "val.list")
+    metrics, path = capsys.readouterr().out.splitlines()
+    assert metrics.startswith("mlp: test_loss ")
+    assert path == "  scores/mlp_t_evaluation.json"
+
+
 def test_saved_weights_are_exported(capsys):
     run_driver("--epochs", "1")
     evaluate("mlp_t_weights.pt", "--val-data", "val.list", "--export", "torch-export")
