@@ -39,6 +39,7 @@ from nnlo.data.base import (
 from nnlo.data.hdf5.arrays import StoredArray, read_arrays
 from nnlo.data.hdf5.files import IDLE_READERS, OpenFileRegistry, describe_error
 from nnlo.data.hdf5.limits import (
+    OPEN_FILES,
     are_caches_too_large,
     can_open_another,
     count_cache_bytes,
@@ -425,7 +426,9 @@ class H5Data(Data):
             del self._metadata_bytes[oldest]
             for file_id in self._list_file_ids(oldest):
                 empty_metadata_cache(file_id)
-        while are_caches_too_large(len(self._handles), self._cache_bytes.values(), self._metadata_bytes.values()):
+        # The files that other copies keep open, such as the one that has inspected them, take memory too.
+        files = max(len(self._handles), min(self._shared.count, OPEN_FILES))
+        while are_caches_too_large(files, self._cache_bytes.values(), self._metadata_bytes.values()):
             self._close_datasets(next(iter(self._cache_bytes)))
 
     @contextmanager

@@ -278,15 +278,18 @@ class OpenFileRegistry:
 
     Attributes:
         is_closed: Whether the files have been closed; a copy that still reads has to close at once what it opens.
+        count: How many different files were open when the last one was opened.
     """
 
     def __init__(self) -> None:
         self.is_closed = False
-        self._files: WeakValueDictionary[int, h5py.File] = WeakValueDictionary()
+        self.count = 0
+        self._files: WeakValueDictionary[tuple[str, int], h5py.File] = WeakValueDictionary()
 
     def open(self, file: str) -> h5py.File:
         handle = open_file(file)
-        self._files[id(handle)] = handle
+        self._files[file, id(handle)] = handle
+        self.count = len({reference.key[0] for reference in self._files.valuerefs()})
         return handle
 
     def close(self) -> None:

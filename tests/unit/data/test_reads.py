@@ -1,5 +1,6 @@
 """An epoch decodes each chunk, and each file that is loaded whole, about once, and opens each file a few times."""
 
+import copy
 import re
 import resource
 import weakref
@@ -277,6 +278,19 @@ def test_a_long_list_stays_within_the_descriptors_and_the_chunk_caches(tmp_path,
             reader.read_rows(file, 0, 1)
     assert count_open(h5py.h5f.OBJ_FILE) <= earlier_files + 20
     assert count_open(h5py.h5f.OBJ_DATASET) <= earlier_datasets + 2 * 4 * 2, "each reader keeps those of four files"
+
+
+def test_the_files_that_another_copy_keeps_open_count_against_the_caches(tmp_path, monkeypatch):
+    monkeypatch.setattr(limits, "CACHE_BYTES", 10 << 20)  # which 20 open files take
+    files = write_files(tmp_path, [10] * 20, chunk_rows=10)
+    inspector = nnlo.H5Data(1)
+    for file in files:
+        inspector.inspect_file(file)
+    earlier_datasets = h5py.h5f.get_obj_count(types=h5py.h5f.OBJ_DATASET)
+    reader = copy.copy(inspector)
+    for file in files[:10]:
+        reader.read_rows(file, 0, 1)
+    assert h5py.h5f.get_obj_count(types=h5py.h5f.OBJ_DATASET) <= earlier_datasets + 2 * limits.LEAST_OPEN_FILES
 
 
 @pytest.mark.parametrize("is_linked", [False, True])
