@@ -336,6 +336,8 @@ class Search:
             last = self.figure.name_values(trial.values_by_epoch[-1] if trial.epochs else ())
             missing = [name for name in not_finite if not math.isfinite(last.get(name, math.nan))]
             reason = f"its {(missing or not_finite)[0]} is not finite"
+            if self.figure.lacks_validation(outcome.metrics):
+                reason = "the epoch that counts was not validated: monitor a val_ metric, or validate every epoch"
             values = ()
         elif status is Status.PRUNED and self._reaches_target(values):
             status = Status.DONE

@@ -11,7 +11,8 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.errors import OptionsError
+from nnlo.errors import OptionsError, TrainingError
+from nnlo.keras.backend import import_keras
 from nnlo.reporting.plots.series import train_val_curves
 from nnlo.training.stopping import EarlyStopping
 
@@ -99,6 +100,19 @@ def test_a_trial_that_stops_between_validations_has_a_value(rank_by):
     result = search(early_stopping="loss,<,1", min_delta=100, validation_freq=3, rank_by=rank_by)
     for trial in result.trials:
         assert trial["val_loss"] == pytest.approx(read_val_losses(fit(epochs=2, lr=trial["lr"]))[2])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("data", [{"val_data": DATA}, {"n_fold": 2}])
+def test_a_trial_says_that_keras_has_restored_an_epoch_without_validation(data):
+    keras = import_keras()
+
+    def build_keras():
+        return keras.Sequential([keras.Input((4,)), keras.layers.Dense(1)])
+
+    stopping = keras.callbacks.EarlyStopping("loss", min_delta=100, patience=3, restore_best_weights=True)
+    with pytest.raises(TrainingError, match="was not validated: monitor a val_ metric"):
+        nnlo.search(build_keras, {"lr": [0.1, 0.01]}, DATA, hyper_opt="grid", callbacks=[stopping], **data, **OPTIONS)
 
 
 @pytest.mark.slow
