@@ -45,7 +45,7 @@ def score_plainly(path, balanced_by=None):
 def test_three_sets_in_one_file(files, capsys):
     flags = [*COMMON, *VALIDATION, *TEST, *files]
     TrainingDriver.train(flags)
-    TrainingDriver.train([*flags, "--evaluate", "net_t_weights.pt", "--output", "."])
+    TrainingDriver.train([*flags, "--evaluate", "net_t_weights.safetensors", "--output", "."])
     expected = score_plainly("net_t_weights.pt")
     assert read("net_t_history.json")["test"]["loss"] == expected
     assert read("net_t_evaluation.json")["test_loss"] == expected
