@@ -2,6 +2,7 @@
 
 from types import SimpleNamespace
 
+import h5py
 import numpy as np
 import pytest
 import torch
@@ -52,6 +53,24 @@ def body_by_default_a_hook_on_rank_0_collects_all_batches(comm):
         torch.testing.assert_close(torch.cat(inputs), VAL[0])
     assert "on 1 of 3 ranks, since your code may collect its batches" in printed
     assert "share_validation=True" in printed
+
+
+@pytest.mark.parametrize("shares", [None, True])
+@pytest.mark.parametrize(("val_batch", "expected"), [(None, 256), (64, 64)])
+def body_a_metric_function_gets_small_batches_of_a_file_only_on_request(comm, shares, val_batch, expected):
+    def size(output, labels):
+        return torch.tensor(float(len(labels)))
+
+    with shared_folder(comm) as folder:
+        path = f"{folder}/val.h5"
+        if comm.rank == 0:
+            with h5py.File(path, "w") as file:
+                file.update(features=TRAIN[0].repeat(32, 1), labels=TRAIN[1].repeat(32))
+        comm.barrier()
+        options = {"metrics": [size], "val_batch": val_batch, "share_validation": shares}
+        _, (scores,), rows, _ = fit(comm, val_data=path, epochs=1, **options)
+    assert scores["val_size"] == expected
+    assert rows == ([256, 256, 256] if shares else [768, 0, 0])
 
 
 def body_too_few_batches_name_val_batch(comm):
