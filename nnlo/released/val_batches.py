@@ -22,7 +22,7 @@ def choose_val_batch(job: Job, batch: int, samples: int, bytes_per_sample: int, 
         return batch
     if job.enlarges_val_batches:
         return enlarged
-    if samples <= batch:
+    if job.is_val_batch_chosen or samples <= batch:
         return batch
     # Such a function may have no value for a small batch, as a recall without positive samples.
     if any(type(metric) is CustomMetric for metric in job.metrics):

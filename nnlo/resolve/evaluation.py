@@ -66,10 +66,10 @@ def build_evaluation_manager(model: nn.Module, data: Any, keywords: Values, comm
     config = RunConfig.of(options, output=None, transport="mpi", scored_set=GIVEN_SET)
     config = replace(config, facts=config.facts | dict.fromkeys((FILES, TRAINING_FILES), part.files is not None))
     reader = _open_reader(resolved, config, warns=getattr(comm, "rank", 0) == 0)
-    if part.files and resolved.is_batch_chosen and not reader.is_full_batch:  # this call's `batch` is its `val_batch`
-        config = replace(config, data=replace(config.data, val_batch=reader.batch_size))
     builder = ModelPytorch(comm, source)
-    return MPIManager.from_config(config, comm, reader, resolved.algo(), builder, [], part.files, reader)
+    manager = MPIManager.from_config(config, comm, reader, resolved.algo(), builder, [], part.files, reader)
+    manager.job = replace(manager.job, is_val_batch_chosen=resolved.is_batch_chosen and not reader.is_full_batch)
+    return manager
 
 
 def _open_reader(resolved: ResolvedConfig, config: RunConfig, warns: bool) -> Data:
