@@ -143,6 +143,9 @@ _HINTS: dict[type, dict[str, Any]] = {}
 class Options:
     """Base class of all options: an instance checks its fields when it is created."""
 
+    #: Whether a custom mode's declaration of one of the `NEWER_OPTIONS` takes precedence over that of this class.
+    _yields_to_modes = False
+
     def __post_init__(self) -> None:
         hints = hints_of(type(self))
         for field in dataclasses.fields(self):

@@ -64,7 +64,13 @@ from nnlo.runtime.watchdog import Hung, interrupt_hangs, watched_build
 from nnlo.topology import Topology
 from nnlo.training.checkpoint_contents import EXACT_VAL_BATCHES, SEEDED_BATCHES
 from nnlo.training.config.checkpoint import CheckpointArguments
-from nnlo.training.config.core import ModelArguments, OutputArguments, model_option_names, option_names
+from nnlo.training.config.core import (
+    ModelArguments,
+    OutputArguments,
+    model_option_names,
+    modes_with_option,
+    option_names,
+)
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
@@ -75,7 +81,7 @@ from nnlo.training.metric_monitor import MeasuredNames, find_metric_name
 #: Options of TrainingDriver that a search refuses.
 SINGLE_TRAINING_OPTIONS = ("check_data", "report", "save_model", "restore", "keep_best")
 #: Options that are newer than programs which may have parameters of these names for the model.
-LATE_OPTIONS = (
+_LATE_OPTIONS = (
     "sample_sizes",
     "output_kind",
     "class_axis",
@@ -83,6 +89,11 @@ LATE_OPTIONS = (
     *NEWER_OPTIONS,
     *option_names(ScoreArguments),
 )
+
+
+def list_late_options() -> list[str]:
+    """The `_LATE_OPTIONS` that no custom mode declares: a mode's options could always be searched."""
+    return [name for name in _LATE_OPTIONS if not (name in NEWER_OPTIONS and modes_with_option(name))]
 
 
 class SearchConfig:
@@ -300,7 +311,7 @@ class SearchConfig:
 
     def _searchable_options(self) -> set[str]:
         """The options that a search space may set."""
-        return model_option_names() - set(LATE_OPTIONS)
+        return model_option_names() - set(list_late_options())
 
     @property
     def _names(self) -> SearchedNames:

@@ -31,6 +31,7 @@ from nnlo.training.config.core import (
     check_mode_options,
 )
 from nnlo.training.config.legacy_algo import read_legacy_arguments
+from nnlo.training.config.newer_options import describe_mode_options
 from nnlo.training.metric_monitor import custom_modes
 from nnlo.training.scale import AutoScale, has_rate
 
@@ -171,7 +172,7 @@ class Algo:
         conflict = None
         if isinstance(self.algorithm, ServerAlgorithm):
             conflict = self.algorithm.slicing_conflict(clips_norm=self._clip.norm is not None)
-        of_mode = self.mode_options.facts()
+        of_mode = describe_mode_options(self.mode_options)
         return {
             **of_mode,
             **describe_option("mode", self.mode, None),

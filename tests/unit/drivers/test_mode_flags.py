@@ -6,7 +6,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass, make_dataclass, replace
 
 import pytest
+import torch
 
+import nnlo
 from nnlo.algos import MODES, Mode
 from nnlo.algos.base import ServerOptions
 from nnlo.algos.downpour import Downpour, DownpourOptions
@@ -62,14 +64,50 @@ def test_a_mode_keeps_an_option_whose_name_nnlo_has_too() -> None:
     check_options(options)  # a custom loop refuses nnlo's own warm-up
 
 
-@pytest.mark.parametrize(
-    ("name", "value"),
-    [("validation_freq", 0.5), ("min_delta", -1.0), ("drop_last", 2), ("val_batch", 0), ("shuffle_shards", True)],
-)
+#: Values that nnlo's options of these names would refuse, or would warn of.
+OWN_VALUES = {
+    "validation_freq": 0.5,
+    "min_delta": -1.0,
+    "drop_last": 2,
+    "val_batch": 0,
+    "shuffle_shards": True,
+    "share_validation": 0.5,
+}
+DATA = (torch.eye(4), torch.arange(4))
+
+
+def declare_for_toy(name, kind):
+    """Returns the set of the values with which the mode gets built."""
+    values = set()
+
+    def build(options):
+        values.add(getattr(options, name))
+        return Downpour(DownpourOptions())
+
+    declared = (name, kind | None, option(None, help="the mode's own"))
+    own_options = make_dataclass("OwnOptions", [declared], bases=(DownpourOptions,), frozen=True, kw_only=True)
+    MODES._entries["toy"] = Mode(own_options, build, needs_optimizer=True)
+    return values
+
+
+@pytest.mark.parametrize(("name", "value"), OWN_VALUES.items())
+def test_nnlos_rules_do_not_apply_to_such_an_option(name, value) -> None:
+    values = declare_for_toy(name, type(value))
+    history = nnlo.fit(torch.nn.Linear(4, 4), DATA, DATA, mode="toy", batch=2, epochs=1, **{name: value})
+    assert values == {value}
+    assert not history.get("warnings")
+
+
+def test_such_an_option_can_be_searched() -> None:
+    values = declare_for_toy("min_delta", float)
+    space = {"min_delta": [-1.0, 2.0]}
+    nnlo.search(lambda: torch.nn.Linear(4, 4), space, DATA, DATA, mode="toy", epochs=1, hyper_opt="grid")
+    assert values - {None} == {-1.0, 2.0}
+
+
+@pytest.mark.parametrize(("name", "value"), OWN_VALUES.items())
 def test_such_an_option_keeps_the_type_and_the_range_of_the_mode(name, value) -> None:
-    declared = (name, type(value) | None, option(None, help="the mode's own"))
-    own_options = make_dataclass("OwnOptions", [declared], bases=(ToyOptions,), frozen=True, kw_only=True)
-    MODES._entries["toy"] = replace(MODES["toy"], options=own_options)
+    declare_for_toy(name, type(value))
     flag = flag_of(name) if value is True else f"{flag_of(name)}={value}"
     assert getattr(algo("--mode", "toy", flag).mode_options, name) == value
     config = RunConfig.of(command().parse(["--mode", "toy", flag]))
