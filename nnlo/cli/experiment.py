@@ -152,9 +152,9 @@ def _load_planner_once(arguments: ExperimentArguments) -> ExperimentPlanner:
     return load_planner(arguments, warns=False)
 
 
-def train_run_by_name(arguments: ExperimentArguments, name: str) -> RunOutput:
+def train_run_by_name(arguments: ExperimentArguments, enlarges_val_batches: bool, name: str) -> RunOutput:
     """Train the run of that name in a process of its own, on the virtual clock."""
     planner = _load_planner_once(arguments)
-    output = train_run(planner, next(run for run in planner.runs if run.name == name))
+    output = train_run(planner, next(run for run in planner.runs if run.name == name), enlarges_val_batches)
     assert output is not None
     return output

@@ -37,9 +37,13 @@ from nnlo.text.redaction import equal_but_for_secrets, redact
 from nnlo.text.yaml_reader import format_yaml
 from nnlo.topology.mixing import Mixing
 from nnlo.training.config.core import ModelArguments
+from nnlo.version import __version__
 
 DATE_GLOB = "[0-9]" * 4 + "-[0-9][0-9]" * 2
 INPUTS = "inputs.json"
+VERSIONS = "versions.json"
+#: Its optional key for the version of nnlo that began the folder. Releases up to 0.9.0 did not write it.
+_FIRST_VERSION = "first_nnlo"
 #: The options that name lists of files, and all that name files to read.
 FILE_LIST_OPTIONS = ("train_data", "val_data")
 INPUT_OPTIONS = ("model", "weights", "graph_file", *FILE_LIST_OPTIONS)
@@ -107,6 +111,15 @@ class ExperimentFiles:
         suffixes = itertools.chain([""], (f"_{number}" for number in itertools.count(2)))
         paths = (folder / f"{day}_{name}{suffix}" for suffix in suffixes)
         self.path = max(earlier) if earlier else next(path for path in paths if self._read_description(path) is None)
+        #: The version of nnlo that began the folder; empty if that was 0.9.0 or earlier.
+        self.first_version = self._read_first_version() if earlier else __version__
+
+    def _read_first_version(self) -> str:
+        try:
+            versions = dict(json.loads((self.path / VERSIONS).read_text(encoding="utf-8")))
+        except (OSError, TypeError, ValueError):
+            return ""
+        return str(versions.get(_FIRST_VERSION, ""))
 
     def _is_same_experiment(self, path: Path) -> bool:
         """Whether `path` is the folder of this experiment, with the same models and data."""
@@ -127,10 +140,12 @@ class ExperimentFiles:
 
     def create(self, versions: Mapping[str, str], graphs: Mapping[str, Mixing]) -> None:
         """Create the folder, and write the description, versions and graphs. Raises OptionsError if that fails."""
+        if self.first_version:
+            versions = {**versions, _FIRST_VERSION: self.first_version}
         try:
             (self.path / "runs").mkdir(parents=True, exist_ok=True)
             self._write("experiment.yaml", format_yaml(self._description))
-            self._write("versions.json", json.dumps(dict(versions), indent=1) + "\n")
+            self._write(VERSIONS, json.dumps(dict(versions), indent=1) + "\n")
             self._write(INPUTS, json.dumps(self._inputs, indent=1) + "\n")
             for name, stem in file_stems(graphs).items():
                 self._write_graph(name, stem, graphs[name])

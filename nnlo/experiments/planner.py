@@ -209,6 +209,7 @@ class ExperimentPlanner:
         manager = self._build(
             run.training_options | self._graph_option(run), comm, verbose=options.verbose, delay=delay
         )
+        manager.job = replace(manager.job, takes_val_batch=False)
         if self.survey is not None:
             manager.job = self.survey.assign(manager.job)
         if options.evaluate_on == "train":
@@ -217,7 +218,7 @@ class ExperimentPlanner:
             manager.val_list = manager.train_list
             manager.job = replace(manager.job, val_data=copy.copy(manager.job.data))
         if (val_batch := run.settings.val_batch) is not None and _has_validation(manager):
-            manager.job = replace(manager.job, val_data=copy.copy(manager.job.val_data), is_val_batch_chosen=True)
+            manager.job = replace(manager.job, val_data=copy.copy(manager.job.val_data))
             manager.job.val_data.batch_size = val_batch
         if "validate_every" not in run.options and manager.job.config.training.validation_freq is None:
             interval = options.batches_between(manager.job.round_batches)

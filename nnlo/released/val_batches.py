@@ -1,13 +1,12 @@
 """Up to version 0.9.0, files were validated in larger batches than the user had asked for.
 
-A summed or a contrastive loss depends on that size, so a resumed run or search keeps it. So does a call whose
-code has never had to cope with the smaller batches, until it gives `val_batch`.
+A summed or a contrastive loss depends on that size, so a resumed run, search or experiment keeps it. So does a call
+whose code has never had to cope with the smaller batches, until it gives `val_batch`.
 """
 
 from nnlo.logs import warn_once
 from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.metrics import CustomMetric
-from nnlo.training.config.scored_set import GIVEN_SET
 from nnlo.training.job import Job
 
 #: Smaller batches were enlarged to this many samples, as far as they fitted into this many bytes.
@@ -22,7 +21,7 @@ def choose_val_batch(job: Job, batch: int, samples: int, bytes_per_sample: int, 
         return batch
     if job.enlarges_val_batches:
         return enlarged
-    if job.is_val_batch_chosen or samples <= batch:
+    if samples <= batch:
         return batch
     # Such a function may have no value for a small batch, as a recall without positive samples.
     if any(type(metric) is CustomMetric for metric in job.metrics):
@@ -35,6 +34,6 @@ def choose_val_batch(job: Job, batch: int, samples: int, bytes_per_sample: int, 
     else:
         return batch
     if warns:
-        fix = "batch" if job.config.scored_set is GIVEN_SET else "--val-batch"
-        warn_once(f"files are scored in batches of {enlarged}, not {batch}, since {reason}: to choose, give {fix}")
+        fix = ": to choose, give --val-batch (val_batch)" if job.takes_val_batch else ""
+        warn_once(f"files are scored in batches of {enlarged}, not {batch}, since {reason}{fix}")
     return enlarged

@@ -12,7 +12,7 @@ from torch import nn
 from nnlo.adapter import adapter_of
 from nnlo.combinations import FILES, TRAINING_FILES
 from nnlo.data import Data
-from nnlo.data.sources import add_sample_weights
+from nnlo.data.sources import add_sample_weights, check_val_batch
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager import MPIManager
@@ -33,7 +33,7 @@ from nnlo.training.config.scored_set import GIVEN_SET
 EVALUATION_OPTIONS = (
     *("loss", "metrics", "output_kind", "class_axis", "class_weights", "ignore_label", "batch", "micro_batch"),
     *("features_name", "labels_name", "sample_weights_name", "feature_columns", "label_columns", "sample_axis"),
-    *("classes", "seed", "device", "max_gpus", "deterministic"),
+    *("classes", "seed", "device", "max_gpus", "deterministic", "val_batch"),
 )
 _OTHER_KEYWORDS = ("step", "sample_weights", "batch_size", "class_weight", "sample_weight")
 _CROSS_ENTROPIES = {"categorical_crossentropy", "sparse_categorical_crossentropy", "CrossEntropyLoss"}
@@ -62,14 +62,15 @@ def build_evaluation_manager(model: nn.Module, data: Any, keywords: Values, comm
     source = ModelSpec(type(model).__name__, "evaluate()", lambda: model, training_step=values.get("step"))
     part = find_given_part(data)
     options = plain_options(values)
+    if val_batch := options.get("val_batch"):
+        check_val_batch(part.source, val_batch)
+        options["batch"] = val_batch
     resolved = with_objects(ResolvedConfig(source, None, part.files, {}, [options, {}], val_set=part.source), values)
     config = RunConfig.of(options, output=None, transport="mpi", scored_set=GIVEN_SET)
     config = replace(config, facts=config.facts | dict.fromkeys((FILES, TRAINING_FILES), part.files is not None))
     reader = _open_reader(resolved, config, warns=getattr(comm, "rank", 0) == 0)
     builder = ModelPytorch(comm, source)
-    manager = MPIManager.from_config(config, comm, reader, resolved.algo(), builder, [], part.files, reader)
-    manager.job = replace(manager.job, is_val_batch_chosen=resolved.is_batch_chosen and not reader.is_full_batch)
-    return manager
+    return MPIManager.from_config(config, comm, reader, resolved.algo(), builder, [], part.files, reader)
 
 
 def _open_reader(resolved: ResolvedConfig, config: RunConfig, warns: bool) -> Data:

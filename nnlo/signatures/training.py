@@ -348,6 +348,7 @@ class EvaluateKeywords(TypedDict, total=False):
     device: Text
     max_gpus: Integer
     deterministic: Switch
+    val_batch: Integer
     batch_size: Integer
     class_weight: ClassWeights
     sample_weight: Any

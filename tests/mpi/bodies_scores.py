@@ -93,6 +93,6 @@ def body_the_loss_is_that_of_a_plain_loop(comm, entry, form, loss):
 
 
 @pytest.mark.sampled(8)
-@pytest.mark.parametrize(("entry", "form"), [cell for cell in CELLS if cell[0] != "by_evaluate"])
+@pytest.mark.parametrize(("entry", "form"), CELLS)
 def body_val_batch_sets_another_size(comm, entry, form):
     check_cell(comm, entry, form, "contrastive", batch=BATCH, val_batch=11)

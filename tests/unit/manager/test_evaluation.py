@@ -10,7 +10,6 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import nnlo
 from nnlo.errors import OptionsError
-from tests.support.dinno_files import experimenter
 from tests.support.scored import X, Y, build, contrastive, score_plainly
 
 
@@ -77,20 +76,9 @@ def test_code_that_scores_a_batch_of_a_file_gets_small_ones_only_on_request(file
     assert ("batches of 256, not 11" in str(history.get("warnings"))) == (val_batch is None)
 
 
-def test_evaluate_obeys_its_batch_with_a_metric_function(file_of_33):
-    assert nnlo.evaluate(build(), file_of_33, batch=11, metrics=[size])["size"] == 11
-
-
-def test_an_experiment_obeys_its_val_batch_with_a_metric_function(file_of_33, tmp_path):
-    model = tmp_path / "model.py"
-    model.write_text("from tests.support.scored import build as get_model")
-    data = {"train_data": str(file_of_33), "val_data": str(file_of_33)}
-    name = f"{__name__}:size"
-    run = {"name": "a", "model": str(model), "metrics": name, "epochs": 1, "val_batch": 11, **data}
-    planner = experimenter(tmp_path, {"experiment": {"workers": 1}, "runs": [run]})
-    (spec,) = planner.runs
-    history = planner.build_manager(spec, planner.create_world(spec)).train()
-    assert history["validations"][-1][f"val_{name}"] == 11
+@pytest.mark.parametrize(("val_batch", "expected"), [(None, 33), (11, 11)])
+def test_evaluate_takes_the_same_batches_as_fit(file_of_33, val_batch, expected):
+    assert nnlo.evaluate(build(), file_of_33, batch=3, val_batch=val_batch, metrics=[size])["size"] == expected
 
 
 def test_a_loss_that_squeezes_gets_no_single_sample_of_a_file(file_of_33):
