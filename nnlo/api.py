@@ -221,7 +221,7 @@ def evaluate(
         comm: As for `fit`.
         **options: `loss`, `metrics`, `batch`, `micro_batch` and `device`, as for `fit` and with the same defaults.
             So are `val_batch`, `output_kind`, `class_axis`, `class_weights`, `ignore_label`, `classes`, `seed`,
-            `max_gpus`, `deterministic`, and the options that name datasets and columns.
+            `max_gpus`, `deterministic`, and the options that name datasets and columns. `val_batch` replaces `batch`.
 
     Returns:
         On every rank, the means by name, such as {"loss": 0.1, "acc": 0.98}.

@@ -270,14 +270,14 @@ def has_own_batches(source: Any) -> bool:
     return type(source.batch_sampler) is not BatchSampler
 
 
-def check_val_batch(source: Any, val_batch: int | None) -> None:
+def check_val_batch(source: Any, val_batch: int | None, name: str = "val_data") -> None:
     """Raises OptionsError if `val_batch` is given for validation data whose batches come ready-made."""
     if val_batch is None:
         return
     is_unbatched = isinstance(source, DataLoader) and source.batch_sampler is None
     if is_unbatched or has_own_batches(source) or yields_batches(source) or is_keras(source, "PyDataset"):
         kind = type(source).__name__
-        raise OptionsError(f"--val-batch has no effect, since the {kind} of val_data makes its own batches: drop it")
+        raise OptionsError(f"--val-batch has no effect, since the {kind} of {name} makes its own batches: drop it")
 
 
 def _wrap_batch_sampler(loader: DataLoader[Any], batch_size: int | None, name: str) -> Data:

@@ -34,6 +34,6 @@ def choose_val_batch(job: Job, batch: int, samples: int, bytes_per_sample: int, 
     else:
         return batch
     if warns:
-        fix = ": to choose, give --val-batch (val_batch)" if job.takes_val_batch else ""
+        fix = ": to choose, give --val-batch" if job.takes_val_batch else ""
         warn_once(f"files are scored in batches of {enlarged}, not {batch}, since {reason}{fix}")
     return enlarged

@@ -8,11 +8,12 @@ from dataclasses import replace
 from typing import Any
 
 from torch import nn
+from torch.utils.data import DataLoader
 
 from nnlo.adapter import adapter_of
 from nnlo.combinations import FILES, TRAINING_FILES
 from nnlo.data import Data
-from nnlo.data.sources import add_sample_weights, check_val_batch
+from nnlo.data.sources import add_sample_weights, check_val_batch, open_data
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager import MPIManager
@@ -62,11 +63,9 @@ def build_evaluation_manager(model: nn.Module, data: Any, keywords: Values, comm
     source = ModelSpec(type(model).__name__, "evaluate()", lambda: model, training_step=values.get("step"))
     part = find_given_part(data)
     options = plain_options(values)
-    if val_batch := options.get("val_batch"):
-        check_val_batch(part.source, val_batch)
-        options["batch"] = val_batch
+    val_batch = options.pop("val_batch", None)  # no mode gets it, even if one has such an option
     resolved = with_objects(ResolvedConfig(source, None, part.files, {}, [options, {}], val_set=part.source), values)
-    config = RunConfig.of(options, output=None, transport="mpi", scored_set=GIVEN_SET)
+    config = RunConfig.of(options, val_batch=val_batch, output=None, transport="mpi", scored_set=GIVEN_SET)
     config = replace(config, facts=config.facts | dict.fromkeys((FILES, TRAINING_FILES), part.files is not None))
     reader = _open_reader(resolved, config, warns=getattr(comm, "rank", 0) == 0)
     builder = ModelPytorch(comm, source)
@@ -83,8 +82,14 @@ def _open_reader(resolved: ResolvedConfig, config: RunConfig, warns: bool) -> Da
     else:
         if resolved.val_list is not None:
             given = configure_reader(given, options, warns)
-        reader = resolved.open_source(given, resolved.sample_keys(warns), config.data.batch, GIVEN_SET.argument)
-        report_batching(resolved, given, reader, GIVEN_SET.argument, warns, verbose=False)
+        keys = resolved.sample_keys(warns)
+        if val_batch := config.data.val_batch:
+            check_val_batch(given, val_batch, GIVEN_SET.argument)
+            reader = open_data(given, keys, val_batch, GIVEN_SET.argument)
+        else:
+            reader = resolved.open_source(given, keys, config.data.batch, GIVEN_SET.argument)
+        if not (val_batch and isinstance(given, DataLoader)):  # whose size it is meant to replace
+            report_batching(resolved, given, reader, GIVEN_SET.argument, warns, verbose=False)
     return add_sample_weights(reader, resolved.sample_weights) if resolved.sample_weights else reader
 
 

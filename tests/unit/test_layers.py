@@ -52,6 +52,7 @@ STRANGERS = {"comm", "data", "model"}
 ALIASES = {
     "nnlo.training.loggers": "reporting",
     "nnlo.released.__init__": "errors",
+    "nnlo.released.option_names": "errors",
     "nnlo.released.digests": "tensors",
     "nnlo.released.master_state": "storage",
     "nnlo.released.schedules": "roles",

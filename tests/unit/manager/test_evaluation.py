@@ -81,6 +81,14 @@ def test_evaluate_takes_the_same_batches_as_fit(file_of_33, val_batch, expected)
     assert nnlo.evaluate(build(), file_of_33, batch=3, val_batch=val_batch, metrics=[size])["size"] == expected
 
 
+def test_val_batch_replaces_the_size_of_a_loader_but_not_of_its_batches(caplog):
+    loader = DataLoader(TensorDataset(X[:33], Y[:33]), 3)
+    assert nnlo.evaluate(build(), loader, val_batch=11, metrics=[size])["size"] == 11
+    assert "give only one" not in caplog.text
+    with pytest.raises(OptionsError, match="its items look like batches"):
+        nnlo.evaluate(build(), list(loader), val_batch=11)
+
+
 def test_a_loss_that_squeezes_gets_no_single_sample_of_a_file(file_of_33):
     def loss(output, labels):
         return F.binary_cross_entropy_with_logits(output.squeeze(), (labels > 0).float())
