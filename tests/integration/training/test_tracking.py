@@ -70,11 +70,18 @@ def fit(**options):
     return nnlo.fit(loops.network(), loops.batches(4, SAMPLES), loops.batches(8), step=step, **options)
 
 
+def list_senders():
+    return [
+        process
+        for process in psutil.process_iter(["cmdline", "cwd"])
+        if client.sender.__name__ in (process.info["cmdline"] or ()) and process.info["cwd"] == os.getcwd()
+    ]
+
+
 def wait_for_senders():
-    for process in psutil.process_iter(["cmdline", "cwd"]):
-        if client.sender.__name__ in (process.info["cmdline"] or ()) and process.info["cwd"] == os.getcwd():
-            while process.is_running() and process.status() != psutil.STATUS_ZOMBIE:
-                time.sleep(0.1)
+    for process in list_senders():
+        while process.is_running() and process.status() != psutil.STATUS_ZOMBIE:
+            time.sleep(0.1)
 
 
 def test_a_job_that_dies_and_resumes_from_an_older_checkpoint_is_one_run(read, warnings):
@@ -215,6 +222,6 @@ def test_a_tracker_that_fails_or_hangs_is_reported_once_and_not_waited_for(monke
     with socket.create_server(("127.0.0.1", 0)) as silent:
         monkeypatch.setenv("MLFLOW_TRACKING_URI", f"http://127.0.0.1:{silent.getsockname()[1]}")
         assert fit(track="mlflow")["outcome"] == "done"
-        assert psutil.Process().children(), "the sender is still waiting"
+        assert list_senders(), "the sender is still waiting"
     wait_for_senders()  # now the connection fails too
     assert len(warnings) == 1 and warnings[0].startswith("--track mlflow: no answer within 10 s")

@@ -6,6 +6,7 @@ import random
 import subprocess
 import sys
 from collections import Counter, namedtuple
+from multiprocessing import resource_tracker
 
 import numpy as np
 import psutil
@@ -332,6 +333,8 @@ def test_loader_processes_give_the_same_batches_and_end(method):
         assert method == "fork" or not sys.modules.keys() & {"mpi4py", "pytest"}
         torch_data.get_worker_info().dataset.tag = number
 
+    # The first spawn of a process starts this child, which stays to its end.
+    resource_tracker.ensure_running()
     before = psutil.Process().children()
     loader = DataLoader(Local(), 4, shuffle=True, num_workers=2, worker_init_fn=set_tag, multiprocessing_context=method)
     batches = read_epoch(loader)
