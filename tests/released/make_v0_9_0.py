@@ -1,8 +1,10 @@
 """Writes v0_9_0/. It was run with commit e077bdcb, version 0.9.0, and only that commit may write these files:
 
 python -m tests.released.make_v0_9_0 [interface] [fits] [asynchronous] [records] [early_stops] [searches] [loops]
+    [experiments]
 """
 
+import shutil
 import sys
 from functools import partial
 from unittest.mock import patch
@@ -78,6 +80,11 @@ def store_loops():
         store_runs("loops", v0_7_0.LOOPS, interrupt_loop, partial(resume, finish_loop))
 
 
+def begin_experiment(name):
+    v0_9_0.run_experiment(name, "--only first")
+    shutil.copytree("experiments", "stored", ignore=shutil.ignore_patterns("*.png"))
+
+
 PARTS = {
     "interface": store_interface,
     "fits": store_fits,
@@ -86,6 +93,7 @@ PARTS = {
     "early_stops": store_early_stops,
     "searches": store_searches,
     "loops": store_loops,
+    "experiments": lambda: store_runs("experiments", v0_9_0.EXPERIMENTS, begin_experiment, v0_9_0.run_experiment),
 }
 
 if __name__ == "__main__":

@@ -104,6 +104,13 @@ def test_the_validation_batches_of_a_search_outlast_a_second_resume():
     assert_close(v0_9_0.search("validation_files"), read_expected("searches", "validation_files"))
 
 
+@pytest.mark.parametrize("name", v0_9_0.EXPERIMENTS)
+def test_experiment_continues_with_the_validation_batches_of_the_release(name):
+    unpack("experiments", name, "experiments", v0_9_0.FOLDER)
+    assert [path.stem for path in Path("experiments").glob("*/runs/*.json")] == ["first"]
+    assert_close(v0_9_0.run_experiment(name), read_expected("experiments", name))
+
+
 @pytest.mark.slow
 @pytest.mark.skipif("mpich" not in available(), reason="MPICH is not installed here")
 @pytest.mark.parametrize("name", v0_7_0.LOOPS)

@@ -4,6 +4,7 @@ That version scores validation files in batches of 256, whatever `batch` says. A
 """
 
 import contextlib
+import json
 import signal
 from pathlib import Path
 
@@ -11,7 +12,7 @@ from torch import nn
 
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
-from tests.released import v0_1_0_third, v0_8_0
+from tests.released import commands, v0_1_0_third, v0_8_0
 from tests.released.trainings import FORMAT1, EpochCounter
 from tests.released.v0_8_0 import BATCH, CLASSES, FILES, SPLIT, WholeFiles
 
@@ -54,6 +55,24 @@ SEARCHES = {
 #: A trial has three epochs. A new search is thus in its second trial, and a resumed one in its third.
 MID_SEARCH = 5
 
+#: Settings that train on format1/inputs. That version's `val_batch` did not make the batches of files smaller.
+EXPERIMENTS = {
+    "val_batch": {
+        "workers": 2,
+        "mode": "allreduce",
+        "model": "linear.py",
+        "train_data": "train.list",
+        "val_data": "val.list",
+        "loss": f"{__name__}:summed_squares",
+        "optimizer": "sgd",
+        "lr": 0.002,
+        "batch": 8,
+        "val_batch": 4,
+        "epochs": 2,
+        "seed": 7,
+    },
+}
+
 
 def build_zero_layer(inputs, outputs):
     layer = nn.Linear(inputs, outputs)
@@ -68,6 +87,10 @@ def absolute_loss(output, labels):
 
 def summed_loss(output, labels):
     return (output - nn.functional.one_hot(labels, CLASSES)).square().sum()
+
+
+def summed_squares(output, labels):
+    return (output.flatten() - labels.flatten()).square().sum()
 
 
 #: A record ends with a hash of the weights. With these options, no CPU has to round them.
@@ -160,3 +183,11 @@ def search(name, interrupt_at=0):
     )
     trials = {key: [trial[key] for trial in result.trials] for key in ("width", "lr", "value")}
     return {"weights": v0_1_0_third.list_weights(result.best_model), **trials}
+
+
+def run_experiment(name, flags=""):
+    """Start or continue an experiment of two equal runs in the folder `experiments`."""
+    runs = [{"name": "first"}, {"name": "second"}]
+    Path("experiment.yaml").write_text(json.dumps({"experiment": EXPERIMENTS[name], "runs": runs}))
+    commands.call("ExperimentDriver", f"{commands.EXPERIMENT} {flags}")
+    return commands.experiment_result()
