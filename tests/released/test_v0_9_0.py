@@ -1,4 +1,4 @@
-"""Runs and searches of version 0.9.0 resume and replay with that version's sample order and validation batches."""
+"""Runs, searches and experiments of version 0.9.0 resume and replay with its sample order and validation batches."""
 
 import json
 from pathlib import Path

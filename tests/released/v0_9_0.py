@@ -1,4 +1,4 @@
-"""The calls behind the files in v0_9_0/, which version 0.9.0 wrote. They train on the files of v0_8_0.py.
+"""The calls behind the files in v0_9_0/, which version 0.9.0 wrote. Most train on the files of v0_8_0.py.
 
 That version scores validation files in batches of 256, whatever `batch` says. A summed loss shows that size.
 """
@@ -90,6 +90,7 @@ def summed_loss(output, labels):
 
 
 def summed_squares(output, labels):
+    """The stored experiment names this function, so it must keep its name and module."""
     return (output.flatten() - labels.flatten()).square().sum()
 
 
