@@ -173,6 +173,11 @@ class H5Data(Data):
         """Where the features are in a file, and the user's function for them."""
         return self._features
 
+    @property
+    def labels_spec(self) -> ArraySpec:
+        """Where the labels are in a file, and the user's function for them."""
+        return self._labels
+
     def list_hdf5_options(self) -> dict[str, Any]:
         """Where the samples are in a file, by the names of the options."""
         return {
