@@ -12,6 +12,7 @@ from typing import Any
 from nnlo.comm.base import Task, Transport
 from nnlo.errors import PeerLost, TrainingError
 from nnlo.logs import LOG, warn_once
+from nnlo.optimize.failures import FailingBlocks
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, PackedWeights, TrialAssignment, TrialOutcome
 from nnlo.optimize.search import Search
 from nnlo.optimize.trial import Parameters, Status, Trial
@@ -67,6 +68,7 @@ class TrialDispatcher:
             block: BlobChannel(transport, transport.peers[blocks.head(block)]) for block in range(1, blocks.count + 1)
         }
         self._idle_blocks = list(self._channels)
+        self._failing_blocks = FailingBlocks(search.limits.failures)
         self._assignments: dict[int, TrialAssignment] = {}  # by block
         self._proposal_task: Task[Parameters] | None = None
         self._proposal_for = (0, 0)  # the trial's number, and how many results the searcher was given
@@ -97,16 +99,24 @@ class TrialDispatcher:
         any_assigned = False
         # A single block waits for the searcher, which then knows all results, as it does in one process.
         asks_ahead = self.search.searcher.asks_ahead and len(self._channels) > 1
-        while self._idle_blocks and self.halt_decision is None:
-            assignment = self.search.next_work(self._idle_blocks[0])
+        while self.halt_decision is None and (block := self._choose_block()) is not None:
+            assignment = self.search.next_work(block)
             if assignment is None or asks_ahead:
                 self._request_proposal()
             if assignment is None:
                 break
-            block = self._idle_blocks.pop(0)
+            self._idle_blocks.remove(block)
             self._assignments[block] = assignment
             any_assigned |= await self._send(block, {"assignment": asdict(assignment)})
         return any_assigned
+
+    def _choose_block(self) -> int | None:
+        """The block that has been idle for longest. One that keeps failing comes last, and only if no trial runs."""
+        begun = len(self.search.trials)
+        for block in self._idle_blocks:
+            if not self._failing_blocks.is_held(block, begun):
+                return block
+        return None if self._assignments else self._idle_blocks[0]
 
     def _request_proposal(self) -> None:
         """Let the searcher choose the next trial in the background, unless one is waiting for a block already."""
@@ -160,6 +170,10 @@ class TrialDispatcher:
             is_needed = self._observer.needs_weights and self.search.leads(trial)
             if message["has_weights"] and (weights := await self._fetch_weights(block, is_needed)):
                 self._observer.on_weights(trial, weights)
+        if trial.status is Status.FAILED:
+            self._failing_blocks.record_failure(block, len(self.search.trials), len(self._channels) - 1)
+        else:
+            self._failing_blocks.record_success(block)
         self._observer.on_trial_end(trial)
 
     async def _fetch_weights(self, block: int, is_needed: bool) -> PackedWeights | None:

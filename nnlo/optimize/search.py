@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from nnlo.logs import LOG
+from nnlo.optimize.failures import FailureRows
 from nnlo.optimize.journal import TrialJournal
 from nnlo.optimize.objective import SECONDS, FigureOfMerit, Values
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment, TrialOutcome
@@ -70,7 +71,7 @@ class Search:
         closing: Why no more trials begin; None while they do.
         halts: Whether the running trials are to end too.
         gave_up: The error message, if too many trials failed.
-        failures: How many trials have failed in a row.
+        failures: How many trials have failed in a row with the one that ended last; 0 if that has not failed.
     """
 
     def __init__(
@@ -98,6 +99,7 @@ class Search:
         self.halts = False
         self.gave_up: str | None = None
         self.failures = 0
+        self._rows = FailureRows()
         self._assigned: dict[int, tuple[int, float]] = {}  # by trial: the block that trains it, and since when
         self._paused: dict[int, int] = {}  # by trial: the epoch after which it is paused
         self._ended_set: set[int] = set()
@@ -147,6 +149,7 @@ class Search:
         if assignment is None:
             return None
         self._assigned[assignment.number] = block, self.clock()
+        self._rows.begin(assignment.number)
         return replace(assignment, rank_by=self.figure.rank_by, seconds=self._seconds_left(assignment.number))
 
     def _seconds_left(self, number: int) -> float:
@@ -298,9 +301,9 @@ class Search:
         self.stretches.append(BusyInterval(block, number, began, began + seconds, trial.status))
         if trial.status is Status.RESTING:
             self._paused[number] = trial.epochs
-            self.failures = 0
         else:
-            self._on_trial_ended(self.trials[number])
+            self._mark_ended(number)
+        self._count_failures(trial)
         return self.trials[number]
 
     def _warn_of_shared_files(self, number: int, files: Mapping[str, str]) -> None:
@@ -346,9 +349,8 @@ class Search:
         trial = replace(trial.with_values(values), spread=outcome.spread, folds=outcome.folds, metrics=metrics)
         return replace(trial, status=status, reason=reason)
 
-    def _on_trial_ended(self, trial: Trial) -> None:
-        self._mark_ended(trial.number)
-        self.failures = self.failures + 1 if trial.status is Status.FAILED else 0
+    def _count_failures(self, trial: Trial) -> None:
+        self.failures = self._rows.end(trial.number, trial.status is Status.FAILED)
         if self.failures > self.limits.failures:
             self.gave_up = self.gave_up or f"{self.failures} trials in a row failed, the last one: {trial.reason}"
             self._halt(self.gave_up)
@@ -474,6 +476,9 @@ class Search:
             self._index_result(trial)
             self.curves.record_all(trial.number, 1, list(map(self.figure.costs, trial.values_by_epoch)))
             self._halt_if_target_reached(trial.number, trial.values)
+            self._rows.begin(trial.number)
+            if trial.status is not Status.RUNNING:  # earlier failures do not count: their cause may have been fixed
+                self._rows.end(trial.number, has_failed=False)
         running = [trial for trial in trials if trial.status is Status.RUNNING]
         has_cause = any(trial.reason == OVERDUE for trial in running)
         interrupted = [self._store(self._after_restart(trial, has_cause)) for trial in running]

@@ -180,6 +180,125 @@ def test_too_many_failures_end_what_runs_beside_them_so_that_it_can_resume() -> 
     assert ended == [0, 2, 3, 4, 5], "trial 1 has not ended"
 
 
+class Failing(Curves):
+    """The trials that `fails` selects by their number and block fail after `seconds`; the others take 9 s.
+
+    Attributes:
+        begun: The number of each trial that was given to a block.
+    """
+
+    def __init__(self, fails: Callable[[int, int], bool], seconds: int = 0) -> None:
+        super().__init__()
+        self._fails_on_block = fails
+        self._seconds = seconds
+        self.begun: list[int] = []
+
+    async def train(
+        self, group: Transport, assignment: TrialAssignment, link: DispatcherLink | None
+    ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
+        if link is None:
+            return None, None
+        self.begun.append(assignment.number)
+        block = (group.peers[0] + 1) // 2
+        if not self._fails_on_block(assignment.number, block):
+            return await super().train(group, assignment, link)
+        for _ in range(self._seconds):
+            await group.compute(lambda: None, 1)
+        return TrialOutcome(Status.FAILED, reason="on purpose"), None
+
+
+def failed_numbers(search: Search) -> list[int]:
+    return [number for number, trial in sorted(search.trials.items()) if trial.status is Status.FAILED]
+
+
+@pytest.mark.parametrize("seconds", [0, 30])
+@pytest.mark.parametrize("pruner", ["none", "asha"])
+@pytest.mark.parametrize("blocks", [8, 2, 1])
+def test_failures_count_by_number_and_not_as_they_arrive(blocks: int, pruner: str, seconds: int) -> None:
+    trainer = Failing(lambda number, block: number % 3 != 0, seconds)
+    search = search_here(blocks, 18, trainer, pruner=pruner, limits=Limits(failures=2))
+    assert len(search.ended) == 18
+    assert failed_numbers(search) == [number for number in range(18) if number % 3]
+
+
+def test_a_late_failure_joins_the_rows_before_and_after_it() -> None:
+    trainer = Curves(lambda assignment: 1 <= assignment.number <= 3)
+    slow = {5: 3.0}  # the block of trial 2
+    with pytest.raises(TrainingError, match="3 trials in a row failed"):
+        search_here(5, 40, trainer, limits=Limits(failures=2), compute=lambda peer, _: slow.get(peer, 1.0))
+
+
+@pytest.mark.parametrize("blocks", [4, 1, 16])
+def test_a_search_in_which_all_fail_ends_early(blocks: int) -> None:
+    trainer = Failing(lambda number, block: True, seconds=1)
+    with pytest.raises(TrainingError, match="6 trials in a row failed"):
+        search_here(blocks, 200, trainer)
+    assert len(trainer.begun) <= 6 + blocks
+
+
+@pytest.mark.parametrize("seconds", [0, 4])
+def test_a_bad_block_gets_few_trials_and_does_not_end_the_search(seconds: int) -> None:
+    search = search_here(3, 40, Failing(lambda number, block: block == 2, seconds))
+    assert len(search.ended) == 40
+    assert 5 <= len(failed_numbers(search)) <= 9
+
+
+def test_a_block_that_goes_bad_later_gets_few_trials() -> None:
+    search = search_here(3, 40, Failing(lambda number, block: block == 2 and number > 2, seconds=3))
+    assert len(search.ended) == 40
+    assert 6 <= len(failed_numbers(search)) <= 9
+
+
+def test_a_bad_host_with_several_blocks_ends_the_search_early() -> None:
+    trainer = Failing(lambda number, block: block > 4)
+    with pytest.raises(TrainingError, match="6 trials in a row failed"):
+        search_here(8, 200, trainer)
+    assert len(trainer.begun) <= 6 + 8
+
+
+def test_a_block_that_was_only_unlucky_gets_its_share_again() -> None:
+    trainer = Failing(lambda number, block: number in (1, 2))
+    search = search_here(2, 21, trainer, limits=Limits(failures=2))
+    assert [search.trials[number].block for number in (1, 2, 3)] == [2, 2, 1]
+    assert sum(trial.block == 2 for trial in search.trials.values()) >= 2 + 9
+
+
+def test_a_search_goes_on_when_all_its_blocks_are_held_back() -> None:
+    trainer = Failing(lambda number, block: number == 0)
+    search = search_here(2, 6, trainer, limits=Limits(failures=1), faults=[Fault(3, 4, FaultKind.DIE)])
+    assert len(search.ended) == 6
+    assert failed_numbers(search) == [0]
+
+
+def test_a_trial_that_fails_after_a_pause_does_not_join_the_failures_of_its_neighbours() -> None:
+    trainer = Curves(lambda assignment: assignment.number % 4 == 1 or assignment.until == EPOCHS)
+    search = search_here(1, 5, trainer, pruner="asha:reduction=6", limits=Limits(failures=3))
+    assert len(failed_numbers(search)) == 4
+    assert search.gave_up is None
+
+
+def test_a_trial_that_fails_after_a_pause_counts() -> None:
+    trainer = Curves(lambda assignment: assignment.reported_epochs > 0)
+    with pytest.raises(TrainingError, match="1 trials in a row failed"):
+        search_here(1, 5, trainer, pruner="asha:reduction=6", limits=Limits(failures=0))
+
+
+def test_resumed_trials_do_not_fail_in_a_row_if_good_ones_lie_between_them() -> None:
+    done = search_here(1, 8, Curves(epochs=1)).trials
+    before = [Trial(n, done[n].parameters, Status.RUNNING, reason="SIGTERM") if n % 2 else done[n] for n in done]
+    search = search_here(2, 9, Failing(lambda number, block: number % 2 == 1), limits=Limits(failures=1), before=before)
+    assert failed_numbers(search) == [1, 3, 5, 7]
+
+
+def test_a_resumed_search_counts_only_its_own_failures() -> None:
+    before = [Trial(number, {"x": number / 10}, Status.FAILED, reason="earlier") for number in range(3)]
+    before.append(Trial(3, {"x": 0.5}, Status.RUNNING, reason="3 trials in a row failed"))
+    trainer = Failing(lambda number, block: True)
+    with pytest.raises(TrainingError, match="3 trials in a row failed"):
+        search_here(1, 40, trainer, limits=Limits(failures=2), before=before)
+    assert trainer.begun == [3, 4, 5]
+
+
 def test_a_target_ends_it() -> None:
     trainer = Curves()
     search = search_here(4, 200, trainer, limits=Limits(target=0.2))

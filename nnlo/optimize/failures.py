@@ -1,0 +1,74 @@
+"""Counts the failures of a search: how many trials have failed in a row, and which blocks may be the cause.
+
+Failures are often quick, so on several blocks they arrive together while the good trials between them still run. They
+are therefore counted in the order in which the trials began, which is that of their numbers, as in one process.
+
+A block with a broken GPU fails trial after trial, and would take more than its share of them. But its points may be
+just as much to blame, so it is only held back, for twice as long after each further failure, and one success clears it.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+
+
+class FailureRows:
+    """The work on trials in the order in which it began, and which of it has failed in this job."""
+
+    def __init__(self) -> None:
+        self._places: dict[int, int] = {}  # by trial whose work has not ended: its place in that order
+        self._count = 0
+        self._failed: set[int] = set()
+
+    def begin(self, number: int) -> None:
+        """Give a trial the next place. One that was interrupted keeps its place, and one that has paused gets a new."""
+        if number not in self._places:
+            self._places[number] = self._count
+            self._count += 1
+
+    def end(self, number: int, has_failed: bool) -> int:
+        """Record that a trial has ended or is paused. Returns the length of its row of failures, or 0."""
+        place = self._places.pop(number)
+        if not has_failed:
+            return 0
+        self._failed.add(place)
+        first = place
+        while first - 1 in self._failed:
+            first -= 1
+        last = place
+        while last + 1 in self._failed:
+            last += 1
+        return last - first + 1
+
+
+class FailingBlocks:
+    """The blocks that are held back because their own trials keep failing.
+
+    Args:
+        limit: How many trials in a row may fail.
+    """
+
+    def __init__(self, limit: int) -> None:
+        self._limit = limit
+        self._failures: Counter[int] = Counter()  # by block: its failures since its last success
+        self._proven: set[int] = set()
+        self._held_until: dict[int, int] = {}  # by block: how many trials must have begun before it gets another
+
+    def record_success(self, block: int) -> None:
+        """Clear a block whose trial has ended well, was pruned or is paused."""
+        self._failures.pop(block, None)
+        self._held_until.pop(block, None)
+        self._proven.add(block)
+
+    def record_failure(self, block: int, begun: int, others: int) -> None:
+        """Count a failure on `block`, at a time when `begun` trials have begun and there are `others` other blocks."""
+        self._failures[block] += 1
+        # A block on which nothing has worked yet is held back one failure earlier, before it alone ends the search.
+        allowed = self._limit if block in self._proven else self._limit - 1
+        excess = self._failures[block] - allowed
+        if excess > 0:
+            self._held_until[block] = begun + others * 2 ** (excess - 1)
+
+    def is_held(self, block: int, begun: int) -> bool:
+        """Whether `block` is to leave the next trial to the others, when `begun` trials have begun."""
+        return begun < self._held_until.get(block, 0)
