@@ -1,4 +1,4 @@
-"""OptimizationDriver: search a model's hyperparameters, with several ranks for each trial."""
+"""OptimizationDriver: search a model's hyperparameters, with one rank or several for each trial."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import nnlo
 import nnlo.runtime.fast_import  # before anything imports torch
 from nnlo.algos import MODES, SHARED
 from nnlo.cli.command import Command, run
-from nnlo.cli.search import ONE_PROCESS, print_dry_run, print_summary, score_best_trial
+from nnlo.cli.search import describe_one_process, print_dry_run, print_summary, score_best_trial
 from nnlo.comm import world_comm
 from nnlo.comm.agreement import all_gather_sync, broadcast_result, run_on_all_sync
 from nnlo.logs import LOG
@@ -43,7 +43,7 @@ from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.config.weights import ScoreArguments
 
 PROG = "OptimizationDriver"
-DESCRIPTION = "Search a model's hyperparameters on blocks of ranks: mpirun -np 7 OptimizationDriver --block-size 3"
+DESCRIPTION = "Search a model's hyperparameters on several ranks: mpirun -np 5 OptimizationDriver --block-size 1"
 NOTES = (
     "Options of training apply to every trial, except those that are searched. The results go to the folder "
     "MODEL_search in --output, to MODEL_NAME_search with --trial-name NAME, or to the folder of --checkpoint."
@@ -69,7 +69,7 @@ def search(argv: Sequence[str] | None = None) -> None:
     )
     config.follow_rank_zero(comm)
     if config.blocks is not None:
-        config.device_options = assign_device(comm, config.blocks, config.devices, config.servers)
+        config.device_options = assign_device(comm, config.blocks, config.devices, config.roles)
     elif count_devices():
         take_device_early(comm, config.resolved.layers)
     selects_compiled = _ask_for_compiled_optimizer(config)
@@ -81,10 +81,10 @@ def search(argv: Sequence[str] | None = None) -> None:
         point = list_probe_points(space)[0]
         broadcast_result(lambda: HeldOutFiles(parser, *config.resolve_trial(point)).check())
     if config.output.dry_run:
-        print_dry_run(comm, config, space, plan.trials)
+        print_dry_run(comm, config, space, plan)
         return
-    if comm.rank == 0:
-        LOG.info("%s: %s, %d trials", config.source.name, config.blocks or ONE_PROCESS, plan.trials)
+    if config.blocks is None:
+        LOG.info("%s", describe_one_process(config, plan))
     checkpoints = plan.checkpoint_folder(config.checkpoints.checkpoint is not None)
     stall_timeout = user_options.get("stall_timeout", FaultToleranceArguments.stall_timeout)
     with report_to_supervisor(comm.rank, stall_timeout):

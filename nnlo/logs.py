@@ -2,7 +2,8 @@
 
        1.234 s  rank 0  mnist: 12,810 parameters, ...
 
-Seconds count from the call of `configure_logging`. Rank 0 is "master 0" while it is a parameter server.
+Seconds count from the call of `configure_logging`. Rank 0 is "master 0" while it is a parameter server, and the
+first rank of a search's block is named in the same way.
 The file gets the lines of all ranks, stderr those of rank 0 and only warnings
 and errors of the others. The `extra` of a log call may say that the line belongs to the worker on a rank,
 {"worker": 3}, and may keep the line off the screen: `DETAIL`, `OFF_SCREEN`. Ranks are those of the launcher.
@@ -185,6 +186,21 @@ def log_as_master() -> Iterator[None]:
         LOG.removeFilter(name_role)
 
 
+@contextmanager
+def log_as_coordinator() -> Iterator[None]:
+    """Within the body, this rank coordinates trainings as rank 0 otherwise does, so the log calls it no worker."""
+
+    def mark(record: logging.LogRecord) -> bool:
+        record.has_coordinator = True
+        return True
+
+    LOG.addFilter(mark)
+    try:
+        yield
+    finally:
+        LOG.removeFilter(mark)
+
+
 def log_fatal_error(text: str) -> None:
     """Write the error that ends the job to the log file; it is printed to the screen separately."""
     if LOG.handlers:
@@ -251,7 +267,9 @@ class _LineFormatter(logging.Formatter):
         self._start = time.time()
 
     def format(self, record: logging.LogRecord) -> str:
-        role = getattr(record, "coordinator_role", "rank") if _is_from_coordinator(record, self._rank) else "worker"
+        role = "worker"
+        if (self._rank == 0 or hasattr(record, "has_coordinator")) and not hasattr(record, "worker"):
+            role = getattr(record, "coordinator_role", "rank")
         rank = getattr(record, "worker", self._rank)
         level = f"{record.levelname.lower()}: " if record.levelno >= logging.WARNING else ""
         seconds = max(0.0, record.created - self._start)

@@ -40,8 +40,9 @@ def search(
     """Search hyperparameters: train many models as `fit` does or, without data, call a function for each trial.
 
     One process trains one trial after another. Under mpirun, all ranks call this: rank 0 chooses the points, and the
-    others train trials side by side, in blocks of `block_size` ranks. A trial that fails does not end the search.
-    No file is written unless `output` or `checkpoint` names a folder.
+    others train trials side by side, in blocks of `block_size` ranks: by default 2, or 1 if pairs do not fit. With
+    `split_batches`, any size works on any number of ranks; otherwise the blocks must be equal. A trial that fails does
+    not end the search. No file is written unless `output` or `checkpoint` names a folder.
 
     Each trial starts from the same seed, and with callbacks, loss and metrics in the state in which they were given.
     What these objects store in their own attributes is gone after the trial.

@@ -12,6 +12,7 @@ from nnlo.manager import MPIManager
 from nnlo.optimize.config import SearchConfig
 from nnlo.optimize.files import COMMAND_FILE, TEST_FILE, SearchFiles
 from nnlo.optimize.launch import dry_run_trial
+from nnlo.optimize.plan import SearchPlan
 from nnlo.optimize.reporting.progress import describe_result
 from nnlo.optimize.reporting.weights import FrontWeights
 from nnlo.optimize.search import Search
@@ -20,18 +21,28 @@ from nnlo.optimize.trial import Trial
 from nnlo.resolve.held_out import HeldOutFiles, may_lose_ranks, run_alone, score_in_job
 from nnlo.storage.io.atomic import merge_write_errors
 from nnlo.storage.io.files import write_history
+from nnlo.text.formatting import pluralize
 from nnlo.training.signals import SignalCatcher
 
-ONE_PROCESS = "one process (for more: mpirun -np 5 ...)"
+_ONE_PROCESS = "one process (for more: mpirun -np 5 ...)"
 
 
-def print_dry_run(comm: Any, config: SearchConfig, space: Space, trials: int) -> None:
+def describe_one_process(config: SearchConfig, plan: SearchPlan) -> str:
+    """The first line of a search without blocks."""
+    return f"{config.source.name}: {_ONE_PROCESS}, {pluralize(plan.trials, 'trial')}"
+
+
+def print_dry_run(comm: Any, config: SearchConfig, space: Space, plan: SearchPlan) -> None:
     """Print the search space, and a description of a typical trial, without training. All ranks call this."""
     if comm.rank == 0:
-        names = ", ".join(space.names)
-        ranks = config.blocks or ONE_PROCESS
-        print(f"{config.source.name}: {ranks}, {trials} trials over {names}; each is like this one:", flush=True)
-    report = dry_run_trial(comm, config.blocks, space, config.build_manager, config.search.n_fold, config.topology)
+        subject = f"{pluralize(plan.trials, 'trial')} over {', '.join(space.names)}"
+        if plan.allocation is None:
+            print(f"{config.source.name}: {_ONE_PROCESS}, {subject}; each is like this one:", flush=True)
+        else:
+            print(plan.allocation.describe(plan.trials), flush=True)
+            plan.allocation.warn_of_waste()
+            print(f"{subject}; each is like this one:", flush=True)
+    report = dry_run_trial(comm, config.blocks, space, config.build_manager, plan.folds, plan.topology)
     if report is not None:
         print(report, flush=True)
 
@@ -46,7 +57,8 @@ def print_summary(search: Search, files: SearchFiles) -> None:
     if best is None:
         lines = ["no trial ended well"]
     else:
-        lines = [f"best of {len(search.ended)} trials: #{best.number}, {describe_result(best, search.figure.names)}"]
+        trials = pluralize(len(search.ended), "trial")
+        lines = [f"best of {trials}: #{best.number}, {describe_result(best, search.figure.names)}"]
     if search.figure.others and search.front:
         lines.append("Pareto front:")
         lines += [f"  #{trial.number}, {describe_result(trial, search.figure.names)}" for trial in search.front]

@@ -43,11 +43,11 @@ compression, fault tolerance, logging and more.
         frozenset(f"{_COMMON} {_SEARCH}".split()),
         """\
 Examples:
-  # ten trials of a ready-made model, on two blocks of three ranks
-  mpirun -np 7 OptimizationDriver --model mlp --data digits \\
-      --block-size 3 --num-iterations 10
+  # ten trials of a ready-made model, four at a time: one for each GPU
+  mpirun -np 5 OptimizationDriver --model mlp --data digits \\
+      --block-size 1 --num-iterations 10
 
-  # your own model, files and search space
+  # your own model, files and search space, on two blocks of three ranks
   mpirun -np 7 OptimizationDriver --model net.py --train-data train/ \\
       --val-data val/ --block-size 3 --search-space space.yaml
 

@@ -46,7 +46,12 @@ class DeviceAssignment(NamedTuple):
 def options_for_algorithm(options: DeviceArguments, algorithm: Algorithm, warns: bool) -> DeviceArguments:
     """The device options for this algorithm: "auto" means the CPU if its workers compute in shared memory."""
     is_in_place = isinstance(algorithm, ServerAlgorithm) and algorithm.in_place
-    if not is_in_place or options.device == CPU or options.requires_gpu:
+    return options_for_hogwild(options, warns) if is_in_place else options
+
+
+def options_for_hogwild(options: DeviceArguments, warns: bool) -> DeviceArguments:
+    """The device options for workers that compute in shared memory, for which "auto" means the CPU."""
+    if options.device == CPU or options.requires_gpu:
         return options
     if warns and count_devices():
         LOG.warning("--hogwild computes with weights in the host's memory, so it uses no GPU: drop it to use them")
@@ -164,12 +169,14 @@ def choose_devices(
 
     Ranks that see the same GPUs are assigned them in turn, in the order of `gpu_ranks`. If the launcher gives each
     rank its own GPUs, each rank uses its first one. `validators` come last, and get a GPU only if they see one
-    that `options` allow; with --master-gpu they need one. Errors name the ranks by `job_ranks`, if given.
+    that `options` allow; with --master-gpu they need one. One that is also in `gpu_ranks` validates on the GPU that it
+    has there. Errors name the ranks by `job_ranks`, if given.
 
     `trained` has the device on which each rank has trained. A rank keeps such a GPU if `options` allow it, and the
     other ranks get the GPUs with the fewest users.
     """
     devices = [CPU] * len(visible_by_rank)
+    validators = [rank for rank in validators if rank not in gpu_ranks]
     if options.master_gpu:
         gpu_ranks = [*gpu_ranks, *validators]
         validators = ()

@@ -8,6 +8,7 @@ from typing import Any
 
 from nnlo.errors import OptionsError
 from nnlo.manager import MPIManager
+from nnlo.optimize.allocation import Allocation
 from nnlo.optimize.arguments import SearchArguments
 from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.first_points import read_points
@@ -21,6 +22,14 @@ from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import as_space
 from nnlo.optimize.trial import Parameters
 from nnlo.options import build_options, to_python_number
+from nnlo.topology.blocks import DEFAULT_SIZE
+
+
+class _UnchosenSize(int):
+    """A size of blocks that was not chosen, and so gives way if it does not fit the ranks."""
+
+
+_DEFAULT_SIZE: int = _UnchosenSize(DEFAULT_SIZE)
 
 
 def optimize(
@@ -28,7 +37,8 @@ def optimize(
     build: Callable[..., MPIManager],
     space: Space | Mapping[str, Any] | Sequence[Any],
     *,
-    block_size: int = 2,
+    block_size: int = _DEFAULT_SIZE,
+    split_batches: bool = False,
     iterations: int = 10,
     searcher: str = "bayesian",
     figure: str = DEFAULT_OBJECTIVE,
@@ -55,7 +65,9 @@ def optimize(
         build: `build(comm, parameters, **options)` returns the `MPIManager` of one trial on the ranks of a block.
             It must pass `options` on to the manager.
         space: A dict as in a `--search-space` file, or a list of named scikit-optimize dimensions.
-        block_size: The ranks that train each trial.
+        block_size: The ranks that train each trial. By default 2, or 1 if pairs do not fit. For a block of one rank,
+            `build` gets None as `comm`.
+        split_batches: Gives this option to each manager, by way of `build`. The blocks may then be unequal.
         iterations: The number of trials, or of generations for the genetic searcher.
         searcher: The name of the search method.
         figure: The metric to optimize and its direction, such as "val_acc,max".
@@ -82,7 +94,7 @@ def optimize(
         OptionsError: On every rank, for settings that cannot work.
         TrainingError: On every rank, if all trials fail, or too many in a row.
     """
-    blocks = divide_ranks(comm, block_size)
+    blocks = divide_ranks(comm, None if block_size is _DEFAULT_SIZE else block_size, split_batches)
     checked = build_options(SearchArguments, {"rank_by": rank_by, "objectives": objectives})
     named = {} if figure == DEFAULT_OBJECTIVE else {"figure_of_merit": figure}
     objective = choose_objectives({**named, "objectives": checked.objectives}, figure, FigureOfMerit.of)
@@ -91,6 +103,9 @@ def optimize(
     method = SEARCHERS[searcher](as_space(space), seed, iterations, **settings)
     method.try_first(read_points(points_to_evaluate, method.space))
     path = None if folder is None else Path(folder)
+    allocation = None
+    if blocks is not None:
+        allocation = Allocation("search", blocks, range(1, blocks.ranks) if split_batches or blocks.size == 1 else None)
     plan = SearchPlan(
         method,
         pruner_of(pruner, epochs, method.trials),
@@ -103,10 +118,13 @@ def optimize(
         files=None if path is None else SearchFiles(path, "search"),
         verbose=verbose,
         folds=folds,
+        allocation=allocation,
         rank_by=checked.rank_by,
     )
 
     def build_trial(block: Any, parameters: Parameters, **options: Any) -> MPIManager:
+        if split_batches:
+            options["split_batches"] = True
         manager = build(block, method.space.decode(parameters), **options)
         prunes_by_validation = type(plan.pruner) is not Pruner and objective.needs_validation
         if prunes_by_validation and manager.job.config.training.validation_freq not in (None, 1):

@@ -16,6 +16,7 @@ from nnlo.optimize.searchers import SEARCHERS, Searcher
 from nnlo.optimize.searchers.optuna import GivenSampler
 from nnlo.optimize.space import Space
 from nnlo.options import Options, flag_of, option
+from nnlo.topology.blocks import DEFAULT_SIZE
 from nnlo.training.config.checkpoint import parse_duration
 
 POPULATION = 10
@@ -29,9 +30,10 @@ class SearchArguments(Options):
     """Search"""
 
     block_size: int = option(
-        2,
-        help="ranks that train each trial, a master and its workers, or with --split-batches only workers; with 1, "
-        "each rank trains a trial alone. Rank 0 coordinates and is in no block",
+        DEFAULT_SIZE,
+        help="ranks that train each trial: 1 is the fastest for many trials; a larger block has a master and its "
+        "workers, or with --split-batches only workers. Rank 0 trains nothing, and the others must form equal blocks, "
+        "except with --split-batches. Without this option, the size is 1 where pairs do not fit",
         metavar="N",
         at_least=1,
     )

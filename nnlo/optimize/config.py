@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -11,13 +12,16 @@ from pathlib import Path
 from typing import Any
 
 from nnlo.adapter import adapter_of, is_keras
+from nnlo.algos import MODES
 from nnlo.data.cut import SampleSizes
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG, configure_logging
 from nnlo.manager import MPIManager
+from nnlo.manager.devices import options_for_hogwild
 from nnlo.model import load_model
 from nnlo.model.manual.trial import takes_optimizers
 from nnlo.model.spec import ModelSpec
+from nnlo.optimize.allocation import Allocation, BlockRoles
 from nnlo.optimize.arguments import ExampleArguments, SearchArguments, check_searcher_options
 from nnlo.optimize.command import build_trial_command
 from nnlo.optimize.files import SearchFiles
@@ -61,7 +65,8 @@ from nnlo.runtime.scoped import collect_afterwards
 from nnlo.runtime.status import supervised_status
 from nnlo.runtime.supervision import find_supervisor
 from nnlo.runtime.watchdog import Hung, interrupt_hangs, watched_build
-from nnlo.topology import Topology
+from nnlo.topology import Blocks
+from nnlo.training.algo import Algo
 from nnlo.training.checkpoint_contents import EXACT_VAL_BATCHES, SEEDED_BATCHES
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import (
@@ -72,7 +77,6 @@ from nnlo.training.config.core import (
     option_names,
 )
 from nnlo.training.config.devices import DeviceArguments
-from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.config.weights import ScoreArguments
@@ -108,6 +112,7 @@ class SearchConfig:
 
     Attributes:
         blocks: The division of the ranks; None for a search in one process.
+        roles: What the ranks of a block do.
         resolved: The model, the data and the training options that all trials share.
         space: The search space, once it is loaded or assigned.
         device_options: This rank's device, as arguments of its trials' managers; empty until it is assigned.
@@ -155,8 +160,14 @@ class SearchConfig:
             raise OptionsError("nnlo supervise starts the same command again after a failure: give it --opt-restore")
         if "model_params" in self.source.defaults:
             self._options = {"model_params": self.source.defaults["model_params"], **self._options}
-        self.blocks = divide_ranks(comm, self.search.block_size)
+        self.roles = BlockRoles.of(plain_options(self._options), self.search.n_fold)
+        block_size = self.search.block_size if "block_size" in user_options else None
+        self.blocks = divide_ranks(comm, block_size, self.roles.options.split_batches)
         self.devices = build_options(DeviceArguments, user_options)
+        if self.blocks is not None:
+            self.roles.check(self.blocks)
+            if any(layer.get("hogwild") for layer in self.resolved.layers):
+                self.devices = options_for_hogwild(self.devices, warns=self.rank == 0)
         self.device_options: dict[str, Any] = {}
         if not waits_for_device:
             self.complete(source is None and self.file_compiles_optimizer())
@@ -219,10 +230,14 @@ class SearchConfig:
             self.search.n_fold > 1 or build_options(DataLoadingArguments, self._options).train_split is not None
         )
         validates = splits_data or self.resolved.val_list is not None or self.resolved.val_set is not None
+        return MeasuredNames(self._build_shared_algo().with_model_metrics(self.source.metrics).metrics, validates)
+
+    def _build_shared_algo(self) -> Algo:
+        """The algorithm without any searched value. Raises OptionsError."""
         resolved = self.resolved
         if inspect.isclass(loss := resolved.algo_objects.get("loss")):  # whose arguments may be searched
             resolved = replace(resolved, algo_objects={**resolved.algo_objects, "loss": partial(loss)})
-        return MeasuredNames(resolved.algo().with_model_metrics(self.source.metrics).metrics, validates)
+        return resolved.algo()
 
     def _has_manual_step(self) -> bool:
         """Whether the step takes the optimizers, and not a searched value, as its third argument."""
@@ -405,25 +420,12 @@ class SearchConfig:
             overrides |= choose_fold_data(self.search, self.resolved, given["train_split"], sizes)
         return overrides
 
-    @property
-    def servers(self) -> int:
-        """The number of ranks at the start of a block that are no workers."""
-        if self.search.block_size == 1:
-            return 0
-        given = build_options(RanksArguments, plain_options(self._options))
-        return 0 if self._options.get("master_trains", given.split_batches) else given.n_servers
-
-    def topology(self, ranks: int) -> Topology:
-        """The roles of so many ranks in a training of this search. Raises OptionsError if they cannot take them."""
-        given = build_options(RanksArguments, plain_options(self._options))
-        return Topology.of(ranks, given.n_masters, given.n_processes, given.n_servers)
-
     def trial_command(self, trial: Trial) -> str:
         """The shell command that trains a trial again, on as many ranks as trained it or one of its folds."""
         overrides = {}
         ranks = None
         if self.blocks is not None and self.blocks.size > 1:
-            ranks = len(fold_groups(range(self.blocks.size), self.search.n_fold, self.topology)[0].ranks)
+            ranks = len(fold_groups(range(self.blocks.size), self.search.n_fold, self.roles.topology)[0].ranks)
             if self._keeps_mode:
                 overrides["mode"] = self.resolved.training.mode
         if "output" in self._options:
@@ -459,6 +461,7 @@ class SearchConfig:
             checks.warn_of_ambiguous_names()
             checks.warn_of_model_only_names()
             checks.warn_of_hidden_settings()
+            self._check_mode_fits_blocks(space)
         has_journal = self.rank == 0 and self.folder is not None
         search = self.search
         restores_best = self.resolved.training.restore_best_weights
@@ -494,11 +497,27 @@ class SearchConfig:
             files=None if self.folder is None else self._build_files(self.folder),
             verbose=verbose,
             folds=search.n_fold,
-            topology=self.topology,
+            topology=self.roles.topology,
+            allocation=None if self.blocks is None else self._allocate(self.blocks),
             rank_by=search.rank_by,
             trackers=self._trackers,
             name="_".join(filter(None, (self.source.name, self.output.trial_name, "search"))),
         )
+
+    def _allocate(self, blocks: Blocks) -> Allocation:
+        workers = self.roles.list_workers(blocks)
+        is_chosen = "block_size" in self._options or self.roles.options.split_batches
+        is_wasteful = not is_chosen and len(workers) < blocks.ranks - 1
+        return Allocation(self.source.name, blocks, workers, is_wasteful=is_wasteful)
+
+    def _check_mode_fits_blocks(self, space: Space) -> None:
+        """Raises OptionsError if the mode needs other numbers of workers than the blocks have, in every trial."""
+        of_mode = {"mode", *option_names(MODES[self.resolved.training.mode].options)}
+        is_searched = any(name.partition(".")[0] in of_mode for name in space.names)
+        if self.blocks is None or is_searched or callable(self._options.get("graph")):  # only trials call a function
+            return
+        algorithm = self._build_shared_algo().algorithm
+        self.roles.check(self.blocks, lambda workers: algorithm.check(workers, epochs=sys.maxsize))
 
     def _build_files(self, folder: Path) -> SearchFiles:
         return SearchFiles(folder, f"search of {self.source.name}", self.trial_command)

@@ -58,8 +58,10 @@ class SearchFiles:
     Attributes:
         paths: The files that were written.
         write_error: The error, if files are still missing at the end.
+        training_ranks: That of `View`.
     """
 
+    training_ranks: tuple[int, int] | None = None
     write_error: WriteError | None = None
 
     def __init__(self, folder: Path, name: str, command: Callable[[Trial], str] | None = None) -> None:
@@ -147,7 +149,8 @@ class SearchFiles:
 
     def _write_plots(self, search: Search) -> None:
         space = {dimension.pop("name"): dimension for dimension in search.searcher.space.recorded()}
-        view = View(list(search.trials.values()), search.stretches, space, search.figure, self._name)
+        trials = list(search.trials.values())
+        view = View(trials, search.stretches, space, search.figure, self._name, self.training_ranks)
         self.paths += draw(self.folder, view)
 
 

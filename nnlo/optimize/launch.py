@@ -14,8 +14,10 @@ from nnlo.comm.base import Transport, World
 from nnlo.comm.virtual.local import LocalWorld
 from nnlo.data.fold import Fold
 from nnlo.errors import OptionsError
+from nnlo.logs import log_as_coordinator
 from nnlo.manager import MPIManager
 from nnlo.manager.devices import log_assignment, take_devices
+from nnlo.optimize.allocation import BlockRoles
 from nnlo.optimize.plan import SearchPlan, run_search
 from nnlo.optimize.search import Search
 from nnlo.optimize.space import Space
@@ -45,11 +47,11 @@ def search_world(comm: Any) -> World:
     return MpiWorld(comm)
 
 
-def divide_ranks(comm: Any, block_size: int) -> Blocks | None:
-    """The blocks among the ranks of `comm`; None for a search in one process. Raises OptionsError."""
+def divide_ranks(comm: Any, block_size: int | None, split_batches: bool) -> Blocks | None:
+    """`Blocks.of` for the ranks of `comm`; None for a search in one process. Raises OptionsError."""
     if comm is None or isinstance(comm, World) or comm.size == 1:
         return None
-    return Blocks.of(comm.size, block_size)
+    return Blocks.of(comm.size, block_size, split_batches)
 
 
 def launch_search(
@@ -75,25 +77,30 @@ def launch_search(
     """
     signals = SignalCatcher()
     own_folds = tuple(range(plan.folds))
-    if blocks is None:
-        runner = TrainingRunner(comm, build, signals)
-    elif blocks.size == 1:
+    runner = TrainingRunner(comm if blocks is None else None, build, signals)
+    is_block_head = False
+    if blocks is not None and min(map(len, blocks)) == 1:
         run_everywhere(search_world(comm), _share_cores)
-        runner = TrainingRunner(None, build, signals)
-    else:
+    if blocks is not None and blocks.size > 1:
         from nnlo.optimize.training.mpi_runner import MpiTrainingRunner
 
         block = comm.Split(blocks.block(comm.rank), comm.rank)
         fold_group = fold_group_of(block.rank, block.size, plan.folds, plan.topology)
         if plan.folds > 1:
             block = block.Split(fold_group.ranks[0], block.rank)
-        runner = MpiTrainingRunner(block, build, signals)
         own_folds = fold_group.folds
+        if block.size > 1:
+            runner = MpiTrainingRunner(block, build, signals)
+            is_block_head = block.rank == 0
     only_pt = plan.files is None
     trainer: TrialTrainer = ManagerTrainer(runner, plan.objective, checkpoints, only_pt)
     if plan.folds > 1:
         trainer = FoldTrainer(runner, own_folds, plan.folds, plan.objective, checkpoints, only_pt)
-    with signals if catches_signals else nullcontext(), alarm_scope():  # the trials share an alarm process
+    with (
+        signals if catches_signals else nullcontext(),
+        alarm_scope(),  # the trials share an alarm process
+        log_as_coordinator() if is_block_head else nullcontext(),
+    ):
         world = search_world(comm)
         return world.run(lambda transport: run_search(transport, blocks, plan.create_search, trainer, signals))
 
@@ -119,14 +126,14 @@ def report_to_supervisor(rank: int, stall_timeout: float) -> Iterator[None]:
         heartbeat.release()
 
 
-def assign_device(comm: Any, blocks: Blocks, options: DeviceArguments, servers: int = 1) -> dict[str, Any]:
+def assign_device(comm: Any, blocks: Blocks, options: DeviceArguments, roles: BlockRoles) -> dict[str, Any]:
     """Make this rank's device the current one, and return it as arguments for its trials' managers.
 
-    Blocks on one host take its GPUs in turn. The first `servers` ranks of a block are no workers. Every rank of `comm`
-    calls this, and all raise the same OptionsError.
+    The workers on a host take its GPUs in turn, whatever their blocks, and then the masters that are no workers. Every
+    rank of `comm` calls this, and all raise the same OptionsError.
     """
-    masters = [blocks.head(number) for number in range(1, blocks.count + 1)]
-    workers = [rank for rank in range(1, comm.size) if rank - blocks.head(blocks.block(rank)) >= servers]
+    masters = roles.list_masters(blocks)
+    workers = roles.list_workers(blocks)
     world = search_world(comm)
     assignment = run_everywhere(world, lambda transport: take_devices(world, transport, options, workers, masters))
     if comm.rank == 0:

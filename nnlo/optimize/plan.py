@@ -24,6 +24,7 @@ from nnlo.errors import (
 )
 from nnlo.io_errors import find_io_error
 from nnlo.logs import LOG
+from nnlo.optimize.allocation import Allocation
 from nnlo.optimize.dispatcher import SearchObserver, TrialDispatcher
 from nnlo.optimize.files import SearchFiles, trial_folder
 from nnlo.optimize.journal import FORMAT, JournalContents, TrialJournal, read_trial_journal
@@ -41,6 +42,7 @@ from nnlo.reporting.tracking.client import TrackerClient
 from nnlo.roles.coordinator.checkpointer import UNSAVED_FOLDERS
 from nnlo.runtime.status import STATUS_FILE, read_json, report_status
 from nnlo.storage.provenance import Provenance, find_changed_params, has_other_samples
+from nnlo.text.formatting import pluralize
 from nnlo.text.redaction import equal_but_for_secrets, redact
 from nnlo.topology import Blocks, Topology
 from nnlo.training.signals import SignalCatcher
@@ -143,6 +145,7 @@ class SearchPlan:
         verbose: Show the progress.
         folds: If above 1, the number of folds of cross-validation.
         topology: The roles of a number of ranks, by which a block is divided for its folds.
+        allocation: How the search uses its ranks, for its first line and its plot; None in one process.
         rank_by: The user's choice of the epoch that counts; None for that of a resumed search, or of `objective`.
         trackers: Where to record the search, as for `--track`.
         name: Its name there.
@@ -165,6 +168,7 @@ class SearchPlan:
     verbose: bool = False
     folds: int = 1
     topology: Callable[[int], Topology] = Topology.of
+    allocation: Allocation | None = None
     rank_by: str | None = None
     trackers: Sequence[str] = ()
     name: str = "search"
@@ -217,6 +221,10 @@ class SearchPlan:
         stored = read_trial_journal(self.folder) if self.folder else None
         journal = self._open_journal(stored)
         resumed = stored if self.restore else None
+        if self.allocation is not None:
+            self.allocation.announce(self.trials, self.verbose)
+            if self.files is not None and not (resumed and resumed.busy_intervals):  # earlier jobs had other ranks
+                self.files.training_ranks = self.allocation.count_ranks(self.trials)
         elapsed = resumed.seconds if resumed else 0.0
         if resumed:
             self.objective = replace(self.objective, rank_by=resumed.settings.get("rank_by", LAST))
@@ -236,7 +244,8 @@ class SearchPlan:
         if self.searcher.warning:
             LOG.warning("%s", self.searcher.warning)
         if self.restore:
-            LOG.info("%s: %s", self.folder, f"goes on after {len(search.ended)} trials" if resumed else "begins anew")
+            start = f"goes on after {pluralize(len(search.ended), 'trial')}" if resumed else "begins anew"
+            LOG.info("%s: %s", self.folder, start)
         export = self.searcher.journal(self.folder, self.objective.mode == "min") if self.folder else None
         reporter = SearchReporter(search, self.files, self.verbose, export)
         reporter.needs_weights |= self.keeps_weights

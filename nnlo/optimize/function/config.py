@@ -14,6 +14,7 @@ from nnlo.comm.base import World
 from nnlo.comm.shutdown import ULFM_VARIABLE
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG, configure_logging
+from nnlo.optimize.allocation import Allocation
 from nnlo.optimize.arguments import SearchArguments, check_searcher_options
 from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.journal import read_trial_journal
@@ -111,6 +112,10 @@ class FunctionSearchConfig:
         names = ("hyper_opt", "pruner", "random_state", *SEARCHERS[search.hyper_opt].settings)
         settings = {name: to_plain_value(getattr(search, name)) for name in names}  # the journal stores the keys
         settings |= {"function": self._function_name, "seed": seed, "epochs": epochs, RELEASE: __version__}
+        allocation = None
+        if self.blocks is not None:
+            callers = range(1, self.blocks.ranks)
+            allocation = Allocation(self._function_name, self.blocks, callers, "call{s} the function")
         return SearchPlan(
             searcher,
             pruner_of(search.pruner, epochs, searcher.trials, can_pause=False),
@@ -122,6 +127,7 @@ class FunctionSearchConfig:
             settings=settings,
             files=None if self.folder is None else SearchFiles(self.folder, f"search of {self._function_name}"),
             verbose=verbose,
+            allocation=allocation,
             rank_by=search.rank_by,
             trackers=build_options(TrackingArguments, self.options).track,
             name=self.name,

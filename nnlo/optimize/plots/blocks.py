@@ -22,13 +22,20 @@ LETTER_INCHES = 0.09
 
 
 def title(view: View) -> str:
-    """The title, with the share of time in which blocks had a trial, from the first known interval on."""
+    """The title, with the share of time in which blocks had a trial, from the first known interval on.
+
+    A block that has a trial does not train on all its ranks, so the title also says how many do.
+    """
     count = len(_block_rows(view))
     began = min(interval.began for interval in view.stretches)
-    busy = format_percent(
+    share = format_percent(
         sum(interval.ended - interval.began for interval in view.stretches), count * (view.seconds - began)
     )
-    return f"trials, by number, on {pluralize(count, 'block')} ({busy} busy)"
+    use = f"in use {share} of the time"
+    if view.training_ranks is not None:
+        workers, ranks = view.training_ranks
+        use = f"{workers} of {ranks} ranks train{'s' * (workers == 1)}, {share} of the time"
+    return f"trials, by number, on {pluralize(count, 'block')} ({use})"
 
 
 def inches(view: View) -> tuple[float, float]:

@@ -28,6 +28,7 @@ class View:
         space: The description of each dimension by name, as in a `--search-space` file.
         merit: The metric that the search optimizes.
         name: The name of the search, for titles.
+        training_ranks: How many ranks have trained, and how many the job had; None if that is not known.
     """
 
     trials: Sequence[Trial]
@@ -35,6 +36,7 @@ class View:
     space: Mapping[str, Mapping[str, Any]]
     merit: FigureOfMerit
     name: str
+    training_ranks: tuple[int, int] | None = None
 
     @cached_property
     def dimensions(self) -> list[Dimension]:

@@ -48,7 +48,7 @@ def run_python_search(
     config, plan = run_everywhere(world, prepare)
     config.follow_rank_zero(comm)
     if config.blocks is not None:
-        config.device_options = assign_device(comm, config.blocks, config.devices, config.servers)
+        config.device_options = assign_device(comm, config.blocks, config.devices, config.roles)
     launch = partial(_launch, world, comm, config, plan, options)
     result = run_to_result(world, plan, launch, partial(_build_best_model, config), config.spell_as_given)
     if config.rank == 0:

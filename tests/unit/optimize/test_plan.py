@@ -318,7 +318,7 @@ def test_a_search_that_lacks_files_ends_with_an_error(tmp_path: Path, capsys: py
         made.files.finish(search)
         with pytest.raises(DataError, match=r"trials\.jsonl, \S+results\.csv, \S+best_command.* \(File too large\)"):
             print_summary(search, made.files)
-    assert capsys.readouterr().out.startswith("best of 1 trials: #0, loss 0.5 (")
+    assert capsys.readouterr().out.startswith("best of 1 trial: #0, loss 0.5 (")
     search.close()
     made.files.finish(search)
     print_summary(search, made.files)

@@ -381,12 +381,12 @@ def test_each_interval_is_a_bar_in_the_row_of_its_block() -> None:
         ("0", 40, 1),
     }
     assert panel.get_xlim() == (0, 50) and panel.get_ylim()[0] > 1 and panel.get_ylim()[1] < 0
-    assert PLOTS["blocks.png"].title(view) == "trials, by number, on 2 blocks (70 % busy)"  # 70.1 of 100 s
+    assert PLOTS["blocks.png"].title(view) == "trials, by number, on 2 blocks (in use 70 % of the time)"  # 70.1 of 100 s
 
 
 def test_a_search_that_resumed_is_busy_from_its_first_interval_on() -> None:
     view = replace(view_of((DONE, 0.5)), stretches=[BusyInterval(1, 0, 900.0, 1000.0, DONE)])
-    assert PLOTS["blocks.png"].title(view) == "trials, by number, on 1 block (100 % busy)"
+    assert PLOTS["blocks.png"].title(view) == "trials, by number, on 1 block (in use 100 % of the time)"
 
 
 def test_many_blocks_have_a_row_each() -> None:
@@ -546,7 +546,7 @@ def test_the_head_says_what_it_is_and_how_the_search_went() -> None:
         "val_loss of each trial, and the best so far",
         "hyperparameters of each trial, and its val_loss",
         "val_loss by each hyperparameter",
-        "trials, by number, on 2 blocks (88 % busy)",
+        "trials, by number, on 2 blocks (in use 88 % of the time)",
     ]
     assert MIXED.summary() == (
         "7 trials: 4 done, 1 pruned, 1 failed, 1 resting   ·   val_loss: best 0.2500 (trial 3)   ·   40.0 s"
