@@ -20,6 +20,8 @@ from nnlo.logs import LOG
 
 #: What Keras' classes work out anew in each training. They would turn the sign of a restored `min_delta` once more.
 _DERIVED = {"EarlyStopping": "min_delta", "ReduceLROnPlateau": "min_delta", "CSVLogger": "append_header"}
+#: The attributes by which Keras' `EarlyStopping` decides when to stop.
+_PATIENCE = ("best", "wait", "stopped_epoch")
 #: The key of the lengths of lists and the like. No attribute has such a name.
 _LENGTHS = "lengths of collections"
 
@@ -36,16 +38,23 @@ class CallbackState:
         self._callback = callback
         self._settings = self._read_numbers()
         self._first_lengths: dict[str, int] = {}
+        self._held: dict[str, Any] | None = None
 
     def note_start(self) -> None:
         """Count the numbers that `on_train_begin` has set as state."""
         self._settings = dict(self._settings.items() & self._read_numbers().items())
         self._first_lengths = self._read_lengths()
 
+    def hold_patience(self) -> None:
+        """Let later checkpoints have the patience of an `EarlyStopping` as it is now, whatever its hooks do next."""
+        self._held = {name: value for name, value in self.save().items() if name in _PATIENCE}
+
     def save(self) -> dict[str, Any]:
         """The changed numbers by name, the `best_weights` of early stopping, and the lengths of what is not kept."""
         numbers = self._read_numbers()
         state: dict[str, Any] = {name: value for name, value in numbers.items() if value != self._settings.get(name)}
+        if self._held is not None:
+            state = {name: value for name, value in state.items() if name not in _PATIENCE} | self._held
         if weights := getattr(self._callback, "best_weights", None):
             state["best_weights"] = [torch.as_tensor(array, device="cpu") for array in weights]
         if lengths := sorted(self._read_lengths().items() - self._first_lengths.items()):

@@ -24,8 +24,9 @@ from nnlo.tensors.named import compute_checksum, named_tensors
 from nnlo.torch_compat import tensor_version
 from nnlo.training.best_weights import BestWeightsRestorer
 from nnlo.training.callbacks import Logs, ModelView
-from nnlo.training.metric_monitor import MeasuredNames, ScoreKeeper, known_mode
+from nnlo.training.metric_monitor import MeasuredNames, known_mode
 from nnlo.training.recorder import RESTORED_EPOCH
+from nnlo.training.score_rules import FreshStart, ScoreKeeper, ScoreRule, match_rules, read_saved_rules
 
 #: Hooks for batches that rank 0 does not see.
 _IMPOSSIBLE_HOOKS = ("on_batch_begin", "on_train_batch_begin", "on_test_batch_begin", "on_test_batch_end")
@@ -75,6 +76,7 @@ class KerasCallbacks(ScoreKeeper):
         self._names = {"loss"}
         self._aliases: set[str] = set()
         self._states: list[CallbackState] = []
+        self._fresh_starts: list[FreshStart] = []
         self._epoch: int | None = None
         self._first_batch: int | None = None
         for callback in callbacks:
@@ -133,6 +135,7 @@ class KerasCallbacks(ScoreKeeper):
                 callback.append = True
         self._epoch = None
         self._states = list(map(CallbackState, self._callbacks))
+        _, self._fresh_starts = match_rules(self._describe_rules(), [])  # unless a saved state is loaded
         self._call("on_train_begin", {})
         for state in self._states:
             state.note_start()
@@ -159,6 +162,9 @@ class KerasCallbacks(ScoreKeeper):
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
         keras_logs = self._select(logs)
         given = set(keras_logs)
+        for callback, state in zip(self._callbacks, self._states, strict=True):
+            if self._gets_extra_score(callback, "EarlyStopping"):
+                state.hold_patience()  # it still needs the score, to choose the best weights
         self._call("on_epoch_end", epoch, keras_logs)
         for callback in self._callbacks:
             if path := _find_replaced_path(callback, epoch, keras_logs):
@@ -181,6 +187,22 @@ class KerasCallbacks(ScoreKeeper):
         files = self.manager.files
         if files and files.written and before != list(map(compute_checksum, named_tensors(model).values())):
             files.write_selected_weights(model)
+
+    def _gets_extra_score(self, callback: Any, kind: str) -> bool:
+        """Whether `callback` is of that class of Keras, and the present logs have its score by an extra validation."""
+        if not (self.has_extra_validation and is_keras(callback, kind)):
+            return False
+        return any(metric.startswith("val_") for metric in _describe_rule(callback).metrics)
+
+    def _end_epoch_of(self, callback: Any, epoch: int, logs: Logs) -> None:
+        if is_keras(callback, "CSVLogger"):
+            callback.on_epoch_end(epoch, self._drop_aliases(logs))
+        elif self._gets_extra_score(callback, "ReduceLROnPlateau"):
+            training_logs = {name: value for name, value in logs.items() if not name.startswith("val_")}
+            callback.on_epoch_end(epoch, training_logs)
+            logs.update(training_logs)  # it adds the learning rate
+        else:
+            callback.on_epoch_end(epoch, logs)
 
     def _select(self, logs: Logs) -> Logs:
         """The loss and the metrics of an entry in the history, also under Keras' names."""
@@ -209,9 +231,8 @@ class KerasCallbacks(ScoreKeeper):
             with swap_values([optimizer.variables[position] for position in state], list(state.values())):
                 for callback in self._callbacks:
                     was_stopping = self._view.stop_training
-                    if hook == "on_epoch_end" and is_keras(callback, "CSVLogger"):
-                        epoch, logs = arguments
-                        callback.on_epoch_end(epoch, self._drop_aliases(logs))
+                    if hook == "on_epoch_end":
+                        self._end_epoch_of(callback, *arguments)
                     else:
                         getattr(callback, hook)(*arguments)
                     if self._view.stop_training and not was_stopping:
@@ -250,16 +271,22 @@ class KerasCallbacks(ScoreKeeper):
 
     def state_dict(self) -> dict[str, Any]:
         states = [[state.name, state.save()] for state in self._states]
-        return {"callbacks": states, "epoch": self._epoch, "first_batch": self._first_batch}
+        rules = [rule.save() for rule in self._describe_rules()]
+        return {"callbacks": states, "rules": rules, "epoch": self._epoch, "first_batch": self._first_batch}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._epoch = state.get("epoch")  # releases up to 0.4.0 stored only the callbacks
         self._first_batch = state.get("first_batch")
-        unused = list(state["callbacks"])
-        for own in self._states:
-            position = next((i for i, (name, _) in enumerate(unused) if name == own.name), None)
-            if position is not None:
-                own.load(unused.pop(position)[1])
+        matches, self._fresh_starts = match_rules(self._describe_rules(), read_saved_rules(state))
+        for position, number in sorted(matches.items()):
+            _, saved = state["callbacks"][number]
+            self._states[position].load(saved)
+
+    def _describe_rules(self) -> list[ScoreRule]:
+        return list(map(_describe_rule, self._callbacks))
+
+    def list_fresh_starts(self) -> list[FreshStart]:
+        return self._fresh_starts
 
     def forget_validation_scores(self) -> list[Path]:
         files = []
@@ -285,6 +312,16 @@ class KerasBatchCallbacks(KerasCallbacks):
         if self._first_batch is None:
             self._first_batch = batch
         self._call("on_train_batch_end", batch - self._first_batch, self._select(logs))
+
+
+def _describe_rule(callback: Any) -> ScoreRule:
+    name = type(callback).__name__
+    is_monitoring = any(is_keras(callback, kind) for kind in _MONITORING)
+    if not (is_monitoring and hasattr(callback, "monitor") and getattr(callback, "save_best_only", True)):
+        return ScoreRule(name)
+    mode = callback.mode if callback.mode in ("min", "max") else None
+    files = [callback.filepath] if is_keras(callback, "ModelCheckpoint") else []
+    return ScoreRule.of(name, callback.monitor, mode, files)
 
 
 def _find_replaced_path(callback: Any, epoch: int, logs: Logs) -> str:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -18,9 +19,12 @@ from nnlo.data.base import Data
 from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.fold import Fold
+from nnlo.data.h5 import H5Data
 from nnlo.data.index import SampleIndex
 from nnlo.data.plan import TrainingDataPlan, ValidationDataPlan
+from nnlo.data.sample_sums import sum_samples
 from nnlo.errors import OptionsError
+from nnlo.io_errors import suppress_unless_io_error
 from nnlo.logs import LOG
 from nnlo.manager.data_probe import read_first_batch, reads_with_rank_zero
 from nnlo.manager.data_setup import unsharded_copy
@@ -41,12 +45,16 @@ from nnlo.storage.provenance import (
     spell_value,
     take_stable_fingerprint,
 )
+from nnlo.tensors.structure import list_arrays
 from nnlo.text.redaction import mask
 from nnlo.training.job import Job
 
 #: The fingerprint of files and arrays is taken at so many places, from about so many bytes at each.
 _PLACES = 16
 _PLACE_BYTES = 16 << 10
+#: Validation data up to this size are summed up as a whole, in pieces of the second size.
+_MOST_SUMMED_BYTES = 128 << 20
+_SUMMED_PIECE_BYTES = 1 << 20
 
 
 def with_provenance(
@@ -188,11 +196,53 @@ def describe_validation(transport: Transport, job: Job, plan: ValidationDataPlan
     else:
         fingerprints = [_fingerprint_files(data, order, sample_bytes) for order in _list_file_orders(index)]
     size = None if data.is_full_batch and not job.config.data.val_batch else min(batch, plan.samples or batch)
-    return {"samples": plan.samples, "batch": size, "data": fingerprints}
+    description = {"samples": plan.samples, "batch": size, "data": fingerprints}
+    if isinstance(data, DatasetData) and index and plan.samples and data.drop_last and not data.sampler:
+        description["dropped"] = index.samples - plan.samples
+    if transport.rank == 0 and (sums := _sum_validation(plan)):
+        description["all_samples"] = sums
+    return description
+
+
+def _sum_validation(plan: ValidationDataPlan) -> dict[str, Any] | None:
+    """The `sum_samples` of validation data that are small, and that no code of the user's reads; else None.
+
+    Such code might add noise or padding that depends on the order, and it may take long.
+    """
+    assert plan.source is not None
+    data, index, _, _ = plan.source
+    if index is None or plan.sample is None:
+        return None
+    probed = list_arrays([plan.sample.x, plan.sample.y])
+    sample_bytes = sum(array[:1].nbytes for array in probed if array.ndim)
+    if sample_bytes * index.samples > _MOST_SUMMED_BYTES:
+        return None
+    step = max(1, _SUMMED_PIECE_BYTES // max(1, sample_bytes))
+    if isinstance(data, DatasetData) and data.indexes_arrays and not data.takes_batches:
+        keys = np.asarray(_list_keys(data, index))
+        pieces = (keys[start : start + step] for start in range(0, len(keys), step))
+        batches: Iterator[tuple[Any, int]] = ((data.read_batch(rows), len(rows)) for rows in pieces)
+    elif type(data) is H5Data and not (data.features_spec.adaptor or data.labels_spec.adaptor):
+        reader = copy.copy(data)
+        spans = ((start, min(start + step, index.samples)) for start in range(0, index.samples, step))
+        batches = ((index.read(reader, start, stop), stop - start) for start, stop in spans)
+    else:
+        return None
+    with suppress_unless_io_error("reading the validation data"):  # a validation reports what is wrong
+        return sum_samples(batches)
+    return None
 
 
 def _choose_keys(data: DatasetData, index: SampleIndex) -> list[Any]:
     """The keys of a few validated samples at each of some places, whatever the order and the size of the batches."""
+    keys = _list_keys(data, index)
+    starts = sorted({place * len(keys) // _PLACES for place in range(_PLACES)})
+    length = _PLACES if data.indexes_arrays else 1
+    return [keys[start : start + length] for start in starts]
+
+
+def _list_keys(data: DatasetData, index: SampleIndex) -> Any:
+    """The keys of all validated samples, in the order in which the underlying dataset has them."""
     keys: Any = rows_of(index.spans(0))
     if data.sampler:
         batches = (rows.tolist() if isinstance(rows, np.ndarray) else rows for rows in data.sampler.batches(0))
@@ -201,9 +251,7 @@ def _choose_keys(data: DatasetData, index: SampleIndex) -> list[Any]:
             keys = sorted(keys)
     elif data.subset_rows is not None:
         keys = keys[np.argsort(data.subset_rows[keys])]
-    starts = sorted({place * len(keys) // _PLACES for place in range(_PLACES)})
-    length = _PLACES if data.indexes_arrays else 1
-    return [keys[start : start + length] for start in starts]
+    return keys
 
 
 def _list_file_orders(index: SampleIndex) -> list[SampleIndex]:

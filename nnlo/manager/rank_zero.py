@@ -24,7 +24,7 @@ from nnlo.manager.outputs import ResultWriter, draw_samples, record_failure, rec
 from nnlo.manager.result import save_result, watch_all_tensors
 from nnlo.manager.setup.instances import keep_trained_state, warn_of_separate_states
 from nnlo.manager.setup.lightning import list_stand_ins
-from nnlo.manager.setup.old_scores import review_old_scores
+from nnlo.manager.setup.old_scores import review_old_scores, warn_of_fresh_starts
 from nnlo.manager.setup.own_model import collect_local_state
 from nnlo.model.local_state import LocalState
 from nnlo.reporting.advice import announce_server_wait
@@ -35,7 +35,7 @@ from nnlo.reporting.profiling.time_spent import describe_time
 from nnlo.reporting.tracking.callback import TrackingCallback
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Coordinator, Observers
-from nnlo.roles.coordinator.checkpointer import load_callback_states
+from nnlo.roles.coordinator.callback_states import load_callback_states
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.coordinator.parts import find_parts
 from nnlo.roles.dispatch import make_coordinator
@@ -248,7 +248,7 @@ def _find_initial_rate(job: Job, context: RankContext) -> float:
 
 def _restore_callbacks(restored: RestoredCheckpoint, callbacks: Sequence[Callback], state: RunState) -> None:
     """Restore the callbacks, and a stop that one of them had requested."""
-    load_callback_states(callbacks, restored.record["callbacks"])
+    warn_of_fresh_starts(load_callback_states(callbacks, restored.record))
     CallbackList([callback for callback in callbacks if callback.retells]).replay_history(restored.history)
     if restored.record["stopping"] and not restored.checkpoint.manifest["over"]:
         state.stop(restored.record["stop"])

@@ -43,6 +43,11 @@ class SchedulerConfig:
         """Whether the scheduler's step takes the value of `monitor`."""
         return self.reduce_on_plateau or isinstance(self.scheduler, ReduceLROnPlateau)
 
+    @property
+    def follows_validation(self) -> bool:
+        """Whether `monitor` is measured by validations."""
+        return (self.monitor or "").startswith("val_")
+
     def end_interval(self, *value: float) -> None:
         """Step the scheduler if that is due."""
         self.waited = (self.waited + 1) % self.frequency

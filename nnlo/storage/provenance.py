@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import ast
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from enum import Enum, auto
 from itertools import zip_longest
 from typing import Any, TypeAlias
 
@@ -137,20 +138,52 @@ def has_other_samples(saved: DataFingerprint | None, current: DataFingerprint | 
     return not (np.isclose(old, new, rtol=_TOLERANCE) | np.isnan(old) | np.isnan(new)).all()
 
 
-def has_other_validation(saved: Provenance, current: Provenance) -> bool:
-    """Whether two runs are known to validate on different samples."""
+class ValidationChange(Enum):
+    """What is known of a difference between the validation data of two runs."""
+
+    #: Nothing shows a difference.
+    NONE = auto()
+    #: Something differs, but the same samples in another order or container would explain that.
+    POSSIBLE = auto()
+    PROVEN = auto()
+
+
+def compare_validation(saved: Provenance, current: Provenance) -> ValidationChange:
+    """Whether two runs validate on different samples.
+
+    The fingerprints go by the places of the samples, so they only raise the question. The number of the samples and
+    the sums over all of them can answer it.
+    """
     old = saved.get("validation")
     new = current.get("validation")
     if new is None:
-        return False
+        return ValidationChange.NONE
     if old is None:  # releases up to 0.9.0 describe only the training data, on which a split depends
-        return bool(current["split"]["held_out"]) and has_other_samples(saved.get("data"), current["data"])
+        may_differ = current["split"]["held_out"] and has_other_samples(saved.get("data"), current["data"])
+        return ValidationChange.POSSIBLE if may_differ else ValidationChange.NONE
     if None in (old["samples"], new["samples"]):  # the fingerprint of a stream is that of its first batch
         if (old["samples"], old["batch"]) != (new["samples"], new["batch"]):
-            return False
+            return ValidationChange.NONE
     elif old["samples"] != new["samples"]:
-        return True
-    return all(has_other_samples(first, second) for first in old["data"] for second in new["data"])
+        return _compare_counts(old, new)
+    if not all(has_other_samples(first, second) for first in old["data"] for second in new["data"]):
+        return ValidationChange.NONE
+    return _compare_sums(old.get("all_samples"), new.get("all_samples"))
+
+
+def _compare_counts(old: Provenance, new: Provenance) -> ValidationChange:
+    """Judge two numbers of samples that differ. A loader may have dropped its last batch."""
+    old_counts = {old["samples"], old["samples"] + old.get("dropped", 0)}
+    new_counts = {new["samples"], new["samples"] + new.get("dropped", 0)}
+    return ValidationChange.POSSIBLE if old_counts & new_counts else ValidationChange.PROVEN
+
+
+def _compare_sums(old: Provenance | None, new: Provenance | None) -> ValidationChange:
+    """Judge two results of `sum_samples`."""
+    if not (old and new and old["form"] == new["form"]):
+        return ValidationChange.POSSIBLE
+    is_same = np.allclose(old["sums"], new["sums"], rtol=_TOLERANCE, atol=0)
+    return ValidationChange.NONE if is_same else ValidationChange.PROVEN
 
 
 def check_provenance(subject: str, saved: Provenance, current: Provenance) -> None:

@@ -14,14 +14,16 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.logs import LOG
+from nnlo.storage.io.earlier_best import keep_earlier_best
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.module_state import encode_extra, list_tensors, read_extra, write_encoded_extra, write_tensors
 from nnlo.tensors.named import as_bytes, saved_name
 from nnlo.tensors.structure import map_tensors
 from nnlo.training.callbacks import Callback, Logs
 from nnlo.training.history import History
-from nnlo.training.metric_monitor import ScoreKeeper, make_monitor
+from nnlo.training.metric_monitor import make_monitor
 from nnlo.training.save_best import SaveBest
+from nnlo.training.score_rules import ScoreKeeper
 from nnlo.training.stopping import EarlyStopping
 
 FLAG = "--restore-best-weights"
@@ -75,15 +77,19 @@ class BestWeightsRestorer(ScoreKeeper):
         if saved and (saved["best"]["metric"], saved["mode"]) == (self._monitor.name, self._monitor.mode):
             self._state = dict(saved)
         elif record["history"]["epochs"]:
-            LOG.warning(
-                "%s: the checkpoint has no best weights by %s, so only later epochs count", FLAG, self._monitor.name
-            )
+            fault = f"the checkpoint has no best weights by {self._monitor.name}, so only later epochs count"
+            kept = keep_earlier_best(self._list_final_files() if saved else [])
+            LOG.warning("%s: %s", FLAG, "; ".join([fault, *kept]))
         saved.clear()
 
     def forget_validation_scores(self) -> list[Path]:
         if not (self._state and self._monitor.is_validation_metric):
             return []
         self._state = {}
+        return self._list_final_files()
+
+    def _list_final_files(self) -> list[Path]:
+        """Where a finished run has written its best weights, and this run will write its own."""
         files = self.manager.files
         return [*files.weights, files.keras] if files else []
 

@@ -18,9 +18,10 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
 from nnlo.optim.spec import optimizer_name
 from nnlo.released.master_state import upgrade_master
+from nnlo.released.score_rules import add_score_rules
 from nnlo.storage.checkpoint.serialize import Tree, read_outline
 from nnlo.storage.checkpoint.store import SavedCheckpoint, find_latest_checkpoint
-from nnlo.storage.provenance import Provenance, check_provenance, has_other_validation
+from nnlo.storage.provenance import Provenance, ValidationChange, check_provenance, compare_validation
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.structure import map_tensors
 from nnlo.training.job import Job
@@ -157,6 +158,7 @@ class RestoredCheckpoint:
             _check_fingerprint(base, saved.manifest["job"], job_fingerprint)
             restored = cls(saved, saved.read_tree(MASTER_FILE), saved.read_tree(RECORD_FILE))
             upgrade_master(restored.master, restored.history)
+            add_score_rules(restored.record)
             return restored
 
     @property
@@ -303,6 +305,6 @@ def _check_fingerprint(base: Path, saved: Mapping[str, Any], current: Mapping[st
     if current["files"] not in (saved.get("files", current["files"]), ANY):
         danger = "samples of this epoch may count twice"
         is_split = provenance.get("split", {}).get("held_out")
-        if is_split and not has_other_validation(earlier, provenance):  # which has a warning of its own
+        if is_split and compare_validation(earlier, provenance) is ValidationChange.NONE:  # a change has its warning
             danger += ", and --train-split may hold out samples that were trained on"
         LOG.warning("--restore %s: other training files or another order: %s", base, danger)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 
 from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
@@ -13,7 +12,6 @@ from nnlo.model import METRICS, Metric
 from nnlo.model.batch_step import BatchStep
 from nnlo.model.metrics import DatasetMetric, batch_metrics
 from nnlo.runtime.launcher import launched_rank
-from nnlo.training.callbacks import Callback
 
 _MODES = ("min", "max")
 _DEFAULT_STEP = BatchStep()
@@ -58,14 +56,6 @@ class MetricMonitor:
         """Whether `value` is finite and better than `best`; any finite value is better than NaN."""
         is_ahead = value < best if self.mode == "min" else value > best
         return math.isfinite(value) and (is_ahead or math.isnan(best))
-
-
-class ScoreKeeper(Callback):
-    """A callback that compares each score with earlier ones."""
-
-    def forget_validation_scores(self) -> list[Path]:
-        """Start anew if the scores are those of validations; returns the files that a new best score would replace."""
-        raise NotImplementedError
 
 
 def check_mode(mode: str | None, flag: str) -> None:

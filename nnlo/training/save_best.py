@@ -13,8 +13,9 @@ from nnlo.logs import LOG
 from nnlo.storage.io.atomic import atomic_write, remove_if_possible, set_aside
 from nnlo.storage.io.weights import WeightFiles, write_keras, write_weights
 from nnlo.training.callbacks import Logs
-from nnlo.training.metric_monitor import ScoreKeeper, check_mode, make_monitor
+from nnlo.training.metric_monitor import check_mode, make_monitor
 from nnlo.training.output_callback import OutputCallback
+from nnlo.training.score_rules import ScoreKeeper, ScoreRule
 
 _FLAG = "--save-best"
 
@@ -93,6 +94,9 @@ class SaveBest(OutputCallback, ScoreKeeper):
             folder = self.manager.files.folder.absolute()
             beside = (prefix for prefix in state.get("unnamed", ()) if Path(prefix).parent == folder)
             self._interrupted = [prefix for prefix in beside if not _has_final_weights(prefix)]
+
+    def describe_rule(self) -> ScoreRule:
+        return ScoreRule.of(type(self).__name__, self._monitor.name, self._monitor.mode, self._paths)
 
     def forget_validation_scores(self) -> list[Path]:
         if not self._monitor.is_validation_metric:

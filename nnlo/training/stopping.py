@@ -20,7 +20,8 @@ from typing import Any, ClassVar
 
 from nnlo.errors import OptionsError
 from nnlo.training.callbacks import Logs
-from nnlo.training.metric_monitor import ScoreKeeper, canonical_metric_name, declared_mode, resolve_metric_name
+from nnlo.training.metric_monitor import canonical_metric_name, declared_mode, resolve_metric_name
+from nnlo.training.score_rules import ScoreKeeper, ScoreRule
 
 Compare = Callable[[float, float], bool]
 _COMPARISONS: dict[str, Compare] = {"<": operator.lt, ">": operator.gt, "<=": operator.le, ">=": operator.ge}
@@ -56,7 +57,7 @@ class StoppingRule(ScoreKeeper):
         self.metric = resolve_metric_name(self.metric, measured, self.flag)
 
     def on_test_end(self, logs: Logs) -> None:
-        if self.metric.startswith("val_"):
+        if self.metric.startswith("val_") and not self.has_extra_validation:
             self._observe(logs[self.metric], logs["epoch"])
 
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
@@ -114,6 +115,9 @@ class EarlyStopping(StoppingRule):
             size = "smaller" if expected == "<" else "larger"
             corrected = f"{self.metric},{self.comparison.replace(sign, expected)},{self.patience}"
             raise OptionsError(f"{self.flag} {self}: {self.metric} is better when it is {size}: write '{corrected}'")
+
+    def describe_rule(self) -> ScoreRule:
+        return ScoreRule.of(type(self).__name__, self.metric, "min" if "<" in self.comparison else "max")
 
     def reset(self) -> None:
         self._values: list[float] = []

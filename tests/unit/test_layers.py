@@ -55,6 +55,7 @@ ALIASES = {
     "nnlo.released.option_names": "errors",
     "nnlo.released.digests": "tensors",
     "nnlo.released.master_state": "storage",
+    "nnlo.released.score_rules": "training",
     "nnlo.released.schedules": "roles",
     "nnlo.released.val_batches": "manager",
     "nnlo.released.added_parameters": "loop",

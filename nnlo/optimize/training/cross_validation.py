@@ -30,7 +30,7 @@ from nnlo.optimize.training.block import DispatcherLink, TrialTrainer, WeightsSe
 from nnlo.optimize.training.callbacks import FoldProgressCallback, ParameterCounter, TimeLimit, WeightKeeper
 from nnlo.optimize.training.trainer import TrainingRunner
 from nnlo.optimize.trial import TIMED_OUT, Metrics, Status
-from nnlo.roles.coordinator.checkpointer import load_callback_states
+from nnlo.roles.coordinator.callback_states import load_callback_states
 from nnlo.runtime.scoped import collect_now
 from nnlo.runtime.watchdog import interrupt_hangs
 from nnlo.storage.checkpoint.store import find_latest_checkpoint
@@ -216,7 +216,7 @@ def _read_finished_fold(checkpoints: Path | None, callbacks: Sequence[Callback])
     if checkpoint is None:
         return None
     record = checkpoint.read_tree(RECORD_FILE)
-    load_callback_states(callbacks, record["callbacks"])
+    load_callback_states(callbacks, record)
     history: dict[str, Any] = record["history"]
     return history
 

@@ -23,17 +23,15 @@ from nnlo.errors import (
     PreemptedWithoutCheckpoint,
     RanksLost,
     Superseded,
-    TrainingError,
-    describe_error,
 )
 from nnlo.logs import LOG
 from nnlo.roles.context import RankContext
+from nnlo.roles.coordinator.callback_states import save_callback_states
 from nnlo.roles.validation.scheduler import ValidationScheduler
 from nnlo.storage.blob_channel import BlobChannel
 from nnlo.storage.checkpoint.history_log import HistoryLog
-from nnlo.storage.checkpoint.serialize import SerializedTree, Tree, load_object_state
+from nnlo.storage.checkpoint.serialize import SerializedTree, Tree
 from nnlo.storage.checkpoint.store import CheckpointDraft, CheckpointStore
-from nnlo.training.callbacks import Callback
 from nnlo.training.checkpoint_contents import MASTER_FILE, RECORD_FILE, worker_file
 from nnlo.training.history import History
 from nnlo.training.job import Job
@@ -99,13 +97,14 @@ class Checkpointer:
         if self._store:
             self.last = next(reversed(self._store.list_names()), None)
         self._monitor = keep_best_monitor(self.job, self.context)
-        if self._monitor and self.context.restored and self.context.restored.record["keep_best"] == self._monitor.name:
+        if self._monitor and self.context.restored and self.context.restored.record["keep_best"]:
+            # `review_old_scores` forgets this value if it is one of another metric.
             self.best = self.context.restored.record["best"]
 
     def check(self) -> None:
         """Raise TrainingError now if the state of a callback cannot be saved, and not at the first checkpoint."""
         if self._store is not None:
-            _callback_states(self.owner.callbacks)
+            save_callback_states(self.owner.callbacks)
 
     # When to save a checkpoint.
 
@@ -238,11 +237,12 @@ class Checkpointer:
         stopping = self.owner.stop_training and not self.owner.stop_at_once
         return {
             "history": history | self.owner.warnings.recorded(),
-            "callbacks": _callback_states(self.owner.callbacks),
+            **save_callback_states(self.owner.callbacks),
             "stop": self.owner.stop_reason if stopping else None,
             "stopping": stopping,
             "best": self.best,
             "keep_best": self._monitor and self._monitor.name,
+            "keep_best_mode": self._monitor and self._monitor.mode,
         }
 
     def _is_best(self) -> bool:
@@ -320,29 +320,6 @@ class Checkpointer:
         if self.owner.files:  # tells a job that starts again before the first checkpoint which files are its own
             fields["output"] = self.owner.files.prefix
         self.owner.guard.report(**fields)
-
-
-def _callback_states(callbacks: Sequence[Callback]) -> list[list[Any]]:
-    """The class name and the state of each callback. Raises TrainingError if a state cannot be saved."""
-    states = []
-    for callback in callbacks:
-        name = type(callback).__name__
-        try:
-            SerializedTree(state := callback.state_dict())
-        except Exception as error:
-            raise TrainingError(f"callback {name}, state_dict: {describe_error(error)}") from error
-        states.append([name, state])
-    return states
-
-
-def load_callback_states(callbacks: Sequence[Callback], states: Sequence[Sequence[Any]]) -> None:
-    """Restore each callback from the next saved state of its class."""
-    unused = list(states)
-    for callback in callbacks:
-        saved = next((entry for entry in unused if entry[0] == type(callback).__name__), None)
-        if saved is not None:
-            unused.remove(saved)
-            load_object_state(callback, saved[1])
 
 
 def keep_best_monitor(job: Job, context: RankContext) -> MetricMonitor | None:

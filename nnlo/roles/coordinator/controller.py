@@ -176,10 +176,12 @@ class TrainingController:
                 self._step_scheduler(config)
                 self.publish()
 
-    def report_epoch(self, entry: Mapping[str, Any]) -> None:
-        """Step the plateau schedulers with an epoch's entry in the history."""
+    def report_epoch(self, entry: Mapping[str, Any], has_extra_validation: bool) -> None:
+        """Step the plateau schedulers with an epoch's entry in the history, but not with an extra validation."""
         self._partial_metrics.has_ended_epoch = True
         for config in self.schedulers:
+            if has_extra_validation and config.follows_validation:
+                continue
             if config.monitor is not None and config.monitor in entry:
                 self._step_scheduler(config, entry[config.monitor])
                 self.publish()

@@ -173,10 +173,20 @@ def replay_schedulers(job: Job, context: RankContext, schedulers: Sequence[Sched
                 config.end_interval()
         taken = until
         for config in schedulers if epoch < restored.epochs_closed else ():
+            if config.follows_validation and _has_extra_validation(job, restored, entry):
+                continue
             if config.monitor in entry:
                 config.end_interval(entry[config.monitor])
             elif config.monitor is None and config.interval == "epoch":
                 config.end_interval()
+
+
+def _has_extra_validation(job: Job, restored: RestoredCheckpoint, entry: Tree) -> bool:
+    """Whether an epoch of the history was validated only because a job ended with it."""
+    if not entry or entry["epoch"] % (job.config.training.validation_freq or 1) == 0:
+        return False
+    job_ends = [restart["samples"] for restart in restored.resumed_history["restored"]]
+    return entry["samples"] in job_ends
 
 
 def _count_steps(job: Job, context: RankContext, restored: RestoredCheckpoint) -> int:

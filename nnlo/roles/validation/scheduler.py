@@ -33,6 +33,7 @@ from nnlo.training.callbacks import CallbackList
 from nnlo.training.history import History
 from nnlo.training.job import Job
 from nnlo.training.recorder import EpochRecorder
+from nnlo.training.score_rules import mark_extra_validation
 from nnlo.training.snapshots import SnapshotKeeper
 
 #: An epoch or a validation in the history.
@@ -382,16 +383,23 @@ class ValidationScheduler:
         results = ended.task.result()
         if ended.entry is not None:
             ended.entry.update(results)
-        with self._controller.follow_callbacks():
+        is_extra = self._is_extra(ended.entry)
+        with self._controller.follow_callbacks(), mark_extra_validation(self._callbacks.callbacks, is_extra):
             if self._has_val_data:
                 validation = dict(results)
                 if not self._validates_within_epochs:  # the epochs have all these results
                     validation.pop("training_set", None)
                 self._publish_validation(validation, ended)
-            self._publish_epoch(ended.entry)
+            self._publish_epoch(ended.entry, is_extra)
         if on_finished := self.on_finished:
             self.on_finished = None
             on_finished()
+
+    def _is_extra(self, entry: Entry | None) -> bool:
+        """Whether `validation_freq` would have skipped this validation, if the training had not ended there."""
+        if entry is None:
+            return self._validation_freq > 1
+        return bool(entry["epoch"] % self._validation_freq)
 
     def _publish_validation(self, results: Entry, ended: PendingValidation) -> None:
         position = {"samples": ended.samples, "epoch": ended.samples / self.epoch_samples, "seconds": ended.seconds}
@@ -401,7 +409,8 @@ class ValidationScheduler:
         if not (self._warned or math.isfinite(validation["val_loss"])):
             self._warned = True
             LOG.warning(
-                "val_loss is %g: if the training loss is finite, check the data with --check-data",
+                "val_loss is %g: if the training loss is finite, check the data with --check-data, or give a larger "
+                "--val-batch if the loss masks all labels of some batch",
                 validation["val_loss"],
             )
         with self._transport.trace.span("callbacks"):
@@ -412,12 +421,12 @@ class ValidationScheduler:
         with self._controller.follow_callbacks():
             self._publish_epoch(entry)
 
-    def _publish_epoch(self, entry: Entry | None) -> None:
+    def _publish_epoch(self, entry: Entry | None, has_extra_validation: bool = False) -> None:
         """Add an epoch's finished entry, if any, to the history, and call the callbacks."""
         if entry is None:
             return
         self._history["epochs"].append(entry)
-        self._controller.report_epoch(entry)
+        self._controller.report_epoch(entry, has_extra_validation)
         if entry["epoch"] - 1 != self.announced_epoch:  # training went on to its end, though it was asked to stop
             self._callbacks.on_epoch_begin(entry["epoch"] - 1, {})
         with self._transport.trace.span("callbacks"):

@@ -16,6 +16,10 @@ A checkpoint opens without any of these keys; docs/upgrading.md says how it then
 - `optimizer_use`, `optimizer_uses` (rank 0's state; a custom loop's state): what the script's optimizers had been
   through when the run began, by which a resumed run recognises used objects.
 - `rate` (rank 0's state): the learning rate that a resumed run logs as the saved one.
+- `rules` (the record; the state of Keras' callbacks): for each entry of `callbacks`, the `metrics` whose scores it
+  compares, their `mode`, and the `files` that a new best score replaces. Without this key, the saved scores are looked
+  up in the history.
+- `keep_best_mode` (the record): the direction of the metric that `keep_best` names.
 - `value_notes` (a custom loop's state): which keys the script has removed from `run.state`, and which of its tensors it
   has replaced.
 - `script_random` (a custom loop's state): the state of the global random generators that all workers have in common.

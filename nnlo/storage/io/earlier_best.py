@@ -11,12 +11,13 @@ from pathlib import Path
 from nnlo.storage.io.atomic import atomic_write, catch_write_errors
 
 
-def copy_earlier_best(paths: Iterable[Path]) -> list[Path]:
-    """Copy those of the files and checkpoints that exist; returns the copies. Raises WriteError.
+def keep_earlier_best(paths: Iterable[Path]) -> list[str]:
+    """Copy those of the files and checkpoints that exist; returns a remark for a warning if any do. Raises WriteError.
 
     The copy of best.pt is earlier1_best.pt, or has the next number if that name is taken by other contents.
     """
-    return [_copy_to_free_name(path) for path in paths if path.exists()]
+    copies = [str(_copy_to_free_name(path)) for path in paths if path.exists()]
+    return [f"the earlier best files are kept as {', '.join(copies)}"] if copies else []
 
 
 def _copy_to_free_name(path: Path) -> Path:

@@ -6,7 +6,7 @@ import h5py
 import pytest
 import torch
 from torch import nn
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, Subset, TensorDataset
 
 import nnlo
 from nnlo.cli.training import command
@@ -21,6 +21,7 @@ from tests.support.driving import write_h5
 X = torch.randn(40, 4, generator=torch.Generator().manual_seed(0))
 Y = X.sum(1, keepdim=True)
 OTHER = "other validation data"
+MAY_DIFFER = "the validation data may differ"
 OPTIONS = {"loss": "mse", "optimizer": "sgd", "lr": 0.05, "batch": 40, "split_batches": True, "verbose": False}
 NAMED = {"output": "out", "trial_name": "t"}
 
@@ -99,11 +100,12 @@ def test_all_scores_start_anew_and_the_earlier_files_stay(caplog):
 
 
 class Stream(torch.utils.data.IterableDataset):
-    def __init__(self, y):
+    def __init__(self, y, order=slice(None)):
         self.y = y
+        self.order = order
 
     def __iter__(self):
-        return zip(X, self.y, strict=True)
+        return zip(X[self.order], self.y[self.order], strict=True)
 
 
 @pytest.mark.parametrize("kind", ["files", "dataset", "sampler", "stream"])
@@ -119,7 +121,67 @@ def test_copies_and_other_batches_are_the_same_data(kind, caplog):
     fit(make(Y, -1), 2)
     assert "saved run" not in caplog.text
     fit(make(-Y, -1), 3)
+    is_read_by_nnlo = kind in ("files", "sampler")
+    assert (OTHER in caplog.text, MAY_DIFFER in caplog.text) == (is_read_by_nnlo, not is_read_by_nnlo)
+
+
+ORDER = torch.randperm(40, generator=torch.Generator().manual_seed(1))
+
+
+def write_shuffled_file():
+    write_h5("shuffled.h5", features=X[ORDER].numpy(), labels=-Y[ORDER].numpy())
+    return "shuffled.h5"
+
+
+#: The samples (X, -Y) in other forms, and whether nnlo can see that they are the same.
+SAME_SAMPLES = {
+    "shuffled arrays": (lambda: (X[ORDER], -Y[ORDER]), True),
+    "float64": (lambda: (X[ORDER].double().numpy(), -Y[ORDER].double().numpy()), True),
+    "subset": (lambda: Subset(TensorDataset(X.flip(0), -Y.flip(0)), ORDER), True),
+    "shuffled file": (write_shuffled_file, True),
+    "float16": (lambda: (X.half().numpy(), -Y.numpy()), False),
+    "list": (lambda: list(zip(X[ORDER], -Y[ORDER], strict=True)), False),
+}
+
+
+def resume_with(first, second, **options):
+    """Train for two jobs, in which val_loss only rises; returns the epoch of the final weights."""
+    options |= {"restore_best_weights": True, "save_best": "val_loss", **NAMED}
+    fit(first, 2, **options)
+    return fit(second, 4, **options)["best_weights"]["epoch"]
+
+
+@pytest.mark.parametrize("form", SAME_SAMPLES)
+def test_the_same_samples_in_another_order_or_container_keep_the_best_weights(form, caplog):
+    make, is_seen = SAME_SAMPLES[form]
+    assert resume_with((X, -Y), make()) == 1
+    assert_weights("out/*_best.pt", 1)
+    assert OTHER not in caplog.text
+    assert (MAY_DIFFER in caplog.text and "begin a new run" in caplog.text) != is_seen
+
+
+def test_a_dropped_last_batch_keeps_the_best_weights(caplog):
+    resume_with((X, -Y), DataLoader(TensorDataset(X, -Y), 16, drop_last=True), val_batch=16)
+    assert MAY_DIFFER in caplog.text
+    assert OTHER not in caplog.text
+
+
+def test_a_stream_in_another_order_keeps_the_best_weights(caplog):
+    first, second = (DataLoader(Stream(-Y, order), 8) for order in (slice(None), ORDER))
+    assert resume_with(first, second) == 1
+    assert MAY_DIFFER in caplog.text
+
+
+@pytest.mark.parametrize("other", [(X[:39], -Y[:39]), (X, -Y[ORDER]), (X.flip(1), -Y), (2 * X, -2 * Y)])
+def test_another_count_or_other_sums_prove_other_data(other, caplog):
+    assert resume_with((X, -Y), other) > 2
     assert OTHER in caplog.text
+
+
+def test_large_data_are_not_read_for_a_proof(caplog, monkeypatch):
+    monkeypatch.setattr("nnlo.manager.provenance._MOST_SUMMED_BYTES", 40 * 5 * 4 - 1)
+    assert resume_with((X, -Y), (X, -2 * Y)) == 1
+    assert MAY_DIFFER in caplog.text
 
 
 def test_reordered_files_change_a_split(caplog):

@@ -1,0 +1,28 @@
+"""Upgrades checkpoints up to version 0.10.0, which do not say whose scores a callback has compared.
+
+A saved score is a value in the history, and that names its metric. The direction stays unknown.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.training.score_rules import KERAS_CALLBACKS, ScoreRule, find_scored_metrics
+
+
+def add_score_rules(record: Tree) -> None:
+    """Give a record, and the state of Keras' callbacks in it, their "rules" if they lack them."""
+    if "rules" in record:
+        return
+    keras_states = [state for name, state in record["callbacks"] if name in KERAS_CALLBACKS]
+    for saved in (record, *keras_states):
+        saved["rules"] = [_infer_rule(name, state, record["history"]).save() for name, state in saved["callbacks"]]
+
+
+def _infer_rule(name: str, state: object, history: Tree) -> ScoreRule:
+    if not isinstance(state, Mapping):
+        return ScoreRule(name)
+    latest_scores = state.get("seen")  # of an `EarlyStopping` that compares means
+    scores = [state.get("best"), *(latest_scores if isinstance(latest_scores, list) else ())]
+    return ScoreRule(name, find_scored_metrics(scores, history))
