@@ -63,6 +63,8 @@ class _ManagerLink:
 
 def weaken_links(manager: Any) -> None:
     """Stop the callbacks of `manager` from keeping it alive. Call this when a training has ended."""
+    if hasattr(manager, "__del__"):  # a subclass's, which would also run for the copy, and release what the two share
+        return
     config = _copy_with(manager.job.config, callbacks=(), rules=())
     fallback = _copy_with(manager, callbacks=[], job=_copy_with(manager.job, config=config))
     for callback in manager.callbacks:

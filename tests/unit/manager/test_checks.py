@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import re
 from typing import Any
 
@@ -180,3 +181,18 @@ def test_a_callback_cannot_call_evaluate_during_training() -> None:
         manager.train()
     manager.callbacks = []
     assert manager.train() is not None
+
+
+def test_the_finalizer_of_a_subclass_runs_once_and_only_for_a_dropped_manager() -> None:
+    finalized = []
+
+    class Closing(MPIManager):
+        def __del__(self) -> None:
+            finalized.append(None)
+
+    manager = Closing(None, Rows(*labelled(40), 8), Algo("sgd"), builder(), 1, ["all"], None, output=None)
+    manager.train()
+    assert not finalized
+    del manager
+    gc.collect()
+    assert len(finalized) == 1
