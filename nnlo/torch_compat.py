@@ -9,7 +9,7 @@ from __future__ import annotations
 import pkgutil
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from functools import partial, wraps
 from operator import attrgetter
 from typing import Any, NoReturn, ParamSpec, TypeVar
@@ -60,6 +60,8 @@ def _copy_each(targets: list[Tensor], sources: list[Tensor]) -> None:
 
 #: The number of writes to a tensor. Tensors of the inference mode have none.
 tensor_version: Callable[[Tensor], int] = _getter(Tensor, "_version")
+#: A context after which a tensor has the version that it had before.
+keep_version = _find("torch.autograd:_unsafe_preserve_version_counter", nullcontext)
 #: A tensor's hooks by their ids; None if it has never had any.
 backward_hooks = _getter(Tensor, "_backward_hooks")
 accumulation_hooks = _getter(Tensor, "_post_accumulate_grad_hooks")
@@ -73,6 +75,8 @@ has_storage = _find("torch._C:_has_storage", lambda tensor: tensor.layout is tor
 #: A module's own dicts, which also have the entries that are None or tied.
 own_parameters = _getter(nn.Module(), "_parameters")
 own_buffers = _getter(nn.Module(), "_buffers")
+#: The method by which `Module.to` converts tensors, of a module or its class. A module with further state overrides it.
+conversion_method = _getter(nn.Module, "_apply")
 own_modules = _getter(nn.Module(), "_modules")
 module_hooks = _getter(nn.Module(), "_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
 non_persistent_buffers = _getter(nn.Module(), "_non_persistent_buffers_set")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import types
 import weakref
-from collections.abc import Coroutine, Generator, Iterator
+from collections.abc import Callable, Coroutine, Generator, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, TypeVar
@@ -16,8 +16,8 @@ from torch.nn.parameter import is_lazy
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.named import find_owner, find_parameter, list_places
 from nnlo.tensors.placement import HOST, list_attribute_tensors, replace_attribute_tensors
-from nnlo.tensors.sharded import is_sharded
-from nnlo.torch_compat import accumulation_hooks
+from nnlo.tensors.sharded import has_shards, is_sharded
+from nnlo.torch_compat import accumulation_hooks, conversion_method
 
 T = TypeVar("T")
 
@@ -42,6 +42,7 @@ class BorrowedModel:
         """Leave the model its present values, in memory of its own, on the devices and in the modes that it had."""
         returned = {id(tensor): tensor for tensor in self._kept_elsewhere}
         tensors = [(place, tensor) for place, tensor in list_places(self.module) if not is_sharded(tensor)]
+        has_moved = any(tensor.device != self._device for _, tensor in tensors)
         for (owner, name), tensor in tensors:
             if id(tensor) not in returned:
                 home = self._homes.get((owner, name))
@@ -54,10 +55,19 @@ class BorrowedModel:
 
         returned |= {id(tensor): tensor for tensor in returned.values()}
         replace_attribute_tensors(self.module, bring_home)
+        if has_moved and not has_shards(self.module):
+            _convert_own_state(self.module, bring_home)
         for owner, training in self._modes:
             owner.training = training
             if isinstance(owner, nn.RNNBase):
                 owner.flatten_parameters()
+
+
+def _convert_own_state(module: nn.Module, convert: Callable[[Tensor], Tensor]) -> None:
+    """Have submodules that extend `Module.to` follow a move. A metric of torchmetrics notes its device there."""
+    for owner in module.modules():
+        if conversion_method(type(owner)) is not conversion_method(nn.Module):
+            conversion_method(owner)(convert)
 
 
 class _Home:

@@ -199,6 +199,16 @@ def test_metrics_of_torchmetrics(device: torch.device) -> None:
     assert_same_training(plain, device, metrics=[torchmetrics.HingeLoss("multiclass", num_classes=4)])
 
 
+@pytest.mark.slow
+def test_a_metric_within_the_model_knows_that_it_is_back_on_the_cpu(device: torch.device) -> None:
+    torchmetrics = pytest.importorskip("torchmetrics")
+    model = Tied()
+    model.mean = torchmetrics.MeanMetric()
+    fit(model, device)
+    assert model.mean.device == torch.device("cpu")
+    assert model.mean(3.0) == 3
+
+
 def test_a_model_and_a_loss_that_are_on_the_device_stay_there(device: torch.device) -> None:
     here = Tied()
     there = move_module(copy.deepcopy(here), device)
