@@ -26,8 +26,10 @@ from nnlo.data.sources import hint_at_several_sets
 from nnlo.errors import OptionsError
 from nnlo.logs import configure_logging, warn_once
 from nnlo.manager.checks import choose_masterless_world
+from nnlo.manager.evaluation.ranks import choose_ranks
+from nnlo.manager.setup.held_generators import save_loop_generators
 from nnlo.manager.setup.instances import load_trained_state
-from nnlo.manager.sharing import broadcast_model
+from nnlo.manager.sharing import lend_model
 from nnlo.options import build_options
 from nnlo.prediction.inputs import DatasetInputs, FileInputs
 from nnlo.prediction.noise import ScriptNoise
@@ -209,6 +211,9 @@ def evaluate(
     such as AUC or F1. The model runs in eval mode without gradients. Afterwards it has the mode and the device that it
     had, and the random generators are as they were.
 
+    The training of a custom loop stays as it is: each worker gets its own weights back. Beside a parameter server, each
+    worker computes all samples by itself.
+
     Args:
         model: A torch module or a Keras model; on every rank it gets the weights and buffers that it has on rank 0.
             A Keras model keeps the loss and metrics of its `compile()`, unless others are given.
@@ -241,7 +246,7 @@ def evaluate(
     if is_inside_job():
         keywords.setdefault("device", str(device_of(model)))
     seeds = JobSeeds.of_script()
-    with RNG_LOCK, RngState(), as_evaluation():  # a training may be reading ahead
+    with RNG_LOCK, RngState(), save_loop_generators(data), as_evaluation():  # a training may be reading ahead
         manager = build_evaluation_manager(model, data, keywords, comm)
         if keywords.get("seed") is None:
             manager.job = replace(manager.job, seeds=seeds)
@@ -261,7 +266,7 @@ def predict(
     """Compute a model's outputs in eval mode, in this process or, under mpirun, on all ranks, each of which calls this.
 
     A model that draws random numbers, as for Monte Carlo dropout, gets new ones in each call. They follow from the
-    script's seed and the number of ranks.
+    script's seed and the number of ranks. The training of a custom loop stays as it is, as with `evaluate`.
 
     Args:
         model: The model; on every rank it gets the weights and buffers that it has on rank 0.
@@ -301,32 +306,33 @@ def predict(
     world = choose_masterless_world(comm)
 
     async def run(transport: Transport) -> Tensor | dict[str, Any]:
-        if not isinstance(world, VirtualWorld):
-            await broadcast_model(transport, model)
-        inputs = await align_batches(transport, data)
-        predictor = await run_on_all(transport, partial(_make_predictor, model, inputs, step, values, verbose))
-        async with noise.draw(transport):
-            return await predictor.collect(transport)
+        with ExitStack() as loan:
+            if not isinstance(world, VirtualWorld):
+                await lend_model(transport, model, loan)
+            inputs = await align_batches(transport, data)
+            predictor = await run_on_all(transport, partial(_make_predictor, model, inputs, step, values, verbose))
+            async with noise.draw(transport):
+                return await predictor.collect(transport)
 
-    with RNG_LOCK, ScriptNoise() as noise, keep_torch_threads():  # a training may be reading ahead
+    # The lock, since a training may be reading ahead.
+    with RNG_LOCK, ScriptNoise() as noise, save_loop_generators(data), keep_torch_threads():
         return run_everywhere(world, run)
 
 
 def _resolve_arguments(model: Any, data: Any, comm: Any, predicts: bool) -> tuple[nn.Module, Any, Any]:
     """Return the module, the data and the ranks that a call of `evaluate` or `predict` means."""
-    ranks = choose_comm(comm)
     module = check_model(model.viewed_model if isinstance(model, ModelView) else model)
     warn_of_older_weights(module)
+    ranks = choose_ranks(comm, data)
     if isinstance(data, ShardedLoader):
-        is_alone = ranks is None or ranks.size == 1  # the script may then join the workers' results by itself
+        callers = choose_comm(comm)
+        is_alone = callers is None or callers.size == 1  # the script may then join the workers' results by itself
         if predicts and comm is not None and is_alone and data.count_shards() > 1:
             warn_once(
                 "with a comm of one rank, nnlo.predict covers only this worker's shard of a prepared loader: "
                 "for all samples, give its dataset"
             )
             return module, data, ranks
-        if comm is None and not data.can_share_evaluation():
-            ranks = None
         data = data.join_shards(parameter_dtype(module), predicts, allows_shard=is_alone)
     return module, data, ranks
 

@@ -31,7 +31,10 @@ for `run.steps`. These are the states of a run:
 
     CheckpointStatus  NONE -(falls due)-> WANTED -(the scripts could resume)-> SAVING -> NONE
 
-Other packages see only an `OwnLoop` (`training/own_loop.py`). It builds the loop's worker and engine
+`nnlo.evaluate` and `nnlo.predict` see an `OpenLoop` (`runtime/open_loop.py`), by which `manager/evaluation/ranks.py`
+chooses their ranks.
+
+The roles see only an `OwnLoop` (`training/own_loop.py`). It builds the loop's worker and engine
 (`loop/roles/setup.py`), chooses the coordinator, and gives the coordinator its own `CoordinatorParts`. There is no step
 to probe, so it assumes that training changes the model's buffers. In `allreduce`, messages carry no weights, and the
 parameters stay torch's own tensors.

@@ -145,6 +145,13 @@ class RoleDriver:
         return WorkerRank(self.group.index, len(self.group.peers))
 
     @property
+    def server_ranks(self) -> list[int]:
+        """The launcher's ranks of the processes that only serve."""
+        if not self.has_remote_server:
+            return []
+        return [self._world.rank_in_job(node.rank) for node in self._topology.nodes if not node.worker]
+
+    @property
     def has_asked_for_group(self) -> bool:
         """Whether the script has passed `process_group` to `nnlo.init`."""
         return self._process_group is not None

@@ -37,6 +37,7 @@ from nnlo.loop.handover import MicroStep, Stage
 from nnlo.loop.progress import Progress
 from nnlo.loop.rendezvous import name_loader
 from nnlo.loop.roles.engine import Activity
+from nnlo.loop.status import LoopStatus
 from nnlo.manager.setup.batch_cut import with_least_part
 from nnlo.resolve.keywords import name_keywords_in_errors
 from nnlo.resolve.training import training_options
@@ -87,8 +88,8 @@ class PreparedLoader(ShardedLoader):
     def count_shards(self) -> int:
         return self._source.options.worker.world_size
 
-    def can_share_evaluation(self) -> bool:
-        return self._fetcher.can_share_evaluation()
+    def get_loop(self) -> LoopStatus:
+        return self._fetcher.status
 
     def join_shards(self, dtype: torch.dtype, predicts: bool, allows_shard: bool) -> object:
         return join_shards(self._source, dtype, predicts, allows_shard)
@@ -126,6 +127,7 @@ class Fetcher:
     A fetch also tells the worker role that the script is done with the previous training batch.
 
     Attributes:
+        status: What `nnlo.evaluate` and `nnlo.predict` know of the run.
         first: The first loader that is prepared to train on.
         splitter: Cuts each global batch into the workers' slices, with `split_batches`; else None.
         gathered_lists: What is known of the lists that the script gathers, which may be those of its batches.
@@ -142,6 +144,7 @@ class Fetcher:
         self._rendezvous = progress.rendezvous
         self._warnings = progress.warnings
         self._options = options
+        self.status = LoopStatus(progress)
         self.splitter = options.splitter
         self._thread = threading.current_thread()
         self._staging = None if self._driver.device.type == "cpu" else Staging(self._driver.device)
@@ -198,13 +201,6 @@ class Fetcher:
         if source.sharding.first_batches and not source.passes:
             self._warnings.measured.add(source.key)
         return batches
-
-    def can_share_evaluation(self) -> bool:
-        """Implement `ShardedLoader.can_share_evaluation`."""
-        if self._driver.has_remote_server:  # which has left the script
-            return False
-        # Outside lockstep, each worker trains weights of its own, and may need the others to go on.
-        return self._rendezvous.is_lockstep or not self._handover.is_training
 
     # The current batch.
 

@@ -67,6 +67,7 @@ class Preparation:
         if sizes is not None:
             sizes = self._check_sizes(sizes, loaders, trains)
         self._collectives.tell_servers(PREPARE)
+        self._progress.has_prepared = True
         if self._fetcher.first is None:
             self._stepping.note_prepare()
         for item in sorted(given, key=lambda item: not isinstance(item, nn.Module)):

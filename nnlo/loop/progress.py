@@ -95,6 +95,7 @@ class Progress:
         restoring: After a resume, closing this stack loads the checkpoint again; see `reload`.
         trained_sums: A checksum of the weights when the script left its loop; None while it trains.
         final_buffers: Restores the final buffers, if the script runs further batches after the training has ended.
+        has_prepared: Whether the script has called `Run.prepare`.
         is_finished: Whether the script has ended the training.
     """
 
@@ -124,6 +125,7 @@ class Progress:
         self.restoring: ExitStack | None = None
         self.trained_sums: list[list[float]] | None = None
         self.final_buffers: Callable[[], None] | None = None
+        self.has_prepared = False
         self.is_finished = False
 
     @property

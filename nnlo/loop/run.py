@@ -60,6 +60,7 @@ from nnlo.resolve.keywords import name_keywords, name_keywords_in_errors
 from nnlo.resolve.training import make_algo, training_options
 from nnlo.runtime.forks import find_exit_code, note_exit
 from nnlo.runtime.launcher import launched_rank
+from nnlo.runtime.open_loop import OPEN_LOOPS
 from nnlo.runtime.rng import RngState
 from nnlo.signatures.training import InitKeywords
 from nnlo.signatures.values import Callbacks
@@ -225,6 +226,8 @@ class Run:
         self._all_gather = AllGather(self._collectives, gatherer)
         LOOP_GATHERS.append(gatherer.gather)
         driver.at_close.callback(LOOP_GATHERS.remove, gatherer.gather)
+        OPEN_LOOPS.append(self._fetcher.status)
+        driver.at_close.callback(OPEN_LOOPS.remove, self._fetcher.status)
         self._left_loops: WeakSet[Generator[int, None, None]] = WeakSet()
         if self._world.outlives_errors:  # the function of a trial may join its results by trial.comm
             comm.call.on_join.append(self._collectives.note_join)

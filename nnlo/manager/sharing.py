@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+from contextlib import ExitStack
 from pickle import PicklingError
 from typing import Any
 
@@ -11,14 +12,16 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 
-from nnlo.comm.agreement import run_on_all
+from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.comm.torch_group import count_group_ranks
 from nnlo.optim.saved_state import load_optimizer, save_optimizer
 from nnlo.optim.wrappers import is_wrapper, keep_containers, list_states
 from nnlo.roles.broadcast import broadcast_state, broadcast_tensors, find_room
+from nnlo.runtime.open_loop import is_loop_training
 from nnlo.storage.checkpoint.serialize import save_to_bytes
-from nnlo.tensors.module_state import check_parameters, list_tensors, read_extra, write_extra, write_tensors
+from nnlo.tensors.module_state import check_parameters, keep_state, list_tensors, read_extra, write_extra, write_tensors
+from nnlo.tensors.named import compute_checksum
 from nnlo.tensors.outline import is_dense, make_outline
 from nnlo.tensors.sharded import is_sharded
 from nnlo.torch_compat import is_initialized
@@ -58,6 +61,19 @@ async def broadcast_model(transport: Transport, model: nn.Module, root: int = 0,
             write_extra(model, extra)
 
     await run_on_all(transport, adopt)
+
+
+async def lend_model(transport: Transport, model: nn.Module, loan: ExitStack) -> None:
+    """As `broadcast_model`, but while a custom loop trains, each rank gets its own state back when `loan` is closed.
+
+    A rank copies only the tensors that differ from rank 0's: in `allreduce`, hardly any.
+    """
+    if not transport.is_one_process and any(await all_gather_object(transport, is_loop_training())):
+        own = {name: compute_checksum(tensor) for name, tensor in list_tensors(model).items()}
+        first = (await all_gather_object(transport, {} if transport.rank else own))[0]
+        if transport.rank:
+            loan.enter_context(keep_state(model, [name for name in own if own[name] != first.get(name)]))
+    await broadcast_model(transport, model)
 
 
 async def broadcast_optimizer(transport: Transport, optimizer: Optimizer) -> None:

@@ -138,6 +138,14 @@ async def resolve_weights(
     return replace(job, loss=LabelWeightedLoss(loss.unweighted, loss.weighting, scales))
 
 
+def count_classes(job: Job, module: nn.Module, sample: ProbeBatch) -> list[int]:
+    """The number of classes of each output, for a job with class weights. Raises OptionsError if they do not fit."""
+    loss = weighted_loss(job)
+    assert isinstance(loss, LabelWeightedLoss)
+    forms, _ = _inspect_labels(replace(job, loss=loss), module, loss, sample, warns=False)
+    return [form.classes for form in forms]
+
+
 def _read_sample(data: Data, index: SampleIndex | None) -> ProbeBatch:
     sample = read_first_batch(data) if index is None else read_first_rows(data, index)
     if sample is None:

@@ -35,6 +35,7 @@ from nnlo.model import user_code
 from nnlo.model.backward.derivatives import call_with_derivatives
 from nnlo.model.batch_step import StepFunction
 from nnlo.model.inputs import forward, match_input_names, name_array_parameter, split_labels
+from nnlo.model.inspect.state import SavedState
 from nnlo.model.replica import place_model
 from nnlo.model.step import eval_without_grad
 from nnlo.model.weight_files import get_trained_names
@@ -44,8 +45,10 @@ from nnlo.roles.broadcast import PIECE_BYTES, broadcast_state
 from nnlo.runtime.accelerator import use_device
 from nnlo.runtime.forks import EndForks
 from nnlo.runtime.memory import MAX_KEPT_BYTES, release_freed_memory
+from nnlo.runtime.open_loop import find_unfinished_loop
 from nnlo.runtime.scoped import deterministic_kernels
 from nnlo.runtime.threads import own_placement, set_threads, set_threads_alone
+from nnlo.runtime.watchdog import watched_batches
 from nnlo.storage.io.atomic import atomic_write, catch_write_errors
 from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.named import parameter_dtype
@@ -96,6 +99,7 @@ class Predictor:
         self._open_source = 0
         self._tried_sizes: set[int] = set()
         self._row_shapes: dict[str, tuple[int, ...]] = {}
+        self._unwatched: SavedState | None = None  # until the first batch has shown which weights it writes to
 
     async def collect(self, transport: Transport) -> Tensor | dict[str, Any]:
         """The outputs for all rows: a tensor or list, or several by name or position. Raises NnloError on all ranks."""
@@ -134,6 +138,8 @@ class Predictor:
             for source in self.sources:
                 loan.callback(source.close)
             await run_on_all(transport, partial(self._place_model, torch.device(device), loan))
+            if find_unfinished_loop():  # which must not train on what `forward` writes, as with `max_norm`
+                self._unwatched = loan.enter_context(SavedState(self.model, is_sparing=True))
             while turn := list(islice(chunks, transport.size)):
                 has_chunk = transport.rank < len(turn)
                 compute = partial(self._compute, device, turn[transport.rank]) if has_chunk else Outputs
@@ -188,10 +194,12 @@ class Predictor:
         parts = []
         with (
             user_code(f"predicting for {getattr(source, 'file', 'the data')}"),
+            self._watch_first_batch() as watch,
             eval_without_grad(model),
             deterministic_kernels(self.devices.deterministic),
         ):
-            for outputs, samples in self._run(device, source, chunk.start, chunk.stop, self.batch):
+            for outputs, samples in watched_batches(self._run(device, source, chunk.start, chunk.stop, self.batch)):
+                watch.close()
                 if any(samples in rows.shape[1:] or not isinstance(rows, Tensor) for rows in outputs.values()):
                     self._try_other_size(device, source, samples)
                 kept = {name: tensor for name, tensor in outputs.items() if name not in self._left_out}
@@ -206,6 +214,14 @@ class Predictor:
                     )
                 parts.append(kept)
         return _concatenate(parts) if parts else {}
+
+    def _watch_first_batch(self) -> ExitStack:
+        """A context in which the weights that are to be restored are copied before a write; for the first batch."""
+        watch = ExitStack()
+        if self._unwatched:
+            watch.enter_context(self._unwatched.watching())
+            self._unwatched = None
+        return watch
 
     def _run(
         self, device: str, source: FileInputs | DatasetInputs, start: int, stop: int, batch: int

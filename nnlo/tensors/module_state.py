@@ -8,8 +8,8 @@ No name here has the parts that torch.compile adds.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
 from copy import copy
 from typing import Any, NamedTuple
 
@@ -21,8 +21,9 @@ from nnlo.errors import OptionsError, describe_error
 from nnlo.logs import warn_once
 from nnlo.tensors.extra_state import Decoder, Encoder
 from nnlo.tensors.named import compute_checksum, find_owner, memory_key, saved_name, uncompiled, with_data
+from nnlo.tensors.placement import deep_copy
 from nnlo.tensors.sharded import has_shards, is_sharded
-from nnlo.torch_compat import get_metadata, own_buffers, set_metadata
+from nnlo.torch_compat import get_metadata, keep_version, own_buffers, set_metadata
 
 
 class ModelList(nn.ModuleList):
@@ -188,6 +189,39 @@ def write_encoded_extra(model: nn.Module, encoded: list[Any]) -> None:
         _warn_of_own(nodes, error)
     else:
         write_extra(model, extra)
+
+
+@contextmanager
+def keep_state(model: nn.Module, names: Collection[str]) -> Iterator[None]:
+    """A context after which the extra state and the tensors of these `names` in `list_tensors` are as before.
+
+    The body may write to the other tensors only the values that they have. Autograd sees none of these writes, so the
+    backward pass of an earlier loss still works. The copies are kept on the CPU.
+    """
+    before = _name_tensors(model)
+    tensors = list_tensors(model)
+    saved = {name: tensors[name].to("cpu", copy=True) for name in names}
+    extra = {name: _copy_entry(value) for name, value in read_extra(model).items()}
+    with ExitStack() as versions:
+        for tensor in tensors.values():
+            if not tensor.is_inference():
+                versions.enter_context(keep_version(tensor))
+        try:
+            yield
+        finally:
+            write_extra(model, extra)
+            for name, tensor in _name_tensors(model).items():
+                # A cache that `forward` has replaced by a larger one stays, like the attributes that describe it.
+                if name in saved and (tensor is before[name] or tensor.shape == saved[name].shape):
+                    _write_tensor(*find_owner(model, name), saved[name])
+
+
+def _copy_entry(value: Any) -> Any:
+    """A copy of an extra entry, which loading another may change in place; the entry itself if it has no copy."""
+    try:
+        return deep_copy(value)
+    except Exception:  # such as an object with an open file, which no other rank can send either
+        return value
 
 
 def copy_state(model: nn.Module) -> ModuleState:

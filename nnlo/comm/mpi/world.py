@@ -7,7 +7,7 @@ import os
 import sys
 import time
 import traceback
-from collections.abc import Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator
 from contextlib import ExitStack
 from functools import cached_property
 from typing import Any, NoReturn, TypeVar
@@ -42,6 +42,7 @@ from nnlo.errors import LauncherLost, NnloError, OptionsError, PeerLost
 from nnlo.logs import LOG, log_fatal_error, warn_once
 from nnlo.runtime.forks import EndForks
 from nnlo.runtime.launcher import OPEN_MPI
+from nnlo.runtime.open_loop import OPEN_LOOPS
 from nnlo.runtime.status import report_error
 
 T = TypeVar("T")
@@ -155,7 +156,7 @@ class MpiWorld(World):
     def open(self) -> MpiTransport:
         """Create this rank's transport to all others; every rank calls this."""
         reduce_timer_slack()
-        wait_for_request(self.comm.Ibarrier(), StartReminder(self.comm.rank))
+        wait_for_request(self.comm.Ibarrier(), self._make_start_check())
         comm = self.comm.Dup()
         if comm.size == MPI.COMM_WORLD.size:
             unlink_mpich_memory()
@@ -167,6 +168,17 @@ class MpiWorld(World):
         engine.is_open_mpi_over_tcp = _is_open_mpi_over_tcp(self.comm)
         engine.thread.level = query_thread_level()
         return MpiTransport(comm, peers, self.spin, engine)
+
+    def _make_start_check(self) -> Callable[[], None]:
+        """What to call while the other ranks have not begun. In a custom loop, they may first need a message."""
+        remind = StartReminder(self.comm.rank)
+
+        def between_polls() -> None:
+            remind()
+            for loop in OPEN_LOOPS:
+                loop.advance_messages()
+
+        return between_polls
 
     def start(self, main: Main[T]) -> Generator[None, Any, T | None]:
         try:

@@ -6,6 +6,8 @@ from abc import ABC, abstractmethod
 
 import torch
 
+from nnlo.runtime.open_loop import OpenLoop
+
 
 class ShardedLoader(ABC):
     """A loader that yields only one worker's share of the batches."""
@@ -15,8 +17,8 @@ class ShardedLoader(ABC):
         """Return the number of workers that share the batches."""
 
     @abstractmethod
-    def can_share_evaluation(self) -> bool:
-        """Return whether all ranks can evaluate together now, with rank 0's weights, and leave the run unchanged."""
+    def get_loop(self) -> OpenLoop:
+        """Return the run that has prepared the loader, which may have been closed since."""
 
     @abstractmethod
     def join_shards(self, dtype: torch.dtype, predicts: bool, allows_shard: bool) -> object:

@@ -78,6 +78,11 @@ class Shard(ABC):
         return False
 
     @property
+    def is_beyond_others(self) -> bool:
+        """Whether this worker is known to have taken more batches than another one gets in the whole pass."""
+        return False
+
+    @property
     def has_equal_batches(self) -> bool:
         """Whether all workers are known to get batches of the same size, in every step."""
         return self.worker.world_size == 1
@@ -200,6 +205,10 @@ class RoundRobinShard(MapShard):
     @property
     def has_equal_counts(self) -> bool:
         return self._in_turn is None and len(self._pool) % self.worker.world_size == 0
+
+    @property
+    def is_beyond_others(self) -> bool:
+        return self._in_turn is None and self.position > len(self._pool) // self.worker.world_size
 
     def cut_last_step(self, least: float) -> None:
         self._least = least
@@ -354,6 +363,10 @@ class PartitionShard(MapShard):
     @property
     def has_equal_counts(self) -> bool:
         return min(self._counts) == max(self._counts)
+
+    @property
+    def is_beyond_others(self) -> bool:
+        return self.position > min(self._counts)
 
     def describe_order(self) -> list[float]:
         return list(self._counts)

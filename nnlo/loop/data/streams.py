@@ -154,6 +154,10 @@ class StreamShard(Shard):
     def is_short(self) -> bool:
         return 0 < self._read < self._reader.world_size
 
+    @property
+    def is_beyond_others(self) -> bool:
+        return self.position > self._read // self._reader.world_size
+
     def ends_within(self, fetches: int) -> bool:
         return self._steps is not None
 

@@ -39,7 +39,7 @@ from nnlo.manager.setup.lightning import attach_stand_ins
 from nnlo.manager.setup.loss_rule import needs_whole_batch, with_one_batch
 from nnlo.manager.setup.own_model import build_model
 from nnlo.manager.setup.probe import StepFacts
-from nnlo.manager.sharing import broadcast_model
+from nnlo.manager.sharing import lend_model
 from nnlo.manager.validation_data import plan_validation_data
 from nnlo.manager.weighting import has_balanced_weights
 from nnlo.model.inspect.state import SavedState
@@ -108,7 +108,7 @@ class Evaluator:
         device = assignment.devices[transport.rank]
         if self._computes:
             loan.enter_context(redirect_default_device(device))
-        module = await self._take_model()
+        module = await self._take_model(loan)
         await run_on_all(transport, partial(self._borrow, module, torch.device(device), loan))
         return module
 
@@ -117,8 +117,8 @@ class Evaluator:
     ) -> dict[str, float] | None:
         transport = self.transport
         data = await self._plan_data(module)
-        self.job = await weigh_loss(transport, self.job, module, class_weights)
         sample = data.sample or await self._share_first_batch(data, module)
+        self.job = await weigh_loss(transport, self.job, module, class_weights, sample)
         state = SavedState(module, is_sparing=True)
         if self._computes:
             loan.enter_context(RngState())
@@ -171,7 +171,7 @@ class Evaluator:
             if self.transport.rank == 0:
                 LOG.info("rank 0 evaluates alone, since %s", reason)
 
-    async def _take_model(self) -> nn.Module:
+    async def _take_model(self, loan: ExitStack) -> nn.Module:
         """This rank's model, with the weights of rank 0's; an empty module on a rank that needs none."""
         transport = self.transport
         is_needed = transport.rank == 0 or self._counts_labels
@@ -183,7 +183,7 @@ class Evaluator:
         await self._stay_alone_if(f"another rank cannot load the model ({describe_error(fault)})" if fault else "")
         module = modules[0] if modules else nn.Module()
         if len(self._ranks) > 1:
-            await broadcast_model(transport, module)
+            await lend_model(transport, module, loan)
         return module
 
     def _borrow(self, module: nn.Module, device: torch.device, loan: ExitStack) -> None:

@@ -20,6 +20,7 @@ from nnlo.data.base import Data
 from nnlo.data.loader import Batch, GeneratorLoader, mix_seed
 from nnlo.model.inspect.walker import list_members, walk
 from nnlo.runtime.accelerator import global_generators
+from nnlo.runtime.open_loop import find_unfinished_loop
 from nnlo.runtime.rng import RNG_LOCK
 from nnlo.training.seeds import GeneratorState
 
@@ -63,6 +64,16 @@ class HeldStates:
     def restore(self) -> None:
         for holder, state in self._states:
             holder.load_state_dict(state)
+
+
+def save_loop_generators(data: Any) -> HeldStates:
+    """Return a snapshot of the generators in `data` from which the training data of a custom loop draw too."""
+    loop = find_unfinished_loop()
+    held = find_generators({"data": data}) if loop else {}
+    if not (loop and held):
+        return HeldStates([])
+    trained = find_generators({"loaders": loop.list_training_loaders()}).values()
+    return HeldStates(generator for generator in held.values() if any(generator is other for other in trained))
 
 
 class _AsideLoader(GeneratorLoader):

@@ -14,7 +14,7 @@ from nnlo.comm.mpi.blocking import all_gather_variable
 from nnlo.comm.mpi.lifecycle import MPI
 from nnlo.comm.mpi.recovery import FATAL
 from nnlo.comm.mpi.transport import MpiTransport
-from nnlo.comm.mpi.world import HostingWorld, MpiWorld, StartReminder, follow_pauses
+from nnlo.comm.mpi.world import HostingWorld, MpiWorld, follow_pauses
 from nnlo.errors import TrialAborted
 
 T = TypeVar("T")
@@ -54,7 +54,7 @@ class BlockWorld(MpiWorld):
         self._gate = comm.gate
 
     def open(self) -> MpiTransport:
-        self._call.pass_gate(self._gate, StartReminder(self.comm.rank))
+        self._call.pass_gate(self._gate, self._make_start_check())
         plain = super().open()
         transport = _GatedTransport(self._call, plain.comm, plain.peers, plain.spin, plain.engine)
         transport.engine.liveness.alarm = self._call.check
