@@ -35,5 +35,6 @@ def choose_val_batch(job: Job, batch: int, samples: int, bytes_per_sample: int, 
         return batch
     if warns:
         fix = ": to choose, give --val-batch" if job.takes_val_batch else ""
-        warn_once(f"files are scored in batches of {enlarged}, not {batch}, since {reason}{fix}")
+        effect = "This can change the scores, the best epoch and the memory that is needed"
+        warn_once(f"files are scored in batches of {enlarged}, not {batch}, since {reason}. {effect}{fix}")
     return enlarged

@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import nnlo
 from nnlo.errors import OptionsError
+from nnlo.logs import WARNED_ONCE
 from tests.support.scored import X, Y, build, contrastive, score_plainly
 
 
@@ -121,3 +122,51 @@ def test_val_batch_is_an_option_of_a_search_unless_build_takes_it():
         options = {"loss": contrastive, "batch": 30, "val_batch": 9, "epochs": 1, "num_iterations": 1}
         result = nnlo.search(function, {"lr": [0.0, 1e-12]}, (X, Y), (X, Y), **options)
         assert result.best_value == pytest.approx(score_plainly("contrastive", size))
+
+
+def test_the_warning_of_larger_batches_says_what_can_change(file_of_33):
+    history = nnlo.fit(build(), file_of_33, file_of_33, batch=11, epochs=1, metrics=[size])
+    assert "the best epoch and the memory" in str(history["warnings"])
+
+
+def test_the_warning_of_a_loss_without_value_names_val_batch():
+    def masked(output, labels):
+        return F.cross_entropy(output[labels >= 0], labels[labels >= 0])
+
+    labels = Y[:20].masked_fill(torch.arange(20) < 10, -1)
+    history = nnlo.fit(build(), (X, Y), (X[:20], labels), loss=masked, metrics=[], batch=10, epochs=1)
+    assert any("val_loss is nan" in text and "`val_batch`" in text for text in history["warnings"])
+
+
+@pytest.fixture
+def balanced_model():
+    WARNED_ONCE.clear()
+    model = nn.Sequential(nn.Linear(5, 4), nn.Linear(4, 3))
+    nnlo.fit(model, (X[:40], Y[:40]), class_weights="balanced", epochs=1)
+    return model
+
+
+def compute_balanced_accuracy(model, labels):
+    hits = model(X).argmax(1) == labels
+    return torch.stack([hits[labels == label].float().mean() for label in labels.unique()]).mean().item()
+
+
+def test_the_class_weights_of_the_training_get_a_warning(balanced_model, caplog):
+    nnlo.evaluate(balanced_model, (X, Y), class_weights="balanced")
+    assert "takes the class weights of the model's training" in caplog.text
+
+
+@pytest.mark.slow
+def test_the_advice_of_that_warning_gives_the_balanced_accuracy(balanced_model):
+    metrics = pytest.importorskip("sklearn.metrics")
+    scores = nnlo.evaluate(balanced_model, (X, Y), batch=7, metrics=[metrics.balanced_accuracy_score])
+    assert list(scores.values())[1] == pytest.approx(compute_balanced_accuracy(balanced_model, Y))
+
+
+@pytest.mark.parametrize("classes", [5, 2])
+def test_with_another_head_balanced_weights_count_the_given_data(balanced_model, classes, caplog):
+    balanced_model[1] = nn.Linear(4, classes)
+    labels = torch.arange(len(X)).square() % 7 % classes
+    scores = nnlo.evaluate(balanced_model, (X, labels), class_weights="balanced")
+    assert scores["acc"] == pytest.approx(compute_balanced_accuracy(balanced_model, labels))
+    assert "another number of classes" in caplog.text
