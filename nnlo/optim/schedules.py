@@ -241,11 +241,14 @@ def choose_scheduler(
     return given or hook
 
 
-def factor_by_steps(schedule: Schedule, warmup_steps: float, epoch: float, epochs: float, epoch_steps: float) -> float:
+def factor_by_steps(
+    schedule: Schedule, warmup_steps: float, epoch: float, epochs: float, epoch_steps: float, has_long_step: bool
+) -> float:
     """The factor of a schedule that follows a warm-up in steps, as in transformers.
 
     The step follows from the epoch, so that the schedule still ends with a run that loses workers, or resumes with
-    others. Rounding down gives the exact step if only the last one of an epoch has fewer samples.
+    others. If the last step of an epoch has fewer samples, the others end up to one step after their share of the
+    epoch, so rounding down gives the exact step. If it has a leftover sample more, they end just before their share.
 
     Args:
         schedule: What follows the warm-up.
@@ -253,8 +256,10 @@ def factor_by_steps(schedule: Schedule, warmup_steps: float, epoch: float, epoch
         epoch: The epochs that are over, with a fraction.
         epochs: The length of the run.
         epoch_steps: The steps of an epoch.
+        has_long_step: Whether all of these are full, and leftover samples have joined one of them.
     """
-    step = math.floor(epoch * epoch_steps + _STEP_TOLERANCE)
+    position = epoch * epoch_steps
+    step = round(position) if has_long_step else math.floor(position + _STEP_TOLERANCE)
     steps = round(epochs * epoch_steps)
     warmup = int(warmup_steps) if warmup_steps >= 1 else math.ceil(steps * warmup_steps)
     if step < warmup:

@@ -334,7 +334,11 @@ class Job:
             factor = self.config.schedule.factor(epoch, epochs)
         else:
             epoch_steps = self.rounds / epochs if self.rounds else self.epoch_steps
-            factor = factor_by_steps(self.config.schedule, self.config.warmup_steps, epoch, epochs, epoch_steps)
+            in_full_steps = self.epoch_steps * self.round_batches * self.data.batch_size
+            has_long_step = samples > in_full_steps and not self.data.makes_batches  # a generator has its own sizes
+            factor = factor_by_steps(
+                self.config.schedule, self.config.warmup_steps, epoch, epochs, epoch_steps, has_long_step
+            )
         return factor * self.scale.factor(epoch) if self.scale else factor
 
     def schedule_epoch(self, clock: int, samples: int) -> float:

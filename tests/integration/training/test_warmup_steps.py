@@ -1,5 +1,7 @@
 """`warmup_steps` in the modes, the driver and searches; tests/mpi compares its weights with transformers."""
 
+import math
+
 import pytest
 import torch
 from torch import nn
@@ -38,6 +40,34 @@ def test_the_steps_are_those_of_the_mode(options, epoch_steps):
     rates = [0.1 * (epoch * epoch_steps - 1) / 20 for epoch in (1, 2)]
     assert [entry["lr"] for entry in history["epochs"]] == pytest.approx(rates)
     assert history["arguments"]["schedule"]["warmup_steps"] == 20
+
+
+@pytest.mark.parametrize(
+    ("samples", "options"),
+    [
+        (25, {"warmup_steps": 4}),
+        (25, {"warmup_steps": 0.3, "split_batches": True, "comm": VirtualWorld(4)}),
+        (25, {"warmup_steps": 4, "sync_every": 2}),
+        (25, {"warmup_steps": 2, "mode": "allreduce", "comm": VirtualWorld(3)}),
+        (26, {"warmup_steps": 2, "mode": "dsgd", "comm": VirtualWorld(3)}),
+        (21, {"warmup_steps": 4, "sync_every": 2}),
+    ],
+)
+def test_a_leftover_sample_delays_no_step(samples, options):
+    data = torch.ones(samples, 2), torch.ones(samples, 1)
+    history = nnlo.fit(build(), data, schedule="linear", log_every=1, **OPTIONS, **options)
+    rates = [entry["lr"] for entry in history["steps"]]
+    steps = len(rates)
+    warmup = options["warmup_steps"] if options["warmup_steps"] >= 1 else math.ceil(options["warmup_steps"] * steps)
+    assert rates == pytest.approx([0.1 * min(k / warmup, (steps - k) / (steps - warmup)) for k in range(steps)])
+
+
+def test_a_run_with_a_leftover_sample_resumes_within_its_warmup(tmp_path):
+    options = OPTIONS | {"warmup_steps": 5, "log_every": 1, "checkpoint": tmp_path, "restore": "auto"}
+    data = torch.ones(13, 2), torch.ones(13, 1)
+    nnlo.fit(build(), data, **options | {"epochs": 1})
+    rates = [entry["lr"] for entry in nnlo.fit(build(), data, **options)["steps"]]
+    assert rates == pytest.approx([0, 0.02, 0.04, 0.06, 0.08, 0.1])
 
 
 def test_only_given_settings_are_recorded():
