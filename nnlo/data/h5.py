@@ -37,7 +37,7 @@ from nnlo.data.base import (
     slice_rows,
 )
 from nnlo.data.hdf5.arrays import StoredArray, read_arrays
-from nnlo.data.hdf5.files import IDLE_READERS, OpenFileRegistry, describe_error
+from nnlo.data.hdf5.files import OpenFile, OpenFileRegistry, describe_error, read_held_versions
 from nnlo.data.hdf5.limits import (
     OPEN_FILES,
     are_caches_too_large,
@@ -49,6 +49,7 @@ from nnlo.data.hdf5.limits import (
     list_file_ids,
 )
 from nnlo.data.hdf5.missing import OTHER_LAYOUTS, MissingDatasetError
+from nnlo.data.hdf5.readers import READERS
 from nnlo.data.hdf5.selection import (
     FEATURES_FLAG,
     LABELS_FLAG,
@@ -62,6 +63,7 @@ from nnlo.data.hdf5.selection import (
     select_arrays,
     select_sizes,
 )
+from nnlo.data.hdf5.versions import FileIdentity, FileVersion
 from nnlo.data.schema import FileLayout, Schema
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import retry_io
@@ -150,8 +152,10 @@ class H5Data(Data):
         self._weights = [] if sample_weights_name is None else [ArraySpec.of(sample_weights_name, WEIGHTS_FLAG)]
         if self._weights:
             self.has_sample_weights = True
+        self._names_prefix = "--val-"  # of the flags for the names that `with_validation_names` gets
         self._renamed: dict[str, str] = {}  # the validation set's names, by those of the training set
-        self._handles: OrderedDict[str, h5py.File] = OrderedDict()
+        self._handles: OrderedDict[str, OpenFile] = OrderedDict()
+        self._file_versions: dict[str, dict[FileIdentity, FileVersion]] = {}  # of what each handle keeps open
         self._selections: dict[str, list[ArraySelection]] = {}
         self._cache_bytes: dict[str, int] = {}  # of the selections, from the oldest on
         self._metadata_bytes: dict[str, int] = {}  # of the open files, from the least recently read on
@@ -202,6 +206,13 @@ class H5Data(Data):
             clone.has_sample_weights = True
         return clone
 
+    def with_validation_names(self, names: Mapping[str, str]) -> H5Data:
+        """A copy that reads the validation set, given its `features_name`, `labels_name` or `sample_weights_name`.
+
+        nnlo calls it for a validation or test set whose datasets have names of their own.
+        """
+        return self.with_own_names(names, self._names_prefix)
+
     def with_own_names(self, names: Mapping[str, str], prefix: str) -> H5Data:
         """A copy for a validation or test set, given its `features_name`, `labels_name` or `sample_weights_name`.
 
@@ -241,6 +252,11 @@ class H5Data(Data):
         return type(self).load_data is not H5Data.load_data
 
     def load_data(self, file: str) -> tuple[Arrays, Arrays]:
+        """All samples that the file holds now, as (x, y)."""
+        handle = self._handles.get(file)
+        if self.schema is None and handle and handle.misses_writes():  # too slow for the reads of single rows
+            with READERS.reading(self, file):
+                self._drop_handle(file)
         return self._read(file, [(0, sys.maxsize)])
 
     @_retried
@@ -248,6 +264,7 @@ class H5Data(Data):
         """The number of samples and their form. A few are read if there is a function of the user's."""
         if self.whole_files:
             return super().inspect_file(file)
+        self._drop_if_changed(file)
         with self._use_file(file) as handle:
             selections = self._select(file, handle)
             samples = self._count_samples(file, selections)
@@ -338,6 +355,7 @@ class H5Data(Data):
             low = 0
             labels = copy.deepcopy(self._kept_labels[file])  # the caller may change them in place
         else:
+            self._drop_if_changed(file)
             low = min(start for start, _ in spans)
             [labels] = self._read_sides(file, [(low, max(stop for _, stop in spans))], features=False)
         return concatenate([slice_rows(labels, start - low, stop - low) for start, stop in spans])
@@ -357,6 +375,7 @@ class H5Data(Data):
         if self.whole_files:
             super().fill_spans(file, spans, x, y)
             return
+        self._drop_if_changed(file)
         with self._use_file(file) as handle:
             features, *labels = self._select(file, handle)
             reads_x = not features.fill(spans, as_list(x))
@@ -370,6 +389,7 @@ class H5Data(Data):
                 copy_rows(file, convert_types(file, arrays, dtypes), target)
 
     def _read(self, file: str, spans: Sequence[Span]) -> tuple[Arrays, Arrays]:
+        self._drop_if_changed(file)
         sides = self._read_sides(file, spans)
         if len(sides) == 1:
             sides.append(make_empty_labels(count_rows(sides[0])))
@@ -412,7 +432,10 @@ class H5Data(Data):
             if not (self.needs_labels or self._weights) and self._labels.is_default and self.labels_name not in handle:
                 specs = [self._features]
             self._selections[file] = select_arrays(file, handle, specs, self.sample_axis == "last", self.ignore_label)
-            self._cache_bytes[file] = count_cache_bytes(handle, self._list_datasets(file))
+            datasets = self._list_datasets(file)
+            held = [version for dataset in set(datasets) for version in read_held_versions(handle, dataset)]
+            self._file_versions[file] |= {version.identity: version.settle() for version in held}
+            self._cache_bytes[file] = count_cache_bytes(handle, datasets)
             self._limit_caches(file)
         return self._selections[file]
 
@@ -439,7 +462,7 @@ class H5Data(Data):
     @contextmanager
     def _use_file(self, file: str) -> Iterator[h5py.File]:
         """A context for reading a file, which is opened anew after an I/O error. Raises DataError."""
-        with IDLE_READERS.reading(self):
+        with READERS.reading(self, file):
             try:
                 handle = self._open(file)
                 with self._guard(file):
@@ -462,6 +485,7 @@ class H5Data(Data):
         """The open file. HDF5 handles do not survive a fork, so each process opens its own. Raises DataError."""
         if self._pid != os.getpid():
             self._handles = OrderedDict()
+            self._file_versions = {}
             self._selections = {}
             self._cache_bytes = {}
             self._metadata_bytes = {}
@@ -472,18 +496,44 @@ class H5Data(Data):
         if file not in self._handles:
             if not can_open_another(len(self._handles)):
                 self._close(next(iter(self._handles)))
-            self._handles[file] = self._shared.open(file)
+            handle = self._shared.open(file)
+            self._handles[file] = handle
+            self._file_versions[file] = {handle.version.identity: handle.version}
         self._handles.move_to_end(file)
         return self._handles[file]
 
     def drop_handles(self) -> None:
         """Close the files of this copy alone."""
         for file in list(self._handles):
+            self._drop_handle(file)
+
+    def _drop_if_changed(self, file: str) -> None:
+        """Have the next read open a file anew if it has changed. In a job, such a change is an error of `_guard`."""
+        if self.schema is not None or file not in self._handles:
+            return
+        with READERS.reading(self, file):
+            if any(version.is_outdated() for version in self._file_versions.get(file, {}).values()):
+                self._drop_handle(file)
+
+    def _drop_outdated(self, version: FileVersion, in_use: str | None) -> bool:
+        """Close the handles that keep another version of a file open, except `in_use`; returns whether any did."""
+        outdated = [
+            file
+            for file, held in self._file_versions.items()
+            if file != in_use and held.get(version.identity, version) != version
+        ]
+        for file in outdated:
+            self._drop_handle(file)
+        return bool(outdated)
+
+    def _drop_handle(self, file: str) -> None:
+        if file in self._handles:  # another thread may have closed it before this reader's turn
             with suppress(OSError, RuntimeError):  # closing a bad handle may fail too
                 self._close(file)
 
     def _close(self, file: str) -> None:
         self._close_datasets(file)
+        self._file_versions.pop(file, None)
         self._metadata_bytes.pop(file, None)
         self._handles.pop(file).close()
 
@@ -502,9 +552,20 @@ class H5Data(Data):
         clone = type(self).__new__(type(self))
         clone.__dict__.update(self.__dict__)
         clone._handles = OrderedDict()
+        clone._file_versions = {}
         clone._selections = {}
         clone._cache_bytes = {}
         clone._metadata_bytes = {}
         clone._chunk_rows = {}
         clone._kept_labels = {}
         return clone
+
+
+def adopt_own_names(reader: H5Data, names: Mapping[str, str], prefix: str) -> H5Data:
+    """Like `reader.with_own_names`, but through `with_validation_names`, since a subclass may override either."""
+    if not names:
+        return reader.with_own_names(names, prefix)
+    if prefix != reader._names_prefix:
+        reader = copy.copy(reader)
+        reader._names_prefix = prefix
+    return reader.with_validation_names(names)

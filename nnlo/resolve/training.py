@@ -19,6 +19,7 @@ from nnlo.compress.base import Scope
 from nnlo.data import Data, H5Data
 from nnlo.data.base import BatchSize
 from nnlo.data.datasets.keys import SampleKeys
+from nnlo.data.h5 import adopt_own_names
 from nnlo.data.sample_weights import SampleWeights
 from nnlo.data.sources import (
     add_sample_weights,
@@ -263,7 +264,7 @@ class ResolvedConfig:
         if self.val_names or self.scored_set is TEST_SET:
             val_reader = data if val_data is None else val_data
             if isinstance(val_reader, H5Data) and self.val_list is not None:
-                val_data = val_reader.with_own_names(self.val_names, self.scored_set.prefix)
+                val_data = adopt_own_names(val_reader, self.val_names, self.scored_set.prefix)
             if warns and self.scored_set is VALIDATION_SET:
                 self._warn_of_val_names(data, val_data)
         if self.sample_weights:

@@ -7,11 +7,10 @@ import importlib
 import math
 import os
 import stat
-import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
 import h5py
@@ -25,9 +24,11 @@ from nnlo.data.hdf5.netcdf import (
     is_netcdf3,
     read_packing,
 )
+from nnlo.data.hdf5.readers import READERS
+from nnlo.data.hdf5.regions import find_unlimited_axis
+from nnlo.data.hdf5.versions import FileVersion, read_version
 from nnlo.errors import DataError
 from nnlo.io_errors import find_io_error, is_file, raise_if_io_error, stat_file
-from nnlo.runtime.forks import reset_in_children
 
 #: The most names listed in the error for a missing dataset.
 LISTED_NAMES = 20
@@ -82,7 +83,7 @@ def check_sources(file: str, dataset: h5py.Dataset, is_unpacked: bool) -> None:
         try:
             if path is None:
                 raise KeyError(name)
-            packing = _check_source(path, name, os.stat(path).st_mtime_ns, is_unpacked)
+            packing = _check_source(path, name, FileVersion.of(path, os.stat(path)), is_unpacked)
         except KeyError:
             raise DataError(f"{what}, which {_NOT_FOUND}") from None
         if packing is not None and packing != read_packing(file, dataset):
@@ -90,8 +91,8 @@ def check_sources(file: str, dataset: h5py.Dataset, is_unpacked: bool) -> None:
 
 
 @cache
-def _check_source(file: str, name: str, modified: int, is_unpacked: bool) -> Packing | None:
-    """The packing of a source, once for each time the file was `modified`. Raises KeyError if the file lacks it."""
+def _check_source(file: str, name: str, version: FileVersion, is_unpacked: bool) -> Packing | None:
+    """The packing of a source, once for each `version` of the file. Raises KeyError if the file lacks it."""
     with open_file(file) as handle:
         check_filters(file, handle[name])
         check_sources(file, handle[name], is_unpacked)
@@ -157,6 +158,25 @@ def _source_paths(dataset: h5py.Dataset, name: str) -> Iterator[str]:
         yield os.path.join(folder, name)
 
 
+def read_held_versions(holder: h5py.Group, member: h5py.HLObject) -> list[FileVersion]:
+    """Look up the files other than that of `holder` whose state HDF5 remembers while a member is open.
+
+    These are the target of a link, and the sources with which a virtual dataset grows. For a pattern, the folder stands
+    for the sources that are yet to come. All other sources are opened anew for each read.
+    """
+    paths: list[str | None] = []
+    if member.id.fileno != holder.id.fileno:
+        paths.append(member.file.filename)
+    if isinstance(member, h5py.Dataset) and member.is_virtual:
+        for source in iterate_mappings(member):
+            if is_pattern(source):
+                pattern = os.path.join(os.path.dirname(member.file.filename), source.file_name)
+                paths.append(os.path.dirname(pattern) or os.curdir)
+            elif find_unlimited_axis(source.vspace) is not None:
+                paths.append(find_source_file(member, source.file_name.replace("%%", "%")))
+    return [version for path in paths if path and (version := read_version(path))]
+
+
 def _unmask_io_error(error: KeyError) -> None:
     """h5py raises KeyError also for a member that it cannot read, which would then count as missing."""
     if found := find_io_error(error):
@@ -167,6 +187,16 @@ def _get_variable(group: h5py.Group, name: str) -> Any:
     """`group[name]`, but the netCDF4 variable of that name in the place of a dimension. Raises KeyError."""
     member = group[name]
     return group[hide_name(name)] if is_dimension(member) else member
+
+
+def _get_current_variable(group: h5py.Group, name: str) -> Any:
+    """Like `_get_variable`, but as the member is now, also if HDF5 opens further files for it. Raises KeyError."""
+    member = _get_variable(group, name)
+    dropped = [READERS.drop_outdated(version) for version in read_held_versions(group, member)]
+    if not any(dropped):
+        return member
+    del member  # the last handle with the old caches
+    return _get_variable(group, name)
 
 
 def find_member(group: h5py.Group, name: str) -> Any:
@@ -195,7 +225,7 @@ def _is_only_dimension(group: h5py.Group, name: str) -> bool:
 def open_member(file: str, group: h5py.Group, name: str) -> h5py.HLObject:
     """Like `find_member`. Raises DataError for a link to another file that cannot be followed, or for a dimension."""
     try:
-        return _get_variable(group, name)
+        return _get_current_variable(group, name)
     except KeyError as error:
         _unmask_io_error(error)
         if _is_only_dimension(group, name):
@@ -217,8 +247,24 @@ def list_filters(dataset: h5py.Dataset) -> list[Filter]:
     return [properties.get_filter(i) for i in range(properties.get_nfilters())]
 
 
-def open_file(file: str) -> h5py.File:
-    """Open a file read-only and without file locks, which network file systems may lack. Raises DataError.
+class OpenFile(h5py.File):  # type: ignore[misc]
+    """A handle of `open_file`.
+
+    Attributes:
+        version: The state of the file when it was opened.
+        is_shared: Whether the script had it open for writing then.
+    """
+
+    version: FileVersion
+    is_shared: bool
+
+    def misses_writes(self) -> bool:
+        """Whether the script has opened the file for writing since, so that its rows may not be on disk yet."""
+        return not self.is_shared and _is_open_for_writing(self.version)
+
+
+def open_file(file: str) -> OpenFile:
+    """Open a file as it is now, read-only and without locks, which network file systems may lack. Raises DataError.
 
     HDF5 demands the same locking of all handles that a process has of a file, but only among those of one driver. So
     nnlo takes the log driver, which without flags reads as the default one does. A file that the script has open for
@@ -227,32 +273,45 @@ def open_file(file: str) -> h5py.File:
     status = stat_file(file)
     if status is None or not stat.S_ISREG(status.st_mode):
         raise DataError(f"{file}: {'is a folder' if os.path.isdir(file) else 'no such file'}")
-    access = h5py.h5p.create(h5py.h5p.FILE_ACCESS)
-    access.set_file_locking(False, ignore_when_disabled=False)
-    access.set_sieve_buf_size(0)  # see `guard_shared_buffer`
+    version = FileVersion.of(file, status)
+    READERS.drop_outdated(version)
+    version = version.settle()
+    is_shared = _is_open_for_writing(version)
     try:
-        if not _is_open_for_writing(status):
-            access.set_fapl_log(b"", 0, 0)
-        try:
-            return h5py.File(h5py.h5f.open(os.fsencode(file), h5py.h5f.ACC_RDONLY, access))
-        except OSError as error:
-            if "locking flag" not in str(error):
-                raise
-            return h5py.File(file, "r")
+        handle = _open_handle(file, is_shared)
     except OSError as error:
         fault = NETCDF3_FAULT if is_netcdf3(file) else describe_error(error)
         raise DataError(f"{file}: cannot be read: {fault}") from None
+    handle.version = version
+    handle.is_shared = is_shared
+    return handle
 
 
-def _is_open_for_writing(status: os.stat_result) -> bool:
+def _open_handle(file: str, is_shared: bool) -> OpenFile:
+    access = h5py.h5p.create(h5py.h5p.FILE_ACCESS)
+    access.set_file_locking(False, ignore_when_disabled=False)
+    access.set_sieve_buf_size(0)  # see `guard_shared_buffer`
+    if not is_shared:
+        access.set_fapl_log(b"", 0, 0)
+    try:
+        return OpenFile(h5py.h5f.open(os.fsencode(file), h5py.h5f.ACC_RDONLY, access))
+    except OSError as error:
+        if "locking flag" not in str(error):
+            raise
+        return OpenFile(file, "r")
+
+
+def _is_open_for_writing(version: FileVersion) -> bool:
     """Whether a descriptor of this process may write to the file. Asking h5py for its handles takes far longer."""
     descriptors: list[str] = []
     with suppress(OSError):  # a system without this folder
         descriptors = os.listdir("/dev/fd")
     for descriptor in map(int, descriptors):
         try:
-            if fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_RDWR and os.path.samestat(os.fstat(descriptor), status):
-                return True
+            if fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_RDWR:
+                status = os.fstat(descriptor)
+                if (status.st_dev, status.st_ino) == version.identity:
+                    return True
         except OSError:  # it was closed meanwhile
             continue
     return False
@@ -284,9 +343,9 @@ class OpenFileRegistry:
     def __init__(self) -> None:
         self.is_closed = False
         self.count = 0
-        self._files: WeakValueDictionary[tuple[str, int], h5py.File] = WeakValueDictionary()
+        self._files: WeakValueDictionary[tuple[str, int], OpenFile] = WeakValueDictionary()
 
-    def open(self, file: str) -> h5py.File:
+    def open(self, file: str) -> OpenFile:
         handle = open_file(file)
         self._files[file, id(handle)] = handle
         self.count = len({reference.key[0] for reference in self._files.valuerefs()})
@@ -297,45 +356,6 @@ class OpenFileRegistry:
         for reference in self._files.valuerefs():
             if handle := reference():
                 handle.close()
-
-
-class _HandleOwner(Protocol):
-    def drop_handles(self) -> None: ...
-
-
-class IdleReaders:
-    """The objects of this process that keep files open, and do not read at the moment.
-
-    HDF5 gives all handles of a file one descriptor, so a bad descriptor is replaced only once all of them are closed.
-    """
-
-    def __init__(self) -> None:
-        self._forget()
-        reset_in_children(self._forget)
-
-    def _forget(self) -> None:
-        self._lock = threading.Lock()
-        self._readers: WeakValueDictionary[int, _HandleOwner] = WeakValueDictionary()
-
-    @contextmanager
-    def reading(self, reader: _HandleOwner) -> Iterator[None]:
-        """A context in which `reader` keeps its handles. After an I/O error, it and all idle readers drop theirs."""
-        with self._lock:
-            self._readers.pop(id(reader), None)
-        try:
-            yield
-        except Exception as error:
-            if find_io_error(error):
-                with self._lock:
-                    for each in [reader, *self._readers.values()]:
-                        each.drop_handles()
-            raise
-        finally:
-            with self._lock:
-                self._readers[id(reader)] = reader
-
-
-IDLE_READERS = IdleReaders()
 
 
 def describe_error(error: OSError) -> str:

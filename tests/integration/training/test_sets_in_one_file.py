@@ -9,6 +9,7 @@ import pytest
 import torch
 
 import nnlo
+from nnlo.data.h5 import adopt_own_names
 from nnlo.drivers import TrainingDriver
 from nnlo.errors import DataError, OptionsError
 
@@ -168,3 +169,32 @@ def test_names_that_a_step_does_not_use_get_one_warning(caplog):
 def test_a_name_that_arrays_lack_is_refused():
     with pytest.raises(OptionsError, match=r"no 'X_test', but X_train, .*: correct `val_features_name`"):
         nnlo.fit(build(), ARRAYS, **NAMES | {"val_features_name": "X_test"}, **RECIPE)
+
+
+def test_a_reader_makes_its_copy_for_the_validation_set():
+    reader = nnlo.H5Data(4, "X_train", "y_train")
+    x, y = reader.with_validation_names({"features_name": "X_val", "labels_name": "y_val"}).load_data("all.h5")
+    assert np.array_equal(x, X[8:])
+    assert np.array_equal(y, Y[8:])
+    with pytest.raises(DataError, match="--val-features-name"):
+        reader.with_validation_names({"features_name": "absent"}).load_data("all.h5")
+
+
+@pytest.mark.parametrize("method", ["with_validation_names", "with_own_names"])
+def test_a_subclass_may_override_the_copy_for_the_validation_set(method):
+    def rename(self, names, *prefix):
+        return getattr(nnlo.H5Data, method)(self, {**names, "features_name": "X_val"}, *prefix)
+
+    reader = type("Renaming", (nnlo.H5Data,), {method: rename})(8, "X_train", "y_train")
+    reader.set_file_names(["all.h5"])
+    history = nnlo.fit(build(), reader, val_features_name="X_train", val_labels_name="y_val", **RECIPE)
+    assert history["epochs"][-1]["val_loss"] == pytest.approx(train_plainly(), rel=1e-5)
+
+
+def test_the_override_for_the_validation_set_serves_the_test_set_too():
+    class Renaming(nnlo.H5Data):
+        def with_validation_names(self, names):
+            return super().with_validation_names({"features_name": "absent"})
+
+    with pytest.raises(DataError, match=r"'absent'.*--test-features-name"):
+        adopt_own_names(Renaming(8), {"features_name": "X_val"}, "--test-").load_data("all.h5")
