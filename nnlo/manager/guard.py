@@ -73,6 +73,7 @@ class JobGuard:
         self._status: StatusFile | None = None
         self._outer_status = StatusFile.current  # that of a training whose callback has started this one
         self._earlier_status: dict[str, Any] = {}
+        self._files: OutputFiles | None = None  # on rank 0
         self._reservations: list[Reservation] = []
         self._contexts = ExitStack()
         self._ending: dict[str, Any] = {}  # how the training has ended, while the test is still to come
@@ -90,10 +91,13 @@ class JobGuard:
     def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
         self._signals.note_ending(error)
         with self._contexts:
+            has_succeeded = error is None or isinstance(error, Finished)
+            if has_succeeded and self._files is not None and self.is_writer():
+                self._files.finish()
             if self._status is None:
                 return
             StatusFile.current = self._outer_status
-            if self._ending and (error is None or isinstance(error, Finished)):
+            if self._ending and has_succeeded:
                 self._status.update(**self._ending)
             if error is None or (getattr(error, "agreed", False) and not self._reservations):
                 return
@@ -127,6 +131,7 @@ class JobGuard:
         folder = self._options.checkpoint
         if files is not None:
             self._reserve_names(files)
+            self._files = files
             files.remove_unfinished(files.prefix)
         if self._supervised and not (folder and folder.resolve().is_relative_to(self._supervised.folder.resolve())):
             warn_once(

@@ -36,7 +36,7 @@ from nnlo.manager.session import Session, TrainingResult
 from nnlo.manager.setup.instances import share_trained_state
 from nnlo.manager.sharing import all_gather_tensors, broadcast_model, broadcast_optimizer
 from nnlo.manager.weighting import weighted_loss, weighting_of, with_label_weights
-from nnlo.model import ModelBuilder
+from nnlo.model import ModelBuilder, ModelPytorch
 from nnlo.observer import Observer
 from nnlo.optim import Schedule
 from nnlo.optim.schedules import Plateau, ScheduleFunction, SchedulerFunction
@@ -382,7 +382,10 @@ class MPIManager:
         selection = replace(selection, samples=model_builder.draw_samples is not None)
         self.files: OutputFiles | None = None
         if config.folder is not None:
-            self.files = OutputFiles(config.folder, model_builder.name, output.trial_name, output.overwrite, selection)
+            start = model_builder.weights if isinstance(model_builder, ModelPytorch) else None
+            self.files = OutputFiles(
+                config.folder, model_builder.name, output.trial_name, output.overwrite, selection, start
+            )
         self._observation = ProfilingSession(config.observation, one_process=isinstance(self.world, VirtualWorld))
         atexit.register(self._abort_unused)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -19,6 +19,8 @@ from nnlo.reporting.plots.style import try_drawing
 from nnlo.storage.io.atomic import (
     WriteError,
     atomic_write,
+    earlier_path,
+    remove_if_possible,
     set_aside,
 )
 from nnlo.storage.io.export import FORMATS
@@ -50,6 +52,8 @@ class OutputFiles:
         trial_name: The second part; by default a time stamp.
         overwrite: Whether existing files may be replaced.
         wanted: The optional files to write.
+        start: The file of weights from which the run starts, if any. A restart loads it again, so it is never renamed
+            or deleted, only replaced by a result of this run.
 
     Attributes:
         is_unnamed: Whether a time stamp stands for the trial name.
@@ -66,6 +70,7 @@ class OutputFiles:
         trial_name: str | None = None,
         overwrite: bool = False,
         wanted: OutputSelection | None = None,
+        start: Path | None = None,
     ) -> None:
         self.folder = Path(folder)
         self.overwrite = overwrite
@@ -84,6 +89,8 @@ class OutputFiles:
         self.exports = {name: self.path_for(FORMATS[name].ending) for name in self.selection.exports}
         self._owners: dict[Path, object] = dict.fromkeys(self._own_paths(), self)
         self.written: tuple[Path, ...] = ()
+        self._start = None if start is None else start.absolute()
+        self._spared: set[Path] = set()  # files of an earlier run that `set_aside` has left under their names
 
     def _own_paths(self) -> list[Path]:
         """The files that the run itself writes, without those of callbacks."""
@@ -106,7 +113,7 @@ class OutputFiles:
     def existing_paths(self) -> list[Path]:
         """The files of this run that exist, including those of callbacks."""
         callbacks = [path for path, owner in self._owners.items() if owner is not self and path.exists()]
-        return [*self.written, *callbacks]
+        return [*self.written, *(path for path in callbacks if path not in self._spared)]
 
     def path_for(self, ending: str) -> Path:
         """The path of the run's file with that ending, for example "metrics.csv"."""
@@ -127,6 +134,35 @@ class OutputFiles:
         with suppress(OSError):
             remove_stale_files(Path(prefix).parent, paths)
 
+    def is_start(self, path: Path) -> bool:
+        """Whether the weights from which the run starts would be gone without the file at `path`."""
+        if self._start is None:
+            return False
+        start = Path(os.path.realpath(self._start))
+        path = Path(os.path.realpath(path))
+        # A folder may be mounted twice. A hard link, on the other hand, does not need the other name of its file.
+        with suppress(OSError):
+            return path.name == start.name and path.parent.samefile(start.parent)
+        return False
+
+    def set_aside(self, paths: Iterable[Path]) -> list[Path]:
+        """Rename the files of an earlier run, unless that takes away the start weights. Returns the new paths."""
+        paths = [path for path in paths if path.exists()]
+        self._spared.update(path for path in paths if self.is_start(path) or self.is_start(earlier_path(path)))
+        return set_aside(path for path in paths if path not in self._spared)
+
+    def remove_earlier(self, paths: Iterable[Path]) -> None:
+        """Delete what `set_aside` has made of these files, in this job or another, now that the run has new ones."""
+        for path in paths:
+            self._spared.discard(path)
+            if not self.is_start(earlier_path(path)):
+                remove_if_possible(earlier_path(path))
+
+    def finish(self) -> None:
+        """After a run that has succeeded, delete the renamed files of earlier runs that it has replaced."""
+        if self.overwrite:
+            self.remove_earlier([path for path in self.paths if path.exists() and path not in self._spared])
+
     def write_selected_weights(self, module: nn.Module) -> None:
         """Write the weights, if they are selected and this rank has all. Raises DataError if that fails."""
         if self.selection.weights and not has_shards(module):
@@ -146,12 +182,15 @@ class OutputFiles:
     def write_failed_run(self, history: Mapping[str, Any]) -> tuple[Path, ...]:
         """Write the history of a run that failed, and the report if it is selected.
 
-        The other files of an earlier run of the same name are renamed. If this run was resumed, they are its own.
+        The other files of an earlier run of the same name are renamed, except the start weights. If this run was
+        resumed, they are its own.
         """
         if not history.get("restored"):
             replaced = (*self.written, self.history, self.report)
-            if earlier := set_aside(path for path in self._own_paths() if path not in replaced):
+            if earlier := self.set_aside(path for path in self._own_paths() if path not in replaced):
                 LOG.warning("the files of an earlier run are kept as %s", ", ".join(map(str, earlier)))
+            for path in sorted(self._spared):
+                LOG.warning("%s is still from an earlier run: it stays, since a restart needs --weights", path)
         self.write_history(history)
         if self.selection.report:
             self.write_report(history)
@@ -160,6 +199,7 @@ class OutputFiles:
     def mark_written(self, *paths: Path) -> None:
         """Record that these files were written."""
         self.written = tuple(dict.fromkeys((*self.written, *paths)))
+        self._spared.difference_update(paths)
 
     def write_history(self, history: Mapping[str, Any]) -> Path:
         write_history(self.history, history)

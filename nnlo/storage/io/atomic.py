@@ -111,13 +111,18 @@ def _warn_of_earlier_files(unwritten: Iterable[Path]) -> None:
         LOG.warning("%s: not replaced, so still from an earlier run", ", ".join(earlier))
 
 
+def earlier_path(path: Path) -> Path:
+    """The name that `set_aside` gives to a file."""
+    return Path(f"{path}.earlier")
+
+
 def set_aside(unwritten: Iterable[Path]) -> list[Path]:
     """Rename those of the files that exist, so that no script takes them for this run's. Returns the new paths."""
     paths = [path for path in unwritten if os.path.isfile(path)]
     renamed = []
     for path in paths:
         with suppress(OSError):
-            renamed.append(path.replace(f"{path}.earlier"))
+            renamed.append(path.replace(earlier_path(path)))
     _warn_of_earlier_files(paths)
     return renamed
 
