@@ -61,17 +61,18 @@ def store_early_stops():
     store_runs("early_stops", v0_9_0.EARLY_STOPS, partial(interrupt, run, v0_9_0.AFTER_BEST), partial(resume, run))
 
 
-def resume_search(name):
+def resume_search(search, name):
     """The result of the unbroken search, which the stored one has to reach too."""
-    resumed = v0_9_0.search(name)
+    resumed = search(name)
     with scratch_folder():
-        unbroken = v0_9_0.search(name)
+        unbroken = search(name)
     assert_close(resumed, unbroken)
     return unbroken
 
 
 def store_searches():
-    store_runs("searches", v0_9_0.SEARCHES, partial(interrupt, v0_9_0.search, v0_9_0.MID_SEARCH), resume_search)
+    run = v0_9_0.search
+    store_runs("searches", v0_9_0.SEARCHES, partial(interrupt, run, v0_9_0.MID_SEARCH), partial(resume_search, run))
 
 
 def store_loops():

@@ -24,6 +24,7 @@ RELEASES = [
     FORMAT1.with_name("v0_7_0"),
     FORMAT1.with_name("v0_8_0"),
     FORMAT1.with_name("v0_9_0"),
+    FORMAT1.with_name("v0_10_0"),
 ]
 NAMES = interface.read_names(RELEASES)
 FLAGS = json.loads((FORMAT1 / "flags.json").read_text())

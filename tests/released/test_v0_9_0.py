@@ -9,7 +9,6 @@ import torch
 from torch import nn
 
 from nnlo.errors import Preempted
-from nnlo.optimize.journal import read_trial_journal
 from tests.mpi.launch import available
 from tests.released import v0_3_0, v0_7_0, v0_8_0, v0_9_0
 from tests.released.trainings import assert_close, unpack
@@ -21,10 +20,6 @@ pytestmark = pytest.mark.usefixtures("inputs")
 
 def read_expected(kind, name):
     return json.loads((v0_9_0.FOLDER / f"{kind}.json").read_text())[name]
-
-
-def read_statuses():
-    return [trial.status for trial in read_trial_journal(Path("stored/search")).trials]
 
 
 @pytest.mark.parametrize(("name", "workers"), [*((name, 3) for name in v0_9_0.FITS), ("chunks", 2), ("load_data", 1)])
@@ -92,7 +87,7 @@ def test_the_validation_batches_outlast_a_second_resume(name):
 @pytest.mark.parametrize("name", v0_9_0.SEARCHES)
 def test_search_resumes_to_the_scores_of_the_releases_unbroken_search(name):
     unpack("searches", name, "stored", v0_9_0.FOLDER)
-    assert read_statuses() == ["done", "running"]
+    assert v0_9_0.read_statuses() == ["done", "running"]
     assert_close(v0_9_0.search(name), read_expected("searches", name))
 
 
@@ -100,7 +95,7 @@ def test_the_validation_batches_of_a_search_outlast_a_second_resume():
     unpack("searches", "validation_files", "stored", v0_9_0.FOLDER)
     with pytest.raises(Preempted):
         v0_9_0.search("validation_files", v0_9_0.MID_SEARCH)
-    assert read_statuses() == ["done", "done", "running"]
+    assert v0_9_0.read_statuses() == ["done", "done", "running"]
     assert_close(v0_9_0.search("validation_files"), read_expected("searches", "validation_files"))
 
 

@@ -12,6 +12,7 @@ from torch import nn
 
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
+from nnlo.optimize.journal import read_trial_journal
 from tests.released import commands, v0_1_0_third, v0_8_0
 from tests.released.trainings import FORMAT1, EpochCounter
 from tests.released.v0_8_0 import BATCH, CLASSES, FILES, SPLIT, WholeFiles
@@ -152,6 +153,11 @@ def build_network(width):
 
 
 def search(name, interrupt_at=0):
+    val_files, options = SEARCHES[name]
+    return run_search(val_files, interrupt_at, **options)
+
+
+def run_search(val_files, interrupt_at, **options):
     """Start or resume a search in the folder `stored`. It is preempted once it has begun `interrupt_at` epochs."""
     epochs_begun = 0
 
@@ -164,7 +170,7 @@ def search(name, interrupt_at=0):
             if epochs_begun == interrupt_at:
                 signal.raise_signal(signal.SIGUSR1)
 
-    val_files, options = SEARCHES[name]
+    options = {"trials": 4, "hyper_opt": "random", **options}
     if not Path("stored").exists():
         write_search_files()
     result = nnlo.search(
@@ -174,8 +180,6 @@ def search(name, interrupt_at=0):
         val_files,
         loss=summed_loss,
         epochs=3,
-        trials=4,
-        hyper_opt="random",
         callbacks=[Preemption()],
         checkpoint="stored/search",
         opt_restore=True,
@@ -184,6 +188,10 @@ def search(name, interrupt_at=0):
     )
     trials = {key: [trial[key] for trial in result.trials] for key in ("width", "lr", "value")}
     return {"weights": v0_1_0_third.list_weights(result.best_model), **trials}
+
+
+def read_statuses():
+    return [trial.status for trial in read_trial_journal(Path("stored/search")).trials]
 
 
 def run_experiment(name, flags=""):
