@@ -92,12 +92,19 @@ _TENTH = dict.fromkeys(_NINTH, "output-kind class-axis") | {"nnlo doctor": "spli
 
 _ELEVENTH = dict.fromkeys(_FIFTH, "test-data restore-best-weights no-restore-best-weights")
 
+_TWELFTH_DATA = "val-batch shuffle-shards drop-last no-drop-last"
+_TWELFTH_TRAINING = f"""
+    {_TWELFTH_DATA} test-features-name test-labels-name test-sample-weights-name validation-freq min-delta warmup-steps
+    share-validation no-share-validation
+"""
+_TWELFTH = dict.fromkeys(_FIFTH, _TWELFTH_TRAINING) | {"nnlo landscape": _TWELFTH_DATA}
+
 
 def _list_releases(command: str) -> list[frozenset[str]]:
     """All flags of a command in each release that has changed them, with their leading dashes."""
     names = _GENERAL.split()
     releases = []
-    for added in (_FIRST, _SECOND, _THIRD, _FOURTH, _FIFTH, _SIXTH, _SEVENTH, _NINTH, _TENTH, _ELEVENTH):
+    for added in (_FIRST, _SECOND, _THIRD, _FOURTH, _FIFTH, _SIXTH, _SEVENTH, _NINTH, _TENTH, _ELEVENTH, _TWELFTH):
         if command in added:
             names += added[command].split()
             releases.append(frozenset(f"--{name}" for name in names))
