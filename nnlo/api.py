@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import replace
 from functools import partial
 from importlib import import_module
@@ -241,13 +241,13 @@ def evaluate(
         >>> list(scores)
         ['loss', 'acc', 'auc']
     """
-    model, data, comm = _resolve_arguments(model, data, comm, predicts=False)
+    model, samples, comm = _resolve_arguments(model, data, comm, predicts=False)
     keywords: dict[str, Any] = {**options, "step": step, "sample_weights": sample_weights}
     if is_inside_job():
         keywords.setdefault("device", str(device_of(model)))
     seeds = JobSeeds.of_script()
-    with RNG_LOCK, RngState(), save_loop_generators(data), as_evaluation():  # a training may be reading ahead
-        manager = build_evaluation_manager(model, data, keywords, comm)
+    with RNG_LOCK, RngState(), _keep_generators(data), as_evaluation():  # a training may be reading ahead
+        manager = build_evaluation_manager(model, samples, keywords, comm)
         if keywords.get("seed") is None:
             manager.job = replace(manager.job, seeds=seeds)
         return manager.evaluate_in_place(model)
@@ -294,12 +294,13 @@ def predict(
         >>> logits.shape
         torch.Size([50, 2])
     """
-    model, data, comm = _resolve_arguments(model, data, comm, predicts=True)
+    model, samples, comm = _resolve_arguments(model, data, comm, predicts=True)
     if step is not None and not callable(step):
         raise OptionsError(f"step must be a function of (model, batch), not {step!r}")
     if unknown := sorted(options.keys() - PREDICTION_OPTIONS):
         raise OptionsError(f"predict() has no option '{unknown[0]}': it has {', '.join(PREDICTION_OPTIONS)}")
-    values = {"batch": getattr(data, "batch_size", None) or DataArguments.batch, **training_options().checked(options)}
+    batch = getattr(samples, "batch_size", None) or DataArguments.batch
+    values = {"batch": batch, **training_options().checked(options)}
     if is_inside_job():
         values.setdefault("device", str(device_of(model)))
     values = adapt_to_trial(values)
@@ -309,13 +310,13 @@ def predict(
         with ExitStack() as loan:
             if not isinstance(world, VirtualWorld):
                 await lend_model(transport, model, loan)
-            inputs = await align_batches(transport, data)
+            inputs = await align_batches(transport, samples)
             predictor = await run_on_all(transport, partial(_make_predictor, model, inputs, step, values, verbose))
             async with noise.draw(transport):
                 return await predictor.collect(transport)
 
     # The lock, since a training may be reading ahead.
-    with RNG_LOCK, ScriptNoise() as noise, save_loop_generators(data), keep_torch_threads():
+    with RNG_LOCK, ScriptNoise() as noise, _keep_generators(data), keep_torch_threads():
         return run_everywhere(world, run)
 
 
@@ -335,6 +336,11 @@ def _resolve_arguments(model: Any, data: Any, comm: Any, predicts: bool) -> tupl
             return module, data, ranks
         data = data.join_shards(parameter_dtype(module), predicts, allows_shard=is_alone)
     return module, data, ranks
+
+
+def _keep_generators(data: Any) -> AbstractContextManager[None]:
+    """Return a context that undoes what `data` draw from the generators of a custom loop's training data."""
+    return data.keep_generators() if isinstance(data, ShardedLoader) else save_loop_generators(data)
 
 
 def _make_predictor(

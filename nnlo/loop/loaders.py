@@ -7,7 +7,7 @@ import threading
 import zlib
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 from weakref import WeakSet
@@ -39,6 +39,7 @@ from nnlo.loop.rendezvous import name_loader
 from nnlo.loop.roles.engine import Activity
 from nnlo.loop.status import LoopStatus
 from nnlo.manager.setup.batch_cut import with_least_part
+from nnlo.manager.setup.held_generators import save_loop_generators
 from nnlo.resolve.keywords import name_keywords_in_errors
 from nnlo.resolve.training import training_options
 from nnlo.runtime.worker_info import WorkerInfo
@@ -90,6 +91,12 @@ class PreparedLoader(ShardedLoader):
 
     def get_loop(self) -> LoopStatus:
         return self._fetcher.status
+
+    @contextmanager
+    def keep_generators(self) -> Iterator[None]:
+        shared = None if self.get_loop().has_ended else self._source.generator
+        with save_loop_generators(self.loader), shared.undo_draws() if shared else nullcontext():
+            yield
 
     def join_shards(self, dtype: torch.dtype, predicts: bool, allows_shard: bool) -> object:
         return join_shards(self._source, dtype, predicts, allows_shard)

@@ -191,6 +191,27 @@ def body_a_break_at_such_a_batch_ends_the_pass(comm):
         assert len(set(comm.allgather(nnlo.evaluate(model, SAMPLES)["loss"]))) == 1
 
 
+def body_a_prediction_for_the_own_shard_leaves_the_order_of_the_training(comm):
+    from mpi4py import MPI
+
+    def list_labels(predicts):
+        labels = []
+        with loop(comm) as run:
+            model = network()
+            shuffled = DataLoader(SAMPLES, 8, shuffle=True, generator=torch.Generator().manual_seed(1))
+            model, optimizer, loader = run.prepare(model, plain_sgd(model), shuffled)
+            for _ in run.epochs(2):
+                for batch in loader:
+                    if predicts:
+                        nnlo.predict(model, loader, comm=MPI.COMM_SELF)
+                    labels += batch[1].tolist()
+                    run.backward(classify(model, batch))
+                    optimizer.step()
+        return labels
+
+    assert list_labels(predicts=True) == list_labels(predicts=False)
+
+
 def body_after_the_training_all_ranks_keep_the_weights_of_rank_0(comm):
     with loop(comm, **LOCAL) as run:
         run.finish()

@@ -10,6 +10,7 @@ from __future__ import annotations
 import copy
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any
@@ -161,6 +162,21 @@ class SharedGenerator:
         if torch.equal(self.original.get_state(), self._known):
             self._known = self._copy.get_state()
             self.original.set_state(self._known)
+
+    @contextmanager
+    def undo_draws(self) -> Iterator[None]:
+        """A context after which the copy and the user's generator are as before, whatever passes it has had."""
+        own = self._copy.get_state()
+        users = self.original.get_state()
+        known = self._known
+        preview = self._preview
+        try:
+            yield
+        finally:
+            self._copy.set_state(own)
+            self.original.set_state(users)
+            self._known = known
+            self._preview = preview
 
     def _iterate(self, sampler: Any) -> Iterator[Any]:
         return iter(() if sampler is None else with_generator(sampler, self._copy))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from contextlib import AbstractContextManager
 
 import torch
 
@@ -19,6 +20,10 @@ class ShardedLoader(ABC):
     @abstractmethod
     def get_loop(self) -> OpenLoop:
         """Return the run that has prepared the loader, which may have been closed since."""
+
+    @abstractmethod
+    def keep_generators(self) -> AbstractContextManager[None]:
+        """Return a context that undoes the loader's draws from generators that the training still needs."""
 
     @abstractmethod
     def join_shards(self, dtype: torch.dtype, predicts: bool, allows_shard: bool) -> object:
