@@ -2,12 +2,14 @@
 
     python benchmarks/studies/search_methods.py --out optimize.json
     python benchmarks/studies/search_methods.py --branin 0 --hartmann6 0 --real
+    python benchmarks/studies/search_methods.py --branin 0 --hartmann6 0 --digits 40 --seeds 10
     python benchmarks/studies/search_methods.py --branin 0 --hartmann6 0 --results 1000 10000 --large 1000 --fronts 100
 
 nnlo's searchers run on 2, 4 and 8 blocks on the virtual clock, scikit-optimize and Optuna (if installed) alone. A
 minimum counts as reached when a search has come within 1 % of the distance from it to the median of the function at
 random points. --real adds whole searches on the digits data, with and without a pruner. --results, --large and
---fronts add the time of a choice, searches on many blocks, and searches with several objectives.
+--fronts add the time of a choice, searches on many blocks, and searches with several objectives. --digits
+compares the searchers on a real task.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from pathlib import Path
 from statistics import mean, median
 from typing import Any
 
-from helpers import large_searches, pruning, search_fronts
+from helpers import digits_search, large_searches, pruning, search_fronts
 from helpers.launch import ONE_THREAD
 from helpers.quick import parse_with_quick
 from helpers.search_functions import FUNCTIONS
@@ -124,6 +126,7 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("--large", type=int, metavar="N", help="also search with N trials of a minute on many blocks")
     parser.add_argument("--large-blocks", type=int, default=64, metavar="N", help="of --large")
     parser.add_argument("--fronts", type=int, metavar="N", help="also search ZDT1 and DTLZ2 with N trials")
+    parser.add_argument("--digits", type=int, metavar="N", help="also tune an MLP on the digits with N trials")
     parser.add_argument("--seeds", type=int, default=5)
     parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="searches at a time")
     parser.add_argument("--real", action="store_true", help="also search the digits, with and without a pruner")
@@ -168,6 +171,10 @@ def main() -> None:
         rows = [row for seed in seeds for row in search_fronts.measure(arguments.fronts, seed)]
         save("fronts", rows)
         print(f"\n{search_fronts.table(rows)}")
+    if arguments.digits:
+        rows = [digits_search.measure(name, arguments.digits, seed) for seed in seeds for name in OURS]
+        save("digits", rows)
+        print(f"\n{digits_search.table(rows)}")
 
 
 def write(path: Path | None, parts: dict[str, Any], name: str, rows: list[dict[str, Any]]) -> None:
