@@ -68,6 +68,7 @@ nav:
       - Choose a mode: howto/modes.md
       - Learning rates and stopping: howto/rates.md
       - Search hyperparameters: howto/search.md
+      - Size a search: howto/search-size.md
       - Search any function: howto/search-function.md
       - Trade accuracy against size: howto/search-objectives.md
       - Run a long search: howto/search-long.md

@@ -57,6 +57,21 @@ def test_the_line_for_jsrun(tmp_path: Path) -> None:
     assert said.endswith("checkpoints/77 --checkpoint-every 30m --restore auto --model mnist --split-batches\n")
 
 
+@pytest.mark.parametrize(("nodes", "ranks"), [(3, 13), (1, 5)])
+def test_a_search_on_gpus_has_one_more_rank_than_gpus(nodes: int, ranks: int, tmp_path: Path) -> None:
+    (tmp_path / "bin").mkdir()
+    (tmp_path / "bin" / "activate").write_text(f"PATH={tmp_path}/bin:$PATH\n")
+    fake = tmp_path / "bin" / "srun"
+    fake.write_text('#!/bin/bash\necho "$@"\n')
+    fake.chmod(0o755)
+    given = {"VENV": str(tmp_path), "PATH": "/usr/bin:/bin"}
+    given |= {"SLURM_JOB_NUM_NODES": str(nodes), "SLURM_NTASKS_PER_NODE": "5"}
+    script = EXAMPLES / "slurm" / "search_gpus.sh"
+    said = subprocess.run([script], env=given, capture_output=True, text=True, check=True).stdout
+    assert f" --ntasks={ranks} " in said
+    assert " OptimizationDriver --block-size 1 " in said
+
+
 @pytest.mark.parametrize(("code", "is_submitted"), [(85, True), (0, False), (1, False)])
 def test_the_job_for_pbs_submits_itself_again_after_a_preemption(tmp_path: Path, code: int, is_submitted: bool) -> None:
     """With a supervisor that ends with `code` once it is told to stop, and a qsub that notes its arguments."""
