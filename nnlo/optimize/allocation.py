@@ -64,7 +64,7 @@ class Allocation:
         if self.is_wasteful:
             LOG.warning(
                 "by default a block has 2 ranks, and one of them computes no gradients: give --block-size 1 to train "
-                "a trial on each rank, or --split-batches to let both ranks train"
+                "a trial on each rank, or give --split-batches to let both ranks train"
             )
 
 
@@ -132,7 +132,8 @@ class BlockRoles:
         shares = len(self.options.fixed_shares)
         for workers in sorted(counts):
             if shares not in (0, workers):
-                return f"--batch-shares has {pluralize(shares, 'share')}, and {block} {pluralize(workers, 'worker')}"
+                given_shares = f"--batch-shares has {pluralize(shares, 'share')}"
+                return f"{given_shares}, and {block} has {pluralize(workers, 'worker')}"
             try:
                 if check_workers is not None:
                     check_workers(workers)

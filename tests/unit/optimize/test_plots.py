@@ -381,7 +381,9 @@ def test_each_interval_is_a_bar_in_the_row_of_its_block() -> None:
         ("0", 40, 1),
     }
     assert panel.get_xlim() == (0, 50) and panel.get_ylim()[0] > 1 and panel.get_ylim()[1] < 0
-    assert PLOTS["blocks.png"].title(view) == "trials, by number, on 2 blocks (in use 70 % of the time)"  # 70.1 of 100 s
+    title = PLOTS["blocks.png"].title
+    assert title(view) == "trials, by number, on 2 blocks (in use 70 % of the time)"  # 70.1 of 100 s
+    assert title(replace(view, training_ranks=(4, 7))).endswith("on 2 blocks (4 of 7 ranks train, 70 % of the time)")
 
 
 def test_a_search_that_resumed_is_busy_from_its_first_interval_on() -> None:
