@@ -189,6 +189,8 @@ class OutputFiles:
             replaced = (*self.written, self.history, self.report)
             if earlier := self.set_aside(path for path in self._own_paths() if path not in replaced):
                 LOG.warning("the files of an earlier run are kept as %s", ", ".join(map(str, earlier)))
+            if self.is_start(self.keras) and self.keras not in self.written:
+                self._spared.add(self.keras)
             for path in sorted(self._spared):
                 LOG.warning("%s is still from an earlier run: it stays, since a restart needs --weights", path)
         self.write_history(history)
