@@ -31,7 +31,7 @@ for `run.steps`. These are the states of a run:
 
     CheckpointStatus  NONE -(falls due)-> WANTED -(the scripts could resume)-> SAVING -> NONE
 
-`nnlo.evaluate` and `nnlo.predict` see an `OpenLoop` (`runtime/open_loop.py`), by which `manager/evaluation/ranks.py`
+`nnlo.evaluate` and `nnlo.predict` see an `OpenLoop` (`open_loop.py`), by which `manager/evaluation/ranks.py`
 chooses their ranks.
 
 The roles see only an `OwnLoop` (`training/own_loop.py`). It builds the loop's worker and engine

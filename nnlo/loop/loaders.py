@@ -24,6 +24,7 @@ from nnlo.data.datasets.micro_batches import CollatedMicroBatches
 from nnlo.data.datasets.sharded import ShardedLoader
 from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
+from nnlo.loop.calls.status import LoopStatus
 from nnlo.loop.data.iterators import IteratorState, LoaderIterator, LossBatches, Padding, Use
 from nnlo.loop.data.joined import join_shards
 from nnlo.loop.data.marks import mark_batch
@@ -37,7 +38,6 @@ from nnlo.loop.handover import MicroStep, Stage
 from nnlo.loop.progress import Progress
 from nnlo.loop.rendezvous import name_loader
 from nnlo.loop.roles.engine import Activity
-from nnlo.loop.status import LoopStatus
 from nnlo.manager.setup.batch_cut import with_least_part
 from nnlo.manager.setup.held_generators import save_loop_generators
 from nnlo.resolve.keywords import name_keywords_in_errors

@@ -54,13 +54,13 @@ from nnlo.manager.checks import choose_world, make_topology
 from nnlo.manager.devices import options_for_algorithm
 from nnlo.model.global_batch.step_group import LOOP_GATHERS
 from nnlo.observer import Observer
+from nnlo.open_loop import OPEN_LOOPS
 from nnlo.options import build_options
 from nnlo.resolve.in_trial import adapt_to_trial
 from nnlo.resolve.keywords import name_keywords, name_keywords_in_errors
 from nnlo.resolve.training import make_algo, training_options
 from nnlo.runtime.forks import find_exit_code, note_exit
 from nnlo.runtime.launcher import launched_rank
-from nnlo.runtime.open_loop import OPEN_LOOPS
 from nnlo.runtime.rng import RngState
 from nnlo.signatures.training import InitKeywords
 from nnlo.signatures.values import Callbacks

@@ -15,10 +15,10 @@ from torch.optim import Optimizer
 from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.comm.torch_group import count_group_ranks
+from nnlo.open_loop import is_loop_training
 from nnlo.optim.saved_state import load_optimizer, save_optimizer
 from nnlo.optim.wrappers import is_wrapper, keep_containers, list_states
 from nnlo.roles.broadcast import broadcast_state, broadcast_tensors, find_room
-from nnlo.runtime.open_loop import is_loop_training
 from nnlo.storage.checkpoint.serialize import save_to_bytes
 from nnlo.tensors.module_state import check_parameters, keep_state, list_tensors, read_extra, write_extra, write_tensors
 from nnlo.tensors.named import compute_checksum

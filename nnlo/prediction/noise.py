@@ -21,7 +21,7 @@ import torch
 
 from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Transport
-from nnlo.runtime.open_loop import OpenLoop, find_unfinished_loop
+from nnlo.open_loop import OpenLoop, find_unfinished_loop
 from nnlo.runtime.rng import RngState, fingerprint_rng
 from nnlo.training.seeds import SeedPurpose, derive_seed
 

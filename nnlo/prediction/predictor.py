@@ -39,13 +39,13 @@ from nnlo.model.inspect.state import SavedState
 from nnlo.model.replica import place_model
 from nnlo.model.step import eval_without_grad
 from nnlo.model.weight_files import get_trained_names
+from nnlo.open_loop import find_unfinished_loop
 from nnlo.prediction.inputs import Chunk, DatasetInputs, FileInputs, split_into_chunks
 from nnlo.reporting.loggers.progress import QuietTqdm
 from nnlo.roles.broadcast import PIECE_BYTES, broadcast_state
 from nnlo.runtime.accelerator import use_device
 from nnlo.runtime.forks import EndForks
 from nnlo.runtime.memory import MAX_KEPT_BYTES, release_freed_memory
-from nnlo.runtime.open_loop import find_unfinished_loop
 from nnlo.runtime.scoped import deterministic_kernels
 from nnlo.runtime.threads import own_placement, set_threads, set_threads_alone
 from nnlo.runtime.watchdog import watched_batches

@@ -24,6 +24,7 @@ LAYERS = (
         "version",
         "logs",
         "observer",
+        "open_loop",
         "runtime",
         "text",
         "torch_compat",

@@ -40,9 +40,9 @@ from nnlo.comm.shm.host import HostEndpoint
 from nnlo.comm.virtual.rng import RandomStates
 from nnlo.errors import LauncherLost, NnloError, OptionsError, PeerLost
 from nnlo.logs import LOG, log_fatal_error, warn_once
+from nnlo.open_loop import OPEN_LOOPS
 from nnlo.runtime.forks import EndForks
 from nnlo.runtime.launcher import OPEN_MPI
-from nnlo.runtime.open_loop import OPEN_LOOPS
 from nnlo.runtime.status import report_error
 
 T = TypeVar("T")

@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager
 
 import torch
 
-from nnlo.runtime.open_loop import OpenLoop
+from nnlo.open_loop import OpenLoop
 
 
 class ShardedLoader(ABC):

@@ -7,7 +7,7 @@ from typing import Any
 from nnlo.comm import choose_comm
 from nnlo.data.datasets.sharded import ShardedLoader
 from nnlo.manager.checks import choose_masterless_world
-from nnlo.runtime.open_loop import OPEN_LOOPS
+from nnlo.open_loop import OPEN_LOOPS
 
 
 def choose_ranks(comm: Any, data: Any) -> Any:

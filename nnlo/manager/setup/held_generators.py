@@ -19,8 +19,8 @@ from torch.utils.data import DataLoader, Dataset
 from nnlo.data.base import Data
 from nnlo.data.loader import Batch, GeneratorLoader, mix_seed
 from nnlo.model.inspect.walker import list_members, walk
+from nnlo.open_loop import find_unfinished_loop
 from nnlo.runtime.accelerator import global_generators
-from nnlo.runtime.open_loop import find_unfinished_loop
 from nnlo.runtime.rng import RNG_LOCK
 from nnlo.training.seeds import GeneratorState
 
