@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import math
 import shutil
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
 from nnlo.errors import DataError
 from nnlo.logs import LOG
-from nnlo.storage.io.atomic import atomic_write, remove_if_possible, set_aside
+from nnlo.storage.io.atomic import atomic_write, remove_if_possible
 from nnlo.storage.io.weights import WeightFiles, write_keras, write_weights
 from nnlo.training.callbacks import Logs
 from nnlo.training.metric_monitor import check_mode, make_monitor
@@ -36,8 +36,6 @@ class SaveBest(OutputCallback, ScoreKeeper):
 
     #: Set if the training has failed, although it has written final weights.
     has_failed = False
-    #: The renamed files of an earlier run, which stay until this run has saved its own.
-    _earlier_files: Sequence[Path] = ()
 
     def __init__(self, monitor: str = "val_loss", mode: str | None = None) -> None:
         check_mode(mode, _FLAG)
@@ -67,7 +65,7 @@ class SaveBest(OutputCallback, ScoreKeeper):
         self.epoch = math.nan
         if not self.manager.restored:
             self._interrupted = []
-            self._earlier_files = set_aside(self._paths)
+            self.manager.files.set_aside(self._paths)
 
     def state_dict(self) -> dict[str, Any]:
         """The optional key "unnamed" has the prefixes of the training's files that are named by a time stamp."""
@@ -81,7 +79,8 @@ class SaveBest(OutputCallback, ScoreKeeper):
         If they no longer exist, the best value is forgotten as well.
         """
         for path, earlier_path in zip(self._paths, state.get("files", ()), strict=False):
-            if Path(earlier_path).exists() and not path.exists():
+            is_start = math.isnan(state["best"]) and self.manager.files.is_start(Path(earlier_path))
+            if Path(earlier_path).exists() and not path.exists() and not is_start:
                 with atomic_write(path) as scratch:
                     shutil.copyfile(earlier_path, scratch)
         if all(path.exists() for path in self.weights):
@@ -139,14 +138,13 @@ class SaveBest(OutputCallback, ScoreKeeper):
         """Write the weights. If that fails, as on a full disk, training goes on, and the best value stays as it was."""
         try:
             write_weights(self.weights, self.manager.model)
-            if not write_keras(self.weights.keras, self.manager.model):
+            has_keras = write_keras(self.weights.keras, self.manager.model)
+            if not (has_keras or self.manager.files.is_start(self.weights.keras)):
                 remove_if_possible(self.weights.keras)  # it would have other weights than the new files
         except DataError as error:
             LOG.error("%s; training goes on, without the best weights so far", error)
         else:
-            for path in self._earlier_files:
-                remove_if_possible(path)
-            self._earlier_files = ()
+            self.manager.files.remove_earlier(self._paths)
             self.best = value
             self.epoch = epoch
 

@@ -51,7 +51,7 @@ class SnapshotKeeper(OutputCallback):
     def keep(self, epoch: float) -> None:
         """Write the weights of `manager.model`. If that fails, as on a full disk, training goes on.
 
-        The first call deletes what an earlier run has written from that epoch on.
+        The first call deletes what an earlier run has written from that epoch on, except the start weights.
         """
         path = self.folder / f"epoch_{epoch:09.4f}.safetensors"
         state = copy_state_dict(self.manager.model)
@@ -61,7 +61,7 @@ class SnapshotKeeper(OutputCallback):
             with catch_write_errors(self.folder):
                 if not self._has_kept:
                     for stale_epoch, stale in _find_snapshots(self.folder):
-                        if stale_epoch >= epoch and stale != path:
+                        if stale_epoch >= epoch and stale != path and not self.manager.files.is_start(stale):
                             stale.unlink()
             self._has_kept = True
         except (DataError, SafetensorError) as error:

@@ -112,3 +112,17 @@ def test_a_driver_that_fails_says_that_the_start_weights_are_not_its_result(caps
         TrainingDriver.train([*flags, *diverging, "--weights", str(start)])
     assert start.read_bytes() == content
     assert f"{start} is still from an earlier run" in capsys.readouterr().err
+
+
+def test_the_run_resumes_from_the_earlier_best_weights():
+    fit(save_best=["val_loss"])
+    start = Path("out/Linear_a_best.pt")
+    content = start.read_bytes()
+    check_resume(start, save_best=["val_loss"])
+    assert start.read_bytes() != content
+    assert not list_earlier()
+
+
+def test_the_run_resumes_from_an_earlier_snapshot():
+    fit(snapshots_per_epoch=1)
+    check_resume("out/Linear_a_snapshots/epoch_0001.0000.safetensors", snapshots_per_epoch=1)
