@@ -463,6 +463,10 @@ class SearchConfig:
             checks.warn_of_hidden_settings()
             self._check_mode_fits_blocks(space)
         has_journal = self.rank == 0 and self.folder is not None
+        files = None if self.folder is None else self._build_files(self.folder)
+        replaces_search = has_journal and self.output.overwrite and self._resumed_settings is None
+        if files and replaces_search and (start := self._options.get("weights")):
+            files.check_start(Path(start))
         search = self.search
         restores_best = self.resolved.training.restore_best_weights
         if restores_best and search.rank_by == LAST:
@@ -494,7 +498,7 @@ class SearchConfig:
                 **(summarize_data_files(self.resolved) if has_journal else {}),
                 "provenance": describe_provenance(self.resolved, space, self._options) if has_journal else {},
             },
-            files=None if self.folder is None else self._build_files(self.folder),
+            files=files,
             verbose=verbose,
             folds=search.n_fold,
             topology=self.roles.topology,

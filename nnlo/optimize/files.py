@@ -9,6 +9,7 @@ from functools import partial
 from pathlib import Path
 from shlex import quote
 
+from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.optimize.plots import View, draw
 from nnlo.optimize.protocol import PackedWeights
@@ -83,6 +84,16 @@ class SearchFiles:
         self._front_weights.keep_only([])
         remove_if_possible(self.folder / COMMAND_FILE)
         remove_if_possible(self.folder / TEST_FILE)
+
+    def check_start(self, weights: Path) -> None:
+        """Raises OptionsError if each trial is to start from a file that `clear` deletes, and later trials replace."""
+        path = weights.resolve()
+        is_best = path in (own.resolve() for own in self.best_weights.paths)
+        if is_best or path.parent == self._front_weights.folder.resolve():
+            raise OptionsError(
+                f"--weights {weights}: --overwrite would delete this file, which every trial needs: copy it to "
+                "another folder, or give another --trial-name"
+            )
 
     def write_weights(self, search: Search, trial: Trial, weights: PackedWeights) -> None:
         """Save the weights of a trial that has joined the front."""

@@ -126,3 +126,18 @@ def test_the_run_resumes_from_the_earlier_best_weights():
 def test_the_run_resumes_from_an_earlier_snapshot():
     fit(snapshots_per_epoch=1)
     check_resume("out/Linear_a_snapshots/epoch_0001.0000.safetensors", snapshots_per_epoch=1)
+
+
+def test_a_search_does_not_delete_the_weights_that_its_trials_start_from():
+    data = (torch.ones(8, 4), torch.zeros(8, dtype=torch.long))
+
+    def search(**options):
+        options |= {"epochs": 1, "hyper_opt": "grid", "checkpoint": "search", "overwrite": True, "verbose": False}
+        return nnlo.search(lambda: torch.nn.Linear(4, 2), {"lr": [0.1]}, data, data, **options)
+
+    search()
+    start = Path("search/best_weights.pt")
+    content = start.read_bytes()
+    with pytest.raises(nnlo.errors.OptionsError, match="would delete this file"):
+        search(weights=start)
+    assert start.read_bytes() == content
