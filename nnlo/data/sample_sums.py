@@ -23,7 +23,7 @@ def sum_samples(batches: Iterable[tuple[Any, int]]) -> dict[str, Any] | None:
         paired with other labels.
     """
     form: list[list[int]] = []
-    sums = np.zeros(())
+    totals: NDArray[np.float64] = np.zeros(())
     for batch, samples in batches:
         arrays = list_arrays(batch)
         has_rows = all(array.shape[:1] == (samples,) for array in arrays)
@@ -31,10 +31,10 @@ def sum_samples(batches: Iterable[tuple[Any, int]]) -> dict[str, Any] | None:
             return None
         form = list(map(_describe_array, arrays))
         rows = np.array([_sum_each_row(array) for array in arrays])
-        sums = sums + np.append(rows.sum(axis=1), np.log1p(rows).prod(axis=0).sum())
-    if not (form and np.isfinite(sums).all()):
+        totals = totals + np.append(rows.sum(axis=1), np.log1p(rows).prod(axis=0).sum())
+    if not (form and np.isfinite(totals).all()):
         return None
-    *array_sums, joint_sum = sums.tolist()
+    *array_sums, joint_sum = totals.tolist()
     ordered = sorted(zip(form, array_sums, strict=True))  # a dict may have the arrays in another order than a tuple
     return {"form": [part for part, _ in ordered], "sums": [*(total for _, total in ordered), joint_sum]}
 
