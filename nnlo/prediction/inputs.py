@@ -216,6 +216,8 @@ class DatasetInputs:
             self._data = open_data(source, keys, batch)
         except OptionsError as error:
             raise DataError(str(error)) from None
+        if isinstance(self._data, IterableData):  # a training of the script may draw from the global generator
+            self._data = self._data.with_own_generator()
         if not isinstance(self._data, DatasetData) and not (self._data.makes_batches or self._data.file_names):
             raise DataError(f"the {type(source).__name__} has no files to predict for: call its set_file_names()")
 

@@ -1,12 +1,8 @@
 """The random numbers of a prediction, as for Monte Carlo dropout: other ones on each rank, and in each call.
 
 If the model or the data draw random numbers, the global generators advance, and so the script's later random numbers
-change. Reading a stream through a `DataLoader` counts as a draw. In one process, they advance as if the script had
-called the model itself. On several ranks, each global generator advances by one draw, so generators that were equal on
-all ranks stay equal.
-
-Until a custom loop has ended its training, the generators stay as they are, since the training draws from them. A call
-that finds them as the last one did continues that one's random numbers instead.
+change. In one process, they advance as if the script had called the model itself. On several ranks, each global
+generator advances by one draw, so generators that were equal on all ranks stay equal.
 """
 
 from __future__ import annotations
@@ -14,19 +10,14 @@ from __future__ import annotations
 import random
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from weakref import WeakKeyDictionary
 
 import numpy as np
 import torch
 
 from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Transport
-from nnlo.open_loop import OpenLoop, find_unfinished_loop
 from nnlo.runtime.rng import RngState, fingerprint_rng
 from nnlo.training.seeds import SeedPurpose, derive_seed
-
-#: For a loop, the fingerprint of the script's generators at its last prediction, and the state that this has reached.
-_LAST_DRAWS: WeakKeyDictionary[OpenLoop, tuple[object, RngState]] = WeakKeyDictionary()
 
 
 def seed_rank(transport: Transport) -> RngState:
@@ -52,22 +43,11 @@ class ScriptNoise:
     """
 
     def __enter__(self) -> ScriptNoise:
-        self._first = RngState()
-        self._loop = find_unfinished_loop()
-        if self._loop is not None:
-            self._fingerprint = fingerprint_rng()
-            fingerprint, reached = _LAST_DRAWS.get(self._loop, (None, self._first))
-            if fingerprint == self._fingerprint:
-                reached.restore()
         self._final = RngState()
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._loop is None:
-            self._final.restore()
-        else:
-            _LAST_DRAWS[self._loop] = (self._fingerprint, self._final)
-            self._first.restore()
+        self._final.restore()
 
     @asynccontextmanager
     async def draw(self, transport: Transport) -> AsyncIterator[None]:

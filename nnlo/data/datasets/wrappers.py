@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
@@ -381,6 +382,13 @@ class IterableData(Data):
         self._reader = _StreamReader(loader.dataset, self._loader)
         self.processes = LoaderProcesses(self._reader, loader)
         self._epoch: int | None = None
+
+    def with_own_generator(self) -> IterableData:
+        """A copy whose DataLoader does not draw from torch's global generator at the start of each pass."""
+        clone = copy.copy(self)
+        clone._loader = copy.copy(self._loader)
+        clone._loader.generator = torch.Generator(device="cpu")
+        return clone
 
     def set_epoch(self, epoch: int) -> None:
         """Tell the dataset this epoch, if it has a `set_epoch`: now, and in the following passes."""

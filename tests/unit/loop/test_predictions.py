@@ -4,7 +4,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 from torch import nn
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 import nnlo
 from tests.support.loops import classify, dataset, network, plain_sgd, running
@@ -41,8 +41,14 @@ def train(look, samples=SAMPLES):
     return model.state_dict()
 
 
-def test_the_training_keeps_its_random_numbers():
-    looked = train(lambda model, _: sample_outputs(model))
+class Stream(IterableDataset):
+    def __iter__(self):
+        return iter(X)
+
+
+@pytest.mark.parametrize("data", [Stream(), DataLoader(Stream(), 4), DataLoader(X, 4, shuffle=True), X])
+def test_the_training_keeps_its_random_numbers(data):
+    looked = train(lambda model, _: nnlo.predict(model, data))
     torch.testing.assert_close(looked, train(lambda *_: None), rtol=0, atol=0)
 
 
@@ -69,6 +75,16 @@ def test_calls_draw_the_numbers_that_they_draw_outside_a_loop():
         torch.manual_seed(1)
         torch.testing.assert_close([sample_outputs(model) for _ in range(3)], expected, rtol=0, atol=0)
     assert not torch.equal(expected[0], expected[1])
+
+
+def test_a_seed_repeats_a_random_prediction():
+    model = network()
+    outputs = []
+    with running():
+        for _ in range(2):
+            torch.manual_seed(7)
+            outputs.append(sample_outputs(model))
+    assert torch.equal(*outputs)
 
 
 @pytest.mark.parametrize("rows", [100_000, 4])
