@@ -11,6 +11,9 @@ from __future__ import annotations
 
 from collections import Counter
 
+#: A block is held back after so many failures in a row, also if the search tolerates more.
+_MOST_FAILURES_OF_BLOCK = 5
+
 
 class FailureRows:
     """The work on trials in the order in which it began, and which of it has failed in this job."""
@@ -49,7 +52,7 @@ class FailingBlocks:
     """
 
     def __init__(self, limit: int) -> None:
-        self._limit = limit
+        self._limit = min(limit, _MOST_FAILURES_OF_BLOCK)
         self._failures: Counter[int] = Counter()  # by block: its failures since its last success
         self._proven: set[int] = set()
         self._held_until: dict[int, int] = {}  # by block: how many trials must have begun before it gets another

@@ -243,6 +243,11 @@ def test_a_bad_block_gets_few_trials_and_does_not_end_the_search(seconds: int) -
     assert 5 <= len(failed_numbers(search)) <= 9
 
 
+def test_a_bad_block_gets_few_trials_also_if_many_may_fail() -> None:
+    search = search_here(3, 40, Failing(lambda number, block: block == 2), limits=Limits(failures=100))
+    assert 5 <= len(failed_numbers(search)) <= 9
+
+
 def test_a_block_that_goes_bad_later_gets_few_trials() -> None:
     search = search_here(3, 40, Failing(lambda number, block: block == 2 and number > 2, seconds=3))
     assert len(search.ended) == 40
