@@ -18,7 +18,7 @@ resumed search keeps to those rules:
 `optimize/training/`: `SearchedNames` finds what each name of the space sets, `TrialOptions` builds the options of a
 point, and `SpaceChecks` refuses what no trial can use. A `Search` makes the decisions, with a searcher and a pruner.
 Rank 0 runs the `TrialDispatcher`, and each block trains its trials with an ordinary manager (`optimize/training/`).
-`optimize/allocation.py` knows which ranks of the blocks are workers. In one process, `optimize/serial.py` trains the
+`optimize/training/allocation.py` knows which ranks are workers. In one process, `optimize/serial.py` trains the
 trials one after another. `optimize/pruners/finalists.py` chooses the trials that are finished at the end, and
 `optimize/python/result.py` gives every rank the result. `optimize/training/binding.py` gives searched values to the
 user's functions, and `optimize/training/shared_objects.py` resets what trials share. Every trial runs within

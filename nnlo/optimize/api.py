@@ -8,7 +8,6 @@ from typing import Any
 
 from nnlo.errors import OptionsError
 from nnlo.manager import MPIManager
-from nnlo.optimize.allocation import Allocation
 from nnlo.optimize.arguments import SearchArguments
 from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.first_points import read_points
@@ -20,6 +19,7 @@ from nnlo.optimize.search import Limits, Search
 from nnlo.optimize.searchers import SEARCHERS
 from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import as_space
+from nnlo.optimize.training.allocation import Allocation
 from nnlo.optimize.trial import Parameters
 from nnlo.options import build_options, to_python_number
 from nnlo.topology.blocks import DEFAULT_SIZE

@@ -21,9 +21,7 @@ from nnlo.manager.devices import options_for_hogwild
 from nnlo.model import load_model
 from nnlo.model.manual.trial import takes_optimizers
 from nnlo.model.spec import ModelSpec
-from nnlo.optimize.allocation import Allocation, BlockRoles
 from nnlo.optimize.arguments import ExampleArguments, SearchArguments, check_searcher_options
-from nnlo.optimize.command import build_trial_command
 from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.journal import read_trial_journal
 from nnlo.optimize.launch import divide_ranks
@@ -34,7 +32,9 @@ from nnlo.optimize.pruners.validated import ValidatedEpochsPruner
 from nnlo.optimize.searchers import SEARCHERS
 from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import ALIASES, as_space, read_space
+from nnlo.optimize.training.allocation import Allocation, BlockRoles
 from nnlo.optimize.training.binding import FunctionArguments
+from nnlo.optimize.training.command import build_trial_command
 from nnlo.optimize.training.costs import CostFunction, CostMeter, is_taken
 from nnlo.optimize.training.cross_validation import fold_groups
 from nnlo.optimize.training.first_model import list_probe_points

@@ -17,10 +17,10 @@ from nnlo.errors import OptionsError
 from nnlo.logs import log_as_coordinator
 from nnlo.manager import MPIManager
 from nnlo.manager.devices import log_assignment, take_devices
-from nnlo.optimize.allocation import BlockRoles
 from nnlo.optimize.plan import SearchPlan, run_search
 from nnlo.optimize.search import Search
 from nnlo.optimize.space import Space
+from nnlo.optimize.training.allocation import BlockRoles
 from nnlo.optimize.training.block import DISPATCHER, TrialTrainer
 from nnlo.optimize.training.cross_validation import FoldTrainer, TopologyFactory, fold_group_of
 from nnlo.optimize.training.trainer import ManagerFactory, ManagerTrainer, TrainingRunner

@@ -24,7 +24,6 @@ from nnlo.errors import (
 )
 from nnlo.io_errors import find_io_error
 from nnlo.logs import LOG
-from nnlo.optimize.allocation import Allocation
 from nnlo.optimize.dispatcher import SearchObserver, TrialDispatcher
 from nnlo.optimize.files import SearchFiles, trial_folder
 from nnlo.optimize.journal import FORMAT, JournalContents, TrialJournal, read_trial_journal
@@ -36,6 +35,7 @@ from nnlo.optimize.reporting.tracking import SearchTracker
 from nnlo.optimize.search import OVERDUE, Limits, Search
 from nnlo.optimize.searchers import Searcher
 from nnlo.optimize.serial import SerialDispatcher
+from nnlo.optimize.training.allocation import Allocation
 from nnlo.optimize.training.block import BlockRunner, TrialTrainer
 from nnlo.optimize.trial import Status, Trial
 from nnlo.reporting.tracking.client import TrackerClient

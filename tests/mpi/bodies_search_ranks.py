@@ -162,7 +162,7 @@ def body_default_pairs_are_counted_warned_of_and_named_in_the_log(comm):
                 == "rank 0  build: a dispatcher and 1 block of 2 ranks, 1 trial; 1 of 3 ranks computes gradients"
             )
             [warning] = [line for line in lines if "warning" in line]
-            assert "give block_size=1 to train" in warning and "give split_batches=True to let" in warning, warning
+            assert "give block_size=1 to train" in warning and "give `split_batches` to let" in warning, warning
         else:
             assert {line.split()[0] for line in lines} == {"master" if part.rank == 1 else "worker"}
 

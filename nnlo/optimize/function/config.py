@@ -14,7 +14,6 @@ from nnlo.comm.base import World
 from nnlo.comm.shutdown import ULFM_VARIABLE
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG, configure_logging
-from nnlo.optimize.allocation import Allocation
 from nnlo.optimize.arguments import SearchArguments, check_searcher_options
 from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.journal import read_trial_journal
@@ -24,6 +23,7 @@ from nnlo.optimize.pruners import pruner_of
 from nnlo.optimize.python.keywords import check_space, translate_keywords
 from nnlo.optimize.searchers import SEARCHERS
 from nnlo.optimize.space import Space
+from nnlo.optimize.training.allocation import Allocation
 from nnlo.options import Options, build_options, option, to_plain_value
 from nnlo.resolve.fit import OBJECT_KEYWORDS
 from nnlo.resolve.option_set import OptionSet

@@ -10,7 +10,7 @@ import nnlo
 from nnlo.cli.training import command
 from nnlo.errors import OptionsError
 from nnlo.model import load_model
-from nnlo.optimize.command import build_command
+from nnlo.optimize.training.command import build_command
 from nnlo.resolve.stored_model import make_builder
 from nnlo.resolve.training import build_manager
 from tests.support.driving import write_h5

@@ -10,9 +10,9 @@ import pytest
 
 from nnlo.errors import OptionsError
 from nnlo.manager.devices import VisibleDevices, choose_devices
-from nnlo.optimize.allocation import BlockRoles
 from nnlo.optimize.plan import SearchPlan
 from nnlo.optimize.python.config import PythonSearchConfig
+from nnlo.optimize.training.allocation import BlockRoles
 from nnlo.topology import Blocks
 from nnlo.training.config.devices import DeviceArguments
 from tests.support.loops import warnings_of_nnlo

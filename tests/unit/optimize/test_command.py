@@ -17,9 +17,9 @@ from hypothesis import strategies as st
 from nnlo.cli.training import command
 from nnlo.drivers import OptimizationDriver
 from nnlo.errors import OptionsError
-from nnlo.optimize.command import build_command
 from nnlo.optimize.config import SearchConfig
 from nnlo.optimize.space_file import as_space
+from nnlo.optimize.training.command import build_command
 from nnlo.optimize.trial import Status, Trial
 
 LINE = command()
