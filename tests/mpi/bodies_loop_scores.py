@@ -1,6 +1,7 @@
 """`nnlo.evaluate` and `nnlo.predict` leave the training of a custom loop as it is, and wait for no rank in vain."""
 
 from contextlib import contextmanager
+from tempfile import TemporaryDirectory
 from unittest.mock import patch
 
 import h5py
@@ -27,12 +28,10 @@ class Stream(IterableDataset):
         return iter(SAMPLES)
 
 
-def write_file(comm):
-    name = f"scored_{comm.rank}.h5"
-    with h5py.File(name, "w") as file:
+def write_file(folder):
+    with h5py.File(f"{folder}/samples.h5", "w") as file:
         file.update(features=X.numpy(), labels=Y.numpy())
-    comm.barrier()
-    return "scored_0.h5"
+    return f"{folder}/samples.h5"
 
 
 FORMS = {
@@ -129,12 +128,14 @@ def check_own_results(model):
     ids=["local", "stream", "dsgd", "dsgt", "allreduce"],
 )
 def body_all_ranks_score_the_weights_of_rank_0_and_keep_their_own(comm, options, form):
-    data = FORMS[form](comm)
-
     def look(model):
         check_results(model, data, comm.bcast(compute_outputs(model)), batch=12)
 
-    check_training(comm, look, ("forward 1", "step 2"), **options)
+    with TemporaryDirectory() as folder:
+        data = FORMS[form](folder)
+        if form == "file":
+            data = comm.bcast(data)
+        check_training(comm, look, ("forward 1", "step 2"), **options)
 
 
 def body_rank_0_still_answers_a_worker_that_has_not_come_to_the_call(comm):
