@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import sys
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -425,7 +424,9 @@ class SearchConfig:
         overrides = {}
         ranks = None
         if self.blocks is not None and self.blocks.size > 1:
-            ranks = len(fold_groups(range(self.blocks.size), self.search.n_fold, self.roles.topology)[0].ranks)
+            sizes = dict(enumerate(map(len, self.blocks), 1))
+            size = sizes.get(trial.block or 0, self.blocks.size)  # an earlier job may have had more blocks
+            ranks = len(fold_groups(range(size), self.search.n_fold, self.roles.topology)[0].ranks)
             if self._keeps_mode:
                 overrides["mode"] = self.resolved.training.mode
         if "output" in self._options:
@@ -521,7 +522,8 @@ class SearchConfig:
         if self.blocks is None or is_searched or callable(self._options.get("graph")):  # only trials call a function
             return
         algorithm = self._build_shared_algo().algorithm
-        self.roles.check(self.blocks, lambda workers: algorithm.check(workers, epochs=sys.maxsize))
+        epochs = self.resolved.training.epochs
+        self.roles.check(self.blocks, lambda workers: algorithm.check(workers, epochs))
 
     def _build_files(self, folder: Path) -> SearchFiles:
         return SearchFiles(folder, f"search of {self.source.name}", self.trial_command)

@@ -154,7 +154,7 @@ def dry_run_trial(
     Every rank of `comm` calls this, and all raise the same NnloError.
 
     Returns:
-        The report on the master of the first block, None on the other ranks.
+        The report on the master of the first block of full size, None on the other ranks.
     """
     fold = {"train_split": Fold(0, folds)} if folds > 1 else {}
     point = space.from_unit(np.full(len(space.names), 0.5))
@@ -166,7 +166,8 @@ def dry_run_trial(
     manager = run_on_all_sync(lambda: build(group, point, **fold) if comm.rank else None, undo=_close)
     results, error = try_call(manager.rehearse if manager else lambda: None)
     report = run_on_all_sync(lambda: _result_or_raise(results, error), undo=lambda _: None)
-    return report if comm.rank == blocks.head(1) else None
+    largest = max(blocks, key=len)
+    return report if comm.rank == largest[0] else None
 
 
 def _result_or_raise(results: list[str | None], error: Exception | None) -> str | None:

@@ -24,6 +24,7 @@ from nnlo.optimize.results import find_front, has_result
 from nnlo.optimize.searchers import Candidate, Observation, Searcher
 from nnlo.optimize.trial import BusyInterval, Metrics, Parameters, Status, Trial
 from nnlo.storage.io.atomic import WriteError
+from nnlo.text.formatting import pluralize
 from nnlo.text.redaction import redact_message
 
 MAX_DEATHS = 2
@@ -352,7 +353,8 @@ class Search:
     def _count_failures(self, trial: Trial) -> None:
         self.failures = self._rows.end(trial.number, trial.status is Status.FAILED)
         if self.failures > self.limits.failures:
-            self.gave_up = self.gave_up or f"{self.failures} trials in a row failed, the last one: {trial.reason}"
+            trials = pluralize(self.failures, "trial")
+            self.gave_up = self.gave_up or f"{trials} in a row failed, the last one: {trial.reason}"
             self._halt(self.gave_up)
 
     def _mark_ended(self, number: int) -> None:

@@ -7,9 +7,9 @@ ranks and blocks of 3:
 
 A block of one rank trains as a process without a launcher does.
 
-Blocks are equal, since more workers would give a trial another result. With split batches they do not, so any size will
-do. If it divides the ranks, the dispatcher takes a place in the first block, so that no block straddles two hosts.
-Otherwise the last block is smaller. With 8 ranks:
+Blocks are equal, since more workers would give a trial another result. With split batches they change only dropout's
+masks and BatchNorm's statistics, so any size will do. If it divides the ranks, the dispatcher takes a place in the
+first block, so that no block straddles two hosts. Otherwise the last block is smaller. With 8 ranks:
 
     size 4:   0 dispatcher   1 2 3   4 5 6 7
     size 3:   0 dispatcher   1 2 3   4 5 6   7

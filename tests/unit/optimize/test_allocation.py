@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from nnlo.algos.downpour import Downpour
 from nnlo.errors import OptionsError
 from nnlo.manager.devices import VisibleDevices, choose_devices
 from nnlo.optimize.plan import SearchPlan
@@ -149,3 +150,10 @@ def test_no_two_workers_share_a_gpu_if_each_host_has_one_for_each(splits: bool, 
         visible = [VisibleDevices(host, "", max(1, busy.count(host))) for host in hosts]
         devices = choose_devices(DeviceArguments(master_gpu=master_gpu), visible, workers, roles.list_masters(blocks))
         assert len({(hosts[rank], devices[rank]) for rank in workers}) == len(workers), (ranks, size)
+
+
+def test_the_check_of_a_mode_gets_its_arguments_by_position(monkeypatch: pytest.MonkeyPatch) -> None:
+    calls = []
+    monkeypatch.setattr(Downpour, "check", lambda self, n_workers, n_epochs: calls.append((n_workers, n_epochs)))
+    plan_search(7, block_size=3, epochs=5)
+    assert calls == [(2, 5)]

@@ -21,6 +21,7 @@ from nnlo.optimize.config import SearchConfig
 from nnlo.optimize.space_file import as_space
 from nnlo.optimize.training.command import build_command
 from nnlo.optimize.trial import Status, Trial
+from nnlo.topology import Blocks
 
 LINE = command()
 TEXTS = [
@@ -152,6 +153,14 @@ def test_the_command_has_as_many_ranks_as_trained_a_fold(size: int, folds: int, 
     config = make_config("--epochs", "3", "--n-fold", str(folds), block_size=size)
     command = config.trial_command(Trial(0, {"lr": 0.5}, Status.DONE))
     assert command == f"mpirun -np {ranks} TrainingDriver --model mlp --epochs 3 --lr 0.5"
+
+
+@pytest.mark.parametrize(("block", "ranks"), [(1, 3), (2, 4), (9, 4)])
+def test_the_command_has_as_many_ranks_as_the_block_of_the_trial(block: int, ranks: int) -> None:
+    config = make_config("--split-batches")
+    config.blocks = Blocks.of(8, 4, split_batches=True)
+    command = config.trial_command(Trial(0, {"lr": 0.5}, Status.DONE, block=block))
+    assert command.startswith(f"mpirun -np {ranks} ")
 
 
 def make_config(*words: str, block_size: int = 2) -> SearchConfig:

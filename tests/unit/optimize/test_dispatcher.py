@@ -284,7 +284,7 @@ def test_a_trial_that_fails_after_a_pause_does_not_join_the_failures_of_its_neig
 
 def test_a_trial_that_fails_after_a_pause_counts() -> None:
     trainer = Curves(lambda assignment: assignment.reported_epochs > 0)
-    with pytest.raises(TrainingError, match="1 trials in a row failed"):
+    with pytest.raises(TrainingError, match="1 trial in a row failed"):
         search_here(1, 5, trainer, pruner="asha:reduction=6", limits=Limits(failures=0))
 
 
