@@ -196,7 +196,7 @@ def describe_validation(transport: Transport, job: Job, plan: ValidationDataPlan
     else:
         fingerprints = [_fingerprint_files(data, order, sample_bytes) for order in _list_file_orders(index)]
     size = None if data.is_full_batch and not job.config.data.val_batch else min(batch, plan.samples or batch)
-    description = {"samples": plan.samples, "batch": size, "data": fingerprints}
+    description: dict[str, Any] = {"samples": plan.samples, "batch": size, "data": fingerprints}
     if isinstance(data, DatasetData) and index and plan.samples and data.drop_last and not data.sampler:
         description["dropped"] = index.samples - plan.samples
     if transport.rank == 0 and (sums := _sum_validation(plan)):
