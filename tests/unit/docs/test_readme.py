@@ -75,7 +75,7 @@ def test_the_speeds_are_those_of_the_benchmarks():
     expected.append(("", f"{fp16:.2f}"))
     expected.insert(3, tuple(read_benchmark("`fit` with a torch model")))
     expected.append(tuple(read_benchmark("`nnlo.search`")))
-    assert re.findall(r"\| ([\w.]*) ?\| ([\w.]+) \|$", read_section("Speed"), re.MULTILINE) == expected
+    assert re.findall(r"\| ([\d.]*) ?\| ([\d.]+) \|$", read_section("Speed"), re.MULTILINE) == expected
 
 
 def test_the_diagram_is_up_to_date():
