@@ -358,6 +358,7 @@ def build_manager(
         train_list = changes.pop("train_list", resolved.train_list)
         val_list = changes.pop("val_list")
         resolved = replace(resolved, train_list=train_list, val_list=val_list, val_set=None, val_names={})
+        changes["val_data"] = None  # the files of this option have joined those of the folds, or are not used
     data, val_data = resolved.readers(files, is_rank_zero)
     first_list = resolved.train_list or resolved.val_list
     first_reader = data if resolved.train_list or val_data is None else val_data
