@@ -116,8 +116,8 @@ class ModelAdapter:
         """Metadata for a `state_dict`, from which `build_from` can create the weights."""
         return {}
 
-    def build_from(self, metadata: Mapping[str, Any]) -> None:
-        """Create the weights, if the model has none yet and the metadata of a `state_dict` tell how."""
+    def build_from(self, metadata: Mapping[str, Any], path: Path) -> None:
+        """Create the weights if the model has none yet. Raises DataError unless the metadata of `path` tell how."""
 
     def load_archive(self, path: Path) -> bool:
         """Load weights from a file of Keras; False for any other file or model. Raises DataError."""

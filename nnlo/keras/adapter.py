@@ -142,17 +142,21 @@ class KerasAdapter(ModelAdapter):
     def describe_build(self) -> dict[str, Any]:
         return {_BUILD_KEY: self.module.shared_model.get_build_config() or {}}
 
-    def build_from(self, metadata: Mapping[str, Any]) -> None:
+    def build_from(self, metadata: Mapping[str, Any], path: Path) -> None:
         if not self.module.is_built and metadata.get(_BUILD_KEY):
             self.module.shared_model.build_from_config(metadata[_BUILD_KEY])
             self.module.register_weights()
+        self._check_built(path)
 
     def load_archive(self, path: Path) -> bool:
-        if not self.module.is_built:
-            raise DataError(f"weights file '{path}': the Keras model has no weights yet: begin it with keras.Input")
         if is_archive := path.suffix in KERAS_SUFFIXES and path.is_file():
+            self._check_built(path)
             load_keras_weights(self.module, path)
         return is_archive
+
+    def _check_built(self, path: Path) -> None:
+        if not self.module.is_built:
+            raise DataError(f"weights file '{path}': the Keras model has no weights yet: begin it with keras.Input")
 
     def save_archive(self, path: Path) -> None:
         # Keras builds the whole file in memory, for which the heap that its optimizer has left free is of no use.

@@ -115,7 +115,7 @@ def _choose_entry(model: nn.Module, saved: Mapping[str, Any], path: Path) -> Map
 def load_stored_state(model: nn.Module, stored: Mapping[str, Any], path: Path) -> None:
     """Load what has been read from the file of weights at `path`. Raises DataError if it does not fit the model."""
     metadata = get_metadata(stored)
-    adapter_of(model).build_from(metadata)
+    adapter_of(model).build_from(metadata, path)
     state = OrderedDict((saved_name(name), value) for name, value in stored.items())
     model_state = read_state_dict(model)
     for name, tensor in list_tensors(model).items():
