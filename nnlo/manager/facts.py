@@ -17,7 +17,21 @@ from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.logs import LOG
 from nnlo.model.manual.trial import TrialStep
 from nnlo.optim.groups import OptimizedModel
+from nnlo.optim.schedules import Plateau
+from nnlo.training.algo import Algo
+from nnlo.training.config.run_config import RunConfig
 from nnlo.training.job import Job
+
+
+def describe_options(config: RunConfig, algo: Algo, has_model_scheduler: bool) -> Facts:
+    """The facts that follow from the settings alone, without ranks, data or a model."""
+    facts = config.facts | algo.facts()
+    if config.training.validation_freq and algo.validate_every:
+        facts["--validate-every"] = True
+    facts[terms.SCHEDULER] = bool(config.scheduler or has_model_scheduler or isinstance(config.schedule, Plateau))
+    if optimizer := algo.algorithm.worker_optimizer or algo.optimizer:
+        facts[terms.SCHEDULER] |= optimizer.kind is None  # set-up sees whether the function returns a scheduler
+    return facts
 
 
 def describe_world(world: World) -> Facts:

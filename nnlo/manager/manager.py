@@ -14,7 +14,6 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader
 
-from nnlo.combinations import SCHEDULER
 from nnlo.comm.agreement import all_gather_object, run_everywhere
 from nnlo.comm.base import Transport, World
 from nnlo.comm.trace import Trace
@@ -29,7 +28,7 @@ from nnlo.logs import LOG, RunWarnings, announce_if_slow, log_as_master
 from nnlo.manager.checks import check_split, check_types, choose_world, make_topology, resolve_devices, wrap_data
 from nnlo.manager.dry_run import DryRun, format_report
 from nnlo.manager.evaluation.trained_model import TrainedModel
-from nnlo.manager.facts import describe_data, describe_world
+from nnlo.manager.facts import describe_data, describe_options, describe_world
 from nnlo.manager.guard import JobGuard, watch_for_hangs
 from nnlo.manager.rank_zero import Reporting
 from nnlo.manager.session import Session, TrainingResult
@@ -39,7 +38,7 @@ from nnlo.manager.weighting import weighted_loss, weighting_of, with_label_weigh
 from nnlo.model import ModelBuilder, ModelPytorch
 from nnlo.observer import Observer
 from nnlo.optim import Schedule
-from nnlo.optim.schedules import Plateau, ScheduleFunction, SchedulerFunction
+from nnlo.optim.schedules import ScheduleFunction, SchedulerFunction
 from nnlo.reporting.files import OutputFiles, OutputSelection
 from nnlo.reporting.profiling.session import ProfilingSession
 from nnlo.roles.coordinator.controller import TrainingController
@@ -353,13 +352,9 @@ class MPIManager:
         if isinstance(comm, World) and not comm.hosts_coordinator and "--master-trains" in config.default_flags:
             config = replace(config, ranks=replace(config.ranks, master_trains=False))
         self.world = choose_world(comm, config.training.wait, config.training.transport, config.ranks.master_trains)
-        facts = config.facts | algo.facts() | describe_world(self.world) | describe_data(data)
-        if config.training.validation_freq and algo.validate_every:
-            facts["--validate-every"] = True
+        facts = describe_options(config, algo, model_builder.get_scheduler is not None)
+        facts |= describe_world(self.world) | describe_data(data)
         facts["--preload-data"] |= config.data_loading.preload_data > 0
-        facts[SCHEDULER] = bool(config.scheduler or model_builder.get_scheduler or isinstance(config.schedule, Plateau))
-        if optimizer := algo.algorithm.worker_optimizer or algo.optimizer:
-            facts[SCHEDULER] |= optimizer.kind is None  # set-up sees whether the function returns a scheduler
         config = replace(config, facts=facts)  # which checks them
         topology = make_topology(self.world, algo, config.ranks)
         config = replace(config, devices=resolve_devices(self.world, config.devices))
