@@ -13,7 +13,7 @@ from nnlo.cli.command import Command, run
 from nnlo.cli.search import describe_one_process, print_dry_run, print_summary, score_best_trial
 from nnlo.comm import world_comm
 from nnlo.comm.agreement import all_gather_sync, broadcast_result, run_on_all_sync
-from nnlo.logs import LOG
+from nnlo.logs import LOG, SearchWarnings
 from nnlo.optimize.arguments import ExampleArguments, SearchArguments
 from nnlo.optimize.config import SINGLE_TRAINING_OPTIONS, SearchConfig
 from nnlo.optimize.launch import assign_device, launch_search, report_to_supervisor
@@ -61,6 +61,11 @@ def command() -> Command:
 
 def search(argv: Sequence[str] | None = None) -> None:
     """Run the search that a command line describes. All ranks call this."""
+    with SearchWarnings():
+        _search(argv)
+
+
+def _search(argv: Sequence[str] | None) -> None:
     parser = command()
     user_options = run_on_all_sync(lambda: with_test_files(parser.parse(argv)), undo=lambda _: None)
     comm = world_comm()

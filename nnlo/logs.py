@@ -38,15 +38,18 @@ DETAIL: dict[str, Any] = {"screen": logging.DEBUG}
 """For the log file; the screen shows the line only at level debug."""
 OFF_SCREEN: dict[str, Any] = {"screen": logging.NOTSET}
 """For the log file only: the screen shows the same in another form."""
+EACH_TIME: dict[str, Any] = {"is_event": True}
+"""For a warning that a search prints at once and each time, since it reports an event such as a failed trial."""
 #: The seconds after which a step of the set-up is announced.
 PATIENCE_SECONDS = 3.0
-#: What each open `relay_search_warnings` has collected.
-_relays: list[list[str]] = []
+#: Warnings that differ only in these words are of one kind.
+_NUMBER = re.compile(r"[-+]?(\b(nan|inf)\b|\d+([.,]\d+)*(e[-+]?\d+)?)")
 #: The most warnings that a run keeps: some name a step or a file, and may come without end.
 MAX_WARNINGS = 100
 #: The texts that `warn_once` has logged.
 WARNED_ONCE: set[str] = set()
 _collectors: list[RunWarnings] = []
+_searches: list[SearchWarnings] = []
 
 
 class RunWarnings:
@@ -84,10 +87,55 @@ class RunWarnings:
         return {"warnings": self.redacted()} if self.texts else {}
 
 
+class SearchWarnings:
+    """A context in which this process logs each kind of warning once, however many trials give it.
+
+    Args:
+        relays: Whether to hold the warnings back, for the rank that logs those of all blocks. Any that have not been
+            taken when the context ends are logged here.
+    """
+
+    def __init__(self, relays: bool = False) -> None:
+        self._relays = relays
+        self._kinds: set[str] = set()
+        self._held: list[str] = []
+
+    def __enter__(self) -> SearchWarnings:
+        _searches.append(self)
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        _searches.remove(self)
+        for text in self.take():
+            LOG.warning("%s", text)
+
+    def admit(self, text: str) -> bool:
+        """Note a warning, and return whether to log it now."""
+        kind = _NUMBER.sub("", text)
+        if kind in self._kinds:
+            return False
+        self._kinds.add(kind)
+        if self._relays:
+            self._held.append(text)
+        return not self._relays
+
+    def take(self) -> list[str]:
+        """Remove the warnings that are held back, and return them. Other threads may add some meanwhile."""
+        texts = self._held.copy()
+        del self._held[: len(texts)]
+        return texts
+
+
 def _collect_warning(record: logging.LogRecord) -> bool:
     if _collectors and record.levelno == logging.WARNING:
         _collectors[-1].extend([record.getMessage()])
     return not hasattr(record, "is_unlogged")
+
+
+def _skip_repeated(record: logging.LogRecord) -> bool:
+    if not _searches or record.levelno != logging.WARNING or hasattr(record, "is_event"):
+        return True
+    return _searches[-1].admit(record.getMessage())
 
 
 def _prefix_unhandled(record: logging.LogRecord) -> bool:
@@ -98,6 +146,7 @@ def _prefix_unhandled(record: logging.LogRecord) -> bool:
 
 
 LOG.addFilter(_collect_warning)
+LOG.addFilter(_skip_repeated)
 LOG.addFilter(_prefix_unhandled)
 
 
@@ -150,25 +199,6 @@ def warn_once(text: str) -> None:
 def _record_warning(text: str) -> None:
     """Add a warning to those of the run, spelled as the log's filters would, without logging it."""
     LOG.log(logging.WARNING, "%s", text, extra={"is_unlogged": True})
-
-
-def warn_once_in_search(text: str) -> None:
-    """From a trial, log a warning once for all blocks of the search."""
-    if _relays:
-        _relays[-1].append(text)
-        _record_warning(text)
-    else:
-        warn_once(text)
-
-
-@contextmanager
-def relay_search_warnings() -> Iterator[list[str]]:
-    """Yield the texts that the body gives to `warn_once_in_search`, which the dispatcher is to log."""
-    _relays.append([])
-    try:
-        yield _relays[-1]
-    finally:
-        _relays.pop()
 
 
 @contextmanager

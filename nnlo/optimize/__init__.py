@@ -16,8 +16,8 @@ resumed search keeps to those rules:
 
 `optimize/config.py` turns the options into a search, for the command line and `nnlo.search` alike. Its parts are in
 `optimize/training/`: `SearchedNames` finds what each name of the space sets, `TrialOptions` builds the options of a
-point, and `SpaceChecks` refuses what no trial can use. A `Search` makes the decisions, with a searcher and a pruner.
-Rank 0 runs the `TrialDispatcher`, and each block trains its trials with an ordinary manager (`optimize/training/`).
+point, and `SpaceChecks` and `TrialChecks` refuse what no trial can use. A `Search` makes the decisions, with a searcher
+and a pruner. Rank 0 runs the `TrialDispatcher`, and each block trains its trials with an ordinary manager.
 `optimize/training/allocation.py` knows which ranks are workers. In one process, `optimize/serial.py` trains the
 trials one after another. `optimize/pruners/finalists.py` chooses the trials that are finished at the end, and
 `optimize/python/result.py` gives every rank the result. `optimize/training/binding.py` gives searched values to the

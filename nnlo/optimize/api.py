@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from nnlo.errors import OptionsError
+from nnlo.logs import SearchWarnings
 from nnlo.manager import MPIManager
 from nnlo.optimize.arguments import SearchArguments
 from nnlo.optimize.files import SearchFiles
@@ -131,4 +132,5 @@ def optimize(
             raise OptionsError("the pruner does not know the manager's validation_freq: drop one, or use nnlo.search")
         return manager
 
-    return launch_search(comm, blocks, plan, build_trial, plan.checkpoint_folder(checkpoints))
+    with SearchWarnings():
+        return launch_search(comm, blocks, plan, build_trial, plan.checkpoint_folder(checkpoints))

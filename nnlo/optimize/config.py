@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from functools import cached_property, partial
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
 from nnlo.adapter import adapter_of, is_keras
-from nnlo.algos import MODES
+from nnlo.comm.base import World
+from nnlo.comm.virtual.local import LocalWorld
 from nnlo.data.cut import SampleSizes
+from nnlo.data.fold import Fold
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG, configure_logging
 from nnlo.manager import MPIManager
@@ -50,6 +51,7 @@ from nnlo.optimize.training.stored import (
     describe_provenance,
     summarize_data_files,
 )
+from nnlo.optimize.training.trial_checks import TrialChecks, build_algo
 from nnlo.optimize.trial import Parameters, Trial
 from nnlo.options import build_options, flag_of, to_plain_value
 from nnlo.released.option_names import NEWER_OPTIONS
@@ -99,6 +101,17 @@ def list_late_options() -> list[str]:
     return [name for name in _LATE_OPTIONS if not (name in NEWER_OPTIONS and modes_with_option(name))]
 
 
+def _override_outputs(given: Mapping[str, Any]) -> dict[str, Any]:
+    """The `given` arguments of a trial's manager, with those that leave all other output to the search."""
+    overrides: dict[str, Any] = {"output": None, "verbose": False, "report": False, "checkpoint": None, "track": ()}
+    overrides |= {"is_trial": True, **given}
+    if overrides["output"] is None:  # the name is that of the search
+        overrides["trial_name"] = None
+    if overrides["checkpoint"] is None:
+        overrides["checkpoint_interval"] = CheckpointArguments.checkpoint_interval
+    return overrides
+
+
 class SearchConfig:
     """The search that the options describe, on one rank. Creating it also sets up the log.
 
@@ -132,6 +145,7 @@ class SearchConfig:
         waits_for_device: bool = False,
     ) -> None:
         self._option_set = option_set
+        self._world = comm if isinstance(comm, World) else None
         self.rank: int = getattr(comm, "rank", 0)
         self.search = build_options(SearchArguments, user_options)
         check_searcher_options(self.search.hyper_opt, user_options)
@@ -201,7 +215,7 @@ class SearchConfig:
         """One objective. Raises OptionsError if trials cannot be compared by it."""
         of_model = self.source.figure_of_merit
         is_given = self._options.keys() & {"figure_of_merit", "objectives"}
-        measured = self._metric_names()
+        measured = self._metric_names(build_algo(self.resolved))
         costs = self._find_costs(measured)
         measured += costs
         objective = FigureOfMerit.of(text, measured, flag, costs)
@@ -223,20 +237,13 @@ class SearchConfig:
         """The costs that trials compute."""
         return {one.name: self.source.costs[one.name] for one in self.objective.all if one.is_of_model}
 
-    def _metric_names(self) -> list[str]:
-        """The names of the losses and metrics that a trial reports."""
+    def _metric_names(self, algo: Algo) -> list[str]:
+        """The names of the losses and metrics that a trial with this algorithm reports."""
         splits_data = (
             self.search.n_fold > 1 or build_options(DataLoadingArguments, self._options).train_split is not None
         )
         validates = splits_data or self.resolved.val_list is not None or self.resolved.val_set is not None
-        return MeasuredNames(self._build_shared_algo().with_model_metrics(self.source.metrics).metrics, validates)
-
-    def _build_shared_algo(self) -> Algo:
-        """The algorithm without any searched value. Raises OptionsError."""
-        resolved = self.resolved
-        if inspect.isclass(loss := resolved.algo_objects.get("loss")):  # whose arguments may be searched
-            resolved = replace(resolved, algo_objects={**resolved.algo_objects, "loss": partial(loss)})
-        return resolved.algo()
+        return MeasuredNames(algo.with_model_metrics(self.source.metrics).metrics, validates)
 
     def _has_manual_step(self) -> bool:
         """Whether the step takes the optimizers, and not a searched value, as its third argument."""
@@ -256,7 +263,7 @@ class SearchConfig:
             params = self.trial_options.build(first, binds=False)["model_params"]
             with self._trying_model(self.search.limits.trial_seconds):
                 return self._has_own_metrics(params)
-        return False
+        return True
 
     def _has_own_metrics(self, params: Mapping[str, Any]) -> bool:
         model = self.source.get_model(**params)
@@ -401,19 +408,12 @@ class SearchConfig:
 
     def _manager_arguments(self, given: Mapping[str, Any]) -> dict[str, Any]:
         """The arguments of `build_manager` that override a trial's options, with those that its trainer has `given`."""
-        overrides: dict[str, Any] = {"output": None, "verbose": False, "report": False, "checkpoint": None, "track": ()}
+        overrides = _override_outputs(self.device_options | dict(given))
         overrides["is_batch_searched"] = "batch" in (
             *self.space.names,
             *self.trial_options.list_kept_options().values(),
         )
-        overrides["is_trial"] = True
         overrides["keeps_mode"] = self._keeps_mode
-        overrides |= self.device_options
-        overrides |= given
-        if overrides["output"] is None:  # the name is that of the search
-            overrides["trial_name"] = None
-        if overrides["checkpoint"] is None:
-            overrides["checkpoint_interval"] = CheckpointArguments.checkpoint_interval
         if self.search.n_fold > 1:
             sizes = self._options.get("sample_sizes")
             overrides |= choose_fold_data(self.search, self.resolved, given["train_split"], sizes)
@@ -453,7 +453,11 @@ class SearchConfig:
         """Adopt the rules that a resumed search began with, which rank 0 reads. All ranks of `comm` call this."""
         if self.blocks is not None:
             self._resumed_settings = comm.bcast(self._resumed_settings if self.rank == 0 else None)
-        self._keeps_mode = self._resumed_settings is not None and SYNCHRONOUS_RECIPES not in self._resumed_settings
+        self._keeps_mode = self._began_without_recipes
+
+    @property
+    def _began_without_recipes(self) -> bool:
+        return self._resumed_settings is not None and SYNCHRONOUS_RECIPES not in self._resumed_settings
 
     def build_plan(self, space: Space, verbose: bool = True) -> SearchPlan:
         """Describe the search over `space`. Raises OptionsError."""
@@ -462,12 +466,10 @@ class SearchConfig:
             checks.warn_of_ambiguous_names()
             checks.warn_of_model_only_names()
             checks.warn_of_hidden_settings()
-            self._check_mode_fits_blocks(space)
         has_journal = self.rank == 0 and self.folder is not None
         files = None if self.folder is None else self._build_files(self.folder)
-        replaces_search = has_journal and self.output.overwrite and self._resumed_settings is None
-        if files and replaces_search and (start := self._options.get("weights")):
-            files.check_start(Path(start))
+        if files and has_journal and (start := self._options.get("weights")):
+            files.check_start(Path(start), overwrites=self.output.overwrite and self._resumed_settings is None)
         search = self.search
         restores_best = self.resolved.training.restore_best_weights
         if restores_best and search.rank_by == LAST:
@@ -478,7 +480,7 @@ class SearchConfig:
         validation_freq = self.resolved.training.validation_freq or 1
         if validation_freq > 1 and self.objective.needs_validation:
             pruner = ValidatedEpochsPruner(pruner, validation_freq)
-        return SearchPlan(
+        plan = SearchPlan(
             searcher,
             pruner,
             replace(self.objective, rank_by=BEST if restores_best or self._stops_early(space) else LAST),
@@ -489,7 +491,7 @@ class SearchConfig:
             settings={  # the keys are stored in the journal
                 **{name: to_plain_value(getattr(search, name)) for name in names},
                 "training": keep_stored_sizes(self._stored_options(), self._resumed_settings),
-                SYNCHRONOUS_RECIPES: True,
+                **({} if self._began_without_recipes else {SYNCHRONOUS_RECIPES: True}),
                 **({KEEPS_OPTIONS: True} if self._keeps_options else {}),
                 **({COMPILED_OPTIMIZER: True} if self._selects_compiled else {}),
                 **({SEEDED_BATCHES: True} if self._seeds_batches() else {}),
@@ -508,6 +510,9 @@ class SearchConfig:
             trackers=self._trackers,
             name="_".join(filter(None, (self.source.name, self.output.trial_name, "search"))),
         )
+        if self.rank == 0:
+            self._check_trials(plan)
+        return plan
 
     def _allocate(self, blocks: Blocks) -> Allocation:
         workers = self.roles.list_workers(blocks)
@@ -515,15 +520,20 @@ class SearchConfig:
         is_wasteful = not is_chosen and len(workers) < blocks.ranks - 1
         return Allocation(self.source.name, blocks, workers, is_wasteful=is_wasteful)
 
-    def _check_mode_fits_blocks(self, space: Space) -> None:
-        """Raises OptionsError if the mode needs other numbers of workers than the blocks have, in every trial."""
-        of_mode = {"mode", *option_names(MODES[self.resolved.training.mode].options)}
-        is_searched = any(name.partition(".")[0] in of_mode for name in space.names)
-        if self.blocks is None or is_searched or callable(self._options.get("graph")):  # only trials call a function
-            return
-        algorithm = self._build_shared_algo().algorithm
-        epochs = self.resolved.training.epochs
-        self.roles.check(self.blocks, lambda workers: algorithm.check(workers, epochs))
+    def _check_trials(self, plan: SearchPlan) -> None:
+        """Raises OptionsError if a training would refuse the options of every trial."""
+        given: dict[str, Any] = {}
+        if self.checkpoints.checkpoint or plan.pauses_trials:
+            given["checkpoint"] = self.folder or Path()  # without a folder, paused trials get a temporary one
+        if self.search.n_fold > 1:
+            given["val_data"] = None
+            given["train_split"] = None if self.search.fold_by == "files" else Fold(0, self.search.n_fold)
+        overrides = _override_outputs(given)
+        checks = TrialChecks(self.trial_options, overrides, self._metric_names, self._may_measure_more)
+        if self.blocks is None:
+            checks.check_one_process(self._world or LocalWorld(2))
+        else:
+            checks.check_blocks(self.blocks, self.roles)
 
     def _build_files(self, folder: Path) -> SearchFiles:
         return SearchFiles(folder, f"search of {self.source.name}", self.trial_command)

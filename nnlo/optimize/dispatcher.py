@@ -11,7 +11,7 @@ from typing import Any
 
 from nnlo.comm.base import Task, Transport
 from nnlo.errors import PeerLost, TrainingError
-from nnlo.logs import LOG, warn_once
+from nnlo.logs import EACH_TIME, LOG
 from nnlo.optimize.failures import FailingBlocks
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, PackedWeights, TrialAssignment, TrialOutcome
 from nnlo.optimize.search import Search
@@ -136,7 +136,7 @@ class TrialDispatcher:
 
     async def _receive(self, block: int) -> None:
         try:
-            message = json.loads(await self._channels[block].receive_all())
+            message = await _receive_message(self._channels[block])
         except PeerLost as lost:
             self._remove_block(block, lost)
             return
@@ -151,7 +151,9 @@ class TrialDispatcher:
 
     async def _on_epoch(self, block: int, message: Mapping[str, Any]) -> None:
         number = self._assignments[block].number
-        verdict = self.search.epoch(number, message["epoch"], message["until"], message["value"], message["metrics"])
+        verdict = self.search.epoch(
+            number, message["epoch"], message["until"], message["value"], message["metrics"], message["is_ending"]
+        )
         if self.halt_decision is None:
             await self._send(block, {"verdict": astuple(verdict)})
 
@@ -159,8 +161,6 @@ class TrialDispatcher:
         number = self._assignments.pop(block).number
         outcome = _parse_outcome(message["outcome"])
         self._idle_blocks.append(block)
-        for warning in message["warnings"]:
-            warn_once(warning)
         if outcome.is_interrupted:
             self.search.left(number, outcome.reason)
             self.signal_name = self.signal_name or outcome.reason
@@ -191,7 +191,7 @@ class TrialDispatcher:
         del self._channels[block]
         if isinstance(cause, PeerLost):
             cause = cause.renumber(self._transport.rank_in_job)
-        LOG.warning("block %d is lost: %s", block, cause)
+        LOG.warning("block %d is lost: %s", block, cause, extra=EACH_TIME)
         if assignment := self._assignments.pop(block, None):
             self.search.left(assignment.number, None)
         else:
@@ -231,7 +231,15 @@ class TrialDispatcher:
             await self._send(block, {"shutdown": True})
         for channel in self._channels.values():
             with suppress(PeerLost):
-                await channel.receive_all()
+                await _receive_message(channel)
+
+
+async def _receive_message(channel: BlobChannel) -> dict[str, Any]:
+    """Wait for the next message of a block, and log the warnings that come with it."""
+    message: dict[str, Any] = json.loads(await channel.receive_all())
+    for text in message["warnings"]:
+        LOG.warning("%s", text)
+    return message
 
 
 def _parse_outcome(fields: Mapping[str, Any]) -> TrialOutcome:

@@ -21,7 +21,7 @@ class FailureRows:
     def __init__(self) -> None:
         self._places: dict[int, int] = {}  # by trial whose work has not ended: its place in that order
         self._count = 0
-        self._failed: set[int] = set()
+        self._failed: dict[int, int] = {}  # by place: the block
 
     def begin(self, number: int) -> None:
         """Give a trial the next place. One that was interrupted keeps its place, and one that has paused gets a new."""
@@ -29,19 +29,19 @@ class FailureRows:
             self._places[number] = self._count
             self._count += 1
 
-    def end(self, number: int, has_failed: bool) -> int:
-        """Record that a trial has ended or is paused. Returns the length of its row of failures, or 0."""
+    def end(self, number: int, block: int, has_failed: bool) -> list[int]:
+        """Record that a trial has ended or is paused. Returns the block of each failure in its row; [] without one."""
         place = self._places.pop(number)
         if not has_failed:
-            return 0
-        self._failed.add(place)
+            return []
+        self._failed[place] = block
         first = place
         while first - 1 in self._failed:
             first -= 1
         last = place
         while last + 1 in self._failed:
             last += 1
-        return last - first + 1
+        return [self._failed[one] for one in range(first, last + 1)]
 
 
 class FailingBlocks:

@@ -5,23 +5,29 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from shlex import quote
 
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
+from nnlo.optimize.journal import NAME as JOURNAL_FILE
 from nnlo.optimize.plots import View, draw
 from nnlo.optimize.protocol import PackedWeights
 from nnlo.optimize.reporting.weights import FrontWeights, StoredWeights
+from nnlo.optimize.results import NAME as TABLE_FILE
 from nnlo.optimize.results import write_results
 from nnlo.optimize.search import Search
 from nnlo.optimize.trial import Status, Trial
+from nnlo.storage.checkpoint.store import MANIFEST_FILE
 from nnlo.storage.io.atomic import (
     WriteError,
     atomic_write,
+    earlier_path,
     merge_write_errors,
     remove_if_possible,
+    set_aside,
     try_overwrite,
     try_write,
 )
@@ -41,6 +47,11 @@ def trial_folder(folder: Path, number: int) -> Path:
     return folder / f"trial-{number:04d}"
 
 
+def has_checkpoint(folder: Path, trial: Trial) -> bool:
+    """Whether a trial, or one of its folds, has written a checkpoint."""
+    return any(trial_folder(folder, trial.number).rglob(MANIFEST_FILE))
+
+
 def function_folder(folder: Path, number: int) -> Path:
     """The folder in which the function of a trial keeps its own files."""
     return folder / FUNCTION_FILES / f"{number:04d}"
@@ -49,7 +60,8 @@ def function_folder(folder: Path, number: int) -> Path:
 class SearchFiles:
     """Writes the results table, the plots, the weights of the front, and the best trial's command.
 
-    If a file cannot be written, a warning is logged and the search continues.
+    If a file cannot be written, a warning is logged and the search continues. The results of a search that this one
+    replaces stay as `<name>.earlier`, until this one has saved a result.
 
     Args:
         folder: The output folder of the search.
@@ -75,21 +87,60 @@ class SearchFiles:
         self.paths: list[Path] = []
         self._table_is_stale = False
         self._table_written_at = 0.0
+        self._may_hold_earlier = True
 
-    def clear(self) -> None:
-        """Delete the checkpoints, weights and command of an earlier search, which could be mistaken for this one's."""
-        for folder in [*self.folder.glob(CHECKPOINT_PATTERN), self.folder / FUNCTION_FILES]:
+    def set_aside(self) -> None:
+        """Rename the results of an earlier search, which could be mistaken for this one's. Delete its checkpoints."""
+        self._delete_earlier()
+        set_aside([*self._list_results(), *self._front_weights.list_files()])
+        function_files = self.folder / FUNCTION_FILES
+        with suppress(OSError):
+            function_files.rename(earlier_path(function_files))
+        self.delete_trial_folders()
+
+    def delete_trial_folders(self) -> None:
+        """Delete the folders of an earlier search's trials, from which this one's would go on."""
+        for folder in self._list_trial_folders():
             shutil.rmtree(folder, ignore_errors=True)
-        self.best_weights.remove()
-        self._front_weights.keep_only([])
-        remove_if_possible(self.folder / COMMAND_FILE)
-        remove_if_possible(self.folder / TEST_FILE)
 
-    def check_start(self, weights: Path) -> None:
-        """Raises OptionsError if each trial is to start from a file that `clear` deletes, and later trials replace."""
-        path = weights.resolve()
-        is_best = path in (own.resolve() for own in self.best_weights.paths)
-        if is_best or path.parent == self._front_weights.folder.resolve():
+    def _list_trial_folders(self) -> list[Path]:
+        return [*self.folder.glob(CHECKPOINT_PATTERN), self.folder / FUNCTION_FILES]
+
+    def _list_results(self) -> list[Path]:
+        """The journal is first: if a job dies between two renames, the next must not set the rest aside anew."""
+        names = (JOURNAL_FILE, TABLE_FILE, COMMAND_FILE, TEST_FILE)
+        return [*(self.folder / name for name in names), *self.best_weights.paths]
+
+    def _list_earlier(self) -> list[Path]:
+        """What `set_aside` has renamed, in this job or another."""
+        paths = map(earlier_path, [*self._list_results(), self.folder / FUNCTION_FILES])
+        return [*filter(os.path.exists, paths), *self._front_weights.list_earlier()]
+
+    def _delete_earlier(self) -> None:
+        for path in self._list_earlier():
+            if path.is_dir():
+                shutil.rmtree(path, ignore_errors=True)
+            else:
+                remove_if_possible(path)
+
+    def _release_earlier(self, search: Search) -> None:
+        """Delete what was set aside, as soon as this search has a result whose line and weights are on the disk."""
+        if not self._may_hold_earlier or search.unwritten:
+            return
+        leaders = search.leaders
+        if leaders and not self._weights_errors.get(leaders[0].number):
+            self._delete_earlier()
+            self._may_hold_earlier = False
+
+    def check_start(self, weights: Path, overwrites: bool) -> None:
+        """Raises OptionsError if each trial is to start from a file that the search deletes or replaces.
+
+        `overwrites`: whether the search replaces another. What was set aside is deleted in any case.
+        """
+        lost = self._list_earlier()
+        if overwrites:
+            lost += [*self.best_weights.paths, *self._front_weights.list_files(), *self._list_trial_folders()]
+        if any(weights.resolve().is_relative_to(path.resolve()) for path in lost):
             raise OptionsError(
                 f"--weights {weights}: --overwrite would delete this file, which every trial needs: copy it to "
                 "another folder, or give another --trial-name"
@@ -110,6 +161,7 @@ class SearchFiles:
             shutil.rmtree(trial_folder(self.folder, trial.number), ignore_errors=True)
         if search.figure.others:
             self._front_weights.keep_only(search.leaders)
+        self._release_earlier(search)
         self._table_is_stale = True
         self.refresh_table(search)
 
@@ -136,6 +188,9 @@ class SearchFiles:
                 LOG.warning("%s: deleted, as no weights of the best trial were kept", best.files.pt)
             best.remove()
         self.paths = [path for path in (*self.paths, *best.paths) if path.is_file()]
+        self._release_earlier(search)
+        if self._may_hold_earlier and (earlier := self._list_earlier()):
+            LOG.warning("the files of an earlier search are kept as %s", ", ".join(map(str, earlier)))
 
     def _finish_front(self, search: Search) -> None:
         """Set right what a killed job has left: weights of dominated trials, or best weights of an unrecorded one."""

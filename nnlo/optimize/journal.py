@@ -84,7 +84,7 @@ class TrialJournal:
     def create(cls, folder: Path, settings: Mapping[str, Any], clear: Callable[[], None] | None = None) -> TrialJournal:
         """Start the journal of a new search with these settings; it replaces any other journal in `folder`.
 
-        `clear` deletes the other files of the search that is replaced, once that is known not to be running.
+        `clear` takes away the files of the search that is replaced, once that is known not to be running.
         Raises OptionsError if another search is writing to the file, and DataError if it cannot be written.
         """
         return cls(folder / NAME, 0, encode_line({HEADER: settings}), clear)
@@ -176,6 +176,12 @@ class JournalContents:
             last.pop(trial.number, None)
             last[trial.number] = trial
         return list(last.values())
+
+    @property
+    def has_result(self) -> bool:
+        """Whether a trial has ended or was paused with a finite value. It may have been taken up again since."""
+        at_rest = (trial for trial in self.lines if trial.status not in (Status.RUNNING, Status.FAILED))
+        return any(trial.values and all(map(math.isfinite, trial.values)) for trial in at_rest)
 
     @property
     def seconds(self) -> float:

@@ -25,7 +25,7 @@ from nnlo.errors import (
 from nnlo.io_errors import find_io_error
 from nnlo.logs import LOG
 from nnlo.optimize.dispatcher import SearchObserver, TrialDispatcher
-from nnlo.optimize.files import SearchFiles, trial_folder
+from nnlo.optimize.files import SearchFiles, has_checkpoint, trial_folder
 from nnlo.optimize.journal import FORMAT, JournalContents, TrialJournal, read_trial_journal
 from nnlo.optimize.objective import BEST, LAST, FigureOfMerit
 from nnlo.optimize.protocol import EpochDecision
@@ -219,8 +219,8 @@ class SearchPlan:
             DataError: If the journal there is damaged.
         """
         stored = read_trial_journal(self.folder) if self.folder else None
-        journal = self._open_journal(stored)
-        resumed = stored if self.restore else None
+        resumed = stored if stored is not None and self._resumes(stored) else None
+        journal = TrialJournal.resume(resumed) if resumed else self._create_journal(stored)
         if self.allocation is not None:
             self.allocation.announce(self.trials, self.verbose)
             if self.files is not None and not (resumed and resumed.busy_intervals):  # earlier jobs had other ranks
@@ -267,21 +267,32 @@ class SearchPlan:
             return replace(trial, reason=OVERDUE)
         return trial
 
-    def _open_journal(self, stored: JournalContents | None) -> TrialJournal | None:
-        """The journal to write to: that of the resumed search, or a new one; None if there is no folder."""
+    def _resumes(self, stored: JournalContents) -> bool:
+        """Whether to go on with the stored search. Raises OptionsError if it has other settings, and work to lose."""
+        if not self.restore:
+            return False
+        differences = self._list_differences(stored)
+        if differences and _holds_work(stored):
+            raise OptionsError(f"--opt-restore: {stored.path} is of another search: {'; '.join(differences)}")
+        # The user may have mended the code, which the settings do not show.
+        statuses = [trial.status for trial in stored.trials]
+        have_all_failed = len(statuses) >= self.trials and set(statuses) == {Status.FAILED}
+        return not (differences or have_all_failed)
+
+    def _create_journal(self, stored: JournalContents | None) -> TrialJournal | None:
+        """The journal of a new search, which replaces the `stored` one; None if there is no folder."""
         if self.folder is None:
             return None
-        if stored is not None and self.restore:
-            self._check_same_settings(stored)
-            return TrialJournal.resume(stored)
-        if stored is not None and not self.overwrite:
+        if stored is not None and not self.overwrite and _holds_work(stored):
             raise OptionsError(f"{stored.path}: there is a search: give --opt-restore to go on, or --overwrite")
-        clear = self.files.clear if stored is not None and self.files is not None else None
+        clear = None
+        if stored is not None and self.files is not None:
+            clear = self.files.set_aside if stored.has_result else self.files.delete_trial_folders
         ranking = {"rank_by": BEST} if self.objective.rank_by == BEST else {}
         return TrialJournal.create(self.folder, self._settings | ranking, clear)
 
-    def _check_same_settings(self, stored: JournalContents) -> None:
-        """Raises OptionsError, which lists the differences, if the journal is that of a search with other settings."""
+    def _list_differences(self, stored: JournalContents) -> list[str]:
+        """How the settings of this search differ from those in the journal, in words."""
         previous = dict(stored.settings)
         differences = self.searcher.space.differences(previous.pop("space", []))
         current = {name: value for name, value in self._settings.items() if name != "space"}
@@ -295,9 +306,13 @@ class SearchPlan:
             current[name] = previous.get(name)
         differences += _compare_provenance(current.pop("provenance", {}), previous.pop("provenance", {}))
         _drop_free_options(current, previous)
-        differences += _describe_changes(current, previous)
-        if differences:
-            raise OptionsError(f"--opt-restore: {stored.path} is of another search: {'; '.join(differences)}")
+        return differences + _describe_changes(current, previous)
+
+
+def _holds_work(stored: JournalContents) -> bool:
+    """Whether a search has a result, or an interrupted trial that has finished an epoch. Any other may be replaced."""
+    running = [trial for trial in stored.trials if trial.status is Status.RUNNING]
+    return stored.has_result or any(trial.epochs or has_checkpoint(stored.path.parent, trial) for trial in running)
 
 
 def _drop_free_options(current: dict[str, Any], previous: dict[str, Any]) -> None:

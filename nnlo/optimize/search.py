@@ -72,7 +72,6 @@ class Search:
         closing: Why no more trials begin; None while they do.
         halts: Whether the running trials are to end too.
         gave_up: The error message, if too many trials failed.
-        failures: How many trials have failed in a row with the one that ended last; 0 if that has not failed.
     """
 
     def __init__(
@@ -99,8 +98,8 @@ class Search:
         self.closing: str | None = None
         self.halts = False
         self.gave_up: str | None = None
-        self.failures = 0
         self._rows = FailureRows()
+        self._used_blocks: set[int] = set()
         self._assigned: dict[int, tuple[int, float]] = {}  # by trial: the block that trains it, and since when
         self._paused: dict[int, int] = {}  # by trial: the epoch after which it is paused
         self._ended_set: set[int] = set()
@@ -150,6 +149,7 @@ class Search:
         if assignment is None:
             return None
         self._assigned[assignment.number] = block, self.clock()
+        self._used_blocks.add(block)
         self._rows.begin(assignment.number)
         return replace(assignment, rank_by=self.figure.rank_by, seconds=self._seconds_left(assignment.number))
 
@@ -226,7 +226,9 @@ class Search:
 
     # Reports from blocks.
 
-    def epoch(self, number: int, epoch: int, until: int, value: float, metrics: Metrics | None = None) -> EpochVerdict:
+    def epoch(
+        self, number: int, epoch: int, until: int, value: float, metrics: Metrics | None = None, is_ending: bool = False
+    ) -> EpochVerdict:
         """Record a trial's metric value after an epoch, and decide how the trial continues.
 
         Args:
@@ -235,14 +237,17 @@ class Search:
             until: The epoch after which the trial was to pause or end.
             value: The metric value.
             metrics: All numbers that the epoch has measured, including the values of further objectives.
+            is_ending: Whether a rule or a callback has stopped the training. It then ends as it would without a pruner.
         """
         metrics = dict(metrics or {})
-        return self._record_epoch(number, epoch, until, self._complete_values(value, metrics), metrics)
+        return self._record_epoch(number, epoch, until, self._complete_values(value, metrics), metrics, is_ending)
 
     def _complete_values(self, first: float, metrics: Metrics) -> Values:
         return (first, *(other.value_of(metrics) for other in self.figure.others))
 
-    def _record_epoch(self, number: int, epoch: int, until: int, values: Values, metrics: Metrics) -> EpochVerdict:
+    def _record_epoch(
+        self, number: int, epoch: int, until: int, values: Values, metrics: Metrics, is_ending: bool = False
+    ) -> EpochVerdict:
         trial = self.trials[number]
         earlier = trial.values_by_epoch[: epoch - 1]
         ranked = trial.values if trial.values and epoch > trial.epochs else self.figure.ranked_values(earlier)
@@ -260,7 +265,7 @@ class Search:
             return EpochVerdict(EpochDecision.CONTINUE, until)
         if self._reaches_target(values):
             return EpochVerdict(EpochDecision.STOP, reason=self.closing)
-        if number in self._finalists:
+        if is_ending or number in self._finalists:
             return EpochVerdict(EpochDecision.CONTINUE, self.pruner.epochs)
         if reason := self.pruner.stops(number, self.curves):
             return EpochVerdict(EpochDecision.STOP, reason=reason)
@@ -304,7 +309,7 @@ class Search:
             self._paused[number] = trial.epochs
         else:
             self._mark_ended(number)
-        self._count_failures(trial)
+        self._count_failures(trial, block)
         return self.trials[number]
 
     def _warn_of_shared_files(self, number: int, files: Mapping[str, str]) -> None:
@@ -350,12 +355,22 @@ class Search:
         trial = replace(trial.with_values(values), spread=outcome.spread, folds=outcome.folds, metrics=metrics)
         return replace(trial, status=status, reason=reason)
 
-    def _count_failures(self, trial: Trial) -> None:
-        self.failures = self._rows.end(trial.number, trial.status is Status.FAILED)
-        if self.failures > self.limits.failures:
-            trials = pluralize(self.failures, "trial")
-            self.gave_up = self.gave_up or f"{trials} in a row failed, the last one: {trial.reason}"
-            self._halt(self.gave_up)
+    def _count_failures(self, trial: Trial, block: int) -> None:
+        row = self._rows.end(trial.number, block, trial.status is Status.FAILED)
+        if len(row) > self.limits.failures and self.gave_up is None:
+            problem = f"{pluralize(len(row), 'trial')} in a row failed, the last one: {trial.reason}"
+            self.gave_up = f"{problem}; {self._advise_after_failures(set(row))}"
+            self._halt(problem)
+
+    def _advise_after_failures(self, blocks: set[int]) -> str:
+        """How to go on after too many failures on these blocks."""
+        advice = f"to go on past such trials, allow more than --max-failures {self.limits.failures}"
+        if self._journal is not None:
+            advice += ", and give --opt-restore to keep the trials so far"
+        if blocks == self._used_blocks:
+            return advice
+        names = f"block{'s' * (len(blocks) > 1)} {', '.join(map(str, sorted(blocks)))}"
+        return f"they ran only on {names}, so a host or a GPU there may be broken; {advice}"
 
     def _mark_ended(self, number: int) -> None:
         if number not in self._ended_set:
@@ -480,7 +495,7 @@ class Search:
             self._halt_if_target_reached(trial.number, trial.values)
             self._rows.begin(trial.number)
             if trial.status is not Status.RUNNING:  # earlier failures do not count: their cause may have been fixed
-                self._rows.end(trial.number, has_failed=False)
+                self._rows.end(trial.number, trial.block, has_failed=False)
         running = [trial for trial in trials if trial.status is Status.RUNNING]
         has_cause = any(trial.reason == OVERDUE for trial in running)
         interrupted = [self._store(self._after_restart(trial, has_cause)) for trial in running]

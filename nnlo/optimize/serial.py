@@ -97,10 +97,12 @@ class SerialDispatcher(DispatcherLink):
             has_ended.set()
             timer.join()
 
-    async def report_epoch(self, epoch: int, value: float, metrics: Metrics | None = None) -> EpochVerdict:
+    async def report_epoch(
+        self, epoch: int, value: float, metrics: Metrics | None = None, is_ending: bool = False
+    ) -> EpochVerdict:
         if self.verdict.decision is EpochDecision.CONTINUE:
             with self._lock:
-                self.verdict = self.search.epoch(self._number, epoch, self.verdict.until, value, metrics)
+                self.verdict = self.search.epoch(self._number, epoch, self.verdict.until, value, metrics, is_ending)
                 self.observer.on_progress()
         return self.verdict
 

@@ -32,6 +32,8 @@ class StoppingRule(ScoreKeeper):
 
     flag: ClassVar[str]
     metric: str
+    #: Why the rule would have stopped the training, if that was ending for another reason already.
+    missed_stop: str | None = None
 
     @property
     def name(self) -> str:
@@ -51,6 +53,7 @@ class StoppingRule(ScoreKeeper):
         return []
 
     def on_train_begin(self, logs: Logs) -> None:
+        self.missed_stop = None
         self.reset()
 
     def check(self, measured: Collection[str]) -> None:
@@ -67,8 +70,13 @@ class StoppingRule(ScoreKeeper):
     def _observe(self, value: float, epoch: float) -> None:
         """Add the value measured after `epoch` epochs, which may be a fraction."""
         reason = self.observe_value(value)
-        if reason is not None and not self.manager.stop_training:
-            self.manager.stop(f"{self.flag} {self}: {reason}, after epoch {epoch:.4g}")
+        if reason is None:
+            return
+        reason = f"{self.flag} {self}: {reason}, after epoch {epoch:.4g}"
+        if self.manager.stop_training:
+            self.missed_stop = reason
+        else:
+            self.manager.stop(reason)
 
 
 @dataclass(eq=False)

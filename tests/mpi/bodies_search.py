@@ -12,6 +12,7 @@ import torch
 import nnlo
 from nnlo.comm.virtual.local import LocalWorld
 from nnlo.errors import OptionsError, TrainingError
+from nnlo.logs import LOG
 from nnlo.optimize.training import callbacks
 from nnlo.runtime import watchdog
 from tests.mpi.bodies import bodies_test
@@ -90,6 +91,20 @@ def body_every_rank_gets_the_result_of_a_search_that_gives_up(comm):
         nnlo.search(build, {"width": [4, -1, 8]}, TRAIN, VAL, epochs=1, max_failures=0, comm=comm, **GRID)
     assert column(caught.value.result, "status") == ["done", "failed"]
     check_best_model(caught.value.result)
+
+
+def body_the_first_rank_gives_each_kind_of_warning_of_all_ranks_once(comm):
+    def objective(trial):
+        LOG.warning("trial %d doubts on rank %d", trial.number, comm.rank)
+        if trial.comm.rank == trial.comm.size - 1:
+            LOG.warning("only the last rank of a block doubts")
+        return 0
+
+    for size in (1, comm.size - 1):
+        with mock.patch.object(LOG, "callHandlers") as handle:
+            nnlo.search(objective, {"x": [1, 2, 3]}, block_size=size, comm=comm, **GRID)
+        texts = [call.args[0].getMessage() for call in handle.call_args_list]
+        assert sum("doubts" in text for text in texts) == (2 if comm.rank == 0 else 0), texts
 
 
 def search_three_trials(comm, build_model):

@@ -3,6 +3,7 @@
 import copy
 import io
 import pickle
+from unittest import mock
 
 import pytest
 import torch
@@ -10,7 +11,7 @@ from torch import nn
 
 import nnlo
 from nnlo.errors import OptionsError
-from nnlo.logs import WARNED_ONCE, warn_once
+from nnlo.logs import LOG, WARNED_ONCE, warn_once
 from tests.mpi.bodies import bodies_test
 from tests.support import loops, sharded
 from tests.support.loops import Alone, running, train, warnings_of_nnlo
@@ -160,8 +161,9 @@ def body_a_search_warns_once_on_its_first_rank(comm, option, text):
     options = {"hyper_opt": "grid", "block_size": 2, "epochs": 1, "verbose": False, **EXACT, "sync_batchnorm": option}
     warn_once.cache_clear()
     WARNED_ONCE.clear()
-    with warnings_of_nnlo() as texts:
+    with mock.patch.object(LOG, "callHandlers") as handle:
         result = nnlo.search(build, space, batches(), batches(), comm=comm, **options)
+    texts = [call.args[0].getMessage() for call in handle.call_args_list]
     assert [trial["status"] for trial in result.trials] == ["done"] * 4
     assert sum(text in warning for warning in texts) == (comm.rank == 0)
 

@@ -29,7 +29,7 @@ from typing import Any, NamedTuple, TypeAlias, TypedDict
 
 import numpy as np
 
-from nnlo.logs import warn_once_in_search
+from nnlo.logs import warn_once
 
 #: The most names or values that a message lists.
 _LISTED = 12
@@ -172,11 +172,11 @@ def check_names(sets: Sequence[tuple[str, DataNames]], known: DataNames, source:
     """
     found = (find_difference(names, known, subject, source) for subject, names in sets)
     if difference := _choose_gravest(filter(None, found)):
-        warn_once_in_search(difference.message)
+        warn_once(difference.message)
     for subject, names in sets:
         for own in names.values():
             if "given_columns" in own:
-                warn_once_in_search(describe_reordering(subject, own["given_columns"], own["columns"], source))
+                warn_once(describe_reordering(subject, own["given_columns"], own["columns"], source))
 
 
 def describe_reordering(subject: str, given: Sequence[str], wanted: Sequence[str], source: str) -> str:

@@ -10,11 +10,10 @@ from torch import nn
 from nnlo.algos.allreduce import Allreduce
 from nnlo.combinations import UNSYNCED_NORMS, refuse
 from nnlo.errors import OptionsError
-from nnlo.logs import LOG, warn_once_in_search
+from nnlo.logs import LOG
 from nnlo.manager.setup.step_kinds import list_fixes_for_pausing
 from nnlo.model.sync_norm import list_norms
 from nnlo.roles.plan import ExchangePlan
-from nnlo.runtime.trial_scope import TrialScope
 from nnlo.training.job import Job
 
 
@@ -29,7 +28,7 @@ def plan_norms(job: Job, plan: ExchangePlan, module: nn.Module, warns: bool) -> 
     option = job.config.ranks.sync_batchnorm
     layers = list_norms(module, includes_plain=True)
     if warns and option and not layers:
-        _warn(job, "--sync-batchnorm has no effect on a model that trains no BatchNorm layer")
+        LOG.warning("--sync-batchnorm has no effect on a model that trains no BatchNorm layer")
     if job.config.ranks.micro_batch and option is None:
         _check_micro_batches(job, module, warns)
         return plan
@@ -38,8 +37,7 @@ def plan_norms(job: Job, plan: ExchangePlan, module: nn.Module, warns: bool) -> 
     chosen = list_norms(module, includes_plain=bool(option))
     is_left_out = any(not _is_frozen(job, layer) for layer in layers if layer not in chosen)
     if warns and job.splits_batches and is_left_out:
-        _warn(
-            job,
+        LOG.warning(
             "BatchNorm normalises each worker's part of a batch by itself: for the weights of one process, give "
             "--sync-batchnorm (sync_batchnorm=True); to keep it so, --no-sync-batchnorm",
         )
@@ -49,7 +47,7 @@ def plan_norms(job: Job, plan: ExchangePlan, module: nn.Module, warns: bool) -> 
         if option:
             refuse(UNSYNCED_NORMS, fixes=fixes)
         if warns:
-            _warn(job, f"SyncBatchNorm normalises each rank's batch by itself here: to synchronise it, {fixes}")
+            LOG.warning("SyncBatchNorm normalises each rank's batch by itself here: to synchronise it, %s", fixes)
         return plan
     if job.loop:  # `Run.prepare` has already set the layers up
         return plan
@@ -65,8 +63,7 @@ def _check_micro_batches(job: Job, module: nn.Module, warns: bool) -> None:
         )
     layers = list_norms(module, includes_plain=True)
     if warns and not job.config.ranks.fixed_micro_batches and not all(_is_frozen(job, layer) for layer in layers):
-        _warn(
-            job,
+        LOG.warning(
             "BatchNorm normalises each micro-batch by itself: for the same weights on any number of ranks, give "
             "--fixed-micro-batches (fixed_micro_batches=True); to keep it so, --no-sync-batchnorm",
         )
@@ -85,10 +82,3 @@ def _list_fixes(job: Job, plan: ExchangePlan, module: nn.Module) -> list[str]:
         "drop --compile": job.config.devices.compile,
     }
     return [fix for fix, applies in obstacles.items() if applies] + list_fixes_for_pausing(job, plan, module)
-
-
-def _warn(job: Job, text: str) -> None:
-    if job.config.is_trial or TrialScope.current:
-        warn_once_in_search(text)
-    else:
-        LOG.warning("%s", text)

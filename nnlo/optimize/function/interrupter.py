@@ -14,7 +14,7 @@ from types import FrameType
 from typing import Any
 
 from nnlo.errors import Cause
-from nnlo.logs import LOG
+from nnlo.logs import EACH_TIME, LOG
 from nnlo.runtime.clock import running_time
 from nnlo.runtime.forks import EndForks, ParentOnly
 from nnlo.runtime.status import report_status
@@ -96,7 +96,7 @@ class Interrupter:
     def _give_up(self) -> None:
         problem = "a trial has exceeded trial_timeout, and cannot be interrupted"
         if not self._may_end_job:
-            LOG.warning("%s: the search waits for it", problem)
+            LOG.warning("%s: the search waits for it", problem, extra=EACH_TIME)
             return
         LOG.error("%s: the job ends, and opt_restore=True goes on without that trial", problem)
         report_status(state="failed", exit_code=1, cause=Cause.STALL, error=problem)

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from nnlo.logs import LOG
+from nnlo.logs import EACH_TIME, LOG
 from nnlo.optimize.dispatcher import SearchObserver
 from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.objective import LAST
@@ -58,9 +58,9 @@ class SearchReporter(SearchObserver):
 
     def on_trial_end(self, trial: Trial) -> None:
         if trial.status is Status.FAILED:
-            LOG.warning("trial %d failed: %s", trial.number, trial.reason)
+            LOG.warning("trial %d failed: %s", trial.number, trial.reason, extra=EACH_TIME)
         if trial.reason == TIMED_OUT:
-            LOG.warning("trial %d: %s", trial.number, trial.reason)
+            LOG.warning("trial %d: %s", trial.number, trial.reason, extra=EACH_TIME)
         if self.files is not None:
             self.files.on_trial_ended(self.search, trial)
         if self._progress is not None and trial.status is Status.RESTING:

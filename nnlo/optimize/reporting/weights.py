@@ -13,7 +13,7 @@ from typing import Any
 from nnlo.io_errors import read_file, retry_io
 from nnlo.optimize.protocol import PackedWeights, write_packed_weights
 from nnlo.optimize.trial import Trial
-from nnlo.storage.io.atomic import TEMPORARY_PREFIX, atomic_write, remove_if_possible
+from nnlo.storage.io.atomic import TEMPORARY_PREFIX, atomic_write, earlier_path, remove_if_possible
 from nnlo.storage.io.weights import WeightFiles
 from nnlo.tensors.pt_files import read_pt
 from nnlo.text.redaction import equal_but_for_secrets
@@ -74,11 +74,24 @@ class FrontWeights:
     def of(self, trial: Trial) -> StoredWeights:
         return StoredWeights(self.folder / f"trial-{trial.number:04d}")
 
+    def _list_stems(self) -> list[str]:
+        """The names of the trials that have files here, also those that are set aside."""
+        stems = {path.name.partition(".")[0] for path in self.folder.glob("trial-[0-9]*")}
+        return sorted(stem for stem in stems if stem.removeprefix("trial-").isdigit())
+
+    def list_files(self) -> list[Path]:
+        """The paths that the weights of these trials may have."""
+        return [path for stem in self._list_stems() for path in StoredWeights(self.folder / stem).paths]
+
+    def list_earlier(self) -> list[Path]:
+        """The files that are set aside from an earlier search."""
+        return [path for path in map(earlier_path, self.list_files()) if path.exists()]
+
     def keep_only(self, trials: Iterable[Trial]) -> None:
         """Remove the weights of all other trials, and the files that a killed job was writing."""
         kept = {self.of(trial).origin.stem for trial in trials}
-        for stem in {path.stem for path in self.folder.glob("trial-[0-9]*")} - kept:
-            if stem.removeprefix("trial-").isdigit():
+        for stem in self._list_stems():
+            if stem not in kept:
                 StoredWeights(self.folder / stem).remove()
         for path in self.folder.glob(f"{TEMPORARY_PREFIX}*"):
             remove_if_possible(path)

@@ -100,6 +100,10 @@ class BlockRoles:
         """The ranks that compute gradients."""
         return [rank for block in blocks for ranks in self._divide(block) for rank in self._find_workers(ranks)]
 
+    def count_workers(self, size: int) -> set[int]:
+        """The numbers of workers in the trainings of a block of that size. Raises OptionsError if it has no roles."""
+        return {len(self._find_workers(ranks)) // self.options.n_processes for ranks in self._divide(range(size))}
+
     def _divide(self, block: Sequence[int]) -> list[tuple[int, ...]]:
         """The ranks of each training that a block runs at the same time."""
         return [group.ranks for group in fold_groups(block, self.folds, self.topology)]
@@ -113,7 +117,7 @@ class BlockRoles:
     def check(self, blocks: Blocks, check_workers: WorkersCheck | None = None) -> None:
         """Raises OptionsError, which names a size that works, if a training cannot run on one of the `blocks`.
 
-        If no size works, the options have another fault, which the first trial will name.
+        If no size works, the options have another fault, which the caller names.
         """
         for size in sorted(set(map(len, blocks))):
             problem = self._find_problem(size, check_workers)
@@ -124,7 +128,7 @@ class BlockRoles:
         """Why a block of that size cannot train a trial; None if it can."""
         block = f"a block of {pluralize(size, 'rank')}"
         try:
-            counts = {len(self._find_workers(ranks)) // self.options.n_processes for ranks in self._divide(range(size))}
+            counts = self.count_workers(size)
         except OptionsError:
             given = {name: getattr(self.options, name) for name in ("n_masters", "n_servers", "n_processes")}
             flags = " ".join(f"{flag_of(name)} {count}" for name, count in given.items() if count > 1)

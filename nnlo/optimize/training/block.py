@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import json
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import asdict, replace
+from itertools import chain
 from typing import Any
 
 from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Transport
 from nnlo.errors import PeerLost
-from nnlo.logs import relay_search_warnings
+from nnlo.logs import SearchWarnings
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, PackedWeights, TrialAssignment, TrialOutcome
 from nnlo.optimize.trial import Metrics
 from nnlo.runtime.scoped import collect_afterwards
@@ -34,8 +35,10 @@ class DispatcherLink(ABC):
         self.verdict = EpochVerdict(EpochDecision.CONTINUE, until)
 
     @abstractmethod
-    async def report_epoch(self, epoch: int, value: float, metrics: Metrics | None = None) -> EpochVerdict:
-        """Report the metric value and all `metrics` of an epoch, counted from 1, and return the verdict."""
+    async def report_epoch(
+        self, epoch: int, value: float, metrics: Metrics | None = None, is_ending: bool = False
+    ) -> EpochVerdict:
+        """Report an epoch, and return the verdict. The arguments are those of `Search.epoch`."""
 
     @abstractmethod
     async def report_fold_epoch(self) -> None:
@@ -47,15 +50,22 @@ class DispatcherLink(ABC):
 
 
 class BlockLink(DispatcherLink):
-    """The connection of a block's master to a dispatcher on another rank. Each message is a JSON object."""
+    """The connection of a block's master to a dispatcher on another rank.
 
-    def __init__(self, transport: Transport) -> None:
+    Each message is a JSON object, and carries the `warnings` of the block since the last one.
+    """
+
+    def __init__(self, transport: Transport, warnings: SearchWarnings) -> None:
+        self._warnings = warnings
         self._transport = transport
         self._channel = BlobChannel(transport, transport.peers[DISPATCHER])
 
-    async def report_epoch(self, epoch: int, value: float, metrics: Metrics | None = None) -> EpochVerdict:
+    async def report_epoch(
+        self, epoch: int, value: float, metrics: Metrics | None = None, is_ending: bool = False
+    ) -> EpochVerdict:
         if self.verdict.decision is EpochDecision.CONTINUE:
-            await self._send({"epoch": epoch, "until": self.verdict.until, "value": value, "metrics": metrics})
+            report = {"epoch": epoch, "until": self.verdict.until, "value": value, "metrics": metrics}
+            await self._send({**report, "is_ending": is_ending})
             await self._receive_verdict()
         return self.verdict
 
@@ -71,15 +81,15 @@ class BlockLink(DispatcherLink):
     async def receive_assignment(self) -> Mapping[str, Any] | None:
         """Wait for the next assignment and return its fields; None when the search is over."""
         message = await self._receive("assignment", "shutdown")
-        if "shutdown" in message:
-            await self._send({"bye": True})
         return message.get("assignment")
 
-    async def report_outcome(
-        self, outcome: TrialOutcome, weights: WeightsSerializer | None, warnings: Sequence[str] = ()
-    ) -> None:
+    async def confirm_shutdown(self) -> None:
+        """Send the last message of this block."""
+        await self._send({"bye": True})
+
+    async def report_outcome(self, outcome: TrialOutcome, weights: WeightsSerializer | None) -> None:
         """Report how the trial ended. The weights are serialised and sent only if the dispatcher asks for them."""
-        await self._send({"outcome": asdict(outcome), "has_weights": weights is not None, "warnings": warnings})
+        await self._send({"outcome": asdict(outcome), "has_weights": weights is not None})
         if weights is not None and (await self._receive("send_weights"))["send_weights"]:
             await self._channel.send_tree(weights())
 
@@ -88,7 +98,7 @@ class BlockLink(DispatcherLink):
         await self._send({"lost": reason})
 
     async def _send(self, message: Mapping[str, Any]) -> None:
-        await self._channel.send(json.dumps(message).encode())
+        await self._channel.send(json.dumps({**message, "warnings": self._warnings.take()}).encode())
 
     async def _receive_verdict(self) -> None:
         decision, until, reason = (await self._receive("verdict"))["verdict"]
@@ -150,12 +160,14 @@ class BlockRunner:
     def __init__(self, transport: Transport, trainer: TrialTrainer) -> None:
         self._transport = transport
         self._trainer = trainer
+        self._warnings = SearchWarnings(relays=True)
 
     async def run(self, group: Transport) -> None:
         """Train trials until the search is over; `group` holds the ranks of the block."""
-        link = BlockLink(self._transport) if group.rank == 0 else None
+        link = BlockLink(self._transport, self._warnings) if group.rank == 0 else None
         try:
-            await self._serve(group, link)
+            with self._warnings:
+                await self._serve(group, link)
         except PeerLost as lost:  # the block cannot train any more; its remaining ranks wait for the end of the search
             if lost.peer == DISPATCHER:
                 raise
@@ -167,8 +179,14 @@ class BlockRunner:
             received = None
             if link:
                 received = await link.receive_assignment()
-            fields = (await all_gather_object(group, received))[0]
+            gathered = await all_gather_object(group, [received, [] if link else self._warnings.take()])
+            fields = gathered[0][0]
+            if link:
+                for text in chain.from_iterable(texts for _, texts in gathered):
+                    self._warnings.admit(text)
             if fields is None:
+                if link:
+                    await link.confirm_shutdown()
                 return
             with self._trainer.free_afterwards():
                 await self._run_trial(group, TrialAssignment(**fields), link)
@@ -177,7 +195,6 @@ class BlockRunner:
         await self._trainer.drop_lost_ranks(group)
         if link:
             link.begin_trial(assignment.until)
-        with relay_search_warnings() as warnings:
-            outcome, weights = await self._trainer.run_trial(group, assignment, link)
+        outcome, weights = await self._trainer.run_trial(group, assignment, link)
         if link and outcome:
-            await link.report_outcome(outcome, weights, warnings)
+            await link.report_outcome(outcome, weights)

@@ -21,6 +21,7 @@ from nnlo.storage.io.packed_state import pack_state, unpack_state
 from nnlo.tensors.pt_files import read_pt
 from nnlo.training.callbacks import Callback, Logs
 from nnlo.training.recorder import RESTORED_EPOCH, split_metrics
+from nnlo.training.stopping import StoppingRule
 
 #: Seconds between checks within an epoch for a new verdict from the dispatcher.
 POLL_SECONDS = 0.05
@@ -130,8 +131,17 @@ class ReportingCallback(WeightKeeper):
         self._objective.check(measured)
 
     def state_dict(self) -> dict[str, Any]:
-        """A checkpoint has the last weights already."""
-        return super().state_dict() if self._objective.rank_by == BEST else {}
+        """A checkpoint has the last weights already, but not the stop of a rule in an epoch that outran a pause."""
+        state = super().state_dict() if self._objective.rank_by == BEST else {}
+        for rule in self.manager.callbacks:
+            if self._has_verdict and isinstance(rule, StoppingRule) and rule.missed_stop:
+                state["stop"] = rule.missed_stop
+        return state
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        super().load_state_dict({name: value for name, value in state.items() if name != "stop"})
+        if "stop" in state:
+            self.manager.stop(state["stop"])
 
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
         is_new = epoch >= self._reported_epochs
@@ -141,7 +151,7 @@ class ReportingCallback(WeightKeeper):
             self.reported = self.ranked
         if is_new:
             metrics = measure_epoch(logs, self.manager.model, self._objective)
-            report = self._link.report_epoch(epoch + 1, self._objective.value_of(metrics), metrics)
+            report = self._link.report_epoch(epoch + 1, self._objective.value_of(metrics), metrics, self._is_ending)
             self._apply(run_coroutine(report))
 
     def on_train_batch_end(self, batch: int, logs: Logs) -> None:
@@ -149,12 +159,21 @@ class ReportingCallback(WeightKeeper):
             self._apply(run_coroutine(self._link.poll_verdict()))
             self._last_poll = running_time()
 
+    @property
+    def _is_ending(self) -> bool:
+        """Whether a rule or a callback has stopped the training, and not the search or a signal."""
+        manager = self.manager
+        is_cut_short = self._has_verdict or manager.signals.caught or manager.stop_reason == TIMED_OUT
+        return bool(manager.stop_training) and not is_cut_short
+
     def _apply(self, verdict: EpochVerdict) -> None:
         if verdict.decision is EpochDecision.CONTINUE:
             return
         self._has_verdict = True
         if verdict.decision is EpochDecision.INTERRUPT:
             self.manager.signals.caught = verdict.reason
+            if self.manager.stop_training:  # the checkpoint keeps a rule's stop only if no stop at once replaces it
+                return
         if not self.manager.stop_at_once:
             self.manager.stop(verdict.reason or f"it {verdict.decision}s", at_once=True)
 

@@ -100,6 +100,13 @@ class TrialOptions:
             options |= {name: function for name, function in arguments.bind_options().items() if name in options}
         return options
 
+    def build_unbound(self, parameters: Parameters) -> dict[str, Any]:
+        """The options of a point that may be incomplete, for checks. They lack a loss that takes searched values."""
+        options = self.build(parameters, binds=False)
+        if any("loss" in self.names.find_takers(name) for name in self.names.space.names):
+            options.pop("loss", None)
+        return options
+
     def _check_searched(self, options: Mapping[str, Any]) -> dict[str, Any]:
         """Convert and check the options that a point of the space sets. Raises OptionsError."""
         return self.option_set.checked(options, "the search space")

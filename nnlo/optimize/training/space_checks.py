@@ -67,9 +67,7 @@ class SpaceChecks:
         """Raises OptionsError unless one of these points gives a valid trial that reads the option `name`."""
         problems = []
         for parameters in points:
-            options = self._options.build(parameters, binds=False)
-            if any("loss" in self._names.find_takers(one) for one in self._space.names):
-                options.pop("loss", None)  # which only a whole point can create
+            options = self._options.build_unbound(parameters)
             try:
                 self._options.resolve(options).algo()
             except OptionsError as error:

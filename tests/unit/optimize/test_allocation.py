@@ -89,6 +89,16 @@ def test_a_refusal_names_a_size_that_works(ranks: int, options: dict[str, Any], 
     assert str(refused.value).endswith(ending)
 
 
+def test_a_searched_option_of_the_mode_that_does_not_help_is_refused() -> None:
+    with pytest.raises(OptionsError, match=r"start more ranks\): give --block-size 3$"):
+        plan_search(4, {"sync_every": [1, 2]}, synchronous=True, backup_workers=1)
+
+
+def test_a_fault_that_no_size_mends_names_none() -> None:
+    with pytest.raises(OptionsError, match=r"^--post-local-from 5 has no effect .* or drop it$"):
+        plan_search(5, mode="local", sync_every=2, post_local_from=5, epochs=2)
+
+
 def test_a_searched_option_of_the_mode_is_left_to_the_trials() -> None:
     assert plan_search(4, {"backup_workers": [0, 1]}, synchronous=True).trials == 2
 

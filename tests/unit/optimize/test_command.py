@@ -6,6 +6,7 @@ import os
 import re
 import shlex
 from collections.abc import Callable, Mapping
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -18,6 +19,7 @@ from nnlo.cli.training import command
 from nnlo.drivers import OptimizationDriver
 from nnlo.errors import OptionsError
 from nnlo.optimize.config import SearchConfig
+from nnlo.optimize.journal import TrialJournal, read_trial_journal
 from nnlo.optimize.space_file import as_space
 from nnlo.optimize.training.command import build_command
 from nnlo.optimize.trial import Status, Trial
@@ -255,6 +257,8 @@ def get_datasets():
         config, space = configure("lr: [0.1, 0.5]", *flags, "--hyper-opt", "random")
         del config._options["model"]  # each version of the file needs a path of its own, to be imported anew
         config.build_plan(space).create_search(lambda: 0.0)[0].close()
+        with closing(TrialJournal.resume(read_trial_journal(tmp_path / "search"))) as journal:
+            journal.append(Trial(0, {"lr": 0.1}, Status.DONE, figure=0.5))
 
     resume("first", 2, 1)
     resume("same", 2, 1)

@@ -153,7 +153,7 @@ def test_a_metric_that_is_not_finite_is_a_failure() -> None:
 
 def test_too_many_failures_in_a_row_end_it() -> None:
     trainer = Curves(lambda assignment: assignment.number > 4)
-    with pytest.raises(TrainingError, match="4 trials in a row failed, the last one: on purpose"):
+    with pytest.raises(TrainingError, match="4 trials in a row failed, the last one: on purpose; to go on"):
         search_here(1, 40, trainer, limits=Limits(failures=3))
     assert max(number for number, _ in trainer.trained) == 8
 
@@ -256,7 +256,7 @@ def test_a_block_that_goes_bad_later_gets_few_trials() -> None:
 
 def test_a_bad_host_with_several_blocks_ends_the_search_early() -> None:
     trainer = Failing(lambda number, block: block > 4)
-    with pytest.raises(TrainingError, match="6 trials in a row failed"):
+    with pytest.raises(TrainingError, match=r"6 trials in a row failed.*only on blocks 5, 6, 7, 8,.*--max-failures 5"):
         search_here(8, 200, trainer)
     assert len(trainer.begun) <= 6 + 8
 

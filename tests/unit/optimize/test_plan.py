@@ -175,7 +175,8 @@ def test_another_search_is_not_overwritten(tmp_path: Path) -> None:
     search = began(plan(tmp_path, overwrite=True))
     search.close()
     assert not search.trials
-    assert {path.name for path in tmp_path.iterdir()} == {"trials.jsonl", "trial-notes"}
+    earlier = ("trials.jsonl.earlier", "best_weights.pt.earlier")
+    assert {path.name for path in tmp_path.iterdir()} == {"trials.jsonl", "trial-notes", *earlier}
 
 
 @pytest.mark.parametrize(
@@ -189,9 +190,24 @@ def test_another_search_is_not_overwritten(tmp_path: Path) -> None:
 def test_a_search_of_something_else_is_refused(
     space: dict[str, Any], settings: dict[str, Any], said: str, tmp_path: Path
 ) -> None:
-    began(plan(tmp_path, settings={"training": {"epochs": 2}} if settings else {}))
+    work_on(began(plan(tmp_path, settings={"training": {"epochs": 2}} if settings else {})), 0.5)
     with pytest.raises(OptionsError, match=f"--opt-restore: .*is of another search: {said}"):
         began(plan(tmp_path, space, restore=True, settings=settings))
+
+
+def test_the_checkpoint_of_a_first_trial_is_work_to_keep(tmp_path: Path) -> None:
+    search = began(plan(tmp_path))
+    search.propose(0, 0, search.searcher.ask(*search.question()))
+    search.next_work(1)
+    search.close()
+    checkpoint = trial_folder(tmp_path, 0) / "fold-0" / "000001"
+    checkpoint.mkdir(parents=True)
+    (checkpoint / "manifest.json").touch()
+    with pytest.raises(OptionsError, match="there is a search"):
+        began(plan(tmp_path))
+    (checkpoint / "manifest.json").unlink()
+    began(plan(tmp_path)).close()
+    assert not trial_folder(tmp_path, 0).exists()
 
 
 def test_paused_trials_need_a_folder(tmp_path: Path) -> None:

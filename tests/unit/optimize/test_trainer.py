@@ -35,7 +35,9 @@ class ScriptedLink(DispatcherLink):
     def __init__(self) -> None:
         self.values: list[float] = []
 
-    async def report_epoch(self, epoch: int, value: float, metrics: Any = None) -> EpochVerdict:
+    async def report_epoch(
+        self, epoch: int, value: float, metrics: Any = None, is_ending: bool = False
+    ) -> EpochVerdict:
         self.values.append(value)
         return EpochVerdict(EpochDecision.STOP if epoch == 2 else EpochDecision.CONTINUE, until=9)
 
