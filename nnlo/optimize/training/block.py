@@ -89,6 +89,8 @@ class BlockLink(DispatcherLink):
 
     async def report_outcome(self, outcome: TrialOutcome, weights: WeightsSerializer | None) -> None:
         """Report how the trial ended. The weights are serialised and sent only if the dispatcher asks for them."""
+        if outcome.is_interrupted:  # the dispatcher does not answer, although a finished fold may have left weights
+            weights = None
         await self._send({"outcome": asdict(outcome), "has_weights": weights is not None})
         if weights is not None and (await self._receive("send_weights"))["send_weights"]:
             await self._channel.send_tree(weights())
