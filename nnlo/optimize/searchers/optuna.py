@@ -3,13 +3,19 @@
 The Optuna study exists only in memory: it is rebuilt by replaying all events of the search in order, with a sampler of
 the same seed. To save time, it is kept between calls of `ask` as long as the events it has seen are the first of the
 new ones. Ended trials are also exported to an Optuna journal, for its dashboard: `optuna-dashboard FILE`.
+
+In a replay, a sampler may draw other points than the trials have: if it has no seed, or if a paused trial has got a new
+result. A sampler object then still learns from these trials, by `_ReplayingSampler`. A named sampler gets them as
+enqueued trials, on which the points of its stored searches depend.
 """
 
 from __future__ import annotations
 
+import copy
 import importlib
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, ClassVar
@@ -32,7 +38,7 @@ SAMPLERS: dict[str, Callable[[Any, int], Any]] = {
 
 @dataclass(frozen=True)
 class GivenSampler:
-    """A user's sampler object, in the form of the functions in SAMPLERS. It keeps its own seed.
+    """A user's sampler object. It keeps its own seed.
 
     Raises:
         OptionsError: If the object is not a sampler of Optuna.
@@ -47,12 +53,26 @@ class GivenSampler:
                 f"optuna.samplers.TPESampler(), not {self.sampler!r:.60}"
             )
 
-    def __call__(self, samplers: Any, seed: int) -> object:
-        return self.sampler
+    def __call__(self) -> Iterator[object]:
+        """A sampler for each study of a search: first the object, and then copies of it as it was before any draw.
+
+        A sampler keeps random state and caches of its study. One that cannot be copied serves all studies.
+        """
+        unused = _try_to_copy(self.sampler)
+        yield self.sampler
+        while True:
+            yield _try_to_copy(unused)
 
     def __str__(self) -> str:
         """What the journal stores, and a resumed search compares."""
         return type(self.sampler).__name__
+
+
+def _try_to_copy(sampler: object) -> object:
+    """A deep copy, or the sampler itself if it holds something like a lock or an open file."""
+    with suppress(Exception):
+        return copy.deepcopy(sampler)
+    return sampler
 
 
 class OptunaSearcher(Searcher):
@@ -73,15 +93,29 @@ class OptunaSearcher(Searcher):
         if not isinstance(sampler, GivenSampler) and sampler not in SAMPLERS:
             raise OptionsError(f"--optuna-sampler: unknown sampler '{sampler}': choose one of {', '.join(SAMPLERS)}")
         self.sampler = sampler
+        self._given: Any = sampler.sampler if isinstance(sampler, GivenSampler) else None
         self._optuna = _import_optional("optuna")
         if sampler == "cmaes":
             _import_optional("cmaes")
         self._optuna.logging.set_verbosity(self._optuna.logging.WARNING)
+        self._samplers = sampler() if isinstance(sampler, GivenSampler) else self._make_samplers(sampler)
         self._study: _ReplayedStudy | None = None
 
+    def _make_samplers(self, name: str) -> Iterator[object]:
+        """A new sampler for each study."""
+        while True:
+            yield SAMPLERS[name](self._optuna.samplers, self.seed % 2**32)
+
+    @property
+    def trials(self) -> int:
+        """With a GridSampler, at most the first points and then those of its grid, as in Optuna."""
+        if not isinstance(self._given, self._optuna.samplers.GridSampler):
+            return super().trials
+        # Its `is_exhausted` answers only afterwards, but pruners and blocks need the number in advance.
+        return min(super().trials, len(self.first_points) + len(self._given._all_grids))
+
     def check_objectives(self, count: int) -> None:
-        given = self.sampler.sampler if isinstance(self.sampler, GivenSampler) else None
-        is_cmaes = self.sampler == "cmaes" or isinstance(given, self._optuna.samplers.CmaEsSampler)
+        is_cmaes = self.sampler == "cmaes" or isinstance(self._given, self._optuna.samplers.CmaEsSampler)
         if is_cmaes and count > 1:
             raise OptionsError(f"--optuna-sampler cmaes takes one objective, not {count}: choose tpe or nsga2")
 
@@ -95,22 +129,40 @@ class OptunaSearcher(Searcher):
     def ask(self, number: int, ended: Sequence[Observation], running: Sequence[Candidate]) -> Parameters:
         events = search_events(ended, running)
         if self._study is None or self._study.seen != events[: len(self._study.seen)]:
-            self._study = self._new_study()
-        self._study.replay(events, self.first_points)
+            self._study = _ReplayedStudy(self._optuna, self.space, next(self._samplers), len(self.modes))
+        tried = [replace(trial, parameters=self._round_steps(trial.parameters)) for trial in (*ended, *running)]
+        self._replay(self._study, events[len(self._study.seen) :], tried)
         point = self._study.draw(number, self.first_points)
         is_parallel = bool(running) or any(trial.after < trial.number for trial in ended)
         if (is_parallel or self.space.size is not None) and number >= len(self.first_points):
-            point = self._replace_if_tried(number, point, [*ended, *running])
+            point = self._replace_if_tried(number, point, tried)
         self._study.register(Candidate(number, point, len(ended)))
         return point
 
-    def _replace_if_tried(self, number: int, point: Parameters, trials: Sequence[Candidate]) -> Parameters:
-        """The point or, if one of the trials has it, a random one."""
+    def _replay(self, study: _ReplayedStudy, events: Sequence[Candidate], tried: Sequence[Candidate]) -> None:
+        """Tell the study the events that it has not seen."""
+        for event in events:
+            if isinstance(event, Observation):
+                study.tell(event)
+                continue
+            if self._given is not None and not self._is_replacement(event, tried):
+                study.redraw(event, self.first_points)
+            else:
+                study.draw(event.number, self.first_points)
+            study.register(event)
+
+    def _replace_if_tried(self, number: int, point: Parameters, tried: Sequence[Candidate]) -> Parameters:
+        """The point or, if one of the trials has it, a random one. Their steps must be rounded."""
         rng = trial_rng(self.seed, RandomStream.OPTUNA, number)
-        tried = [replace(trial, parameters=self._round_steps(trial.parameters)) for trial in trials]
         rounded = self._round_steps(point)
         untried = first_untried(self.space, rng, tried, [rounded])
         return point if untried is rounded else untried
+
+    def _is_replacement(self, candidate: Candidate, tried: Sequence[Candidate]) -> bool:
+        """Whether a trial has the random point of `_replace_if_tried`, and so not the point of the sampler."""
+        rng = trial_rng(self.seed, RandomStream.OPTUNA, candidate.number)
+        earlier = [trial for trial in tried if trial.number < candidate.number]
+        return candidate.parameters == first_untried(self.space, rng, earlier)
 
     def _round_steps(self, point: Parameters) -> Parameters:
         """The point with 0.3 where Optuna, after three steps of 0.1, has 0.30000000000000004."""
@@ -125,12 +177,6 @@ class OptunaSearcher(Searcher):
         """Writes a journal for Optuna's dashboard."""
         return OptunaJournal(folder / JOURNAL, self.space, "search", less_is_better, self.modes[1:]).write
 
-    def _new_study(self) -> _ReplayedStudy:
-        """A study that has seen no events."""
-        make_sampler = SAMPLERS[self.sampler] if isinstance(self.sampler, str) else self.sampler
-        sampler = make_sampler(self._optuna.samplers, self.seed % 2**32)
-        return _ReplayedStudy(self._optuna, self.space, sampler, len(self.modes))
-
 
 def _create_study(optuna: Any, sampler: Any, objectives: int) -> Any:
     """A study in memory that minimizes all objectives."""
@@ -144,30 +190,55 @@ def _create_study(optuna: Any, sampler: Any, objectives: int) -> Any:
     return Study(name, storage, sampler)
 
 
+class _ReplayingSampler:
+    """Lets a sampler draw for a trial, and answers with the values that the trial is known to have.
+
+    The sampler thus advances, and notes on the trial what it needs later, as if it had chosen these values. It is not
+    asked about an enqueued trial, which CMA-ES and NSGA-II therefore count in no generation.
+    """
+
+    def __init__(self, sampler: Any, params: Mapping[str, Value]) -> None:
+        self._sampler = sampler
+        self._params = params
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._sampler, name)
+
+    def sample_relative(self, study: Any, trial: Any, search_space: Any) -> dict[str, Any]:
+        drawn = self._sampler.sample_relative(study, trial, search_space)
+        return {name: self._params.get(name, value) for name, value in drawn.items()}
+
+    def sample_independent(self, study: Any, trial: Any, name: str, distribution: Any) -> Any:
+        drawn = self._sampler.sample_independent(study, trial, name, distribution)
+        return self._params.get(name, drawn)
+
+
 class _ReplayedStudy:
     """An Optuna study that replays a search; `seen` lists the events that it has processed, in order."""
 
     def __init__(self, optuna: Any, space: Space, sampler: Any, objectives: int) -> None:
         self._fail_state = optuna.trial.TrialState.FAIL
         self._study = _create_study(optuna, sampler, objectives)
+        # With one point left, GridSampler looks for the grid_id that an enqueued trial lacks. Its result is stored.
+        self._harmless_errors = [KeyError] if isinstance(sampler, optuna.samplers.GridSampler) else []
         self._space = space
         self._trials: dict[int, Any] = {}
         self.seen: list[Candidate] = []
-
-    def replay(self, events: Sequence[Candidate], first_points: Sequence[Parameters]) -> None:
-        """Process the events that are new since the last call."""
-        for event in events[len(self.seen) :]:
-            if isinstance(event, Observation):
-                self._tell(event)
-            else:
-                self.draw(event.number, first_points)
-                self.register(event)
 
     def draw(self, number: int, first_points: Sequence[Parameters]) -> Parameters:
         """The point that the sampler proposes for trial `number`, with the values that the user has given for it."""
         if number < len(first_points):
             self._study.enqueue_trial(_to_optuna_params(first_points[number]))
         return self._ask()
+
+    def redraw(self, candidate: Candidate, first_points: Sequence[Parameters]) -> None:
+        """Like `draw`, but the result is the candidate's point, whatever the sampler proposes this time."""
+        sampler = self._study.sampler
+        self._study.sampler = _ReplayingSampler(sampler, _to_optuna_params(candidate.parameters))
+        try:
+            self.draw(candidate.number, first_points)
+        finally:
+            self._study.sampler = sampler
 
     def _ask(self) -> Parameters:
         self._drawn = self._study.ask()
@@ -187,12 +258,14 @@ class _ReplayedStudy:
         self._trials[candidate.number] = self._drawn
         self.seen.append(candidate)
 
-    def _tell(self, observation: Observation) -> None:
+    def tell(self, observation: Observation) -> None:
+        """Report the result of a registered trial."""
         trial = self._trials[observation.number]
-        if has_succeeded(observation):
-            self._study.tell(trial, observation.costs)
-        else:
-            self._study.tell(trial, state=self._fail_state)
+        with suppress(*self._harmless_errors):
+            if has_succeeded(observation):
+                self._study.tell(trial, observation.costs)
+            else:
+                self._study.tell(trial, state=self._fail_state)
         self.seen.append(observation)
 
 
