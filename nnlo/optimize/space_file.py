@@ -21,7 +21,7 @@ import numpy as np
 
 from nnlo.errors import OptionsError
 from nnlo.optimize.space import Categorical, Dimension, Integer, Real, Space
-from nnlo.optimize.space_skopt import space_from_skopt
+from nnlo.optimize.space_skopt import convert_skopt_dimension, is_skopt_dimension, space_from_skopt
 from nnlo.options import to_python_number
 from nnlo.text.decoding import TextError
 from nnlo.text.yaml_reader import Unquoted, convert_untyped, read_yaml
@@ -74,6 +74,8 @@ def space_from_json(recorded: Sequence[Mapping[str, Any]]) -> Space:
 
 def parse_dimension(name: str, description: Any) -> Dimension:
     """A dimension from a mapping of settings, a list of choices, a Python range or a constant. Raises OptionsError."""
+    if is_skopt_dimension(description):
+        return convert_skopt_dimension(name, description)
     description = _as_settings(name, description)
     description |= OTHER_TYPES.get(str(description.get("type")).lower(), {})
     settings = {str(key): value for key, value in description.items() if key != "type"}

@@ -7,6 +7,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from scipy import stats
 from skopt import space as skopt
 
 from nnlo.errors import OptionsError
@@ -161,7 +162,20 @@ def test_a_constant_is_the_only_choice(value: Any) -> None:
     assert space.size == 1 and space.decode(space.sample(np.random.default_rng(0))) == {"k": value}
 
 
-@pytest.mark.parametrize("value", [{1, 2}, iter([1, 2]), skopt.Real(0, 1)], ids=["set", "iterator", "distribution"])
+@pytest.mark.parametrize("value", [{1, 2}, iter([1, 2]), stats.uniform()], ids=["set", "iterator", "distribution"])
 def test_what_may_mean_several_values_is_no_constant(value: Any) -> None:
     with pytest.raises(OptionsError, match="is not a range: write"):
         as_space({"k": value})
+
+
+def test_dimensions_of_skopt_are_entries_of_a_dict() -> None:
+    given = {
+        "kernel_size": skopt.Integer(2, 7),
+        "lr": skopt.Real(1e-4, 1e-1, prior="log-uniform", name="rate"),
+        "dense": (10, 1000, "log"),
+        "elastic-force": skopt.Real(0, 1),
+        "optimizer": skopt.Categorical(["sgd", "adam"]),
+    }
+    assert as_space(given).dimensions == WANTED[:5]
+    with pytest.raises(OptionsError, match="k: all choices are equally likely here: drop prior"):
+        as_space({"k": skopt.Categorical([1, 2], prior=[0.1, 0.9])})
