@@ -3,6 +3,8 @@
 Each file is cut into up to STRETCHES stretches, and each stretch into K runs of consecutive samples, one for each fold,
 in random order. So each fold has samples from all over every file, even a sorted one, and can be read in few pieces.
 The folds are a pure function of the seed, the files' sample counts and K.
+
+Stratified folds cut the samples of each class in that way, and so depend on the labels too.
 """
 
 from __future__ import annotations
@@ -16,10 +18,12 @@ from numpy.typing import NDArray
 from nnlo.data.base import Span
 from nnlo.data.index import SampleIndex
 from nnlo.data.split import SplitSet
-from nnlo.errors import OptionsError
+from nnlo.errors import DataError, OptionsError
 
 #: The most runs that a fold has in one file; more than a split has there, since folds are small.
 STRETCHES = 64
+#: The option that asks for a `StratifiedFold`.
+STRATIFIED_FLAG = "--fold-by stratified"
 
 
 @dataclass(frozen=True)
@@ -30,14 +34,21 @@ class FoldSet(SplitSet):
     number: int
 
     def held_out(self, file_number: int, rng: np.random.Generator) -> list[Span]:
-        sizes = self.folds.count_in_file(file_number)
-        # Each row is a stretch. Columns are folds in `lengths`, and positions within the stretch in the other arrays.
-        stretches = max(1, min(STRETCHES, int(sizes.max())))
-        lengths = np.diff(np.arange(stretches + 1)[:, None] * sizes // stretches, axis=0)
-        orders = rng.permuted(np.tile(np.arange(len(sizes)), (stretches, 1)), axis=1)
-        stops = np.take_along_axis(lengths, orders, axis=1).cumsum()[orders.ravel() == self.number]
-        begins = stops - lengths[:, self.number]
+        owners, lengths = _draw_runs(self.folds.count_in_file(file_number), STRETCHES, rng)
+        stops = lengths.cumsum()[owners == self.number]
+        begins = stops - lengths[owners == self.number]
         return list(zip(begins.tolist(), stops.tolist(), strict=True))
+
+
+def _draw_runs(
+    sizes: NDArray[np.int64], most_stretches: int, rng: np.random.Generator
+) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+    """Cut a row of samples into runs for folds of these sizes. Returns the fold and the length of each run."""
+    stretches = max(1, min(most_stretches, int(sizes.max())))
+    # Each row is a stretch. Columns are folds in `lengths`, and positions within the stretch in `orders`.
+    lengths = np.diff(np.arange(stretches + 1)[:, None] * sizes // stretches, axis=0)
+    orders = rng.permuted(np.tile(np.arange(len(sizes)), (stretches, 1)), axis=1)
+    return orders.ravel(), np.take_along_axis(lengths, orders, axis=1).ravel()
 
 
 @dataclass(frozen=True)
@@ -59,6 +70,48 @@ class Fold:
         """The training set, which is all other folds, and the validation set, which is this fold."""
         folds = Folds(index, self.count, seed)
         return folds.make_set(self.number, validates=False), folds.make_set(self.number, validates=True)
+
+
+@dataclass(frozen=True)
+class StratifiedFold(Fold):
+    """A fold that has as many samples of each class as that of scikit-learn's `StratifiedKFold`."""
+
+    def find_held_out(
+        self, index: SampleIndex, classes: NDArray[np.int64], seed: int, scatters: bool
+    ) -> NDArray[np.bool_]:
+        """Whether each sample is in this fold, given its class. A repeated file holds out the same samples each time.
+
+        With `scatters`, the fold consists of single samples, and otherwise of runs, which are faster to read of files.
+
+        Raises:
+            DataError: If no class has a sample for each fold, as with targets of a regression that are whole numbers.
+        """
+        numbers, counts = index.distinct_files()
+        by_file = dict(zip(numbers, np.split(classes, index.ends[:-1]), strict=True))
+        distinct = np.concatenate(list(by_file.values()))
+        owners = self._assign_folds(distinct, STRETCHES * len(counts), seed, scatters)
+        held_out = np.split(owners == self.number, np.cumsum(counts)[:-1])
+        return np.concatenate([held_out[number] for number in numbers])
+
+    def _assign_folds(self, classes: NDArray[np.int64], stretches: int, seed: int, scatters: bool) -> NDArray[np.int64]:
+        """The fold of each sample. The folds take turns, through the classes in the order in which they appear."""
+        _, sizes = np.unique(classes, return_counts=True)
+        if sizes.max() < self.count:
+            raise DataError(
+                f"{STRATIFIED_FLAG}: no class has a sample for each of {self.count} folds: lower --n-fold, or drop "
+                "it if the labels are no classes"
+            )
+        members_by_class = np.split(np.argsort(classes, kind="stable"), sizes.cumsum()[:-1])
+        scatter_rng = np.random.default_rng([seed, 1])
+        owners = np.empty(len(classes), np.int64)
+        dealt = 0
+        for members in sorted(members_by_class, key=lambda members: int(members[0])):
+            shares = np.bincount(np.arange(dealt, dealt + len(members)) % self.count, minlength=self.count)
+            dealt += len(members)
+            # All classes draw the same orders, so that their runs overlap where the classes are mixed.
+            folds = np.repeat(*_draw_runs(shares, stretches, np.random.default_rng(seed)))
+            owners[members] = scatter_rng.permutation(folds) if scatters else folds
+        return owners
 
 
 class Folds:

@@ -19,13 +19,13 @@ from nnlo.data.datasets.layout import UNPREPARED, BatchLayout
 from nnlo.data.datasets.loader import DatasetLoader, DatasetOrder, SampledOrder, count_epoch
 from nnlo.data.datasets.reading import Reading
 from nnlo.data.datasets.wrappers import DatasetData, IterableData, rows_of
-from nnlo.data.fold import Fold
+from nnlo.data.fold import STRATIFIED_FLAG, Fold, StratifiedFold
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import IndexedLoader, RowsLoader, mix_seed
 from nnlo.data.order.balance import has_simple_labels, label_skew, read_label_groups
 from nnlo.data.order.label_sample import LabelSample
 from nnlo.data.order.shuffle import SequentialOrder, WindowShuffle, count_training_batches
-from nnlo.data.partition import Classes, DataSplit, SampleSubset, restrict_split
+from nnlo.data.partition import Classes, DataSplit, SampleSubset, read_classes, restrict_split
 from nnlo.data.plan import BatchRange, FileSource, ProbeBatch, TrainingDataPlan
 from nnlo.data.scheduler import BatchLocator, even_share
 from nnlo.data.split import split_index
@@ -119,12 +119,28 @@ async def index_training_data(
     if job.config.data_loading.classes is not None and index.samples:
         index = await select_classes_on_all(transport, data, index, job.config.data_loading.classes)
     held_out = None
+    if isinstance(job.config.train_split, StratifiedFold) and index.samples:
+        return await _split_by_classes(transport, job, data, index, job.config.train_split)
     if job.config.train_split is not None:
         shares = await run_on_all(transport, partial(_split_samples, job, index))
         if isinstance(data, DatasetData):
             return _scatter_split(job, index, shares[1])
         index, held_out = (restrict_split(index, share) for share in shares)
     return index, held_out
+
+
+async def _split_by_classes(
+    transport: Transport, job: Job, data: Data, index: SampleIndex, fold: StratifiedFold
+) -> tuple[SampleIndex, SampleIndex]:
+    """The samples of all other folds, and those of this one. Raises the same DataError on every rank."""
+    is_dataset = isinstance(data, DatasetData)
+    if is_dataset:
+        classes = await read_on_all(transport, partial(read_classes, data, index, STRATIFIED_FLAG))
+    else:
+        classes = await share_classes(transport, data, index, STRATIFIED_FLAG)
+    seed = derive_seed(job.split_seed, SeedPurpose.SPLIT)
+    is_held_out = await run_on_all(transport, partial(fold.find_held_out, index, classes, seed, is_dataset))
+    return SampleSubset.where(index, ~is_held_out), SampleSubset.where(index, is_held_out)
 
 
 def _start_dataset(job: Job, data: DatasetData) -> None:
@@ -320,7 +336,7 @@ def is_classification(job: Job) -> bool:
 
 def _warn_of_uneven_split(job: Job, data: Data, counted: LabelSample | None, *parts: SampleIndex) -> None:
     """Warn if the parts of a split have other classes, as in a sorted file with more classes than held-out runs."""
-    if len(parts[0].files) > _SPLIT_FILES:
+    if len(parts[0].files) > _SPLIT_FILES or isinstance(job.config.train_split, StratifiedFold):
         return
     labels = []
     for part in parts:
@@ -335,10 +351,12 @@ def _warn_of_uneven_split(job: Job, data: Data, counted: LabelSample | None, *pa
             raise_if_io_error("--train-data", error)
             return  # the rank that needs these samples reports it
     if label_skew(labels, classifies=True) > _SPLIT_SKEW:
+        is_fold = isinstance(job.config.train_split, Fold)
         LOG.warning(
             "%s holds out runs of consecutive samples, whose classes are far from the classes left to train on: "
-            "shuffle the samples once beforehand, or store each class in a file of its own",
-            "--n-fold" if isinstance(job.config.train_split, Fold) else "--train-split",
+            "shuffle the samples once beforehand, or %s",
+            "--n-fold" if is_fold else "--train-split",
+            f"give {STRATIFIED_FLAG}" if is_fold else "store each class in a file of its own",
         )
 
 

@@ -22,7 +22,7 @@ from nnlo.training.config.checkpoint import parse_duration
 POPULATION = 10
 GRID_POINTS = 5
 SAMPLERS = ("tpe", "cmaes", "nsga2")
-FOLD_UNITS = ("samples", "files")
+FOLD_UNITS = ("samples", "files", "stratified")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -80,7 +80,9 @@ class SearchArguments(Options):
         at_least=1,
     )
     fold_by: str = option(
-        "samples", help="what --n-fold divides: the samples of all files, or whole files", choices=lambda: FOLD_UNITS
+        "samples",
+        help="what --n-fold divides: the samples of all files, whole files, or the samples of each class",
+        choices=lambda: FOLD_UNITS,
     )
     target_objective: float | None = option(
         None, help="end the search as soon as the first objective of a trial is this good", metavar="VALUE"
@@ -118,6 +120,8 @@ class SearchArguments(Options):
 
     def check(self) -> None:
         check_folds(self.pruner, self.n_fold)
+        if self.fold_by == "stratified" and self.n_fold == 1:
+            raise OptionsError("--fold-by stratified has no effect without folds: add --n-fold, or drop it")
         _ = self.limits
 
     @property

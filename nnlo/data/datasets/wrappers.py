@@ -279,7 +279,7 @@ class DatasetData(Data):
     def _read_side(self, spans: Sequence[Span], side: int) -> Iterator[Arrays]:
         for batch in self._read_in_batches(rows_of(spans)):
             if not is_pair(batch):
-                options = "--classes and a --data-split by classes"
+                options = "--fold-by stratified, --classes and a --data-split by classes"
                 raise DataError(
                     f"{options} need labels, and the dataset's batches are not pairs (x, y): drop them, "
                     "or give --features-name and --labels-name"

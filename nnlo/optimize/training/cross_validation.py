@@ -19,7 +19,7 @@ import numpy as np
 
 from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Transport
-from nnlo.data.fold import Fold
+from nnlo.data.fold import STRATIFIED_FLAG, Fold
 from nnlo.data.lists import FileList, resolve_files
 from nnlo.data.scheduler import even_share
 from nnlo.errors import Finished, NnloError, OptionsError, PeerLost, Preempted
@@ -242,7 +242,30 @@ def _combine_folds(results: Sequence[FoldResult], objective: FigureOfMerit) -> T
     means = [_average(epoch) for epoch in zip(*curves, strict=False)]
     by_fold = [objective.ranked_metrics(epochs) for epochs in candidates]
     metrics = {name: mean_and_spread([fold.get(name, math.nan) for fold in by_fold])[0] for name in by_fold[0]}
-    return TrialOutcome(Status.DONE, mean, spread, tuple(ranked), metrics=metrics).with_epochs(means)
+    outcome = TrialOutcome(Status.DONE, mean, spread, tuple(ranked), metrics=metrics).with_epochs(means)
+    reason = _describe_missing_values(candidates, objective)
+    if reason is None or objective.lacks_validation(metrics):
+        return outcome
+    return replace(outcome, status=Status.FAILED, figure=None, reason=reason)
+
+
+def _describe_missing_values(folds: Sequence[Sequence[Metrics]], objective: FigureOfMerit) -> str | None:
+    """Name the folds in which an objective is not finite, given their epochs that may count; None if there are none."""
+    folds_by_name: dict[str, list[str]] = {}
+    for number, epochs in enumerate(folds):
+        curve = list(map(objective.values_of, epochs))
+        if not curve or all(map(math.isfinite, objective.ranked_values(curve))):
+            continue
+        for name, value in objective.name_values(curve[-1]).items():
+            if not math.isfinite(value):
+                folds_by_name.setdefault(name, []).append(f"fold {number}")
+    if not folds_by_name:
+        return None
+    name, places = next(iter(folds_by_name.items()))
+    return (
+        f"its {name} is not finite in {', '.join(places)}: if a fold lacks a class, give {STRATIFIED_FLAG}, "
+        "with no more folds than the rarest class has samples"
+    )
 
 
 def _average(by_fold: Sequence[Values]) -> Values:

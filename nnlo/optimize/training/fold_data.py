@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from nnlo.data.cut import SampleSizes
-from nnlo.data.fold import Fold
+from nnlo.data.fold import Fold, StratifiedFold
 from nnlo.errors import OptionsError
 from nnlo.manager.checks import check_split
 from nnlo.optimize.arguments import SearchArguments
@@ -38,9 +38,11 @@ def choose_fold_data(search: SearchArguments, resolved: ResolvedConfig, fold: Fo
             return chosen
         trains_on = dict.fromkeys(_pool_files(resolved), True) | dict.fromkeys(files.val_files, False)
         return {**chosen, "sample_sizes": replace(SampleSizes.of(sizes), files=trains_on)}
+    if search.fold_by == "stratified":
+        fold = StratifiedFold(fold.number, fold.count)
     if resolved.train_list is None:
-        return {"val_list": None}
-    return {"train_list": _pool_files(resolved), "val_list": None}
+        return {"val_list": None, "train_split": fold}
+    return {"train_list": _pool_files(resolved), "val_list": None, "train_split": fold}
 
 
 def _pool_files(resolved: ResolvedConfig) -> list[str]:
