@@ -39,11 +39,11 @@ DETAIL: dict[str, Any] = {"screen": logging.DEBUG}
 OFF_SCREEN: dict[str, Any] = {"screen": logging.NOTSET}
 """For the log file only: the screen shows the same in another form."""
 EACH_TIME: dict[str, Any] = {"is_event": True}
-"""For a warning that a search prints at once and each time, since it reports an event such as a failed trial."""
+"""For a warning that a search prints at once and each time, since it reports an event, such as a failure or a wait."""
 #: The seconds after which a step of the set-up is announced.
 PATIENCE_SECONDS = 3.0
-#: Warnings that differ only in these words are of one kind.
-_NUMBER = re.compile(r"[-+]?(\b(nan|inf)\b|\d+([.,]\d+)*(e[-+]?\d+)?)")
+#: Warnings that differ only in numbers are of one kind. Digits within a name or a path are no number.
+_NUMBER = re.compile(r"(?<![\w./])[-+]?(\b(nan|inf)\b|\d+([.,]\d+)*(e[-+]?\d+)?)")
 #: The most warnings that a run keeps: some name a step or a file, and may come without end.
 MAX_WARNINGS = 100
 #: The texts that `warn_once` has logged.

@@ -29,7 +29,7 @@ from torch.torch_version import TorchVersion
 from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport, Waitable
 from nnlo.errors import OptionsError, TrainingError
-from nnlo.logs import LOG
+from nnlo.logs import EACH_TIME, LOG
 from nnlo.runtime.accelerator import device_identity, use_device
 
 LOOPBACK = "127.0.0.1"
@@ -280,13 +280,20 @@ async def _await_joining(world: Transport, backend: str, own: futures.Future[str
             fault = faults[0]
             seconds = min(seconds, waited + GRACE_SECONDS)
             if world.rank == 0:
-                LOG.warning("%s; waiting up to %g s for the other ranks to give up", fault, GRACE_SECONDS)
+                LOG.warning(
+                    "%s; waiting up to %g s for the other ranks to give up", fault, GRACE_SECONDS, extra=EACH_TIME
+                )
         if waited > notice_after and fault is None:
             notice_after = math.inf
             others = f" and {len(stuck) - 1} more" if stuck[1:] else ""
             limit = f"the limit is {seconds:g} s" if seconds < math.inf else "there is no limit"
             LOG.warning(
-                "still waiting for %s to start, in %s%s; %s (--stall-timeout)", backend, stuck[0], others, limit
+                "still waiting for %s to start, in %s%s; %s (--stall-timeout)",
+                backend,
+                stuck[0],
+                others,
+                limit,
+                extra=EACH_TIME,
             )
     if faults:
         raise OptionsError(faults[0])

@@ -22,8 +22,7 @@ from nnlo.model import load_model
 from nnlo.model.manual.trial import takes_optimizers
 from nnlo.model.spec import ModelSpec
 from nnlo.optimize.arguments import ExampleArguments, SearchArguments, check_searcher_options
-from nnlo.optimize.files import SearchFiles
-from nnlo.optimize.journal import read_trial_journal
+from nnlo.optimize.files import SearchFiles, read_search_with_work
 from nnlo.optimize.launch import divide_ranks
 from nnlo.optimize.objective import BEST, DEFAULT_OBJECTIVE, LAST, RESOURCES, FigureOfMerit, choose_objectives
 from nnlo.optimize.plan import SYNCHRONOUS_RECIPES, SearchPlan
@@ -308,7 +307,7 @@ class SearchConfig:
         checks = SpaceChecks(self.trial_options)
         checks.check_names()
         checks.check_values()
-        stored = read_trial_journal(self.folder) if self.folder and self.search.opt_restore else None
+        stored = read_search_with_work(self.folder) if self.folder and self.search.opt_restore else None
         if stored is None or self.space.differences(stored.settings.get("space", [])):  # else it keeps its points
             self.space = Space(replace(one, when=checks.infer_condition(one)) for one in self.space.dimensions)
         return self.space
@@ -445,7 +444,7 @@ class SearchConfig:
     def _resumed_settings(self) -> Mapping[str, Any] | None:
         """The settings in the journal of the search to resume; None for a new search."""
         with suppress(DataError):  # which the dispatcher reports
-            if self.folder and self.search.opt_restore and (stored := read_trial_journal(self.folder)):
+            if self.folder and self.search.opt_restore and (stored := read_search_with_work(self.folder)):
                 return stored.settings
         return None
 
@@ -466,6 +465,7 @@ class SearchConfig:
             checks.warn_of_ambiguous_names()
             checks.warn_of_model_only_names()
             checks.warn_of_hidden_settings()
+            checks.warn_of_weighted_metrics()
         has_journal = self.rank == 0 and self.folder is not None
         files = None if self.folder is None else self._build_files(self.folder)
         if files and has_journal and (start := self._options.get("weights")):

@@ -13,6 +13,7 @@ from shlex import quote
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.optimize.journal import NAME as JOURNAL_FILE
+from nnlo.optimize.journal import JournalContents, read_trial_journal
 from nnlo.optimize.plots import View, draw
 from nnlo.optimize.protocol import PackedWeights
 from nnlo.optimize.reporting.weights import FrontWeights, StoredWeights
@@ -47,9 +48,22 @@ def trial_folder(folder: Path, number: int) -> Path:
     return folder / f"trial-{number:04d}"
 
 
-def has_checkpoint(folder: Path, trial: Trial) -> bool:
-    """Whether a trial, or one of its folds, has written a checkpoint."""
-    return any(trial_folder(folder, trial.number).rglob(MANIFEST_FILE))
+def holds_work(stored: JournalContents) -> bool:
+    """Whether a search has a result, or an interrupted trial with an epoch or a file. Any other may be replaced."""
+    folder = stored.path.parent
+
+    def has_progress(trial: Trial) -> bool:
+        checkpoints = trial_folder(folder, trial.number).rglob(MANIFEST_FILE)
+        own_files = function_folder(folder, trial.number).glob("*")
+        return bool(trial.epochs) or any(checkpoints) or any(own_files)
+
+    return stored.has_result or any(has_progress(trial) for trial in stored.trials if trial.status is Status.RUNNING)
+
+
+def read_search_with_work(folder: Path) -> JournalContents | None:
+    """The journal of a search whose rules and seed its resume has to keep; None if there is none. Raises DataError."""
+    stored = read_trial_journal(folder)
+    return stored if stored is not None and holds_work(stored) else None
 
 
 def function_folder(folder: Path, number: int) -> Path:

@@ -179,8 +179,9 @@ class JournalContents:
 
     @property
     def has_result(self) -> bool:
-        """Whether a trial has ended or was paused with a finite value. It may have been taken up again since."""
-        at_rest = (trial for trial in self.lines if trial.status not in (Status.RUNNING, Status.FAILED))
+        """Whether a trial has ended or was paused with a finite value, and has not failed since."""
+        failed = {trial.number for trial in self.trials if trial.status is Status.FAILED}
+        at_rest = (trial for trial in self.lines if trial.status is not Status.RUNNING and trial.number not in failed)
         return any(trial.values and all(map(math.isfinite, trial.values)) for trial in at_rest)
 
     @property

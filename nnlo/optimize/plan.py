@@ -25,7 +25,7 @@ from nnlo.errors import (
 from nnlo.io_errors import find_io_error
 from nnlo.logs import LOG
 from nnlo.optimize.dispatcher import SearchObserver, TrialDispatcher
-from nnlo.optimize.files import SearchFiles, has_checkpoint, trial_folder
+from nnlo.optimize.files import SearchFiles, holds_work, trial_folder
 from nnlo.optimize.journal import FORMAT, JournalContents, TrialJournal, read_trial_journal
 from nnlo.optimize.objective import BEST, LAST, FigureOfMerit
 from nnlo.optimize.protocol import EpochDecision
@@ -272,7 +272,7 @@ class SearchPlan:
         if not self.restore:
             return False
         differences = self._list_differences(stored)
-        if differences and _holds_work(stored):
+        if differences and holds_work(stored):
             raise OptionsError(f"--opt-restore: {stored.path} is of another search: {'; '.join(differences)}")
         # The user may have mended the code, which the settings do not show.
         statuses = [trial.status for trial in stored.trials]
@@ -283,7 +283,7 @@ class SearchPlan:
         """The journal of a new search, which replaces the `stored` one; None if there is no folder."""
         if self.folder is None:
             return None
-        if stored is not None and not self.overwrite and _holds_work(stored):
+        if stored is not None and not self.overwrite and holds_work(stored):
             raise OptionsError(f"{stored.path}: there is a search: give --opt-restore to go on, or --overwrite")
         clear = None
         if stored is not None and self.files is not None:
@@ -307,12 +307,6 @@ class SearchPlan:
         differences += _compare_provenance(current.pop("provenance", {}), previous.pop("provenance", {}))
         _drop_free_options(current, previous)
         return differences + _describe_changes(current, previous)
-
-
-def _holds_work(stored: JournalContents) -> bool:
-    """Whether a search has a result, or an interrupted trial that has finished an epoch. Any other may be replaced."""
-    running = [trial for trial in stored.trials if trial.status is Status.RUNNING]
-    return stored.has_result or any(trial.epochs or has_checkpoint(stored.path.parent, trial) for trial in running)
 
 
 def _drop_free_options(current: dict[str, Any], previous: dict[str, Any]) -> None:

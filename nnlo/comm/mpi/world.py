@@ -39,7 +39,7 @@ from nnlo.comm.mpi.transport import MpiTransport
 from nnlo.comm.shm.host import HostEndpoint
 from nnlo.comm.virtual.rng import RandomStates
 from nnlo.errors import LauncherLost, NnloError, OptionsError, PeerLost
-from nnlo.logs import LOG, log_fatal_error, warn_once
+from nnlo.logs import EACH_TIME, LOG, log_fatal_error, warn_once
 from nnlo.open_loop import OPEN_LOOPS
 from nnlo.runtime.forks import EndForks
 from nnlo.runtime.launcher import OPEN_MPI
@@ -284,7 +284,8 @@ class StartReminder:
             self._due = math.inf
             LOG.warning(
                 "still waiting for other ranks to start; every rank has to make the same call, such as fit(), "
-                "predict() or a manager's train(): for a call on one rank alone, give comm=MPI.COMM_SELF"
+                "predict() or a manager's train(): for a call on one rank alone, give comm=MPI.COMM_SELF",
+                extra=EACH_TIME,
             )
 
 

@@ -111,6 +111,10 @@ class Trial:
         """An older name of `suggest_float` with `log`."""
         return self.suggest_float(name, low, high, log=True)
 
+    def suggest_discrete_uniform(self, name: str, low: float, high: float, q: float) -> Any:
+        """An older name of `suggest_float` with the step `q`."""
+        return self.suggest_float(name, low, high, step=q)
+
     def suggest_int(self, name: str, low: int, high: int, step: int = 1, log: bool = False) -> Any:
         """Like `suggest_float`, for a whole number."""
         return self._read_number(name, int(low), int(high), None if step == 1 else step, log)

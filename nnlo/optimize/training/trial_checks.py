@@ -1,6 +1,6 @@
 """Refuses a search in which a training would refuse the options of every point.
 
-The checks are those of a training that need neither a model nor a sample, so they run none of the user's functions.
+The checks are those of a training that need no sample. They need a model only to look for an unknown metric in it.
 They try all choices of the searched options and both ends of their ranges, until one point passes.
 """
 

@@ -22,7 +22,7 @@ from nnlo.data.buffer import map_arrays
 from nnlo.data.loader import Batch
 from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import DataError, PeerLost
-from nnlo.logs import LOG
+from nnlo.logs import EACH_TIME, LOG
 from nnlo.model.metric_sums import update_weight
 from nnlo.roles.compute.engine import BatchHook, GradientEngine
 from nnlo.roles.compute.pausing_engine import PausingEngine
@@ -205,7 +205,7 @@ class TeamMember(TeamEngine):
         except PeerLost as lost:
             error = lost.renumber(self._transport.rank_in_job)
             rank = self._transport.rank_in_job(self._transport.id)
-            LOG.warning("%s: rank %d stops, since its team is incomplete", error, rank)
+            LOG.warning("%s: rank %d stops, since its team is incomplete", error, rank, extra=EACH_TIME)
         await self.close()
 
     async def _receive_command(self) -> Header:

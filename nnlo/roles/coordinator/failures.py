@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from nnlo.comm.base import Transport
 from nnlo.errors import PeerLost, Stalled, TrainingError
-from nnlo.logs import LOG
+from nnlo.logs import EACH_TIME, LOG
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.history import History
 
@@ -67,7 +67,7 @@ class FailureDetector:
         """Treat these silent ranks as lost. Raises TrainingError if the transport cannot go on without them."""
         if not all(self.transport.evict(peer) for peer in peers):
             raise self.timeout_error(peers)
-        LOG.warning("%s: given up", self.timeout_error(peers))
+        LOG.warning("%s: given up", self.timeout_error(peers), extra=EACH_TIME)
 
     def timeout_error(self, peers: Sequence[int]) -> TrainingError:
         """Build the error for silent ranks. Raise it at once: a rank that hangs cannot take part in an orderly end."""
@@ -94,7 +94,7 @@ class FailureDetector:
         others = [str(rank_in_job(worker)) for worker in workers if worker != lost.peer]
         behind = f", and with it what trains behind it: {', '.join(others)}" if others else ""
         error = lost.renumber(rank_in_job)
-        LOG.warning("%s (on %s)%s; workers left: %d", error, hosts[lost.peer], behind, remaining)
+        LOG.warning("%s (on %s)%s; workers left: %d", error, hosts[lost.peer], behind, remaining, extra=EACH_TIME)
         if self.options.on_worker_loss == "stop":
             return f"{error}, and the job stops for it (--on-worker-loss stop)"
         if 0 < remaining < self.options.min_workers:

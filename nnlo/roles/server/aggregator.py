@@ -20,7 +20,7 @@ from nnlo.comm import tags
 from nnlo.comm.base import SendRequest, Transport, Waitable
 from nnlo.comm.messages import BatchedHeader, Flag, Header, Kind
 from nnlo.errors import PeerLost
-from nnlo.logs import LOG
+from nnlo.logs import EACH_TIME, LOG
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.plan import ExchangePlan
@@ -111,7 +111,7 @@ class Aggregator:
         try:
             header = self._channels[worker].recv_header()
         except PeerLost as lost:
-            LOG.warning("%s", lost.renumber(self._transport.rank_in_job))
+            LOG.warning("%s", lost.renumber(self._transport.rank_in_job), extra=EACH_TIME)
             header = Header(Kind.BYE, Flag.LOST)
         if header.kind is Kind.BYE:
             del self._channels[worker]

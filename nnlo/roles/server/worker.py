@@ -16,7 +16,7 @@ from nnlo.comm.trace import Mark
 from nnlo.compress import Compressor
 from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import PeerLost, ProtocolError
-from nnlo.logs import LOG
+from nnlo.logs import EACH_TIME, LOG
 from nnlo.roles.attributes import AttributeFollower
 from nnlo.roles.compute.gradient_download import GradientDownload
 from nnlo.roles.compute.team_engine import choose_engine
@@ -181,7 +181,7 @@ class Worker:
                 raise
             error = lost.renumber(self.transport.rank_in_job)
             rank = self.transport.rank_in_job(self.transport.id)
-            LOG.warning("%s: worker %d stops, since it cannot reach the master", error, rank)
+            LOG.warning("%s: worker %d stops, since it cannot reach the master", error, rank, extra=EACH_TIME)
         await self._engine.close()
 
     async def _train_step(self) -> Header:

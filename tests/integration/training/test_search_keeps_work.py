@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import signal
 from pathlib import Path
 
 import pytest
@@ -11,8 +12,8 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import nnlo
-from nnlo.errors import OptionsError, TrainingError
-from nnlo.logs import LOG
+from nnlo.errors import OptionsError, Preempted, TrainingError
+from nnlo.logs import LOG, SearchWarnings
 from tests.support.search_calls import TRAIN, VAL, build, column
 
 search = functools.partial(nnlo.search, hyper_opt="grid", verbose=False)
@@ -185,3 +186,60 @@ def test_each_kind_of_warning_comes_once_and_each_failure_is_named(caplog):
     assert caplog.text.count("the rate is") == 1
     assert caplog.text.count("has no effect without") == 1
     assert caplog.text.count(" failed: ") == 2
+
+
+def test_the_mended_search_does_not_inherit_the_seed_of_one_without_a_result():
+    def fail(width):
+        raise ValueError("on purpose")
+
+    options = {"epochs": 1, "opt_restore": True}
+    with pytest.raises(TrainingError):
+        search(fail, {"width": [3]}, TRAIN, VAL, checkpoint="used", seed=7, **options)
+    mended, fresh = (search(build, {"width": [4]}, TRAIN, VAL, checkpoint=name, **options) for name in ("used", "new"))
+    assert mended.best_value == fresh.best_value
+
+
+def test_a_search_whose_paused_trials_have_all_failed_gives_way():
+    class FailAfterPause(nnlo.Callback):
+        def on_epoch_end(self, epoch, logs):
+            if epoch == 3:
+                raise ValueError("on purpose")
+
+    options = {"pruner": "asha", "epochs": 4, "checkpoint": "base", "opt_restore": True}
+    with pytest.raises(TrainingError):
+        search(build, {"width": [2, 3, 4]}, TRAIN, VAL, callbacks=[FailAfterPause()], **options)
+    assert "done" in column(search(build, {"width": [2, 3, 4]}, TRAIN, VAL, **options), "status")
+
+
+def test_the_files_of_an_interrupted_function_are_not_deleted_unasked():
+    def save(trial):
+        (trial.folder / "state.txt").write_text("kept")
+        signal.raise_signal(signal.SIGINT)
+        trial.report(1.0, 1)
+
+    with pytest.raises(Preempted):
+        search(save, {"x": [1, 2]}, checkpoint="base")
+    with pytest.raises(OptionsError, match="there is a search"):
+        search(save, {"x": [1, 2]}, checkpoint="base")
+    assert [path.read_text() for path in Path("base").rglob("state.txt")] == ["kept"]
+
+
+def test_warnings_about_other_files_are_of_another_kind():
+    warnings = SearchWarnings()
+    texts = [
+        "train_3.h5 is skipped in epoch 1",
+        "train_3.h5 is skipped in epoch 2",
+        "train_17.h5 is skipped in epoch 1",
+    ]
+    assert list(map(warnings.admit, texts)) == [True, False, True]
+
+
+def test_searched_class_weights_get_a_warning(caplog):
+    search(build, {"class_weights": [None, "balanced"]}, TRAIN, VAL, epochs=1)
+    assert "the values of the trials cannot be compared" in caplog.text
+
+
+def test_a_trial_has_the_older_name_for_a_float_with_a_step():
+    space = {"x": {"low": 0.5, "high": 1.5, "step": 0.5}}
+    result = search(lambda trial: trial.suggest_discrete_uniform("x", 0.5, 1.5, 0.5), space)
+    assert sorted(column(result, "value")) == [0.5, 1.0, 1.5]

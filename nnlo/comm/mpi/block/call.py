@@ -21,7 +21,7 @@ from nnlo.comm.mpi.recovery import complete_collectives, count_collectives, disc
 from nnlo.comm.mpi.transport import MpiTransport
 from nnlo.comm.mpi.world import REMINDER_DELAY
 from nnlo.errors import TrialAborted
-from nnlo.logs import LOG
+from nnlo.logs import EACH_TIME, LOG
 
 _ALARM = "alarm"
 _RESULT = "result"
@@ -186,4 +186,5 @@ class BlockCall:
                 "rank %d has left its trial (%r), and waits until the others return, or call nnlo or trial.report()",
                 MPI.COMM_WORLD.rank,
                 self.error,
+                extra=EACH_TIME,
             )
