@@ -10,7 +10,7 @@ from nnlo.errors import OptionsError
 from nnlo.optim.spec import takes_setting
 from nnlo.optimize.training.names import SearchedNames
 from nnlo.optimize.trial import Parameters
-from nnlo.options import build_options
+from nnlo.options import build_options, unwrap_optional
 from nnlo.resolve.compiled import OPTIMIZER_OPTIONS, select_compiled_optimizer
 from nnlo.resolve.fit import plain_options
 from nnlo.resolve.option_set import OptionSet
@@ -109,7 +109,12 @@ class TrialOptions:
 
     def _check_searched(self, options: Mapping[str, Any]) -> dict[str, Any]:
         """Convert and check the options that a point of the space sets. Raises OptionsError."""
-        return self.option_set.checked(options, "the search space")
+        values = dict(options)
+        for name in filter(self.option_set.field, options):
+            kind, is_optional = unwrap_optional(self.option_set.hint(name))
+            if options[name] is None and kind is tuple and not is_optional:  # as for class_weights in `nnlo.search`
+                values[name] = ()
+        return self.option_set.checked(values, "the search space")
 
     def _drop_unread(self, options: Mapping[str, Any], searched: Sequence[str]) -> dict[str, Any]:
         """The options without those that a trial's value of a `searched` option leaves without effect."""

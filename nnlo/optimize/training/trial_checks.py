@@ -34,6 +34,7 @@ from nnlo.resolve.fit import plain_options
 from nnlo.resolve.training import ResolvedConfig
 from nnlo.topology import Blocks
 from nnlo.training.algo import Algo
+from nnlo.training.callbacks import check_callbacks
 from nnlo.training.config.run_config import RunConfig
 from nnlo.training.metric_monitor import find_metric_name
 from nnlo.training.stopping import EarlyStopping, TargetMetric
@@ -174,7 +175,8 @@ class TrialChecks:
         resolved = self._options.resolve(options)
         plain = plain_options(options)
         objects = {name: value for name, value in options.items() if name not in plain and value is not None}
-        objects.pop("callbacks", None)
+        if isinstance(callbacks := objects.pop("callbacks", None), list | tuple):
+            check_callbacks(one for one in callbacks if not is_keras(one, "Callback"))
         config = RunConfig.of(*resolved.layers, **objects | dict(self._overrides))
         algo = build_algo(resolved)
         facts = describe_options(config, algo, resolved.source.get_scheduler is not None)

@@ -74,6 +74,7 @@ def test_a_rule_that_holds_in_the_epoch_that_outruns_a_pause_ends_the_trial():
         ({"width": [2, 3]}, {"shuffle_buffer": 10}, "is for files"),
         ({"width": [2, 3]}, {"early_stopping": "val_f1,>,2"}, "val_f1: not measured"),
         ({"width": [2, 3]}, {"scheduler_interval": "step"}, "without a scheduler"),
+        ({"width": [2, 3]}, {"callbacks": [StopAfter]}, "is a class: give an instance"),
         ({"width": [2, 3]}, {"n_servers": 2}, "this is one process"),
         ({"width": [2, 3]}, {"checkpoint_every": "10m"}, "name a folder"),
         ({"sync_every": (1, 9)}, {"synchronous": True, "backup_workers": 1}, "below the number of workers"),

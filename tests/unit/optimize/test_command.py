@@ -194,6 +194,13 @@ def test_a_search_goes_by_the_long_name_of_the_learning_rate_too(configure: Call
     assert command == "mpirun -np 2 TrainingDriver --model mlp --output 'some runs' --lr 0.25"
 
 
+def test_none_is_a_choice_for_an_option_that_is_a_list(configure: Callable[..., tuple[Any, Any]]) -> None:
+    config, _ = configure("class_weights: [null, balanced]")
+    for choice, expected in ((None, ()), ("balanced", ("balanced",))):
+        command = config.trial_command(Trial(0, {"class_weights": choice}, Status.DONE))
+        assert parsed(command.removeprefix("mpirun -np 2 ")).get("class_weights", ()) == expected
+
+
 def test_trials_are_trained_with_what_their_mode_and_optimizer_read(configure: Callable[..., tuple[Any, Any]]) -> None:
     config, _ = configure("{optimizer: [sgd, adam], momentum: [0.5, 0.9]}", "--lr", "0.125")
     line = "mpirun -np 2 TrainingDriver --model mlp --lr 0.125 --optimizer"
