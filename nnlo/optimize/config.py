@@ -23,6 +23,7 @@ from nnlo.model.manual.trial import takes_optimizers
 from nnlo.model.spec import ModelSpec
 from nnlo.optimize.arguments import ExampleArguments, SearchArguments, check_searcher_options
 from nnlo.optimize.files import SearchFiles, read_search_with_work
+from nnlo.optimize.journal import read_trial_journal
 from nnlo.optimize.launch import divide_ranks
 from nnlo.optimize.objective import BEST, DEFAULT_OBJECTIVE, LAST, RESOURCES, FigureOfMerit, choose_objectives
 from nnlo.optimize.plan import SYNCHRONOUS_RECIPES, SearchPlan
@@ -307,7 +308,7 @@ class SearchConfig:
         checks = SpaceChecks(self.trial_options)
         checks.check_names()
         checks.check_values()
-        stored = read_search_with_work(self.folder) if self.folder and self.search.opt_restore else None
+        stored = read_trial_journal(self.folder) if self.folder and self.search.opt_restore else None
         if stored is None or self.space.differences(stored.settings.get("space", [])):  # else it keeps its points
             self.space = Space(replace(one, when=checks.infer_condition(one)) for one in self.space.dimensions)
         return self.space

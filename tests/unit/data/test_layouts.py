@@ -12,6 +12,7 @@ import torch
 
 from nnlo import Algo, H5Data
 from nnlo.comm.virtual import VirtualWorld
+from nnlo.data.hdf5.versions import FileVersion
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import IndexedLoader
 from nnlo.data.order.shuffle import WindowShuffle
@@ -47,8 +48,9 @@ def test_any_layout_is_read(tmp_path, layout):
     assert np.allclose(sorted(found.tolist()), sorted(wanted.tolist()), atol=1e-4)
 
 
-def test_a_chunk_is_unpacked_once_for_neighbours(tmp_path):
+def test_a_chunk_is_unpacked_once_for_neighbours(tmp_path, monkeypatch):
     """What is read next to the last rows comes from the chunk that HDF5 keeps: here its place in the file is spoilt."""
+    monkeypatch.setattr(FileVersion, "is_outdated", lambda self: False)  # or the spoilt file would be opened anew
     path, x = tmp_path / "x.h5", np.arange(40.0).reshape(20, 2)
     with h5py.File(path, "w") as file:
         made = file.create_dataset("features", data=x, chunks=(20, 2), compression="gzip")
