@@ -72,6 +72,7 @@ class Search:
         closing: Why no more trials begin; None while they do.
         halts: Whether the running trials are to end too.
         gave_up: The error message, if too many trials failed.
+        failures: How many trials have failed in a row with the one that ended last; 0 if that has not failed.
     """
 
     def __init__(
@@ -98,6 +99,7 @@ class Search:
         self.closing: str | None = None
         self.halts = False
         self.gave_up: str | None = None
+        self.failures = 0
         self._rows = FailureRows()
         self._used_blocks: set[int] = set()
         self._assigned: dict[int, tuple[int, float]] = {}  # by trial: the block that trains it, and since when
@@ -357,8 +359,9 @@ class Search:
 
     def _count_failures(self, trial: Trial, block: int) -> None:
         row = self._rows.end(trial.number, block, trial.status is Status.FAILED)
-        if len(row) > self.limits.failures and self.gave_up is None:
-            problem = f"{pluralize(len(row), 'trial')} in a row failed, the last one: {trial.reason}"
+        self.failures = len(row)
+        if self.failures > self.limits.failures and self.gave_up is None:
+            problem = f"{pluralize(self.failures, 'trial')} in a row failed, the last one: {trial.reason}"
             self.gave_up = f"{problem}; {self._advise_after_failures(set(row))}"
             self._halt(problem)
 
