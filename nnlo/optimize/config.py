@@ -22,7 +22,7 @@ from nnlo.model import load_model
 from nnlo.model.manual.trial import takes_optimizers
 from nnlo.model.spec import ModelSpec
 from nnlo.optimize.arguments import ExampleArguments, SearchArguments, check_searcher_options
-from nnlo.optimize.files import SearchFiles, read_search_with_work
+from nnlo.optimize.files import SearchFiles, read_search_to_resume
 from nnlo.optimize.journal import read_trial_journal
 from nnlo.optimize.launch import divide_ranks
 from nnlo.optimize.objective import BEST, DEFAULT_OBJECTIVE, LAST, RESOURCES, FigureOfMerit, choose_objectives
@@ -445,7 +445,7 @@ class SearchConfig:
     def _resumed_settings(self) -> Mapping[str, Any] | None:
         """The settings in the journal of the search to resume; None for a new search."""
         with suppress(DataError):  # which the dispatcher reports
-            if self.folder and self.search.opt_restore and (stored := read_search_with_work(self.folder)):
+            if self.folder and self.search.opt_restore and (stored := read_search_to_resume(self.folder)):
                 return stored.settings
         return None
 

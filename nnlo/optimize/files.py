@@ -60,10 +60,15 @@ def holds_work(stored: JournalContents) -> bool:
     return stored.has_result or any(has_progress(trial) for trial in stored.trials if trial.status is Status.RUNNING)
 
 
-def read_search_with_work(folder: Path) -> JournalContents | None:
-    """The journal of a search whose rules and seed its resume has to keep; None if there is none. Raises DataError."""
+def read_search_to_resume(folder: Path) -> JournalContents | None:
+    """The journal whose rules and seed a resume has to keep. Raises DataError.
+
+    It is None also for a search that has nothing but failures: the mended command must not inherit from it.
+    """
     stored = read_trial_journal(folder)
-    return stored if stored is not None and holds_work(stored) else None
+    if stored is None or holds_work(stored):
+        return stored
+    return None if any(trial.status is Status.FAILED for trial in stored.trials) else stored
 
 
 def function_folder(folder: Path, number: int) -> Path:

@@ -25,7 +25,7 @@ from nnlo.model.spec import ModelSpec
 from nnlo.model.weight_files import get_trained_names, load_stored_state, set_trained_names
 from nnlo.optimize.arguments import SearchArguments
 from nnlo.optimize.config import SearchConfig, list_late_options
-from nnlo.optimize.files import SearchFiles, read_search_with_work
+from nnlo.optimize.files import SearchFiles, read_search_to_resume
 from nnlo.optimize.python.keywords import check_costs, check_space, translate_keywords
 from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import ALIASES
@@ -250,7 +250,7 @@ class PythonSearchConfig(SearchConfig):
 
     def choose_seed(self, script_seed: int | None) -> int | None:
         """The option `seed`: the given one, else that of the search to resume, else the script's; None to omit it."""
-        stored = read_search_with_work(self.folder) if self.folder and self.search.opt_restore else None
+        stored = read_search_to_resume(self.folder) if self.folder and self.search.opt_restore else None
         default = stored.settings.get("training", {}).get("seed") if stored else script_seed or None
         seed: int | None = self._options.get("seed", default)
         return seed
