@@ -48,7 +48,7 @@ def read(store, tmp_path, monkeypatch, request):
 @pytest.fixture
 def warnings(monkeypatch):
     said = []
-    monkeypatch.setattr(LOG, "warning", lambda text, *values: said.append(text % values))
+    monkeypatch.setattr(LOG, "warning", lambda text, *values, **_: said.append(text % values))
     return said
 
 
