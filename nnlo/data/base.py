@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from itertools import chain, islice, starmap
 from numbers import Number
 from pathlib import Path
@@ -19,7 +18,7 @@ from nnlo.data.arrays.masks import fill_masked
 from nnlo.data.cache import CacheSettings
 from nnlo.data.datasets.keys import SampleKeys
 from nnlo.data.sample_weights import SampleWeights
-from nnlo.data.schema import FileLayout, Schema
+from nnlo.data.schema import FileLayout, Schema, guard_file
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import report_io_error
 from nnlo.logs import LOG
@@ -87,6 +86,9 @@ class Data:
         160
     """
 
+    # Private names belong to the user's subclass. So the helpers of this class are functions, and its properties keep
+    # their values under their own names.
+
     shards_itself = False
     #: Whether each step takes all samples; `batch_size` is then that of their micro-batches.
     is_full_batch = False
@@ -126,8 +128,6 @@ class Data:
         # Whether a generator has used `file_names` or `worker`, which decides how its batches are sharded.
         self.reads_files = False
         self.reads_worker = False
-        self._worker = 0
-        self._file_names: list[str] = []
 
     @property
     def requested_batch(self) -> BatchSize:
@@ -138,21 +138,23 @@ class Data:
     def worker(self) -> int:
         """The number of the worker that this rank is, from 0."""
         self.reads_worker = True
-        return self._worker
+        number: int = vars(self).get("worker", 0)
+        return number
 
     @worker.setter
     def worker(self, number: int) -> None:
-        self._worker = number
+        vars(self)["worker"] = number
 
     @property
     def file_names(self) -> list[str]:
         """The files that this rank reads."""
         self.reads_files = True
-        return self._file_names
+        names: list[str] = vars(self).setdefault("file_names", [])
+        return names
 
     @file_names.setter
     def file_names(self, names: Sequence[str]) -> None:
-        self._file_names = list(names)
+        vars(self)["file_names"] = list(names)
 
     def set_file_names(self, names: Sequence[str]) -> None:
         """Name the files to read. A list that is given to `MPIManager`, or by a flag, replaces them in a training."""
@@ -165,7 +167,11 @@ class Data:
         raise OptionsError(f"{type(self).__name__} overrides neither load_data nor generate_data: define one of them")
 
     def count_data(self) -> int:
-        """The number of samples in an epoch of `generate_data`. Override it if counting is cheaper than reading."""
+        """The number of samples in one pass of `generate_data`. Override it if counting is cheaper than reading.
+
+        If the generator reads files, count the samples of `self.file_names`, which are this rank's share, not those
+        of all files: nnlo adds up the counts of the workers.
+        """
         if self.makes_batches:
             return count_epoch_samples(count_batch(x, y) for x, y in self.checked_batches())
         return sum(self.count_file(file) for file in self.file_names)
@@ -174,7 +180,7 @@ class Data:
         """Yield one epoch of batches, (x, y) or of any structure; by default the samples of `file_names`, in order."""
         rest: tuple[Arrays, Arrays] | None = None
         for file in self.file_names:
-            loaded = self._load(file)
+            loaded = _load_file(self, file)
             x, y = loaded if rest is None else (concatenate([rest[0], loaded[0]]), concatenate([rest[1], loaded[1]]))
             in_full_batches = count_rows(y) // self.batch_size * self.batch_size
             for start in range(0, in_full_batches, self.batch_size):
@@ -192,23 +198,7 @@ class Data:
         """One epoch of `generate_data`, as `split_batch` gives it. Raises DataError for an invalid batch."""
         source = f"generate_data() of {type(self).__name__}"
         with report_io_error(source):
-            yield from self._check_batches(source, self.generate_data())
-
-    def _check_batches(self, source: str, batches: Any) -> Iterator[tuple[Any, Any]]:
-        if not isinstance(batches, Iterable):
-            raise DataError(f"{source} returns {type(batches).__name__}: it must yield (x, y) batches")
-        if self.sample_keys and self.makes_batches:
-            batches = map(self.sample_keys.select, batches)
-        if self.weight_source and self.makes_batches:
-            batches = map(self.weight_source.attach, batches)
-        for batch in batches:
-            x, y = split_batch(batch)
-            if y is None and not self.keeps_types and _is_named_pair(batch):
-                x, y = batch
-            if y is None and (self.has_sample_weights or not (self.keeps_types or hasattr(x, "to") or list_arrays(x))):
-                x, y = check_pair(source, batch)
-            self._check_weights(source, y)
-            yield x, y
+            yield from _check_batches(self, source, self.generate_data())
 
     def adopt_schema(self, schema: Schema | None) -> None:
         """Have the validation files, which this object reads, compared with the `schema` of the training files."""
@@ -225,7 +215,7 @@ class Data:
 
     def inspect_file(self, file: str) -> tuple[int, str]:
         """The number of samples in one file, and the form of one sample, which should be the same in all files."""
-        x, y = self._load(file)
+        x, y = _load_file(self, file)
         if self.label_observer:
             self.label_observer(file, y)
         return count_rows(y), describe_form([*as_list(x), *as_list(y)])
@@ -244,7 +234,7 @@ class Data:
 
     def read_rows(self, file: str, start: int, stop: int | None) -> tuple[Arrays, Arrays]:
         """Samples [start, stop) of one file."""
-        x, y = self._load(file)
+        x, y = _load_file(self, file)
         return slice_rows(x, start, stop), slice_rows(y, start, stop)
 
     def fill_rows(self, file: str, start: int, stop: int, x: Arrays, y: Arrays) -> None:
@@ -255,12 +245,14 @@ class Data:
     def read_spans(self, file: str, spans: Sequence[Span]) -> tuple[Arrays, Arrays]:
         """The samples of several spans of one file, concatenated."""
         if self.whole_files:
-            x, y = self._load(file)
+            x, y = _load_file(self, file)
             return concatenate([slice_rows(x, *span) for span in spans]), concatenate(
                 [slice_rows(y, *span) for span in spans]
             )
         pairs = [self.read_rows(file, *span) for span in spans]
-        return self._convert(file, concatenate([x for x, _ in pairs]), concatenate([y for _, y in pairs]))
+        x = concatenate([features for features, _ in pairs])
+        y = concatenate([labels for _, labels in pairs])
+        return convert_samples(self.schema, file, x, y)
 
     def read_labels(self, file: str, spans: Sequence[Span]) -> Arrays:
         """The labels of several spans of one file, concatenated."""
@@ -281,38 +273,54 @@ class Data:
     def close_files(self) -> None:
         """Close the files that this object and its copies keep open. This object opens them again when needed."""
 
-    def _guard(self, file: str) -> AbstractContextManager[None]:
-        """A context for reading a file. Raises DataError if that has changed since it was inspected."""
-        return self.schema.stamps.guard(file) if self.schema else nullcontext()
 
-    def _load(self, file: str) -> tuple[Arrays, Arrays]:
-        with self._guard(file), report_io_error(file):
-            loaded = self.load_data(file)
-        x, y = check_pair(file, self.weight_source.attach(loaded) if self.weight_source else loaded)
-        self._check_weights(file, y)
-        return self._convert(file, fill_masked(x), fill_masked(y, self.ignore_label))
+def _check_batches(data: Data, source: str, batches: Any) -> Iterator[tuple[Any, Any]]:
+    if not isinstance(batches, Iterable):
+        raise DataError(f"{source} returns {type(batches).__name__}: it must yield (x, y) batches")
+    if data.sample_keys and data.makes_batches:
+        batches = map(data.sample_keys.select, batches)
+    if data.weight_source and data.makes_batches:
+        batches = map(data.weight_source.attach, batches)
+    for batch in batches:
+        x, y = split_batch(batch)
+        if y is None and not data.keeps_types and _is_named_pair(batch):
+            x, y = batch
+        if y is None and (data.has_sample_weights or not (data.keeps_types or hasattr(x, "to") or list_arrays(x))):
+            x, y = check_pair(source, batch)
+        check_weights(data, source, y)
+        yield x, y
 
-    def _check_weights(self, source: str, y: Arrays, spans: Sequence[Span] | None = None) -> None:
-        """Raises DataError unless `y`, the rows `spans` of a file, ends with valid weights if it should."""
-        if not self.has_sample_weights:
-            return
-        weights = np.asarray(as_list(y)[-1])
-        if len(as_list(y)) < 2 or weights.ndim != 1 or weights.dtype.kind != "f":
-            raise DataError(f"{source}: with sample weights, y must be a list of labels and then floats of shape (N,)")
-        valid = np.abs(weights) <= np.finfo(np.float32).max
-        if not valid.all():
-            first_bad = int(valid.argmin())
-            row = next(islice(chain.from_iterable(starmap(range, spans)), first_bad, None)) if spans else first_bad
-            fix = "weights must be finite in float32: correct it (--sample-weights-name)"
-            raise DataError(f"{source}: the weight in row {row} is {weights[first_bad]:g}: {fix}")
 
-    def _convert(self, file: str, x: Arrays, y: Arrays) -> tuple[Arrays, Arrays]:
-        """The samples in the types that all files share. Raises DataError if that would change a number."""
-        types = self.schema.types if self.schema else []
-        inputs = len(as_list(x))
-        if len(types) != inputs + len(as_list(y)):
-            return x, y
-        return convert_types(file, x, types[:inputs]), convert_types(file, y, types[inputs:])
+def _load_file(data: Data, file: str) -> tuple[Arrays, Arrays]:
+    with guard_file(data.schema, file), report_io_error(file):
+        loaded = data.load_data(file)
+    x, y = check_pair(file, data.weight_source.attach(loaded) if data.weight_source else loaded)
+    check_weights(data, file, y)
+    return convert_samples(data.schema, file, fill_masked(x), fill_masked(y, data.ignore_label))
+
+
+def check_weights(data: Data, source: str, y: Arrays, spans: Sequence[Span] | None = None) -> None:
+    """Raises DataError unless `y`, the rows `spans` of a file, ends with valid weights if it should."""
+    if not data.has_sample_weights:
+        return
+    weights = np.asarray(as_list(y)[-1])
+    if len(as_list(y)) < 2 or weights.ndim != 1 or weights.dtype.kind != "f":
+        raise DataError(f"{source}: with sample weights, y must be a list of labels and then floats of shape (N,)")
+    valid = np.abs(weights) <= np.finfo(np.float32).max
+    if not valid.all():
+        first_bad = int(valid.argmin())
+        row = next(islice(chain.from_iterable(starmap(range, spans)), first_bad, None)) if spans else first_bad
+        fix = "weights must be finite in float32: correct it (--sample-weights-name)"
+        raise DataError(f"{source}: the weight in row {row} is {weights[first_bad]:g}: {fix}")
+
+
+def convert_samples(schema: Schema | None, file: str, x: Arrays, y: Arrays) -> tuple[Arrays, Arrays]:
+    """The samples in the types that all files share. Raises DataError if that would change a number."""
+    types = schema.types if schema else []
+    inputs = len(as_list(x))
+    if len(types) != inputs + len(as_list(y)):
+        return x, y
+    return convert_types(file, x, types[:inputs]), convert_types(file, y, types[inputs:])
 
 
 def count_epoch_samples(sizes: Iterable[int]) -> int:

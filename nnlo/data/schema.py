@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 
@@ -148,3 +149,8 @@ def _describe_numbering(numbers: Mapping[str, int], other: Mapping[str, int]) ->
     listed = sorted(numbers, key=lambda name: (numbers[name] == other.get(name), numbers[name]))[:_LISTED_NAMES]
     more = f" and {len(numbers) - len(listed)} more" if len(listed) < len(numbers) else ""
     return ", ".join(f"{name}={numbers[name]}" for name in sorted(listed, key=numbers.__getitem__)) + more
+
+
+def guard_file(schema: Schema | None, file: str) -> AbstractContextManager[None]:
+    """A context for reading a file. Raises DataError if that has changed since it was inspected."""
+    return schema.stamps.guard(file) if schema else nullcontext()

@@ -16,7 +16,7 @@ from nnlo.runtime.forks import reset_in_children
 class _HandleOwner(Protocol):
     def drop_handles(self) -> None: ...
 
-    def _drop_outdated(self, version: FileVersion, in_use: str | None) -> bool: ...
+    def drop_outdated(self, version: FileVersion, in_use: str | None) -> bool: ...
 
 
 class _Use(NamedTuple):
@@ -66,7 +66,7 @@ class Readers:
             for key, reader in list(self._readers.items()):
                 use = self._uses.get(key)
                 if use is None or use.thread == threading.get_ident():
-                    has_dropped |= reader._drop_outdated(version, use.file if use else None)
+                    has_dropped |= reader.drop_outdated(version, use.file if use else None)
         return has_dropped
 
 

@@ -77,7 +77,7 @@ def test_a_bad_descriptor_is_replaced_although_another_reader_shares_it(sleep):
     for reader in readers:
         reader.inspect_file("samples")
     with open("other", "wb") as unreadable:
-        os.dup2(unreadable.fileno(), readers[0]._handles["samples"].id.get_vfd_handle())
+        os.dup2(unreadable.fileno(), readers[0]._H5Data__open_files.handles["samples"].id.get_vfd_handle())
     for reader in readers:
         assert np.array_equal(reader.read_rows("samples", 0, None)[0], X)
     assert sleep.call_count == 1
@@ -94,7 +94,7 @@ def test_a_missing_or_damaged_file_is_wrong_use_at_once_even_after_an_io_error(f
     assert caught.value.exit_code == 2 and not sleep.called
 
 
-@pytest.mark.parametrize(("owner", "name"), [(h5py.h5f, "open"), (os, "stat"), (H5Data, "_select")])
+@pytest.mark.parametrize(("owner", "name"), [(h5py.h5f, "open"), (os, "stat"), (H5Data, "_H5Data__select_stored")])
 def test_passing_errors_change_no_weight(owner, name, sleep):
     with failing(owner, name, "samples", {0, 1, 4, 7}):
         weights = train(["samples"], batch=4, on_bad_file="skip")
@@ -102,14 +102,14 @@ def test_passing_errors_change_no_weight(owner, name, sleep):
 
 
 def test_a_lasting_error_is_not_skipped(monkeypatch):
-    select = H5Data._select
+    select = H5Data._H5Data__select_stored
 
     def fail_in_training(*arguments):
         if threading.current_thread() is not threading.main_thread():
             raise stale()
         return select(*arguments)
 
-    monkeypatch.setattr(H5Data, "_select", fail_in_training)
+    monkeypatch.setattr(H5Data, "_H5Data__select_stored", fail_in_training)
     with pytest.raises(DataError, match=r"samples: .* Stale file handle"):
         train(["samples"], batch=4, preload_data=1, on_bad_file="skip", checkpoint="cp")
     assert read_status(Path("cp")).items() >= {"cause": "io", "exit_code": 1}.items()

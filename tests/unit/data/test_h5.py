@@ -246,7 +246,7 @@ def test_twins_close_their_own_files_only(tmp_path, few_files):
     for path in paths[1:]:
         twin.read_rows(path, 0, 1)
     assert data.read_rows(paths[0], 1, 2)[1].tolist() == [0]
-    assert [handle.id.valid for handle in data._handles.values()] == [1]
+    assert [handle.id.valid for handle in data._H5Data__open_files.handles.values()] == [1]
 
 
 def test_files_of_all_twins_are_closed_together_and_opened_when_needed(tmp_path):
@@ -261,7 +261,7 @@ def test_files_of_all_twins_are_closed_together_and_opened_when_needed(tmp_path)
 def test_a_copy_that_reads_on_after_closing_leaves_no_file_open(tmp_path):
     paths, data = pieces(tmp_path, 2), H5Data(1)
     twin = copy.copy(data)
-    with twin._use_file(paths[0]):
+    with twin._H5Data__open_files.use(paths[0], None):
         data.close_files()
     assert twin.read_rows(paths[1], 0, 1)[1].tolist() == [1]
     assert not open_descriptors(tmp_path)
@@ -276,14 +276,18 @@ def test_a_file_that_the_user_has_open_can_be_read(tmp_path):
 def test_opened_again_after_a_fork(tmp_path):
     path, data = pieces(tmp_path, 1)[0], H5Data(1)
     data.read_rows(path, 0, 1)
-    before = data._handles[path]
+    before = data._H5Data__open_files.handles[path]
     child = os.fork()
     if child == 0:
         data.read_rows(path, 0, 1)
-        os._exit(0 if data._handles[path] is not before and len(data._handles) == 1 else 1)
+        os._exit(
+            0
+            if data._H5Data__open_files.handles[path] is not before and len(data._H5Data__open_files.handles) == 1
+            else 1
+        )
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 0
     data.read_rows(path, 0, 1)
-    assert data._handles[path] is before
+    assert data._H5Data__open_files.handles[path] is before
 
 
 WRITER = """
@@ -314,7 +318,7 @@ def test_files_without_the_right_to_write(tmp_path):
     try:
         data = H5Data(1)
         assert data.count_file(path) == 3
-        assert data._handles[path].mode == "r"
+        assert data._H5Data__open_files.handles[path].mode == "r"
         before = os.stat(path).st_mtime_ns
         data.read_rows(path, 0, 3)
         assert os.stat(path).st_mtime_ns == before
@@ -328,7 +332,7 @@ def test_locks_are_not_asked_for(tmp_path):
     data.count_file(path)
     with open(path) as file:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    assert data._handles[path].mode == "r"
+    assert data._H5Data__open_files.handles[path].mode == "r"
 
 
 @pytest.mark.parametrize("is_script_first", [False, True])

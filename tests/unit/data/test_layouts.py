@@ -65,7 +65,7 @@ def test_a_chunk_is_unpacked_once_for_neighbours(tmp_path, monkeypatch):
     target = np.zeros((5, 2))
     data.fill_rows(str(path), 5, 10, target, np.zeros(5))
     assert target.tolist() == x[5:10].tolist()
-    data._close(str(path))
+    data.drop_handles()
     with pytest.raises(DataError, match="cannot be read"):
         H5Data(1).read_rows(str(path), 0, 5)
 

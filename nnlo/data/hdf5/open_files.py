@@ -1,0 +1,173 @@
+"""The HDF5 files and datasets that one reader keeps open, within the limits of `nnlo.data.hdf5.limits`."""
+
+from __future__ import annotations
+
+import os
+from collections import OrderedDict
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+import h5py
+
+from nnlo.data.hdf5.files import OpenFile, OpenFileRegistry, describe_error, read_held_versions
+from nnlo.data.hdf5.limits import (
+    OPEN_FILES,
+    are_caches_too_large,
+    can_open_another,
+    count_cache_bytes,
+    count_metadata_bytes,
+    empty_metadata_cache,
+    is_metadata_too_large,
+    list_file_ids,
+)
+from nnlo.data.hdf5.readers import READERS
+from nnlo.data.hdf5.selection import ArraySelection
+from nnlo.data.hdf5.versions import FileIdentity, FileVersion
+from nnlo.data.schema import Schema, guard_file
+from nnlo.errors import DataError
+
+
+class OpenFiles:
+    """The open files of one copy of an `H5Data`.
+
+    Attributes:
+        handles: The open files, from the least recently read on.
+        selections: The open datasets of these files; kept for a while, so that HDF5 keeps decompressed chunks.
+    """
+
+    def __init__(self, shared: OpenFileRegistry | None = None) -> None:
+        self._start(shared or OpenFileRegistry())
+
+    def _start(self, shared: OpenFileRegistry) -> None:
+        self.handles: OrderedDict[str, OpenFile] = OrderedDict()
+        self.selections: dict[str, list[ArraySelection]] = {}
+        self._versions: dict[str, dict[FileIdentity, FileVersion]] = {}  # of what each handle keeps open
+        self._cache_bytes: dict[str, int] = {}  # of the selections, from the oldest on
+        self._metadata_bytes: dict[str, int] = {}  # of the open files, from the least recently read on
+        self._shared = shared
+        self._pid = os.getpid()
+
+    def make_sibling(self) -> OpenFiles:
+        """The files of another copy: it has handles of its own, which `close_with_siblings` closes too."""
+        if self._shared.is_closed:  # by the copy that an earlier job has read through
+            self._shared = OpenFileRegistry()
+        sibling = OpenFiles(self._shared)
+        sibling._pid = self._pid  # after a fork, the registry is still the parent's
+        return sibling
+
+    @contextmanager
+    def use(self, file: str, schema: Schema | None) -> Iterator[h5py.File]:
+        """A context for reading a file, which is opened anew after an I/O error. Raises DataError."""
+        with READERS.reading(self, file):
+            try:
+                handle = self._open(file)
+                with guard_file(schema, file):
+                    yield handle
+                    self._limit_caches(file)
+            except OSError as error:
+                raise DataError(f"{file}: cannot be read: {describe_error(error)}") from None
+            finally:
+                if self._shared.is_closed:
+                    self.drop_handles()
+
+    @contextmanager
+    def use_layout(self, file: str, schema: Schema | None) -> Iterator[h5py.File]:
+        """Like `use`, but leaves no dataset open, which would keep the chunks that other readers cache."""
+        with self.use(file, schema) as handle:
+            yield handle
+            self._close_datasets(file)
+
+    def keep_selections(self, file: str, handle: h5py.File, selections: list[ArraySelection]) -> None:
+        """Keep the datasets of a file that is in use open."""
+        self.selections[file] = selections
+        datasets = self._list_datasets(file)
+        held = [version for dataset in set(datasets) for version in read_held_versions(handle, dataset)]
+        self._versions[file] |= {version.identity: version.settle() for version in held}
+        self._cache_bytes[file] = count_cache_bytes(handle, datasets)
+        self._limit_caches(file)
+
+    def drop_handles(self) -> None:
+        """Close the files of this copy alone."""
+        for file in list(self.handles):
+            self._drop_handle(file)
+
+    def drop_if_changed(self, file: str, schema: Schema | None) -> None:
+        """Have the next read open a file anew if it has changed. In a job, which has a schema, that is an error."""
+        if schema is not None or file not in self.handles:
+            return
+        with READERS.reading(self, file):
+            if any(version.is_outdated() for version in self._versions.get(file, {}).values()):
+                self._drop_handle(file)
+
+    def drop_if_written(self, file: str) -> None:
+        """Have the next read open a file anew if its handle misses writes; too slow for the reads of single rows."""
+        handle = self.handles.get(file)
+        if handle and handle.misses_writes():
+            with READERS.reading(self, file):
+                self._drop_handle(file)
+
+    def drop_outdated(self, version: FileVersion, in_use: str | None) -> bool:
+        """Close the handles that keep another version of a file open, except `in_use`; returns whether any did."""
+        outdated = [
+            file
+            for file, held in self._versions.items()
+            if file != in_use and held.get(version.identity, version) != version
+        ]
+        for file in outdated:
+            self._drop_handle(file)
+        return bool(outdated)
+
+    def close_with_siblings(self) -> None:
+        """Close the files of all copies. This one opens them again when needed."""
+        self._shared.close()
+        self._shared = OpenFileRegistry()
+
+    def _open(self, file: str) -> h5py.File:
+        """The open file. HDF5 handles do not survive a fork, so each process opens its own. Raises DataError."""
+        if self._pid != os.getpid():
+            self._start(OpenFileRegistry())
+        if file in self.handles and not self.handles[file]:  # closed by `close_with_siblings`
+            self._close(file)
+        if file not in self.handles:
+            if not can_open_another(len(self.handles)):
+                self._close(next(iter(self.handles)))
+            handle = self._shared.open(file)
+            self.handles[file] = handle
+            self._versions[file] = {handle.version.identity: handle.version}
+        self.handles.move_to_end(file)
+        return self.handles[file]
+
+    def _list_datasets(self, file: str) -> list[h5py.Dataset]:
+        return [array.dataset for selection in self.selections.get(file, ()) for array in selection.arrays]
+
+    def _list_file_ids(self, file: str) -> list[h5py.h5f.FileID]:
+        return list_file_ids(self.handles[file], self._list_datasets(file))
+
+    def _limit_caches(self, file: str) -> None:
+        """Count the metadata of a file that has just been read, and free the oldest caches that exceed the limits."""
+        self._metadata_bytes.pop(file, None)
+        self._metadata_bytes[file] = sum(map(count_metadata_bytes, self._list_file_ids(file)))
+        while is_metadata_too_large(self._metadata_bytes.values()):
+            oldest = next(iter(self._metadata_bytes))
+            del self._metadata_bytes[oldest]
+            for file_id in self._list_file_ids(oldest):
+                empty_metadata_cache(file_id)
+        # The files that other copies keep open, such as the one that has inspected them, take memory too.
+        files = max(len(self.handles), min(self._shared.count, OPEN_FILES))
+        while are_caches_too_large(files, self._cache_bytes.values(), self._metadata_bytes.values()):
+            self._close_datasets(next(iter(self._cache_bytes)))
+
+    def _drop_handle(self, file: str) -> None:
+        if file in self.handles:  # another thread may have closed it before this reader's turn
+            with suppress(OSError, RuntimeError):  # closing a bad handle may fail too
+                self._close(file)
+
+    def _close(self, file: str) -> None:
+        self._close_datasets(file)
+        self._versions.pop(file, None)
+        self._metadata_bytes.pop(file, None)
+        self.handles.pop(file).close()
+
+    def _close_datasets(self, file: str) -> None:
+        self.selections.pop(file, None)
+        self._cache_bytes.pop(file, None)
