@@ -31,7 +31,7 @@ from nnlo.reporting.advice import announce_server_wait
 from nnlo.reporting.files import OutputFiles
 from nnlo.reporting.loggers.run_log import RunLogger
 from nnlo.reporting.profiling.session import ProfilingSession
-from nnlo.reporting.profiling.time_spent import describe_time
+from nnlo.reporting.profiling.time_spent import describe_time, is_validation_long
 from nnlo.reporting.tracking.callback import TrackingCallback
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Coordinator, Observers
@@ -201,7 +201,8 @@ async def _train(
     state.controller = None  # it holds this rank's context, with its shared memory
     state.span_trace = Trace()
     if coordinator.failure is None and not job.config.is_trial:
-        parts = [describe_time(history["time_spent"], job.has_server), coordinator.validation.ranks.describe()]
+        spent = history["time_spent"]
+        parts = [describe_time(spent, job.has_server), coordinator.validation.ranks.describe(is_validation_long(spent))]
         announce("; ".join(filter(None, parts)), job.config.verbose)
     log.log_written(files.written if files else ())
     await raise_on_all(transport, coordinator.failure or write_error)

@@ -31,6 +31,8 @@ _WORKER_SPANS = {
 }
 #: The spans in which rank 0 holds the workers up.
 _RANK_ZERO_SPANS = {"validation": "validation wait", "checkpoints": "saving", "other": "callbacks"}
+#: From this share of a job's time on, a faster validation is worth advice.
+_LONG_VALIDATION = 0.1
 
 SpanSeconds = Mapping[str, float]
 
@@ -61,6 +63,11 @@ def _take(parts: dict[str, float], part: str, most: float) -> float:
     taken = min(parts[part], most)
     parts[part] -= taken
     return taken
+
+
+def is_validation_long(parts: Mapping[str, float]) -> bool:
+    """Whether validation has a large share in a result of `split_time`."""
+    return parts["validation"] > _LONG_VALIDATION * sum(parts.values())
 
 
 def describe_time(parts: Mapping[str, float], has_server: bool) -> str:

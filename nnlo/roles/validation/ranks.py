@@ -102,8 +102,11 @@ class ValidationRanks:
             cause = cause or "a model whose attributes a callback sets"
         return cause and f"this mode cannot share {cause}: {sharing.advise_collective(self._job)}"
 
-    def describe(self) -> str:
-        """On how many ranks the last validation ran, and why not on all; "" without other ranks or validation data."""
+    def describe(self, is_long: bool) -> str:
+        """On how many ranks the last validation ran, and why not on all; "" without other ranks or validation data.
+
+        `is_long` says whether validation took much of the job's time.
+        """
         if self._size == 1:
             return ""
         if self._obstacle:
@@ -118,5 +121,7 @@ class ValidationRanks:
             reason = (
                 self.dispatcher.fault or f"workers join only a long one that holds them up: for all ranks, {advice}"
             )
+        if not is_long:  # smaller batches would gain nothing, and can change a loss that depends on their size
+            reason = reason.removesuffix(sharing.GIVE_SMALLER_BATCHES)
         text = f"validation ran on {ranks} of {self._size} ranks"
         return text if ranks == self._size else f"{text}, since {reason}"

@@ -16,6 +16,7 @@ from nnlo.training.job import Job
 #: Assistants take no part in a validation of fewer batches.
 MIN_BATCHES = 8
 
+GIVE_SMALLER_BATCHES = ": give a smaller --val-batch (val_batch)"
 LOST_WORKER = "a worker was lost"
 SET_BY_CALLBACK = "a callback has set something on rank 0 alone: let it follow from nnlo.get_worker_info() instead"
 
@@ -48,7 +49,7 @@ def find_fixed_obstacle(transport: Transport, job: Job, context: RankContext) ->
 def describe_few_batches(batches: int) -> str:
     """The obstacle if there are not enough batches for all ranks. Their number is 0 if it is not known."""
     count = f"only {pluralize(batches, 'batch')}" if batches else "too few batches"
-    return f"it has {count}: give a smaller --val-batch (val_batch)"
+    return f"it has {count}{GIVE_SMALLER_BATCHES}"
 
 
 def advise_collective(job: Job) -> str:
