@@ -39,6 +39,7 @@ from nnlo.training.config.core import (
 )
 from nnlo.training.config.devices import CPU
 from nnlo.training.config.faults import FaultToleranceArguments
+from nnlo.training.recorder import RESTORED_EPOCH
 from nnlo.training.replay import ReplayArguments
 
 _UNTRAINED = {
@@ -123,14 +124,12 @@ def format_summary(manager: MPIManager) -> str:
     """The text to print at the end: the results, any lost samples, and the files written."""
     history = manager.history or {}
     last = history["epochs"][-1] if history["epochs"] else {}
-    validated = format_metrics({name: last[name] for name in last if name.startswith("val_")})
-    result = validated or "not validated (no --val-data)"
+    result = _format_validation(last) or "not validated (no --val-data)"
     epochs = pluralize(len(history["epochs"]), "epoch")
     lines = [f"{history['model']}: {epochs} in {history['seconds']:.1f} s, {result}"]
     lines += [f"stopped: {history['stop_reason']}"] if history["stop_reason"] else []
-    if best := history.get("best_weights"):
-        value = format_metrics({best["metric"]: best["value"]})
-        lines.append(f"the weights are those of epoch {best['epoch']:.6g}, with the best {value}")
+    if restored := _describe_restored_weights(history.get("best_weights"), history["epochs"]):
+        lines.append(restored)
     if "test" in history:
         lines.append(format_metrics(history["test"], "test_"))
     for name, (reason, unit) in _UNTRAINED.items():
@@ -139,6 +138,27 @@ def format_summary(manager: MPIManager) -> str:
             lines.append(f"{reason}: {pluralize(count, unit)} with {pluralize(samples, 'sample')}")
     paths = manager.files.existing_paths if manager.files else []
     return "\n".join([*lines, *(f"  {path}" for path in paths)])
+
+
+def _format_validation(entry: dict[str, Any]) -> str:
+    """The validation metrics in an epoch's entry of the history; empty if it has none."""
+    return format_metrics({name: entry[name] for name in entry if name.startswith("val_")})
+
+
+def _describe_restored_weights(best: dict[str, Any] | None, epochs: Sequence[dict[str, Any]]) -> str:
+    """Which epoch's weights the training has ended with; empty if nothing has replaced the last ones.
+
+    `best` is what --restore-best-weights has chosen. Keras' EarlyStopping restores after that, so its choice counts.
+    """
+    by_keras = epochs[-1].get(RESTORED_EPOCH) if epochs else None
+    if best and by_keras in (None, best["epoch"]):
+        value = format_metrics({best["metric"]: best["value"]})
+        return f"the weights are those of epoch {best['epoch']:.6g}, with the best {value}"
+    if by_keras is None or (by_keras == epochs[-1]["epoch"] and not best):
+        return ""
+    text = f"the weights are those of epoch {by_keras}, which Keras' EarlyStopping has restored"
+    scores = next((_format_validation(entry) for entry in epochs if entry["epoch"] == by_keras), "")
+    return f"{text}: {scores}" if scores else text
 
 
 def print_summary(manager: MPIManager) -> None:

@@ -135,6 +135,28 @@ def drive(flags):
     return weight.item()
 
 
+RESTORING_CALLBACK = """
+import keras
+
+class Stop(keras.callbacks.EarlyStopping):
+    def __init__(self):
+        super().__init__("val_loss", patience=5, mode="{mode}", restore_best_weights=True)
+"""
+BY_KERAS = "the weights are those of epoch 1, which Keras' EarlyStopping has restored: val_loss 0.64"
+
+
+@pytest.mark.parametrize(
+    ("mode", "flags", "weight", "lines"),
+    [("max", "", 0.2, [BY_KERAS]), ("max", "--restore-best-weights", 0.2, [BY_KERAS]), ("min", "", 0.36, [])],
+)
+def test_the_summary_names_the_epoch_that_keras_has_restored(mode, flags, weight, lines, capsys):
+    Path("stop.py").write_text(RESTORING_CALLBACK.format(mode=mode))
+    flags += " --epochs 2 --train-split 0.5 --split-batches --callback stop.py:Stop"
+    assert drive(flags) == pytest.approx(weight)
+    printed = capsys.readouterr().out.splitlines()
+    assert [line.rstrip("0") for line in printed if line.startswith("the weights")] == lines
+
+
 @pytest.mark.parametrize(
     ("flags", "weight"), [("", 0.2), ("--mode local", 0.2), ("--lr 0.2", 0.4), ("--optimizer adam", 0.001)]
 )
