@@ -1,6 +1,6 @@
 #!/bin/bash
 # Train on all GPUs of several nodes, with one rank for each GPU and NCCL between them. From the checkout:
-#   sbatch --nodes=2 examples/slurm/train_gpus.sh --model cifar10 --epochs 20
+#   sbatch --nodes=2 examples/slurm/train_gpus.sh --model cifar10 --split-batches --epochs 20
 #SBATCH --job-name=nnlo
 #SBATCH --nodes=2              # or give that to sbatch
 #SBATCH --ntasks-per-node=4    # as many ranks as a node has GPUs

@@ -113,7 +113,7 @@ class Command(OptionSet):
             argument_default=argparse.SUPPRESS,
             allow_abbrev=False,
             add_help=False,
-            formatter_class=functools.partial(argparse.HelpFormatter, max_help_position=30),
+            formatter_class=functools.partial(argparse.HelpFormatter, max_help_position=25),
         )
         super().__init__(sections, self.parser.full_help_command)
         self._flagged: set[str] = set()

@@ -15,7 +15,7 @@ class ShortHelp:
 
 _COMMON = """
     help help_all config model loss data train_data val_data features_name labels_name batch split_batches epochs
-    mode optimizer lr device output trial_name overwrite dry_run
+    metrics early_stopping mode optimizer lr device output trial_name overwrite dry_run
 """
 _TRAINING = "test_data train_split restore_best_weights seed checkpoint restore weights evaluate predict"
 _SEARCH = """
@@ -28,8 +28,8 @@ SHORT_HELP = {
         frozenset(f"{_COMMON} {_TRAINING}".split()),
         """\
 Examples:
-  # a ready-made model on the included digits, with a master and two workers
-  mpirun -np 3 TrainingDriver --model mlp --data digits --epochs 5
+  # a ready-made model on the included digits; three ranks split each batch
+  mpirun -np 3 TrainingDriver --model mlp --data digits --split-batches
 
   # your own model and files; the same line resumes after an interruption
   mpirun -np 5 TrainingDriver --model net.py --train-data train/ \\
@@ -45,11 +45,15 @@ compression, fault tolerance, logging and more.
 Examples:
   # ten trials of a ready-made model, four at a time: one for each GPU
   mpirun -np 5 OptimizationDriver --model mlp --data digits \\
-      --block-size 1 --num-iterations 10
+      --block-size 1 --split-batches --num-iterations 10
 
   # your own model, files and search space, on two blocks of three ranks
   mpirun -np 7 OptimizationDriver --model net.py --train-data train/ \\
-      --val-data val/ --block-size 3 --search-space space.yaml
+      --val-data val/ --block-size 3 --split-batches --search-space space.yaml
+
+  # space.yaml has a range or a list of choices for each hyperparameter
+  lr: {low: 1.0e-4, high: 0.1, log: true}
+  optimizer: [sgd, adam]
 
 OptimizationDriver --help-all also lists the options for each searcher and
 mode, schedules, fault tolerance, logging and more.

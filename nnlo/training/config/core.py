@@ -188,9 +188,8 @@ class TrainingArguments(SectionWithNewerOptions):
     )
     early_stopping: str | None = option(
         None,
-        help="stop when a metric no longer improves, as metric,comparison,patience: 'val_loss,<,4' stops after 4 "
-        "validations without a new best, 'val_loss,~<,4' compares the mean of the last 4 with the mean of the 4 "
-        "before",
+        help="stop when a metric no longer improves: 'val_loss,<,4' stops after 4 validations without a new best; "
+        "with ~<, the mean of the last 4 must beat that of the 4 before",
         metavar="RULE",
     )
     min_delta: float | None = option(
@@ -223,7 +222,12 @@ class TrainingArguments(SectionWithNewerOptions):
         at_least=1,
     )
     seed: int = option(0, help="seed for all random numbers", metavar="N", at_least=0)
-    mode: str = option("downpour", help="how ranks exchange updates", choices=lambda: MODES)
+    mode: str = option(
+        "downpour",
+        help="how ranks exchange updates. Begin with --split-batches; try local on a slow network, or downpour if "
+        "workers stall",
+        choices=lambda: MODES,
+    )
     wait: str = option(
         "sleep",
         help="how idle ranks wait: sleep frees their cores; spin reacts faster, but needs a core for every rank",
@@ -249,8 +253,8 @@ class OptimizerArguments(Options):
 
     optimizer: GivenOptimizer = option(
         "adam",
-        help="optimizer that updates the weights, on the master or, without a master, on every worker; also muon, any "
-        "other of torch.optim, or get_optimizer (the default with that function, or a compiled Keras model)",
+        help="the optimizer; muon and other classes of torch.optim work too. get_optimizer is the model's own, and the "
+        "default if there is one",
         choices=lambda: OPTIMIZERS,
         or_function=True,
     )
