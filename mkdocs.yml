@@ -105,7 +105,8 @@ nav:
       - Randomness: reference/randomness.md
       - Optimizers and schedulers: reference/optimizers.md
       - Resuming: reference/resuming.md
-      - Metrics and validation: reference/metrics.md
+      - Metrics and predictions: reference/metrics.md
+      - Validation and tests: reference/validation.md
       - Process groups: reference/process-groups.md
   - Tools:
       - nnlo check: reference/check.md

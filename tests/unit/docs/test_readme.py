@@ -71,8 +71,7 @@ def test_the_speeds_are_those_of_the_benchmarks():
     ]
     expected = [(f"{float(cells[2]):.1f}", cells[0]) for cells in transformer]
     expected += [("", read_benchmark(row)[0]) for row in others]
-    fp16 = float(read_benchmark("`fit` with `fp16`")[0]) / float(read_benchmark("DDP with its fp16 hook")[0])
-    expected.append(("", f"{fp16:.2f}"))
+    expected.append(("", read_benchmark("8 hosts at 100 Mbit/s, fp16")[0]))
     expected.insert(3, tuple(read_benchmark("`fit` with a torch model")))
     expected.append(tuple(read_benchmark("`nnlo.search`")))
     assert re.findall(r"\| ([\d.]*) ?\| ([\d.]+) \|$", read_section("Speed"), re.MULTILINE) == expected
@@ -80,3 +79,11 @@ def test_the_speeds_are_those_of_the_benchmarks():
 
 def test_the_diagram_is_up_to_date():
     assert split.PATH.read_text() == split.draw().svg(), "python -m docs.pictures.split draws it anew"
+
+
+def test_the_index_of_the_examples_links_to_each_of_them():
+    folder = ROOT / "examples"
+    linked = {folder / target for target in re.findall(r"\]\(([^)#\s]+)", (folder / "README.md").read_text())}
+    examples = {path for pattern in ("*.py", "*/*.sh", "*/*.yaml", "*/Dockerfile") for path in folder.glob(pattern)}
+    assert examples <= linked
+    assert [path for path in linked if not path.is_file()] == []

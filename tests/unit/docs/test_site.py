@@ -60,10 +60,11 @@ LAUNCHERS = {
     "--overlap",
     "--oversubscribe",
     "--pty",
+    "--shm-size",
     "--gpus-per-task",
     "--gpus-per-node",
 }
-"""Flags of srun, sbatch, scancel, mpirun and env."""
+"""Flags of srun, sbatch, scancel, mpirun, env and docker."""
 
 
 def known(command: Command) -> set[str]:
