@@ -55,6 +55,7 @@ from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import OutputArguments, ScheduleArguments, TrainingArguments
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
+from nnlo.training.config.legacy_manager import LegacyAttributes
 from nnlo.training.config.ranks import SPLIT_MODE, RanksArguments
 from nnlo.training.config.run_config import RunConfig
 from nnlo.training.config.tracking import TrackingArguments
@@ -71,33 +72,40 @@ P = ParamSpec("P")
 _RankMain = Callable[[Session, Transport], Coroutine[Any, Any, TrainingResult | None]]
 
 
-def _missing(name: str, advice: str) -> Any:
-    """An attribute that NNLO's manager has, and whose use here raises an error with `advice`."""
+class MPIManager(LegacyAttributes):
+    """Trains a model on the ranks of an MPI communicator. Every rank creates a manager and calls its `train()`.
 
-    def refuse(_: object) -> None:
-        raise AttributeError(f"MPIManager has no '{name}', as NNLO's had: {advice}")
+    The manager takes the samples from a `Data`, the model from a `ModelBuilder`, and the optimizer and the loss from an
+    `Algo`. By default, rank 0 is a master that holds the centre weights, and the other ranks are workers that send it
+    gradients. With `split_batches`, every rank trains. Afterwards, rank 0 has the trained `model` and the `history`.
 
-    return property(refuse)
-
-
-class MPIManager:
-    """One training job over the ranks of `comm`. Every rank creates a manager and calls its `train()`.
-
-    Creating it starts nothing. Arguments that have the name of an option of `TrainingDriver` have its default too.
+    Creating a manager checks the arguments and starts nothing. An argument that has the name of an option of
+    `TrainingDriver` has the same default.
 
     Args:
-        comm: An mpi4py communicator. None, or a communicator of size 1, trains in this process alone with the same
-            loops; a `nnlo.comm.virtual.VirtualWorld` runs all ranks in this process on a virtual clock.
-        data: A `Data` that reads the training files or generates batches, or anything that `nnlo.data.as_data` takes,
-            such as a Dataset, a DataLoader or a pair of arrays; `train_list` is then None.
+        comm: An mpi4py communicator. With None, or a communicator of size 1, this process trains alone.
+            A `nnlo.comm.virtual.VirtualWorld` runs all ranks in this process, on a virtual clock.
+        data: A `Data` that reads the training files or generates batches. Anything that `nnlo.data.as_data` takes
+            works too, such as a Dataset, a DataLoader or a pair of arrays; `train_list` is then None.
         algo: The algorithm, with optimizer, loss and metrics.
         model_builder: Builds the model on each rank.
         num_epochs: The number of passes over the training data.
         train_list: The training files: a list of paths, a folder, a glob, or a text file that lists them.
-        val_list: The validation files, in the same forms; None for none.
-        num_masters: Above 1, rank 0 is the root of `num_masters - 1` aggregators, which share the workers.
-        num_processes: The ranks of each worker; each of them computes a part of every batch.
-        synchronous: True is the same as `Algo(synchronous=True)`.
+        val_list: The validation files, in the same forms; None if there are no such files.
+
+    Args: Data
+        val_data: The validation data, in the same forms as `data`; None if `data` reads the files of `val_list`.
+        val_batch: The samples in a batch of the validation data; None for the default of --val-batch.
+        train_split: Validates on a part of the training samples instead of `val_list`. A number is the share to train
+            on; a `nnlo.data.fold.Fold` is the fold to validate on.
+        shuffle: False to train on arrays, datasets, files and the batches of a `PyDataset` in their order.
+        shuffle_buffer: The number of samples shuffled together; None for all up to 256 MiB, else 32 to 512 MiB.
+        shuffle_shards: With `split_batches`, the number of shards of the shuffle buffer; None for at most 16.
+        drop_last: Whether to drop the last incomplete training batch of files, arrays or a map-style dataset.
+        data_split: How training samples are assigned to workers: "even", "shared", "label" or "dirichlet:alpha=0.5".
+        classes: Trains and validates on these classes only, for example "0-4".
+
+    Args: Batches
         split_batches: Makes the batch size refer to the global batch, of which each worker takes a part. Any number of
             ranks then gives the weights of one process. It implies the mode "allreduce", in which every rank trains.
         batch_shares: With `split_batches`, each worker's share of a batch, such as [3, 3, 2, 2]; or "auto", to follow
@@ -105,75 +113,89 @@ class MPIManager:
         sample_sizes: With `split_batches`, the size of each training sample, such as its tokens or atoms: an array, or
             the name of a dataset in the files. Each batch is sorted by size, and cut into parts of equal cost.
         gather_loss: With `split_batches`, whether the loss gets the outputs and labels of the global batch. By default,
-            it gets them up to 256 MiB unless it is known to be a mean. Give False for a mean of your own.
+            they are gathered up to 256 MiB, unless the loss is known to be a mean. Give False for a mean of your own.
         sync_batchnorm: Whether BatchNorm layers normalise over the samples of all workers.
-        collate_whole: Collate the whole batch, and then cut it by rows into the workers' parts and micro-batches.
-        micro_batch: The most samples that the model gets at once. The weights stay those of the whole batch.
+        collate_whole: Collates the whole batch, and then cuts it by rows into the workers' parts and micro-batches.
+        micro_batch: The most samples that the model gets at once. The weights are the same as with whole batches.
         fixed_micro_batches: With `split_batches`, micro-batches and their random numbers do not depend on the ranks.
-        share_validation: Whether all ranks share the batches of validation and of `evaluate()`.
-        num_servers: The parameter servers, ranks 0 to `num_servers - 1`, each of which holds a slice of the weights.
-        rounds: The number of steps of the centre weights to train for, instead of `num_epochs`.
-        callbacks: Called on rank 0 during training.
-        validation_freq: Validates only after every so many epochs, and after the last.
-        early_stopping: A rule such as "val_loss,~<,4"; see `EarlyStopping`.
-        min_delta: For `early_stopping`, a metric improves only if it gets better by more than this amount.
-        target_metric: A rule such as "val_acc,>,0.97"; see `TargetMetric`.
-        restore_best_weights: Ends with the best weights, by a `SaveBest`, else by `early_stopping`, else by val_loss.
-        seed: The seed for all random numbers.
+
+    Args: Learning rate and averaging
         schedule: The learning rate schedule: a name, a `nnlo.optim.Schedule`, or a function from epoch to factor.
         scheduler: A function from the optimizer to one of torch's learning rate schedulers.
         scheduler_interval: When the scheduler steps: after each "epoch", or after each "step" of the centre weights.
         ema: Validates and saves an exponential moving average of the weights, with this decay per step.
-        output: The folder for the run's files; None writes none.
-        trial_name: A part of the names of these files; None for a time stamp.
+
+    Args: Validation and stopping
+        rounds: Trains for this many steps of the centre weights, instead of for `num_epochs`.
+        validation_freq: Validates only after every so many epochs, and after the last.
+        early_stopping: A rule such as "val_loss,~<,4"; see `EarlyStopping`.
+        min_delta: For `early_stopping`, a metric improves only if it gets better by more than this amount.
+        target_metric: A rule such as "val_acc,>,0.97"; see `TargetMetric`.
+        restore_best_weights: Ends with the best weights. They are chosen by the metric of a `SaveBest` callback, else
+            by the metric of `early_stopping`, else by val_loss.
+        share_validation: Whether all ranks share the batches of validation and of `evaluate()`.
+        thread_validation: Accepted for NNLO's scripts; the mode decides where validation runs.
+        model_accuracy: Measures the centre weights on all training samples, after each epoch and at each validation.
+        worker_accuracy: Measures each worker's last weights on its share of the training samples, after training.
+
+    Args: Callbacks and progress
+        callbacks: `Callback` objects, whose hooks run on rank 0 during training.
+        verbose: Shows progress.
+        log_every: Also records the loss, the metrics and the learning rate for every so many updates.
+        track: Records the run in "mlflow", in "wandb", or in both.
+        timeline: Writes a timeline of all ranks.
+        monitor: The seconds between two samples of each process's CPU, memory and GPU load; True for 1.
+
+    Args: Results
+        output: The folder for the run's files; None writes no files.
+        trial_name: A part of the names of the run's files; None for a time stamp.
         overwrite: Replaces existing files.
         save_model: Writes the trained weights.
         save_trainable_only: Leaves frozen parameters and buffers that did not change out of the saved weights.
         report: Writes an HTML report.
         export: Other formats to write the model in: "onnx", "torchscript" or "torch-export".
-        val_data: The validation data, in the same forms as `data`; None if `data` reads the files of `val_list`.
-        val_batch: The samples in a batch of the validation data; None for the default of --val-batch.
-        shuffle: False to train on arrays, datasets, files and the batches of a `PyDataset` in their order.
-        shuffle_buffer: The number of samples shuffled together; None for all up to 256 MiB, else 32 to 512 MiB.
-        shuffle_shards: With `split_batches`, the number of shards of the shuffle buffer; None for at most 16.
-        drop_last: Whether to drop the last incomplete training batch of files, arrays or a map-style dataset.
-        train_split: Validates on a part of the training samples instead of `val_list`. A number is the share to train
-            on; a `nnlo.data.fold.Fold` is the fold to validate on.
-        data_split: How training samples are assigned to workers: "even", "shared", "label" or "dirichlet:alpha=0.5".
-        classes: Trains and validates on these classes only, for example "0-4".
-        model_accuracy: Measures the centre weights on all training samples, after each epoch and at each validation.
-        worker_accuracy: Measures each worker's last weights on its share of the training samples, after training.
-        max_bad_updates: The job fails after this many updates in a row that contain inf or NaN.
-        on_worker_loss: "continue" without a lost worker, or "stop".
-        min_workers: The job stops if fewer workers than this are left.
-        on_bad_file: "stop" if training samples cannot be read, or "skip" them.
-        stall_timeout: The seconds that a worker may take for one batch before it counts as lost; 0 for no limit.
-            If it is given, it also replaces the ten minutes that NCCL may take to start.
+        arguments: Further entries for the arguments that the history records.
+
+    Args: Checkpoints
         checkpoint: The folder for checkpoints.
         checkpoint_interval: The epochs between two checkpoints.
         checkpoint_every: Writes checkpoints after this time too, for example "10m".
         keep: The number of latest checkpoints to keep.
         keep_best: Keeps the best checkpoint too, for example by ("val_acc", "max").
-        restore: The folder to resume from; "auto" for the folder of `checkpoint`, if there is a checkpoint in it.
-        record: A file to record the order of the workers' messages in.
-        replay: The recorded run to repeat.
-        wait: How an idle rank waits: "sleep" or "spin".
-        transport: How ranks on the same host communicate: "auto", "mpi" or "shm" (shared memory).
-        verbose: Shows progress.
-        timeline: Writes a timeline of all ranks.
-        monitor: The seconds between two samples of each process's CPU, memory and GPU load; True for 1.
-        log_every: Also records the loss, the metrics and the learning rate for every so many updates.
-        track: Records the run in "mlflow", in "wandb", or in both.
-        thread_validation: Accepted for NNLO's scripts; the mode decides where validation runs.
-        team_backend: How the ranks of one worker sum their gradients: "mpi", or "gloo" or "nccl" of torch.distributed.
-        collective_backend: How workers combine their updates: "mpi", "torch" (torch.distributed) or "auto".
+        restore: The folder to resume from. "auto" resumes from `checkpoint` if that folder has a checkpoint, and
+            otherwise starts afresh.
+
+    Args: Devices
         device: What workers compute on: "auto", "cpu", a type of device such as "cuda", or "cuda:N".
         max_gpus: The number of GPUs to use on each host; None for all.
         master_gpu: Runs the master's optimizer on a GPU too.
-        deterministic: Lets torch use only kernels that give the same bits in every run.
         compile: Runs the training step through `torch.compile`.
+
+    Args: Ranks and communication
+        synchronous: True is the same as `Algo(synchronous=True)`.
+        num_masters: The number of masters. Above 1, the workers are divided among `num_masters - 1` aggregators, which
+            report to rank 0.
+        num_processes: The number of ranks in each worker. Each rank computes a part of every batch.
+        num_servers: The number of parameter servers. They are the first ranks, and each holds a slice of the weights.
+        wait: How an idle rank waits: "sleep" or "spin".
+        transport: How ranks on the same host communicate: "auto", "mpi" or "shm" (shared memory).
+        team_backend: How the ranks of one worker sum their gradients: "mpi", or "gloo" or "nccl" of torch.distributed.
+        collective_backend: How workers combine their updates: "mpi", "torch" (torch.distributed) or "auto".
+
+    Args: Faults
+        max_bad_updates: The job fails after this many updates in a row that contain inf or NaN.
+        on_worker_loss: "continue" without a lost worker, or "stop".
+        min_workers: The job stops if fewer workers than this are left.
+        on_bad_file: "stop" if training samples cannot be read, or "skip" them.
+        stall_timeout: The seconds that a worker may take for one batch before it counts as lost; 0 for no limit.
+            A value that you give also replaces the ten minutes that NCCL may take to start.
+
+    Args: Reproducibility and experiments
+        seed: The seed for all random numbers.
+        deterministic: Lets torch use only kernels that give the same bits in every run.
+        record: A file to record the order of the workers' messages in.
+        replay: A file that `record` has written, whose order of messages this run repeats.
         delay: A function from a rank's number to the extra seconds for its next batch, to study uneven workers.
-        arguments: Further entries for the arguments that the history records.
 
     Raises:
         OptionsError: For arguments that cannot work.
@@ -186,29 +208,23 @@ class MPIManager:
         2
     """
 
-    stop_training = False  # a callback may set it, or call `stop`
-    stop_at_once = False
-    stop_reason: str | None = None
+    model: nn.Module | None = None  # on rank 0
+    history: History | None = None  # on rank 0
     restored = False  # whether training resumes from a checkpoint
-    model: nn.Module | None = None
+    stop_training = False  # a callback may set this, or call `stop`
+    stop_reason: str | None = None
+    stop_at_once = False
+
+    # Internal: nnlo's own sessions, callbacks and drivers use these.
+    job: Job
+    callbacks: list[Callback]
+    files: OutputFiles | None
+    warnings: RunWarnings  # of the current or last training
     recorder: EpochRecorder | None = None  # on rank 0, while it trains
     controller: TrainingController | None = None  # on rank 0, while it trains
-    span_trace = Trace()  # that of rank 0, while it trains
-    history: History | None = None
-    warnings: RunWarnings  # of the current or last training
-    to_test: TrainedModel | None = None  # within `include_test`
+    span_trace = Trace()  # the trace of rank 0, while it trains
+    to_test: TrainedModel | None = None  # within `include_test`, receives the model for the test
     _running_call: str | None = None
-
-    process = _missing("process", "call manager.train() on every rank, then manager.record_details(path)")
-    free_comms = _missing("free_comms", "drop the call, since train() frees what it uses")
-    is_master = _missing("is_master", "write comm.rank == 0")
-    should_validate = _missing("should_validate", "write comm.rank == 0")
-    parent_rank = _missing("parent_rank", "the master is the rank with comm.rank == 0")
-    worker_id = _missing("worker_id", "write comm.rank, or self.worker in a subclass of Data")
-    num_workers = _missing("num_workers", "write manager.job.topology.workers")
-    comm_block = _missing("comm_block", "use the communicator that the manager was given")
-    comm_masters = _missing("comm_masters", "use the communicator that the manager was given")
-    comm_instance = _missing("comm_instance", "use the communicator that the manager was given")
 
     def __init__(
         self,
@@ -294,11 +310,11 @@ class MPIManager:
         delay: Callable[[int], float] | None = None,
         arguments: dict[str, Any] | None = None,
     ) -> None:
-        keywords = dict(locals())  # `RunConfig.of` takes the settings by these names
+        keywords = dict(locals())  # `RunConfig.of` takes the settings by the names of these arguments
         for name in ("self", "comm", "data", "algo", "model_builder", "train_list", "val_list", "val_data"):
             del keywords[name]
         del keywords["synchronous"], keywords["thread_validation"]
-        if stall_timeout is FaultToleranceArguments.stall_timeout:  # an equal number of the caller's counts as given
+        if stall_timeout is FaultToleranceArguments.stall_timeout:  # `is`, since an equal value counts as given
             del keywords["stall_timeout"]
         if split_batches and isinstance(algo, Algo):
             algo = algo.with_default_mode(SPLIT_MODE)
@@ -306,104 +322,6 @@ class MPIManager:
             algo = algo.as_synchronous()
         with RunWarnings() as self.build_warnings:
             self._set_up(RunConfig.of(**keywords), comm, data, algo, model_builder, train_list, val_list, val_data)
-
-    @classmethod
-    def from_config(
-        cls,
-        config: RunConfig,
-        comm: Any,
-        data: Data,
-        algo: Algo,
-        model_builder: ModelBuilder,
-        train_list: FileList,
-        val_list: FileList,
-        val_data: Data | None = None,
-    ) -> Self:
-        """Create a manager whose settings are in `config`; the other arguments are as for the constructor."""
-        manager = cls.__new__(cls)
-        with RunWarnings() as manager.build_warnings:
-            manager._set_up(config, comm, data, algo, model_builder, train_list, val_list, val_data)
-        return manager
-
-    def _set_up(
-        self,
-        config: RunConfig,
-        comm: Any,
-        data: Data,
-        algo: Algo,
-        model_builder: ModelBuilder,
-        train_list: FileList,
-        val_list: FileList,
-        val_data: Data | None,
-    ) -> None:
-        data, train_list = wrap_data("data", data, train_list)
-        if val_data is not None:
-            size = None if isinstance(val_data, DataLoader) else getattr(data, "batch_size", None)
-            check_val_batch(val_data, config.data.val_batch)
-            val_data, val_list = wrap_data("val_data", val_data, val_list, config.data.val_batch or size)
-        check_types(data, val_data, algo, model_builder)
-        self.build_warnings.prepend(algo.warnings.texts)
-        data = with_label_weights(data, algo.weighting)
-        if val_data is not None:
-            val_data = with_label_weights(val_data, algo.weighting)
-            reorder_columns(val_data, find_names(data))
-        check_split(config.train_split, val_list, val_data)
-        algo = algo.with_model_metrics(model_builder.model_metrics).for_builder(model_builder)
-        if isinstance(comm, World) and not comm.hosts_coordinator and "--master-trains" in config.default_flags:
-            config = replace(config, ranks=replace(config.ranks, master_trains=False))
-        self.world = choose_world(comm, config.training.wait, config.training.transport, config.ranks.master_trains)
-        facts = describe_options(config, algo, model_builder.get_scheduler is not None)
-        facts |= describe_world(self.world) | describe_data(data)
-        facts["--preload-data"] |= config.data_loading.preload_data > 0
-        config = replace(config, facts=facts)  # which checks them
-        topology = make_topology(self.world, algo, config.ranks)
-        config = replace(config, devices=resolve_devices(self.world, config.devices))
-        self.train_list = materialize(train_list)
-        self.val_list = materialize(val_list)
-        self.job = Job.of(config, topology, algo, model_builder, data, val_data)
-        weighted_loss(self.job)  # refuses what cannot be weighted
-        self._settings = _recorded_settings(config, algo, data)
-        self.callbacks = [*config.callbacks, *config.rules]
-        if config.training.restore_best_weights and not (config.is_trial or Observer.current):  # a search keeps its own
-            self.callbacks.insert(0, BestWeightsRestorer.following(self.callbacks))
-        if config.training.restore_best_weights and config.folder is None:  # `save_best` then only names the metric
-            self.callbacks = [callback for callback in self.callbacks if type(callback) is not SaveBest]
-        self.signals = SignalCatcher()
-        self.keeps_result = False
-        self.after_trial = ExitStack()  # which a search closes when it no longer needs the model
-        output = config.output
-        self.overwrite = output.overwrite
-        selection = OutputSelection(output.save_model, output.report, config.observation.timeline, config.exports)
-        selection = replace(selection, samples=model_builder.draw_samples is not None)
-        self.files: OutputFiles | None = None
-        if config.folder is not None:
-            start = model_builder.weights if isinstance(model_builder, ModelPytorch) else None
-            self.files = OutputFiles(
-                config.folder, model_builder.name, output.trial_name, output.overwrite, selection, start
-            )
-        self._observation = ProfilingSession(config.observation, one_process=isinstance(self.world, VirtualWorld))
-        atexit.register(self._abort_unused)
-
-    @property
-    def _stall_timeout(self) -> float:
-        return 0.0 if has_virtual_clock(self.world) else self.job.config.fault_tolerance.stall_timeout
-
-    def _make_guard(self) -> JobGuard:
-        config = self.job.config
-        self.guard = JobGuard(config.checkpoints, self._stall_timeout, self.signals, config.is_trial)
-        return self.guard
-
-    def _make_session(self) -> Session:
-        return Session(
-            world=self.world,
-            job=self.job,
-            train_list=self.train_list,
-            val_list=self.val_list,
-            settings=self._settings,
-            state=self,
-            reporting=Reporting(self.callbacks, self.files, self._observation),
-            signals=self.signals,
-        )
 
     def train(self) -> History | None:
         """Train from the initial weights; every rank has to call this.
@@ -419,12 +337,142 @@ class MPIManager:
         self._train()
         return self.history
 
-    def train_in_place(self, model: nn.Module) -> History:
-        """Train `model`, which the builder returns itself; returns the history on every rank.
+    def evaluate(self) -> dict[str, float] | None:
+        """Validate once, without training; every rank has to call this.
 
-        On every rank, `model` gets the state that it has on rank 0 before the training, and the trained state after it.
-        If the checkpoint to resume from belongs to a finished training, the model and the history come from that
-        training.
+        After `train()`, rank 0 scores the trained model alone, since no other rank has it. Before `train()`, this
+        scores a new model from the builder, with any weights that the builder was given; the ranks then share the
+        batches if the manager has `share_validation=True`.
+
+        Returns:
+            {"val_loss": ..., "val_acc": ...} on rank 0, None elsewhere.
+
+        Raises:
+            OptionsError: On every rank, if the validation data are missing or do not fit the model.
+            DataError: On every rank, if the validation data cannot be read.
+        """
+        return self._run_evaluator({})
+
+    def evaluate_and_export(self) -> dict[str, float] | None:
+        """Validate as `evaluate` does, and write the model in the formats of `export`, replacing existing files."""
+        return self._run_evaluator(self.files.exports if self.files else {})
+
+    def figure_of_merit(self) -> float | None:
+        """The last validation loss, or the last training loss without validation; None on ranks other than 0."""
+        if not self.history or not self.history["epochs"]:
+            return None
+        epochs = self.history["epochs"]
+        val_losses = [entry["val_loss"] for entry in epochs if "val_loss" in entry]
+        return float(val_losses[-1] if val_losses else epochs[-1]["loss"])
+
+    def record_details(self, json_name: str | Path) -> None:
+        """Write the history to the file `json_name`; does nothing on ranks other than 0."""
+        if self.history is not None:
+            write_history(Path(json_name), self.history)
+
+    def check_data(self) -> list[str] | None:
+        """Check all files of `train_list` and `val_list`; every rank has to call this.
+
+        Rank 0 prints a line about each file. `train()` may be called afterwards.
+
+        Returns:
+            The printed lines on rank 0, None elsewhere.
+
+        Raises:
+            DataError: On every rank, if a file fails the check.
+        """
+        with self._exclusive_call("check_data()"), self.job.release_on_exit():
+            return self.world.run(self._make_session().check_data)
+
+    def rehearse(self) -> str | None:
+        """Train until each worker has made two updates, without callbacks or files; every rank has to call this.
+
+        It raises the same errors as `train()`. The manager cannot be used afterwards.
+
+        Returns:
+            On rank 0, a report of what a training needs: ranks, data, messages and memory. None elsewhere.
+        """
+        dry_run = DryRun(self.job.topology.leads)
+        self.callbacks = [dry_run]
+        self.files = None
+        training = replace(self.job.config.training, worker_accuracy=False)
+        config = replace(
+            self.job.config,
+            training=training,
+            checkpoints=CheckpointArguments(),
+            replay=ReplayArguments(),
+            tracking=TrackingArguments(),
+            verbose=False,
+        )
+        self.job = replace(self.job, config=config)
+        result = self._train()
+        if result is None or self.model is None:
+            return None
+        one_process = isinstance(self.world, VirtualWorld)
+        job = replace(self.job, loss=weighted_loss(self.job)).scaled(None)
+        return format_report(job, result, result.layout, dry_run.worker_stats, one_process, self.world.rank_in_job)
+
+    def close(self) -> None:
+        """Leave without training. A rank that creates a manager and ends without this or `train()` aborts the job."""
+        atexit.unregister(self._abort_unused)
+
+    # For callbacks, while the training runs.
+
+    def stop(self, reason: str, at_once: bool = False) -> None:
+        """Stop training at the next validation point. Call this on rank 0 only, usually from a callback.
+
+        With split batches, a stop from a hook that training waits for, such as `on_epoch_end`, takes effect there.
+
+        Args:
+            reason: Recorded in the history.
+            at_once: Stops without another validation, as soon as the updates in progress allow; if all ranks are on
+                one host, within 0.1 s. The current epoch then gets no entry in the history.
+        """
+        self.stop_training = True
+        self.stop_reason = reason
+        self.stop_at_once |= at_once
+
+    @property
+    def optimizer(self) -> Optimizer:
+        """For callbacks: a torch optimizer whose `param_groups` all ranks follow; it takes no steps itself."""
+        return self._require_controller().idle.optimizer
+
+    @property
+    def lr(self) -> float:
+        """For callbacks: the first group's learning rate, which `schedule` multiplies. Setting it scales all groups."""
+        return float(self.optimizer.param_groups[0]["lr"])
+
+    @lr.setter
+    def lr(self, value: float) -> None:
+        self._require_controller().idle.set_lr(value)
+
+    learning_rate = lr
+
+    # Internal: the methods below are not public, even without an underscore, and may change in any release.
+
+    @classmethod
+    def from_config(
+        cls,
+        config: RunConfig,
+        comm: Any,
+        data: Data,
+        algo: Algo,
+        model_builder: ModelBuilder,
+        train_list: FileList,
+        val_list: FileList,
+        val_data: Data | None = None,
+    ) -> Self:
+        """Internal. Create a manager whose settings are in `config`; the other arguments are the constructor's."""
+        manager = cls.__new__(cls)
+        with RunWarnings() as manager.build_warnings:
+            manager._set_up(config, comm, data, algo, model_builder, train_list, val_list, val_data)
+        return manager
+
+    def train_in_place(self, model: nn.Module) -> History:
+        """Internal, for `nnlo.fit`. Train `model`, the object that the builder returns; every rank gets the history.
+
+        Before the training, `model` gets the state of rank 0 on every rank; afterwards it has the trained state. If the
+        checkpoint to resume from belongs to a finished training, the model and the history come from that training.
         """
         histories = []
         instances = self.job.instances
@@ -457,17 +505,24 @@ class MPIManager:
         self._train(run)
         return cast(History, histories[0])
 
-    @contextmanager
-    def _accept_finished(self, rank: int) -> Iterator[None]:
-        try:
-            yield
-        except Finished as finished:
-            if rank == 0:
-                LOG.warning("nothing is trained: %s", finished)
+    def evaluate_in_place(self, model: nn.Module) -> dict[str, float]:
+        """Internal, for `nnlo.evaluate`. Every rank passes its `model`, and gets {"loss": ..., "acc": ...}."""
+
+        async def run(transport: Transport) -> dict[str, float]:
+            means = await self._make_session().evaluate(transport, {}, is_shared=True, restores_model=True)
+            return dict((await all_gather_object(transport, means))[0])
+
+        self.model = model
+        with self._exclusive_call("evaluate()"), self.job.release_on_exit():
+            return run_everywhere(self.world, run)
 
     @contextmanager
     def include_test(self) -> Iterator[TrainedModel]:
-        """A context for `train()` and a test, which are then one job with the same signals, locks and status."""
+        """Internal, for `TrainingDriver`. Make `train()` and a test within this context one job.
+
+        The two then share the handling of signals, the locks and the status. The context gives an object that receives
+        the trained model.
+        """
         self.keeps_result = True
         self.to_test = TrainedModel()
         try:
@@ -479,7 +534,7 @@ class MPIManager:
 
     @contextmanager
     def open_session(self) -> Iterator[Session]:
-        """A context for one training, in which the ranks of `world` are to run the session's `train`."""
+        """Internal, for `train` and custom loops. Within this context, every rank has to run the session's `train`."""
         with (
             self._exclusive_call("train()"),
             RunWarnings(self.build_warnings.texts) as self.warnings,
@@ -500,94 +555,61 @@ class MPIManager:
         if Observer.current:
             Observer.current.end_training()
 
+    def _set_up(
+        self,
+        config: RunConfig,
+        comm: Any,
+        data: Data,
+        algo: Algo,
+        model_builder: ModelBuilder,
+        train_list: FileList,
+        val_list: FileList,
+        val_data: Data | None,
+    ) -> None:
+        """Check the arguments against each other and the ranks, and build the job. Raises OptionsError."""
+        data, train_list = wrap_data("data", data, train_list)
+        if val_data is not None:
+            size = None if isinstance(val_data, DataLoader) else getattr(data, "batch_size", None)
+            check_val_batch(val_data, config.data.val_batch)
+            val_data, val_list = wrap_data("val_data", val_data, val_list, config.data.val_batch or size)
+        check_types(data, val_data, algo, model_builder)
+        self.build_warnings.prepend(algo.warnings.texts)
+        data = with_label_weights(data, algo.weighting)
+        if val_data is not None:
+            val_data = with_label_weights(val_data, algo.weighting)
+            reorder_columns(val_data, find_names(data))
+        check_split(config.train_split, val_list, val_data)
+
+        algo = algo.with_model_metrics(model_builder.model_metrics).for_builder(model_builder)
+        if isinstance(comm, World) and not comm.hosts_coordinator and "--master-trains" in config.default_flags:
+            config = replace(config, ranks=replace(config.ranks, master_trains=False))
+        self.world = choose_world(comm, config.training.wait, config.training.transport, config.ranks.master_trains)
+        facts = describe_options(config, algo, model_builder.get_scheduler is not None)
+        facts |= describe_world(self.world) | describe_data(data)
+        facts["--preload-data"] |= config.data_loading.preload_data > 0
+        config = replace(config, facts=facts)  # which refuses combinations that cannot work
+        topology = make_topology(self.world, algo, config.ranks)
+        config = replace(config, devices=resolve_devices(self.world, config.devices))
+
+        self.train_list = materialize(train_list)
+        self.val_list = materialize(val_list)
+        self.job = Job.of(config, topology, algo, model_builder, data, val_data)
+        weighted_loss(self.job)  # refuses what cannot be weighted
+        self._settings = _recorded_settings(config, algo, data)
+        self.callbacks = _collect_callbacks(config)
+        self.files = _make_output_files(config, model_builder)
+        self.overwrite = config.output.overwrite
+        self.signals = SignalCatcher()
+        self.keeps_result = False  # whether a resume of a finished training loads its weights and history
+        self.after_trial = ExitStack()  # a search closes this when it no longer needs the model
+        self._observation = ProfilingSession(config.observation, one_process=isinstance(self.world, VirtualWorld))
+        atexit.register(self._abort_unused)
+
     def _train(self, run: _RankMain = Session.train) -> TrainingResult | None:
         with self.open_session() as session, EndForks():
             result = self.world.run(partial(run, session))
             self.history = result.history if result else None
         return result
-
-    def rehearse(self) -> str | None:
-        """Train until each worker has made two updates, without callbacks or files; all ranks call this.
-
-        It raises what `train()` raises. The manager cannot be used afterwards.
-
-        Returns:
-            On rank 0, a report of what a training takes: ranks, data, messages and memory. None elsewhere.
-        """
-        dry_run = DryRun(self.job.topology.leads)
-        self.callbacks = [dry_run]
-        self.files = None
-        training = replace(self.job.config.training, worker_accuracy=False)
-        config = replace(
-            self.job.config,
-            training=training,
-            checkpoints=CheckpointArguments(),
-            replay=ReplayArguments(),
-            tracking=TrackingArguments(),
-            verbose=False,
-        )
-        self.job = replace(self.job, config=config)
-        result = self._train()
-        if result is None or self.model is None:
-            return None
-        one_process = isinstance(self.world, VirtualWorld)
-        job = replace(self.job, loss=weighted_loss(self.job)).scaled(None)
-        return format_report(job, result, result.layout, dry_run.worker_stats, one_process, self.world.rank_in_job)
-
-    @property
-    def optimizer(self) -> Optimizer:
-        """For callbacks: a torch optimizer whose `param_groups` all ranks follow; it takes no steps itself."""
-        return self._require_controller().idle.optimizer
-
-    @property
-    def lr(self) -> float:
-        """For callbacks: the first group's learning rate, which `schedule` multiplies. Setting it scales all groups."""
-        return float(self.optimizer.param_groups[0]["lr"])
-
-    @lr.setter
-    def lr(self, value: float) -> None:
-        self._require_controller().idle.set_lr(value)
-
-    learning_rate = lr
-
-    def _require_controller(self) -> TrainingController:
-        if self.controller is None:
-            raise AttributeError("manager.lr and manager.optimizer are for callbacks: give Algo the initial settings")
-        return self.controller
-
-    def stop(self, reason: str, at_once: bool = False) -> None:
-        """Stop training at the next validation point; only to be called on rank 0.
-
-        With split batches, a stop from a hook that training waits for, such as `on_epoch_end`, takes effect there.
-
-        Args:
-            reason: Recorded in the history.
-            at_once: Stops without another validation, as soon as the updates in progress allow; if all ranks are on
-                one host, within 0.1 s. The current epoch then gets no entry in the history.
-        """
-        self.stop_training = True
-        self.stop_reason = reason
-        self.stop_at_once |= at_once
-
-    def evaluate(self) -> dict[str, float] | None:
-        """Validate once, without training; every rank has to call this.
-
-        After `train()` it scores the trained model, and before that the model as the builder makes it, with the weights
-        that the builder was given. Rank 0 computes alone, unless the manager has `share_validation=True`.
-        After `train()`, only rank 0 has the model, so it computes alone in any case.
-
-        Returns:
-            {"val_loss": ..., "val_acc": ...} on rank 0, None elsewhere.
-
-        Raises:
-            OptionsError: On every rank, if there are no validation data, or they do not fit the model.
-            DataError: On every rank, if they cannot be read.
-        """
-        return self._run_evaluator({})
-
-    def evaluate_and_export(self) -> dict[str, float] | None:
-        """As `evaluate`. Rank 0 also writes the formats of `export`, over existing files."""
-        return self._run_evaluator(self.files.exports if self.files else {})
 
     def _run_evaluator(self, exports: Mapping[str, Path]) -> dict[str, float] | None:
         self.signals.caught = None  # a signal that has ended a training is not meant for this call
@@ -596,34 +618,30 @@ class MPIManager:
             means = self.world.run(partial(self._make_session().evaluate, exports=exports, is_shared=is_shared))
         return None if means is None else {f"val_{name}": value for name, value in means.items()}
 
-    def evaluate_in_place(self, model: nn.Module) -> dict[str, float]:
-        """Evaluate `model`, which every rank passes; returns {"loss": ..., "acc": ...} on every rank."""
+    def _make_session(self) -> Session:
+        return Session(
+            world=self.world,
+            job=self.job,
+            train_list=self.train_list,
+            val_list=self.val_list,
+            settings=self._settings,
+            state=self,
+            reporting=Reporting(self.callbacks, self.files, self._observation),
+            signals=self.signals,
+        )
 
-        async def run(transport: Transport) -> dict[str, float]:
-            means = await self._make_session().evaluate(transport, {}, is_shared=True, restores_model=True)
-            return dict((await all_gather_object(transport, means))[0])
+    def _make_guard(self) -> JobGuard:
+        config = self.job.config
+        self.guard = JobGuard(config.checkpoints, self._stall_timeout, self.signals, config.is_trial)
+        return self.guard
 
-        self.model = model
-        with self._exclusive_call("evaluate()"), self.job.release_on_exit():
-            return run_everywhere(self.world, run)
-
-    def check_data(self) -> list[str] | None:
-        """Check all files of both lists; every rank has to call this.
-
-        Rank 0 prints a line about each file. `train()` may be called afterwards.
-
-        Returns:
-            The printed lines on rank 0, None elsewhere.
-
-        Raises:
-            DataError: On every rank, if something is wrong.
-        """
-        with self._exclusive_call("check_data()"), self.job.release_on_exit():
-            return self.world.run(self._make_session().check_data)
+    @property
+    def _stall_timeout(self) -> float:
+        return 0.0 if has_virtual_clock(self.world) else self.job.config.fault_tolerance.stall_timeout
 
     @contextmanager
     def _exclusive_call(self, name: str) -> Iterator[None]:
-        """Mark a call that all ranks make together. Raises OptionsError if a callback makes one meanwhile."""
+        """Mark a call that all ranks make together. Raises OptionsError if a callback makes a second call."""
         if self._running_call:
             raise OptionsError(
                 f"{name} is called while {self._running_call} is running: a callback finds the results of validations "
@@ -641,25 +659,22 @@ class MPIManager:
         finally:
             self._running_call = None
 
-    def figure_of_merit(self) -> float | None:
-        """The last validation loss, or the last training loss without validation; None on ranks other than 0."""
-        if not self.history or not self.history["epochs"]:
-            return None
-        epochs = self.history["epochs"]
-        val_losses = [entry["val_loss"] for entry in epochs if "val_loss" in entry]
-        return float(val_losses[-1] if val_losses else epochs[-1]["loss"])
+    @contextmanager
+    def _accept_finished(self, rank: int) -> Iterator[None]:
+        """Turn the error that the checkpoint's training is finished into a warning."""
+        try:
+            yield
+        except Finished as finished:
+            if rank == 0:
+                LOG.warning("nothing is trained: %s", finished)
 
-    def record_details(self, json_name: str | Path) -> None:
-        """Write the history to the file `json_name`; does nothing on ranks other than 0."""
-        if self.history is not None:
-            write_history(Path(json_name), self.history)
-
-    def close(self) -> None:
-        """Leave without training. A rank that creates a manager and ends without this or `train()` aborts the job."""
-        atexit.unregister(self._abort_unused)
+    def _require_controller(self) -> TrainingController:
+        if self.controller is None:
+            raise AttributeError("manager.lr and manager.optimizer are for callbacks: give Algo the initial settings")
+        return self.controller
 
     def _abort_unused(self) -> None:
-        """At exit, abort the job: the other ranks would wait for ever for one that leaves without `train()`."""
+        """At exit, abort the job: the other ranks would wait for ever for a rank that leaves without `train()`."""
         self.world.abandon("it made an MPIManager and ended without train(): call train() (or close()) on every rank")
 
 
@@ -676,8 +691,31 @@ def keep_warnings(build: Callable[P, MPIManager]) -> Callable[P, MPIManager]:
     return build_with_warnings
 
 
+def _collect_callbacks(config: RunConfig) -> list[Callback]:
+    """Return the user's callbacks, with the callbacks that the stopping rules and `restore_best_weights` need."""
+    callbacks: list[Callback] = [*config.callbacks, *config.rules]
+    if not config.training.restore_best_weights:
+        return callbacks
+    if not (config.is_trial or Observer.current):  # a search keeps the best weights itself
+        callbacks.insert(0, BestWeightsRestorer.following(callbacks))
+    if config.folder is None:  # `save_best` then only names the metric
+        callbacks = [callback for callback in callbacks if type(callback) is not SaveBest]
+    return callbacks
+
+
+def _make_output_files(config: RunConfig, builder: ModelBuilder) -> OutputFiles | None:
+    """Return the files that the run is to write; None if it has no output folder."""
+    if config.folder is None:
+        return None
+    output = config.output
+    selection = OutputSelection(output.save_model, output.report, config.observation.timeline, config.exports)
+    selection = replace(selection, samples=builder.draw_samples is not None)
+    initial_weights = builder.weights if isinstance(builder, ModelPytorch) else None
+    return OutputFiles(config.folder, builder.name, output.trial_name, output.overwrite, selection, initial_weights)
+
+
 def _recorded_settings(config: RunConfig, algo: Algo, data: Data) -> dict[str, Any]:
-    """The settings in effect, for the history."""
+    """Return the settings in effect, for the history."""
     return {
         **algo.recorded(),
         **weighting_of(data).recorded(),
