@@ -5,6 +5,7 @@ A background thread can read them ahead of training.
 
 from __future__ import annotations
 
+import random
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -26,10 +27,12 @@ from nnlo.data.datasets.layout import BatchLayout
 from nnlo.data.datasets.order_digest import OrderDigest
 from nnlo.data.index import SampleIndex, SpanTable
 from nnlo.data.order.balance import BalanceMonitor
+from nnlo.data.order.epoch_starts import EpochStarts
+from nnlo.data.order.first_pass import PassWatcher
 from nnlo.data.order.shuffle import SampleOrder, WindowSlice, pick_rows
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator, BatchSpan
 from nnlo.runtime.forks import EndForks
-from nnlo.runtime.rng import RNG_LOCK, RngState, isolated_rng
+from nnlo.runtime.rng import RNG_LOCK, RngState, derive_numpy_seed, isolated_rng
 from nnlo.runtime.worker_info import WorkerContext
 from nnlo.tensors.structure import Inputs, count_samples, is_array, map_leaves
 
@@ -257,6 +260,9 @@ class GeneratorLoader(BatchLoader):
         epoch_seed: The seed of the generator's random stream in an epoch; None if it needs no stream of its own.
         locator: Places the batches in the training; None if they are for something else.
         digests: Receives the `OrderDigest` of each epoch that has been read to its end.
+        numpy_seed: Without `epoch_seed`, the same for only NumPy and Python, which a background thread may swap.
+        starts: Keeps what the passes leave on `data`, so that an epoch can begin again.
+        watchers: Are shown all batches of the first epoch, also those of other workers.
     """
 
     data: Data
@@ -266,6 +272,9 @@ class GeneratorLoader(BatchLoader):
     epoch_seed: Callable[[int], int] | None = None
     locator: BatchLocator | None = None
     digests: dict[int, int] | None = None
+    numpy_seed: Callable[[int], int] | None = None
+    starts: EpochStarts | None = None
+    watchers: Sequence[PassWatcher] = ()
 
     def __post_init__(self) -> None:
         self.draws_random_numbers = self.epoch_seed is not None
@@ -282,6 +291,8 @@ class GeneratorLoader(BatchLoader):
             self._batches = filter(lambda batch: count_batch(*batch) > 0, self._own_batches(epoch))
             if self.epoch_seed:
                 self._batches = iterate_isolated(self._batches, self.epoch_seed(epoch))
+            elif self.numpy_seed:
+                self._batches = _iterate_with_own_numpy(self._batches, self.numpy_seed(epoch))
             deque(islice(self._batches, k), maxlen=0)  # when training resumes within an epoch
         for x, y in self._batches:
             batch = make_batch(self.data, x, y, self.dtype)
@@ -293,16 +304,26 @@ class GeneratorLoader(BatchLoader):
         return None
 
     def _own_batches(self, epoch: int) -> Iterator[tuple[Arrays, Arrays]]:
+        watchers = () if epoch else self.watchers
+        self.watchers = ()  # they count on one pass
+        if self.starts:
+            self.starts.begin(epoch)
         if self.locator and hasattr(self.data, "set_epoch"):
             self.data.set_epoch(epoch)
         digest = OrderDigest()
         for number, batch in enumerate(self.data.checked_batches()):
             if self.digests is not None:
                 digest.update(*batch)
+            for watcher in watchers:
+                watcher.observe(*batch)
             if number % self.turn[1] == self.turn[0]:
                 yield batch
         if self.digests is not None:
             self.digests[epoch] = digest.value
+        for watcher in watchers:
+            watcher.finish()
+        if self.starts:
+            self.starts.end(epoch)
 
 
 class RewindingGeneratorLoader(GeneratorLoader):
@@ -429,6 +450,32 @@ def iterate_isolated(batches: Iterable[Any], seed: int, *, as_stored: bool = Fal
             state.restore()
             taken = list(islice(iterator, 1))
             state = RngState()
+        if not taken:
+            return
+        yield taken[0]
+
+
+def _iterate_with_own_numpy(batches: Iterator[Any], seed: int) -> Iterator[Any]:
+    """As `iterate_isolated`, but leaves torch's generators alone, from which another thread may be drawing."""
+
+    def swap(states: tuple[Any, Any]) -> tuple[Any, Any]:
+        previous = np.random.get_state(legacy=False), random.getstate()
+        np.random.set_state(states[0])
+        random.setstate(states[1])
+        return previous
+
+    with RNG_LOCK:
+        outer = np.random.get_state(legacy=False), random.getstate()
+        np.random.seed(derive_numpy_seed(seed))
+        random.seed(seed)
+        own = swap(outer)
+    while True:
+        with RNG_LOCK:
+            outer = swap(own)
+            try:
+                taken = list(islice(batches, 1))
+            finally:
+                own = swap(outer)
         if not taken:
             return
         yield taken[0]

@@ -13,6 +13,7 @@ from nnlo.data.base import Array, Data, as_list, count_rows, describe_form
 from nnlo.data.cut import BatchCut
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import Batch, BatchLoader, as_batch, cast_numpy_floats
+from nnlo.data.order.epoch_starts import EpochStarts
 from nnlo.data.order.label_sample import LabelSample
 from nnlo.data.order.shuffle import WindowShuffle
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator
@@ -125,7 +126,8 @@ class TrainingDataPlan:
         longest_assignment: Replaces a lower `batches_per_assignment`, which checkpoints compare, for large windows.
         window_batches: The number of batches in a window of the shuffle buffer; 0 if the data stay in memory.
         reading: What a dry run says of how often the files are read; empty without files.
-        rewind: Gives the generators that the data hold their states from before the set-up has read any batch.
+        rewind: Gives the data the state that they had before the set-up read any batch, as far as that is possible.
+        epoch_starts: What a checkpoint keeps of a subclass with `generate_data`; None for other data.
     """
 
     samples: int
@@ -152,6 +154,7 @@ class TrainingDataPlan:
     window_batches: int = field(default=0, kw_only=True)
     reading: str = field(default="", kw_only=True)
     rewind: Callable[[], None] | None = field(default=None, kw_only=True)
+    epoch_starts: EpochStarts | None = field(default=None, kw_only=True)
 
     @property
     def batches(self) -> int:

@@ -40,7 +40,7 @@ from nnlo.manager.schedule_check import (
     describe_epoch_steps,
 )
 from nnlo.manager.setup.batch_cut import prepare_shares, prepare_sizes
-from nnlo.manager.setup.generator_setup import follow_torch_group
+from nnlo.manager.setup.generator_setup import follow_torch_group, start_generator
 from nnlo.manager.setup.instances import keep_trained_state
 from nnlo.manager.setup.loader_generator import align_generators
 from nnlo.manager.setup.measured import record_measured
@@ -191,8 +191,7 @@ class Session:
             if context.plan.route and not job.loop:
                 plan = await follow_torch_group(transport, job, context.train_data, context.torch_group is not None)
                 context = replace(context, train_data=plan)
-            if context.train_data.rewind:
-                await run_on_all(transport, context.train_data.rewind)
+            await start_generator(transport, job, context.train_data, context.restored)
             await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=False)
             await self._gather_warnings(transport)
             if job.loop:

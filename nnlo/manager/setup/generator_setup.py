@@ -5,10 +5,11 @@ from __future__ import annotations
 import copy
 import os
 import socket
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain, islice
+from typing import Any
 
 import numpy as np
 
@@ -25,11 +26,14 @@ from nnlo.data.datasets.self_sharding import depends_on_worker
 from nnlo.data.datasets.wrappers import IterableData
 from nnlo.data.loader import GeneratorLoader, RewindingGeneratorLoader, RowsLoader, join_sides, mix_seed
 from nnlo.data.order.balance import BalanceMonitor
+from nnlo.data.order.epoch_starts import EpochStarts
+from nnlo.data.order.first_pass import ClassWatcher, CountWatcher, PassWatcher, list_classes
 from nnlo.data.plan import BatchRange, ProbeBatch, TrainingDataPlan, ValidationDataPlan
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator
+from nnlo.data.sources import list_own_files
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import suppress_unless_io_error
-from nnlo.logs import LOG
+from nnlo.logs import LOG, warn_once
 from nnlo.manager.data_probe import (
     compare_samples,
     cut_sample,
@@ -38,11 +42,19 @@ from nnlo.manager.data_probe import (
     read_on_all,
     require_pairs_for_teams,
 )
-from nnlo.manager.setup.held_generators import HeldStates, choose_evaluation_loader, find_generators
+from nnlo.manager.setup.held_generators import (
+    UnreadState,
+    choose_evaluation_loader,
+    find_generators,
+    has_own_generator,
+)
 from nnlo.runtime.rng import fingerprint_torch_rng, has_random_draws, isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
+from nnlo.storage.checkpoint.serialize import deserialize, serialize
+from nnlo.training.checkpoint_contents import RestoredCheckpoint
+from nnlo.training.config.scored_set import VALIDATION_SET
 from nnlo.training.job import Job
-from nnlo.training.seeds import SeedPurpose, derive_seed
+from nnlo.training.seeds import GeneratorState, SeedPurpose, derive_seed
 
 _OTHER_BATCHES = "the training data yield other batches on each worker"
 _SEED_ADVICE = "write random.seed(0); np.random.seed(0); torch.manual_seed(0) before you create the dataset"
@@ -55,18 +67,22 @@ class _GeneratorProbe:
     Attributes:
         sample: The first batch; None if there is none.
         in_turn: Whether all workers see the same batches, and so take them round-robin or split each batch.
+        shards_files: Whether the generator has read its share of the files for its first batch.
         samples: The number of samples in an epoch.
         order: A checksum of the sample order, if the order has to be the same on all workers.
         needs_stream: Whether the generator needs its own random state: it uses torch's RNG, as training does, or
             draws an order that has to be the same on all workers.
+        draws: Whether it draws from any global generator.
         layout: With split batches, where the samples lie in the arrays of a batch.
     """
 
     sample: ProbeBatch | None = None
     in_turn: bool = False
+    shards_files: bool = False
     samples: int = 0
     order: int | None = None
     needs_stream: bool = False
+    draws: bool = False
     layout: BatchLayout = field(default_factory=BatchLayout)
 
 
@@ -89,7 +105,7 @@ async def plan_generator(
         return await _plan_split_generator(transport, job, unsharded, data.worker, checks_balance)
     data.file_names = job.train_files[data.worker :: data.num_workers]
     has_warned = await _begin_first_epoch(transport, job, data)
-    unread = HeldStates(find_generators({"data": data}).values())
+    data, unread = await _save_unread_state(transport, data)
     is_worker = job.topology.nodes[transport.rank].worker
     probe = await _probe_on_workers(transport, job, data)
     size = count_batch(probe.sample.x, probe.sample.y) if probe.sample else 1
@@ -115,13 +131,26 @@ async def plan_generator(
         step_samples *= data.num_workers
     locator = BatchLocator(data.worker, data.num_workers, -(-max(counts) // step_samples))
     if is_worker:
-        measured = BatchRange(partial(loader, copy.copy(data), locator=locator))
+        measured = BatchRange(partial(loader, unread.set_apart(data), locator=locator))
     else:
-        measured = BatchRange(partial(choose_evaluation_loader(data, seed), unsharded, epoch_seed=epoch_seed))
+        make_aside = choose_evaluation_loader(data, seed)
+        measured = BatchRange(partial(make_aside, unread.set_apart(unsharded), epoch_seed=epoch_seed))
     is_monitored = checks_balance and transport.rank == job.topology.leads[0]
     monitor = BalanceMonitor(type(data).__name__) if is_monitored else None
+    watchers = [
+        *_watch_count(transport, job, data, counts[:1] if in_turn[0] else counts, max(sizes)),
+        *await _watch_classes(transport, job, data, probe, checks_balance),
+    ]
+    starts = EpochStarts(data) if has_own_generator(data) else None
     make_loader = partial(
-        loader, data, monitor=monitor, locator=locator, digests=digests if len(distinct_orders) == 1 else None
+        loader,
+        data,
+        monitor=monitor,
+        locator=locator,
+        digests=digests if len(distinct_orders) == 1 else None,
+        numpy_seed=partial(mix_seed, seed) if starts and probe.draws else None,
+        starts=starts,
+        watchers=watchers,
     )
     pools = (UNBOUNDED,) * len(counts)
     batches = -(-samples // max(sizes))
@@ -138,6 +167,7 @@ async def plan_generator(
         is_replicated=in_turn[0],
         digest_order=digests.get,
         rewind=unread.restore,
+        epoch_starts=starts,
     )
 
 
@@ -146,7 +176,7 @@ async def _plan_split_generator(
 ) -> TrainingDataPlan:
     """Return the data plan for `split_batches`: each worker runs the whole generator, and keeps its rows of a batch."""
     await _begin_first_epoch(transport, job, data)
-    unread = HeldStates(find_generators({"data": data}).values())
+    data, unread = await _save_unread_state(transport, data)
     if data.shards_itself and not isinstance(data, PyDatasetData):
         await run_on_all(transport, partial(refuse, OWN_SHARDS, fault="the training data have shards_itself = True"))
     is_worker = job.topology.nodes[transport.rank].worker
@@ -167,10 +197,22 @@ async def _plan_split_generator(
     epoch_seed = partial(mix_seed, seed) if needs_stream else None
     turn = (worker, workers) if is_worker else (0, 1)
     loader = GeneratorLoader if is_worker else choose_evaluation_loader(data, seed)
-    measured = BatchRange(partial(loader, copy.copy(data), turn=turn, epoch_seed=epoch_seed))
+    measured = BatchRange(partial(loader, unread.set_apart(data), turn=turn, epoch_seed=epoch_seed))
     monitor = BalanceMonitor(type(data).__name__) if checks_balance and worker == 0 else None
     alone = BatchLocator(0, 1, batches)
-    make_whole = partial(RewindingGeneratorLoader, data, monitor=monitor, epoch_seed=epoch_seed, locator=alone)
+    # A first axis that is time, say, would not count the samples.
+    has_rows_first = probe.sample and count_batch(probe.sample.x, probe.sample.y) == data.batch_size
+    watchers = _watch_count(transport, job, data, [samples], data.batch_size) if has_rows_first else []
+    starts = EpochStarts(data) if has_own_generator(data) else None
+    make_whole = partial(
+        RewindingGeneratorLoader,
+        data,
+        monitor=monitor,
+        epoch_seed=epoch_seed,
+        locator=alone,
+        starts=starts,
+        watchers=watchers,
+    )
     digests: dict[int, int] = {}
     make_loader = partial(RowsLoader, make_whole, probe.layout, digests=digests if workers > 1 else None)
     locator = BatchLocator(worker, workers, batches)
@@ -186,7 +228,76 @@ async def _plan_split_generator(
         is_replicated=True,
         digest_order=digests.get,
         rewind=unread.restore,
+        epoch_starts=starts,
     )
+
+
+async def _save_unread_state(transport: Transport, data: Data) -> tuple[Data, UnreadState]:
+    """Return the object to probe and to train on, and its state. Every rank must call this.
+
+    A process probes only once. If rank 0 shares it with the first worker, both take one object, so that the worker's
+    has had as many passes as those of the other workers.
+    """
+    if has_own_generator(data):
+        return await read_on_all(transport, lambda: (data, UnreadState(data)))
+    return data, UnreadState(data)
+
+
+def _watch_count(transport: Transport, job: Job, data: Data, counts: Sequence[int], batch: int) -> list[PassWatcher]:
+    """Return what checks the user's `count_data` on the first worker; `counts` are those that add up to an epoch."""
+    is_users_count = has_own_generator(data) and type(data).count_data is not Data.count_data
+    if not is_users_count or transport.rank != job.topology.leads[0]:
+        return []
+    files = len(job.train_files[:: len(counts)])
+    epochs = job.epochs if job.rounds is None else 1
+    watcher = CountWatcher(type(data).__name__, counts[0], max(1, files) * (batch - 1), epochs)
+    if files and len(counts) > 1 and max(counts) - min(counts) <= 1:  # perhaps all samples, divided by the workers
+        watcher.alternative = sum(counts) * files / len(job.train_files)
+    return [watcher]
+
+
+async def _watch_classes(
+    transport: Transport, job: Job, data: Data, probe: _GeneratorProbe, classifies: bool
+) -> list[PassWatcher]:
+    """Return what checks on the first worker that its files have several classes. Every rank must call this."""
+    if not (classifies and has_own_generator(data)) or data.shards_itself or job.topology.workers == 1:
+        return []
+    classes = list_classes(probe.sample.y) if probe.sample and probe.shards_files else []
+    by_rank = await all_gather_object(transport, classes)
+    first, *others = job.topology.leads
+    if transport.rank != first or not classes:
+        return []
+    return [ClassWatcher(type(data).__name__, [by_rank[lead] for lead in others])]
+
+
+async def start_generator(
+    transport: Transport, job: Job, plan: TrainingDataPlan, restored: RestoredCheckpoint | None
+) -> None:
+    """Undo what the set-up's reads have done to the training data, and hand them their states from a checkpoint.
+
+    Every rank must call this, after the last of these reads. `restored` is the checkpoint on rank 0.
+    """
+    if plan.rewind:
+        await run_on_all(transport, plan.rewind)
+    starts = plan.epoch_starts
+    if starts is None:
+        return
+    starts.watch({path: GeneratorState(held) for path, held in find_generators({"data": starts.data}).items()})
+    message = await run_on_all(transport, lambda: serialize(_read_epoch_starts(job, restored)) if restored else b"")
+    if message := (await transport.all_gather_bytes(message))[0]:
+        starts.load(deserialize(message, "rank 0"), plan.is_replicated)
+
+
+def _read_epoch_starts(job: Job, restored: RestoredCheckpoint) -> dict[int, Any]:
+    """Return what the workers have saved of their generators, by their numbers from 0."""
+    saved = {}
+    for number in filter(restored.has_worker, range(1, restored.history["ranks"])):
+        state = restored.read_worker(number).get("computing", {}).get("generator")
+        if state:
+            saved[number - 1] = state
+        if job.splits_batches or not saved:  # the others have the same, or nothing either
+            break
+    return saved
 
 
 async def _require_samples(transport: Transport, data: Data, samples: int) -> None:
@@ -315,7 +426,8 @@ async def _refuse_different_orders(transport: Transport, job: Job, data: Data) -
     summaries = [by_rank[lead] for lead in job.topology.leads]
     what = f"{type(data).__name__} yields other batches on each worker"
     fix = (
-        "shuffle with the global generator of torch, numpy or random, not with an unseeded generator; "
+        "shuffle with the global generator of torch, numpy or random, not with an unseeded generator, and start from "
+        "the same order on all ranks; "
         "if each worker has samples of its own, set shards_itself = True"
     )
     if has_same_samples(summaries):
@@ -334,7 +446,8 @@ def _probe_generator(job: Job, data: Data) -> _GeneratorProbe:
             _inspect_generator(job, data, probe)
         probe.needs_stream = fingerprint_torch_rng() != before
 
-    if has_random_draws(run) and probe.in_turn:
+    probe.draws = has_random_draws(run)
+    if probe.draws and probe.in_turn:
         probe.needs_stream = True
     return probe
 
@@ -374,6 +487,7 @@ def _inspect_generator(job: Job, data: Data, probe: _GeneratorProbe) -> None:
     data.reads_worker = False
     with context:
         probe.sample = read_first_batch(data)
+    probe.shards_files = data.reads_files and not job.splits_batches
     probe.in_turn = job.splits_batches or not (data.reads_files or data.shards_itself)
     if probe.in_turn and context.was_asked and data.num_workers > 1:
         probe.in_turn = not depends_on_worker(partial(_fingerprint_first_batch, data))
@@ -420,12 +534,36 @@ async def plan_generator_validation(transport: Transport, job: Job, data: Data) 
     """
 
     def require_batch() -> None:
+        nonlocal data
+        data.reads_files = False
+        unread = UnreadState(data)
         sample = read_first_batch(data)
         if sample is None:
             raise DataError(f"generate_data() of {type(data).__name__} yields no sample to validate on")
         _require_rows(job, data, sample)
+        _warn_of_unread_files(job, data)
+        data = unread.set_apart(data)  # it may share its lists with the training data
 
     draws = await run_on_all(transport, lambda: transport.rank == 0 and has_random_draws(require_batch))
     seed = derive_seed(job.split_seed, SeedPurpose.SPLIT)
     epoch_seed = (lambda _: seed) if draws else None
     return ValidationDataPlan(None, partial(choose_evaluation_loader(job.data, seed), data, epoch_seed=epoch_seed))
+
+
+def _warn_of_unread_files(job: Job, data: Data) -> None:
+    """Warn if `data`, which was given the files to score, has made its first batch without them."""
+    can_tell = has_own_generator(data) and type(data).file_names is Data.file_names
+    if not can_tell or data.reads_files or not job.val_files:
+        return
+    scored = job.config.scored_set
+    if scored is VALIDATION_SET and job.val_data is not job.data:  # an object of its own knows what to validate on
+        return
+    if job.val_files == (list_own_files(job.val_data) or job.train_files):  # the files that it has anyway
+        return
+    files = "val_list (--val-data)" if scored is VALIDATION_SET else scored.flag
+    other = "as val_data" if scored is VALIDATION_SET else "to nnlo.evaluate()"
+    warn_once(
+        f"generate_data() of {type(data).__name__} does not read self.file_names, so the files of {files} are not "
+        f"read, and the scores are those of whatever it yields: read self.file_names there, or give an object with "
+        f"these samples {other}"
+    )

@@ -174,6 +174,7 @@ class GradientEngine:
         self.follow_settings: Callable[[Groups], None] = lambda groups: None
         self._local_state = context.local_state
         self._locator = context.train_data.locator
+        self._epoch_starts = context.train_data.epoch_starts
         self._updates = 0
         self._loss: Tensor | float = 0.0  # that of the last batch, as it was differentiated
         loader = context.train_data.make_loader(context.layout.input_dtype)
@@ -444,6 +445,8 @@ class GradientEngine:
         state = {"random": RngState().state_dict(), "step": self._step.state_dict(), "device": device_state}
         if local := self._local_state.save():
             state["local"] = local
+        if self._epoch_starts and (starts := self._epoch_starts.state_dict()):
+            state["generator"] = starts  # the set-up loads it, since workers without a saved state may need it too
         return state
 
     async def load_state_dict(self, state: dict[str, Any]) -> None:

@@ -273,8 +273,8 @@ class CollectiveWorker(PeerWorker):
             self._has_warned_of_batches = True
             LOG.warning(
                 "the training data have yielded other batches on each worker in epoch %d, so sharding them loses "
-                "samples, unless these are made anew: shuffle with the global generator of torch, numpy or random, not "
-                "with an unseeded generator, nor by a state that validation changes",
+                "samples, unless these are made anew: if they shuffle in place, shuffle a copy; if they count their "
+                "passes, give them a set_epoch(epoch); if they hold an unseeded generator, seed it alike on all ranks",
                 self.progress.epoch,
             )
 

@@ -1,0 +1,119 @@
+"""Watches the first pass of a worker's `generate_data`, and warns if it is not what the training counts on."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any, Protocol
+
+import numpy as np
+
+from nnlo.data.base import as_list, count_batch
+from nnlo.data.datasets.order_digest import to_numpy
+from nnlo.logs import LOG
+
+#: A count that is wrong by more than this share moves the end of a schedule noticeably.
+_LARGE_ERROR = 0.1
+#: Classes that make up more than this share of a batch are not rare.
+_COMMON_SHARE = 0.25
+
+
+class PassWatcher(Protocol):
+    def observe(self, x: Any, y: Any) -> None:
+        """Take note of a batch, as `split_batch` gives it."""
+
+    def finish(self) -> None:
+        """The pass has come to its end."""
+
+
+@dataclass
+class CountWatcher:
+    """Warns if the pass has so many more or fewer samples than `count_data` said that the epochs are off.
+
+    Attributes:
+        name: The name of the generator's class.
+        said: What `count_data` returned.
+        leftovers: The most samples that dropping or filling the last batch of each file explains.
+        epochs: The epochs of the training.
+        alternative: Another number of samples with which the counts of all workers would add up, if there is one.
+    """
+
+    name: str
+    said: int
+    leftovers: int
+    epochs: int
+    alternative: float | None = None
+    _samples: int = 0
+
+    def observe(self, x: Any, y: Any) -> None:
+        self._samples += count_batch(x, y)
+
+    def finish(self) -> None:
+        if self._is_far_from(self.said) and (self.alternative is None or self._is_far_from(self.alternative)):
+            LOG.warning(
+                "count_data() of %s says %d samples, but a pass of generate_data() yields %d, so validations and "
+                "schedules do not follow the epochs: return what this worker's pass yields, from self.file_names if it "
+                "reads them, or delete count_data()",
+                self.name,
+                self.said,
+                self._samples,
+            )
+
+    def _is_far_from(self, expected: float) -> bool:
+        """Any one of the three signs alone is common in programs that train well."""
+        error = abs(self._samples - expected)
+        is_large = error > _LARGE_ERROR * expected
+        is_unexplained = error > self.leftovers
+        adds_up_to_epoch = error * self.epochs >= expected
+        return is_large + is_unexplained + adds_up_to_epoch >= 2
+
+
+def list_classes(y: Any) -> list[int]:
+    """The class of each sample; empty unless the (first) labels are one whole number each, or one-hot."""
+    if y is None:
+        return []
+    first = as_list(y)[0]
+    shape = np.shape(first)
+    if len(shape) not in (1, 2) or 0 in shape:
+        return []
+    labels = np.asarray(to_numpy(first)).reshape(shape[0], -1)
+    if labels.dtype.kind not in "biuf" or not np.isfinite(labels).all() or (labels % 1).any():
+        return []
+    if labels.shape[1] == 1:
+        return [int(label) for label in labels[:, 0]]
+    is_one_hot = (labels >= 0).all() and (labels.sum(1) == 1).all()
+    return [int(label) for label in labels.argmax(1)] if is_one_hot else []
+
+
+class ClassWatcher:
+    """Warns if a worker's share of the files has only one class, whereas another worker has plenty of others.
+
+    Args:
+        name: The name of the generator's class.
+        first_batches: The `list_classes` of the first batch of each other worker.
+    """
+
+    def __init__(self, name: str, first_batches: Sequence[Sequence[int]]) -> None:
+        self._name = name
+        self._first_batches = first_batches
+        self._classes: set[int] = set()
+        self._is_watching = True
+
+    def observe(self, x: Any, y: Any) -> None:
+        if self._is_watching and count_batch(x, y):
+            classes = list_classes(y)
+            self._classes.update(classes)
+            self._is_watching = bool(classes) and len(self._classes) == 1
+
+    def finish(self) -> None:
+        if not (self._is_watching and self._classes):
+            return
+        (own,) = self._classes
+        if any(sum(label != own for label in batch) > _COMMON_SHARE * len(batch) for batch in self._first_batches):
+            LOG.warning(
+                "with its share of the files, generate_data() of %s gives worker 1 only class %d, which harms "
+                "training: give split_batches=True (--split-batches), so that each worker reads all files, or override "
+                "load_data() instead, so that nnlo mixes them",
+                self._name,
+                own,
+            )
