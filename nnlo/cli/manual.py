@@ -20,8 +20,7 @@ from typing import Any
 from nnlo.algos import MODES
 from nnlo.cli.command import Command, format_default
 from nnlo.combinations import RULES, Rule, split_terms
-from nnlo.options import default_of, flag_of
-from nnlo.training.config.core import option_names
+from nnlo.options import default_of
 
 #: The modules of commands that are not drivers.
 _COMMANDS = {
@@ -109,13 +108,14 @@ def _escape_cell(text: str) -> str:
 
 
 def format_combinations() -> str:
-    """A table of the options of each mode, and a list for each group of rules."""
-    lines = ["## Options of each mode", "", "| mode | takes |", "| --- | --- |"]
-    for name in MODES:
-        flags = [_as_code(flag_of(option)) for option in sorted(option_names(MODES[name].options))]
-        if MODES[name].needs_optimizer:
-            flags.insert(0, "`--optimizer` and its settings")
-        lines.append(f"| `{name}` | {', '.join(flags)} |")
+    """The modes that take no --optimizer, and a list for each group of rules."""
+    others = ", ".join(_as_code(name) for name in MODES if not MODES[name].needs_optimizer)
+    lines = [
+        "## Options of each mode",
+        "",
+        "The headings in [Options](options.md#trainingdriver) name the modes that take each option.",
+        f"All modes take `--optimizer` and its settings, except {others}.",
+    ]
     for title, rules in RULES.items():
         lines += ["", f"## {title}", ""]
         lines += map(_format_rule, rules)
