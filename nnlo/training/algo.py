@@ -37,7 +37,7 @@ from nnlo.training.scale import AutoScale, has_rate
 
 
 class _UnchosenName(str):
-    """A name that was not chosen, and so gives way to a model's `get_optimizer` or to an implied mode."""
+    """Marks a default name. Unlike the same name from the user, it gives way to `get_optimizer` or an implied mode."""
 
 
 DEFAULT_OPTIMIZER: str = _UnchosenName("sgd")
@@ -47,36 +47,40 @@ _DEFAULT_MODE: str = _UnchosenName(TrainingArguments.mode)
 class Algo:
     """How `MPIManager` trains a model: the mode, the optimizer, the loss and the metrics, with their settings.
 
+    The mode is the distributed algorithm, such as "downpour" or "easgd": what the ranks exchange, and who steps. An
+    `Algo` holds only settings, and checks them when it is created. Every rank creates the same `Algo`.
+
     Args:
-        optimizer: The name or class of a torch optimizer, or a function from the model to an optimizer; by default the
-            model's `get_optimizer`, if it has one. In modes with a `worker_optimizer`, a class or function stands for
-            the workers' optimizer. None, or the default, for modes without an optimizer.
-        mode: The algorithm, by name.
-        loss: A Keras name, a class of torch.nn, "module:callable" or a function of (output, labels). By default the
-            `loss` of the model's output or, if it has none, "categorical_crossentropy".
+        optimizer: The name or class of a torch optimizer, or a function from the model to an optimizer. By default, the
+            builder's `get_optimizer` if there is such a method, or else "sgd". In modes with a `worker_optimizer`, a
+            class or function stands for the workers' optimizer. In modes without an optimizer, omit it or give None.
+        mode: The name of the algorithm.
+        loss: A Keras name, a class of torch.nn, "module:callable" or a function of (output, labels). By default, the
+            `loss` in the model's output, or else "categorical_crossentropy".
         metrics: Names, "module:callable", functions of (output, labels), or objects with `update`, `compute` and
-            `reset`; as a dict, by their names in the history. Accuracy by default if the loss is for classification.
-        output_kind: Whether the model returns "logits", "probabilities" or "log_probabilities", for metrics beside a
-            loss function or a step of your own. By default, nnlo tries the model with random weights.
-        class_axis: The axis of the output on which metrics such as `acc` and `f1` find the classes, 1 or -1, beside a
-            loss of your own or the model's. By default the one that the labels of a first batch fit, or else 1.
-        class_weights: The weights of the classes in the loss and the metrics: a number for each, a dict with the
+            `reset`. The keys of a dict name the metrics in the history. By default, accuracy if the loss is for
+            classification.
+        output_kind: Whether the model returns "logits", "probabilities" or "log_probabilities". Metrics need this with
+            a loss function or a step of your own. By default, nnlo tries the model with random weights.
+        class_axis: The axis of the output that has the classes, 1 or -1. Metrics such as `acc` and `f1` need this with
+            a loss of your own or the model's. By default, the axis that fits the labels of a first batch, or else 1.
+        class_weights: The weights of the classes in the loss and the metrics: a number for each class, a dict with the
             weights that are not 1, or "balanced".
         ignore_label: The value of labels that count in neither the loss nor the metrics.
         step: A function of (model, batch) in place of `loss(model(x), y)`. It returns the loss, or a dict with "loss",
             further numbers to record and, optionally, "samples", the batch's weight in means.
         validation_step: A function like `step` for validation; by default, `step` itself.
-        validate_every: Also validates after every so many batches, not only at the ends of epochs; 0 for never.
+        validate_every: Validates after every so many batches, besides the ends of epochs; 0 turns validation off.
         clip_norm: Limits the norm of the gradient that the optimizer gets.
-        clip_value: Limits each element of that gradient.
+        clip_value: Limits each element of the gradient that the optimizer gets.
         amp: The workers' mixed precision, "bf16" or "fp16".
         fused: Uses torch's fused optimizer step, which is faster and differs from the plain step in the last bits.
         scale: "auto" fits the learning rate, its warm-up and how updates are combined to the number of workers; "off"
-            does not. By default "auto", unless there is a learning rate, a scheduler, or an optimizer from the user's
+            does not. By default "auto", unless you give a learning rate, a scheduler, or an optimizer from your own
             code.
         mode_options: The mode's settings as one object, instead of keywords.
         **options: Settings of the optimizer (`lr` or `learning_rate`, `momentum`, `weight_decay`, ...) or of the mode,
-            by the names of its flags (`sync_every=4`). `elastic_force` differs from its flag: it is not divided by
+            by the names of their flags (`sync_every=4`). `elastic_force` differs from its flag: it is not divided by
             the number of workers.
 
     Raises:
@@ -111,76 +115,127 @@ class Algo:
         mode_options: Options | None = None,
         **options: Any,
     ) -> None:
-        if isinstance(validate_every, float) and 1 <= validate_every < math.inf:  # NNLO's scripts give samples / batch
-            validate_every = math.ceil(validate_every)
-        validate_every = TrainingArguments.from_keywords(validate_every=validate_every).validate_every
+        self.validate_every = _read_validate_every(validate_every)
         self.mode = str(MODES.canonical(mode))
         self._has_default_mode = mode is _DEFAULT_MODE
         with RunWarnings() as self.warnings:
             optimizer, options = read_legacy_arguments(optimizer, self.mode, options)
-        mode_spec = MODES[self.mode]
-        names = [field.name for field in fields_of(mode_spec.options)]
         self._scale = ScheduleArguments(scale=scale).scale
+
         #: The settings that the user has chosen, by name, as opposed to the defaults of a mode or a model.
         self.chosen: Mapping[str, Any] = {**_changed_options(mode_options), **options}
+        #: Whether the user has named an optimizer, for the centre weights or for the workers.
+        self.is_optimizer_chosen = not _is_default(optimizer) or "worker_optimizer" in self.chosen
         #: The defaults in the user's model file; None unless nnlo may make the steps synchronous for a recipe.
         self.recipe_defaults: Mapping[str, Any] | None = None
-        is_unset = optimizer is DEFAULT_OPTIMIZER or optimizer is None
-        self._has_default_optimizer = is_unset and "worker_optimizer" not in options
-        self.is_optimizer_chosen = not self._has_default_optimizer or "worker_optimizer" in self.chosen
-        optimizer = None if optimizer is None else check_optimizer(optimizer)
+
+        self._divide_settings(optimizer, options, mode_options)
+        self._build_loss_and_metrics(
+            loss, metrics, step, validation_step, output_kind, class_axis, class_weights, ignore_label
+        )
+        self._build_algorithm_and_optimizer(amp, clip_norm, clip_value, fused)
+
+    def _divide_settings(
+        self, optimizer: str | Callable[..., Any] | None, options: dict[str, Any], mode_options: Options | None
+    ) -> None:
+        """Move the mode's keywords from `options` into `self.mode_options`, and keep the rest for the optimizer."""
+        names = self._list_mode_settings()
+        workers_have_optimizer = "worker_optimizer" in names
+        # A `mode_options` object settles the workers' optimizer, even if it has the default.
+        is_settled = workers_have_optimizer and mode_options is not None
+        self._accepts_model_optimizer = not (self.is_optimizer_chosen or is_settled)
+
+        given = None if optimizer is None else check_optimizer(optimizer)
         if "worker_optimizer" in options:
             check_optimizer(options["worker_optimizer"])
-        elif callable(optimizer) and "worker_optimizer" in names and mode_options is None:
-            given = {name: options.pop(name) for name in list(options) if name not in names}
-            given |= options.get("worker_optimizer_params", {})
-            options |= {"worker_optimizer": optimizer, "worker_optimizer_params": given}
-            optimizer = None
-        if "worker_optimizer" in names and mode_options is not None:
-            self._has_default_optimizer = False
+        elif callable(given) and workers_have_optimizer and mode_options is None:
+            # A class or function stands for the workers' optimizer, and takes its settings along.
+            params = {name: options.pop(name) for name in list(options) if name not in names}
+            params.update(options.get("worker_optimizer_params", {}))
+            options.update(worker_optimizer=given, worker_optimizer_params=params)
+            given = None
+
         if mode_options is None:
-            mode_options = mode_spec.options.from_keywords(
-                **{name: options.pop(name) for name in names if name in options}
-            )
-        self.mode_options = mode_options
-        self.loss = get_loss(loss)
+            keywords = {name: options.pop(name) for name in names if name in options}
+            mode_options = MODES[self.mode].options.from_keywords(**keywords)
+        self.mode_options: Options = mode_options
+        self._given_optimizer: GivenOptimizer | None = given
+        self._given_settings = options
+
+    def _build_loss_and_metrics(
+        self,
+        loss: str | Callable[..., Any] | None,
+        metrics: Sequence[Any] | Mapping[str, Any] | None,
+        step: StepFunction | None,
+        validation_step: StepFunction | None,
+        output_kind: str | None,
+        class_axis: int | None,
+        class_weights: Any,
+        ignore_label: int | None,
+    ) -> None:
+        """Set what is computed for each batch: `loss`, which includes the user's steps, `weighting` and `metrics`."""
+        plain_loss = get_loss(loss)
         model = ModelArguments.from_keywords(output_kind=output_kind, class_axis=class_axis)
-        batch_step = replace(self.loss.step, training=step, validation=validation_step)
+        batch_step = replace(plain_loss.step, training=step, validation=validation_step)
         batch_step = replace(batch_step, output_kind=model.output_kind, class_axis=model.class_axis)
-        self.loss = self.loss.with_step(batch_step)
+        self.loss = plain_loss.with_step(batch_step)
         self.weighting = Weighting.of(False, class_weights, ignore_label)
+
         self.has_default_metrics = metrics is None
         default_metrics = ("acc",) if self.loss.classifies else ()
         self.metrics = get_metrics(default_metrics if metrics is None else metrics, self.loss)
-        self.validate_every = validate_every
-        self.algorithm: Algorithm = mode_spec.build(self.mode_options)
+
+    def _build_algorithm_and_optimizer(
+        self, amp: str | None, clip_norm: float | None, clip_value: float | None, fused: bool
+    ) -> None:
+        """Set how gradients become steps, and refuse the settings that the mode cannot use."""
+        mode = MODES[self.mode]
+        self.algorithm: Algorithm = mode.build(self.mode_options)
         self.amp = get_amp(amp)
-        clip = self._clip = Clip(clip_norm, clip_value)
-        self._given_settings = options
-        self._given_optimizer = optimizer
-        settings = {**_optimizer_defaults(mode_spec, optimizer, options), **options}
-        self.optimizer = self._make_optimizer(optimizer, settings, fused, clip) if mode_spec.needs_optimizer else None
-        if not mode_spec.needs_optimizer and optimizer is not None and optimizer_name(optimizer) != DEFAULT_OPTIMIZER:
-            raise OptionsError(f"--optimizer {optimizer_name(optimizer)} is not read by --mode {self.mode}: drop it")
+        self._clip = Clip(clip_norm, clip_value)
+
+        given = self._given_optimizer
+        self.optimizer: OptimizerSpec | None = None
+        if mode.needs_optimizer:
+            self.optimizer = self._make_optimizer(fused)
+        elif given is not None and optimizer_name(given) != DEFAULT_OPTIMIZER:
+            raise OptionsError(f"--optimizer {optimizer_name(given)} is not read by --mode {self.mode}: drop it")
+
         check_rules(self.facts())
-        if options and not mode_spec.needs_optimizer:
-            raise OptionsError(f"--mode {self.mode} has no setting '{min(options)}': it has {_join_flags(names)}")
+        if self._given_settings and not mode.needs_optimizer:
+            flags = _join_flags(self._list_mode_settings())
+            raise OptionsError(f"--mode {self.mode} has no setting '{min(self._given_settings)}': it has {flags}")
+
+    def _make_optimizer(self, fused: bool) -> OptimizerSpec:
+        """Return the optimizer with the user's settings, and the mode's defaults for the other settings."""
+        given = self._given_optimizer
+        if given is None:
+            raise OptionsError(f"--mode {self.mode} needs an optimizer: choose one of {', '.join(OPTIMIZERS)}")
+        defaults = _optimizer_defaults(MODES[self.mode], given, self._given_settings)
+        try:
+            return OptimizerSpec.of(given, defaults | self._given_settings, fused, self._clip)
+        except OptionsError as error:  # an unknown keyword may have been meant for the mode
+            names = [field.name for field in fields_of(type(self.mode_options))]
+            raise OptionsError(f"{error}; --mode {self.mode} has {_join_flags(names)}") from None
+
+    def _list_mode_settings(self) -> list[str]:
+        return [field.name for field in fields_of(MODES[self.mode].options)]
 
     def facts(self) -> Facts:
-        """The mode and its settings as terms of `nnlo.combinations`."""
+        """Describe the mode and its settings, for `nnlo.combinations` to refuse what cannot work together."""
         mode = MODES[self.mode]
         conflict = None
         if isinstance(self.algorithm, ServerAlgorithm):
             conflict = self.algorithm.slicing_conflict(clips_norm=self._clip.norm is not None)
-        of_mode = describe_mode_options(self.mode_options)
+        mode_facts = describe_mode_options(self.mode_options)
         return {
-            **of_mode,
+            **mode_facts,
             **describe_option("mode", self.mode, None),
             "--clip-norm": self._clip.norm is not None,
             "--clip-value": self._clip.value is not None,
             "--amp": self.amp is not None,
             "--scale auto": self._scale == "auto",
-            "optimizer": self.optimizer.name if self.optimizer else of_mode.get("worker_optimizer", ""),
+            "optimizer": self.optimizer.name if self.optimizer else mode_facts.get("worker_optimizer", ""),
             "slicing_conflict": conflict,
             terms.UNSLICEABLE: conflict is not None,
             terms.OPTIMIZER: mode.needs_optimizer,
@@ -192,18 +247,23 @@ class Algo:
         }
 
     def with_model_metrics(self, metrics: Any) -> Algo:
-        """This algorithm with a model's own metrics, if any, in place of the default metrics. Raises OptionsError."""
+        """Return an `Algo` that also has a model's own `metrics`, which replace the default metric.
+
+        Raises:
+            OptionsError: If a metric is invalid.
+        """
         if metrics is None:
             return self
         algo = copy.copy(self)
-        own_metrics = () if self.has_default_metrics else self.metrics
-        both = (*get_metrics(metrics, self.loss), *own_metrics)
-        algo.metrics = tuple({metric.name: metric for metric in both}.values())
+        by_name = {metric.name: metric for metric in get_metrics(metrics, self.loss)}
+        if not self.has_default_metrics:
+            by_name |= {metric.name: metric for metric in self.metrics}
+        algo.metrics = tuple(by_name.values())
         algo.has_default_metrics = False
         return algo
 
     def as_synchronous(self) -> Algo:
-        """This algorithm with `synchronous=True`. Raises OptionsError if its mode cannot be so."""
+        """Return an `Algo` with `synchronous=True`. Raises OptionsError if the mode has no synchronous form."""
         if self.algorithm.synchronous:
             return self
         if not hasattr(self.mode_options, "synchronous"):
@@ -216,7 +276,11 @@ class Algo:
         return algo
 
     def with_default_mode(self, mode: str) -> Algo:
-        """This algorithm in `mode`, unless a mode was named. Raises OptionsError for a setting that `mode` lacks."""
+        """Return an `Algo` in `mode`, unless the user has named a mode.
+
+        Raises:
+            OptionsError: If the user has given a setting that `mode` lacks.
+        """
         if not self._has_default_mode:
             return self
         settings = _changed_options(self.mode_options)
@@ -228,8 +292,12 @@ class Algo:
         return algo
 
     def for_builder(self, builder: ModelBuilder) -> Algo:
-        """This algorithm with the builder's `get_optimizer`, unless an optimizer was chosen. Raises OptionsError."""
-        if builder.get_optimizer is None or not self._has_default_optimizer:
+        """Return an `Algo` that uses the builder's `get_optimizer`, unless the user has chosen an optimizer.
+
+        Raises:
+            OptionsError: If the mode has no place for an optimizer.
+        """
+        if builder.get_optimizer is None or not self._accepts_model_optimizer:
             return self
         algo = copy.copy(self)
         if self.optimizer is not None:
@@ -252,7 +320,12 @@ class Algo:
         return has_rate(self.chosen) or brings_rate(name) or has_rate(self.recipe_defaults or {})
 
     def auto_scale(self, has_scheduler: bool, has_warmup: bool) -> AutoScale | None:
-        """The request to scale a run, which may have a scheduler or a warm-up of the user's; None if it is off."""
+        """Return what `--scale auto` may fit to the number of workers; None if nothing is to be scaled.
+
+        Args:
+            has_scheduler: Whether the user gives a scheduler, which then sets the learning rate.
+            has_warmup: Whether the user gives a warm-up, so that nnlo adds none.
+        """
         gives_rate = has_scheduler or self.has_user_rate
         is_for_recipe = False
         if self.recipe_defaults is not None:
@@ -265,19 +338,8 @@ class Algo:
             MODES[self.mode], self.mode_options, given, self._scale == "auto", not has_warmup, is_for_recipe, keeps_rate
         )
 
-    def _make_optimizer(
-        self, name: GivenOptimizer | None, settings: dict[str, Any], fused: bool, clip: Clip
-    ) -> OptimizerSpec:
-        if name is None:
-            raise OptionsError(f"--mode {self.mode} needs an optimizer: choose one of {', '.join(OPTIMIZERS)}")
-        try:
-            return OptimizerSpec.of(name, settings, fused, clip)
-        except OptionsError as error:
-            names = [field.name for field in fields_of(type(self.mode_options))]
-            raise OptionsError(f"{error}; --mode {self.mode} has {_join_flags(names)}") from None
-
     def recorded(self) -> dict[str, Any]:
-        """The settings as plain values, for the history."""
+        """Return the settings as plain values, for the history."""
         optimizer = self.optimizer
         return {
             "mode": self.mode,
@@ -291,6 +353,18 @@ class Algo:
             "clip_norm": optimizer and optimizer.clip.norm,
             "clip_value": optimizer and optimizer.clip.value,
         }
+
+
+def _read_validate_every(batches: float | None) -> int | None:
+    """Return `validate_every` as a checked integer. NNLO's scripts give samples / batch, which is rounded up."""
+    if isinstance(batches, float) and 1 <= batches < math.inf:
+        batches = math.ceil(batches)
+    return TrainingArguments.from_keywords(validate_every=batches).validate_every
+
+
+def _is_default(optimizer: object) -> bool:
+    """Whether the argument `optimizer` was omitted or None. A "sgd" that the user has written is a choice."""
+    return optimizer is DEFAULT_OPTIMIZER or optimizer is None
 
 
 def brings_rate(optimizer: GivenOptimizer | None) -> bool:
@@ -307,26 +381,21 @@ def _is_sgd_with_momentum(optimizer: OptimizerSpec | None) -> bool:
 
 
 def _changed_options(options: Options | None) -> dict[str, Any]:
-    """Those of these options that do not have their defaults."""
+    """Return the settings in `options` that differ from their defaults, by name."""
     if options is None:
         return {}
     values = ((field, getattr(options, field.name)) for field in fields_of(type(options)))
     return {field.name: value for field, value in values if value not in (field.default, {})}
 
 
-def _optimizer_defaults(
-    mode_spec: Mode, optimizer: GivenOptimizer | None, settings: Mapping[str, Any]
-) -> dict[str, Any]:
-    """The mode's defaults for `lr` and `momentum`; none for another optimizer, or if `learning_rate` is given."""
-    if (
-        callable(optimizer)
-        or str(optimizer).lower() != mode_spec.defaults.get("optimizer")
-        or "learning_rate" in settings
-    ):
+def _optimizer_defaults(mode: Mode, optimizer: GivenOptimizer, settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the mode's `lr` and `momentum` if `optimizer` is the mode's default and `learning_rate` is not given."""
+    is_modes_optimizer = not callable(optimizer) and str(optimizer).lower() == mode.defaults.get("optimizer")
+    if not is_modes_optimizer or "learning_rate" in settings:
         return {}
-    return {name: value for name, value in mode_spec.defaults.items() if name in ("lr", "momentum")}
+    return {name: value for name, value in mode.defaults.items() if name in ("lr", "momentum")}
 
 
 def _join_flags(names: Sequence[str]) -> str:
-    """The flags of these options, for a message."""
+    """Return the flags of the options with these names, for a message."""
     return ", ".join(flag_of(name) for name in sorted(names)) or "none"
