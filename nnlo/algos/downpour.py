@@ -19,14 +19,16 @@ Options for an update a with staleness d, where w_i are the weights that worker 
                         and refuses the others when they arrive        Chen et al. 2016
 
 With aggregate K (n-softsync with n = M / K, Zhang et al. 2016), the master replies to each update at once, but changes
-w only with every K-th, by the mean of those since the last change, from whichever workers:
+w only with every K-th update, by the mean of the updates since the last change, from whichever workers:
 
     master   w <- Opt(w, sum c_i a_i / sum c_i) with c_i = b_i, at the rate eta
 
-Versions and d still count updates. The rule for staleness divides b_i by a function of the changes of w among these d
-to give c_i, and multiplies eta by sum c_i / sum b_i. The k < K updates left at the end are applied at the rate eta k/K.
+Versions and d still count updates, but the rule for staleness goes by how often w has changed during those d updates:
+c_i is b_i divided by the rule's divisor, and eta is multiplied by sum c_i / sum b_i. If k < K updates are left at the
+end, they are applied at the rate eta k / K.
 
-Pipelined, a worker computes at the weights of the last reply but one: with one worker, w_{t+1} = Opt(w_t, g(w_{t-1})).
+With pipeline, a worker computes at the weights of the reply before the latest. With a single worker,
+w_{t+1} = Opt(w_t, g(w_{t-1})).
 
 With compressed replies, worker i holds weights v_i close to w: the master sends C(w - v_i), which both ends add to v_i.
 """
@@ -123,41 +125,72 @@ class DownpourOptions(ServerOptions, CompressOptions):
         check_not_summed(self.down)
 
     def recorded(self) -> dict[str, Any]:
+        """Return the settings for the history, with `aggregate` only if it is set."""
         return {name: value for name, value in super().recorded().items() if name != "aggregate" or value}
 
     @property
     def down(self) -> CodecSpec | None:
+        """The codec of the master's replies; None if they are not compressed."""
         return CodecSpec.of(self.compress_down, "--compress-down")
 
 
 class Downpour(MeanGradient, ServerAlgorithm):
-    """The steps of the module's docstring."""
+    """Downpour SGD: workers send gradients, and the master steps the optimizer and replies with the new weights.
+
+    A worker passes the gradient of each batch to `local`, sends the mean of `sync_every` gradients, and passes the
+    reply to `receive`. The master asks `accepts` about each update, and calls `merge`, `step` and `answered`. By
+    default it steps for each update on arrival, so no worker waits for another; with `synchronous`, it steps once for
+    an update from every worker. `x` is a worker's weights and `w` the centre weights, both flat and changed in place.
+
+    The keys of the states are part of the format of checkpoints. A worker's state has:
+
+        sum, samples    the gradients since the last exchange, and their number of samples; see `MeanGradient`
+        factor          the schedule's factor of `local_lr`
+        had             x as the last reply left it, before any local steps; only with `local_lr` and `compress_down`
+
+    The master's state has:
+
+        optimizer       steps w
+        known           by worker, the weights that it was sent last; filled only with `delay_compensation`
+        partial_sum, partial_totals    the updates that wait for a step; only with `aggregate`; see `accumulators`
+    """
 
     sends_gradient = True
+    #: The state entries that checkpoints omit. `answered` refills "known" when the workers get their first weights.
     fixed = frozenset(("known",))
 
     def __init__(self, options: DownpourOptions) -> None:
         super().__init__(options.sync_every)
         self.options = options
-        self.synchronous = options.synchronous
-        self.codec = options.codec
-        self.keeps_missing = self.codec is None
-        self.feedback = options.feedback
-        self.down = options.down
-        self.reply_is_move = self.down is not None
+
+        # What a worker computes and sends.
+        #: Without local steps only replies change x, so a worker still has the weights of the last reply.
+        self.keeps_x = not options.local_lr
         self.pipelined = options.pipeline
-        self.reply_is_weights = not (self.reply_is_move or self.pipelined)
+        self.codec = options.codec
+        self.feedback = options.feedback
+        self.keeps_missing = self.codec is None  # compression loses the marks of missing gradients
+
+        # How the master steps.
+        self.synchronous = options.synchronous
         self.backup_workers = options.backup_workers
         self.aggregate = options.aggregate or 1
-        self.keeps_x = not options.local_lr
-        self.steps_by_optimizer = self.aggregate == 1 and type(self) is Downpour
-        self._max_staleness = 0 if options.backup_workers else options.max_staleness
         self.divisor = DIVISORS[options.staleness]
-        self.workers_may_step = self.reply_is_weights and not (
-            options.backup_workers or self.codec or options.delay_compensation
-        )
+        self._max_staleness = 0 if options.backup_workers else options.max_staleness
+        self.steps_by_optimizer = self.aggregate == 1 and type(self) is Downpour  # a subclass may step otherwise
+
+        # What the master replies.
+        self.down = options.down
+        #: A compressed reply is not the weights, but a difference that moves the worker's weights towards w.
+        self.reply_is_move = self.down is not None
+        self.reply_is_weights = not (self.reply_is_move or self.pipelined)
+
+        # On one host, workers may take the master's steps in shared memory, unless an option needs the master.
+        needs_master = options.backup_workers or self.codec or options.delay_compensation
+        self.workers_may_step = self.reply_is_weights and not needs_master
 
     def check(self, workers: int, epochs: int) -> None:
+        """Raise OptionsError if a step would wait for no worker at all."""
         if self.backup_workers >= workers:
             raise OptionsError(
                 f"--backup-workers {self.backup_workers} must be below the number of workers, which is {workers}: "
@@ -165,74 +198,99 @@ class Downpour(MeanGradient, ServerAlgorithm):
             )
 
     def reply_wire(self, layout: Layout) -> Codec[Any] | None:
+        """Return the codec of compressed replies; None if replies are the plain weights."""
         return self.down.build(layout) if self.down else None
 
+    def slicing_conflict(self, clips_norm: bool) -> str | None:
+        """Name the options that need all weights on one server; None if several servers can share the weights."""
+        if clips_norm and self.options.delay_compensation:
+            return "--clip-norm and --delay-compensation, since no rank knows the norm of a corrected gradient"
+        return None
+
+    # On a worker.
+
     def init(self, x: Tensor, update: Tensor, place: InitContext) -> State:
+        """Return a worker's initial state; `update` is the memory that is sent."""
         state = {**self.summing(update), "factor": 1.0}
         if self.reply_is_move and self.options.local_lr:
             state["had"] = x.clone()
         return state
 
     def start(self, x: Tensor, weights: Tensor, state: State) -> None:
+        """Continue from the centre weights, at the start of the training or after a refused update."""
         super().start(x, weights, state)
         if "had" in state:
             state["had"].copy_(weights)
 
     def local(self, x: Tensor, gradient: Tensor, samples: int, state: State) -> None:
+        """Add a batch's gradient to the next update, and with `local_lr` take a step of plain SGD on x."""
         super().local(x, gradient, samples, state)
         if self.options.local_lr:
             x.add_(gradient, alpha=-self.options.local_lr * state["factor"])
 
     def receive(self, x: Tensor, reply: Tensor, state: State) -> None:
-        if "had" in state:
+        """Set x from the master's reply, which discards any local steps."""
+        if "had" in state:  # the move starts from the weights that the master knows, without the local steps
             x.copy_(state["had"].add_(reply))
         elif self.reply_is_move:
             x.add_(reply)
-        elif x.data_ptr() != reply.data_ptr():
+        elif x.data_ptr() != reply.data_ptr():  # the reply may have arrived in the memory of x
             x.copy_(reply)
 
-    def slicing_conflict(self, clips_norm: bool) -> str | None:
-        if clips_norm and self.options.delay_compensation:
-            return "--clip-norm and --delay-compensation, since no rank knows the norm of a corrected gradient"
-        return None
+    # On the master.
 
     def init_master(self, w: Tensor, place: InitContext) -> State:
+        """Return the master's initial state."""
         return {"optimizer": place.build_optimizer(w), "known": {}, **self.accumulators(w)}
 
     def accumulators(self, w: Tensor) -> dict[str, Tensor]:
-        """The sum of c_i a_i, and its totals: the number of updates, the sum of b_i and that of c_i."""
+        """Return the state entries in which `aggregate` collects updates.
+
+        "partial_sum" is the weighted sum of the updates. "partial_totals" holds the number of updates, the sum of their
+        samples, and the sum of their weights, which are the samples divided by the rule for staleness.
+        """
         if self.aggregate == 1:
             return {}
         return {"partial_sum": torch.zeros_like(w), "partial_totals": torch.zeros(3, dtype=torch.float64, device="cpu")}
 
     def accepts(self, lineage: UpdateInfo, state: State) -> bool:
+        """Whether an update is recent enough to be applied."""
         return self._max_staleness is None or lineage.delay <= self._max_staleness
 
     def merge(self, updates: Sequence[Update], w: Tensor, state: State) -> Tensor:
+        """Return the mean of the updates, weighted by samples, and with `delay_compensation` correct it."""
         merged = mean(updates)
         lineage = updates[0].lineage
         if self.options.delay_compensation and lineage.delay:
             moved = w - state["known"][lineage.sender]
-            # The factor is made positive where the gradient is 0, which keeps the marks of missing ones.
-            merged.addcmul_(moved.mul_(merged).add_(0.0), merged, value=self.options.delay_compensation)
+            # A parameter without a gradient is marked by -0.0 (see `nnlo.tensors.missing`), and has to keep its mark.
+            # Its factor is -0.0 or +0.0, and adding 0.0 turns both into +0.0. The correction is then +0.0 * -0.0,
+            # which is -0.0; a correction of +0.0 would erase the mark.
+            factor = moved.mul_(merged).add_(0.0)
+            merged.addcmul_(factor, merged, value=self.options.delay_compensation)
         return merged
 
     def step(self, w: Tensor, merged: Tensor, lineages: Sequence[UpdateInfo], state: State) -> Tensor:
-        """Updates that an aggregator has combined count as that many steps, taken at the same weights."""
+        """Step w with the merged gradient, at a rate that the rule for staleness lowers; return w as the reply.
+
+        In asynchronous training, n updates that an aggregator has combined give one step at n times the rate.
+        """
         if self.aggregate > 1:
             self._accumulate(w, merged, lineages, state)
             return w
         steps = 1 if self.synchronous else len(lineages)
-        late = self.divisor(lineages[0].delay if len(lineages) == 1 else max(one.delay for one in lineages))
-        _step_scaled(state["optimizer"], w, merged, steps, late)
+        delay = lineages[0].delay if len(lineages) == 1 else max(lineage.delay for lineage in lineages)
+        _step_scaled(state["optimizer"], w, merged, steps, self.divisor(delay))
         return w
 
     def _accumulate(self, w: Tensor, merged: Tensor, lineages: Sequence[UpdateInfo], state: State) -> None:
+        """Add `merged` to the partial sum, and step once the sum holds `aggregate` updates."""
         totals = state["partial_totals"].numpy()
         held = int(totals[0])
-        delay = max(one.delay for one in lineages) * len(lineages)  # an aggregator's message is one version
-        samples = sum(one.samples for one in lineages)
-        weight = samples / self.divisor(max(0, math.ceil((delay - held) / self.aggregate)))
+        delay = max(lineage.delay for lineage in lineages) * len(lineages)  # an aggregator's message is one version
+        missed_steps = max(0, math.ceil((delay - held) / self.aggregate))
+        samples = sum(lineage.samples for lineage in lineages)
+        weight = samples / self.divisor(missed_steps)
         if not held:
             mark_missing(state["partial_sum"])
         state["partial_sum"].add_(merged, alpha=weight / samples_per_unit(w))
@@ -241,19 +299,22 @@ class Downpour(MeanGradient, ServerAlgorithm):
             _apply_partial_sum(w, state, self.aggregate)
 
     def flush(self, w: Tensor, state: State) -> None:
-        """The sum may also be from the checkpoint of a run with a larger `aggregate`."""
+        """Apply the updates that are left in the partial sum.
+
+        They may be more than `aggregate`, if the sum comes from the checkpoint of a run with a larger `aggregate`.
+        """
         if "partial_totals" in state and (held := int(state["partial_totals"][0])):
             _apply_partial_sum(w, state, max(held, self.aggregate))
 
     def answered(self, worker: int, w: Tensor, state: State) -> None:
-        """Copy the worker's weights for delay compensation, since the centre's change in place."""
+        """Keep the weights that `worker` was sent, for delay compensation; a copy, since w changes in place."""
         if self.options.delay_compensation:
             known: dict[int, Tensor] = state["known"]
             known[worker] = known[worker].copy_(w) if worker in known else w.clone()
 
 
 def _apply_partial_sum(w: Tensor, state: State, full: int) -> None:
-    """Step with the mean of the updates that were added up, at the whole rate if they are `full` in number."""
+    """Step with the mean of the partial sum, and empty the sum. Fewer than `full` updates lower the rate."""
     updates, samples, weight = state["partial_totals"].tolist()
     state["partial_totals"].zero_()
     gradient = state["partial_sum"].to(w.device).div_(weight / samples_per_unit(w))
