@@ -149,10 +149,12 @@ class Pruner(Generic[S]):
 
     Attributes:
         can_pause: Whether the trials of the search can continue after a pause or an interruption.
+        epochs_per_cost: The epochs between two costs of a curve; above 1 if the pruner sees only validated epochs.
     """
 
     Settings: ClassVar[type[Options]] = Options
     can_pause = True
+    epochs_per_cost = 1
 
     def __init__(self, epochs: int, trials: int, settings: S) -> None:
         """Raises OptionsError for settings that could never prune a trial."""
@@ -174,6 +176,10 @@ class Pruner(Generic[S]):
     def stops(self, number: int, curves: Curves) -> str | None:
         """Why this trial, which has just completed an epoch, is to stop for good; None if it continues."""
         return None
+
+    def describe_stop(self, curve: Sequence[float], why: str) -> str:
+        """The result of `stops` for a trial that stops at the end of its `curve`."""
+        return f"after epoch {len(curve) * self.epochs_per_cost} {why}"
 
     def next_leg(self, resting: Mapping[int, int], curves: Curves, ended: Collection[int]) -> TrainingSegment | None:
         """Choose the paused trial to promote now; None if there is none yet, so that a new trial may begin.

@@ -42,7 +42,8 @@ class MedianPruner(Pruner[MedianOptions]):
         curves = CostCurves.of(curves)
         others = len(curves.ranking(_mean_cost, epoch)) - 1
         if others >= self.settings.min_trials and _is_behind_median(number, epoch, curves):
-            return f"after epoch {epoch} its best is worse than the median of the means of {others} others"
+            why = f"its best is worse than the median of the means of {others} others"
+            return self.describe_stop(curves[number], why)
         return None
 
 

@@ -16,6 +16,8 @@ from nnlo.optimize.pruners.asha import AshaOptions, AshaPruner
 from nnlo.optimize.pruners.base import UNKNOWN_EPOCHS, CostCurves, Curves, Pruner, count_ahead
 from nnlo.optimize.pruners.hyperband import HyperbandOptions, HyperbandPruner
 
+_BEHIND = "it is not among the best of its rung"
+
 
 class StoppingAshaPruner(Pruner[AshaOptions]):
     """Has the rungs of `AshaPruner`, and compares a trial with all trials that have reached its rung so far."""
@@ -29,7 +31,9 @@ class StoppingAshaPruner(Pruner[AshaOptions]):
     def stops(self, number: int, curves: Curves) -> str | None:
         if len(curves[number]) not in self._rungs[:-1]:
             return None
-        return _judge_at_rung(number, curves.keys(), curves, self.settings.reduction)
+        if _is_behind(number, curves.keys(), curves, self.settings.reduction):
+            return self.describe_stop(curves[number], _BEHIND)
+        return None
 
 
 class StoppingHyperbandPruner(Pruner[HyperbandOptions]):
@@ -48,15 +52,15 @@ class StoppingHyperbandPruner(Pruner[HyperbandOptions]):
         if len(curves[number]) not in rungs[:-1]:
             return None
         rivals = (rival for bracket in self._hyperband.brackets if bracket.rungs == rungs for rival in bracket.numbers)
-        return _judge_at_rung(number, rivals, curves, self.settings.reduction)
+        if _is_behind(number, rivals, curves, self.settings.reduction):
+            return self.describe_stop(curves[number], _BEHIND)
+        return None
 
 
-def _judge_at_rung(number: int, rivals: Iterable[int], curves: Curves, reduction: int) -> str | None:
-    """Why a trial stops; None if fewer than 1/`reduction` of the `rivals`, which include it, are on better fronts."""
+def _is_behind(number: int, rivals: Iterable[int], curves: Curves, reduction: int) -> bool:
+    """Whether a trial is at NaN, or 1/`reduction` of the `rivals`, which include it, are on better fronts."""
     curves = CostCurves.of(curves)
     rung = len(curves[number])
     own = curves.scores(number, rung)
     costs = [curves.scores(rival, rung) for rival in curves.reached(rung, rivals)]
-    if math.isnan(own[0]) or count_ahead(own, costs) >= max(1, len(costs) // reduction):
-        return f"after epoch {rung} it is not among the best of its rung"
-    return None
+    return math.isnan(own[0]) or count_ahead(own, costs) >= max(1, len(costs) // reduction)

@@ -17,7 +17,7 @@ class ValidatedEpochsPruner(Pruner[Any]):
     """Runs a pruner as if trials had only their validated epochs: every `validation_freq`-th, and the last.
 
     Raises:
-        OptionsError: If these are too few for the pruner.
+        OptionsError: If the validated epochs are too few for the pruner.
     """
 
     def __init__(self, pruner: Pruner[Any], validation_freq: int) -> None:
@@ -34,6 +34,7 @@ class ValidatedEpochsPruner(Pruner[Any]):
                 f"--validation-freq {validation_freq} validates only {len(self._validated)} of {self.epochs} epochs, "
                 "which is too few for the --pruner: lower it, or give more --epochs"
             ) from None
+        self._pruner.epochs_per_cost = validation_freq
 
     def rungs_of(self, number: int) -> Sequence[int]:
         return [self._validated[rung - 1] for rung in self._pruner.rungs_of(number)]
@@ -42,11 +43,9 @@ class ValidatedEpochsPruner(Pruner[Any]):
         return self._to_epochs(self._pruner.first_leg(number, trained // self._freq))
 
     def stops(self, number: int, curves: Curves) -> str | None:
-        epoch = len(curves[number])
-        if epoch % self._freq:
+        if len(curves[number]) % self._freq:
             return None
-        reason = self._pruner.stops(number, self._select_validated(curves))
-        return reason and reason.replace(f"after epoch {epoch // self._freq} ", f"after epoch {epoch} ")
+        return self._pruner.stops(number, self._select_validated(curves))
 
     def next_leg(self, resting: Mapping[int, int], curves: Curves, ended: Collection[int]) -> TrainingSegment | None:
         validations = {number: epoch // self._freq for number, epoch in resting.items()}
@@ -54,9 +53,11 @@ class ValidatedEpochsPruner(Pruner[Any]):
         return None if segment is None else self._to_epochs(segment)
 
     def _to_epochs(self, segment: TrainingSegment) -> TrainingSegment:
+        """Return a segment of the inner pruner, which counts validations, with its end in epochs."""
         return replace(segment, until=self._validated[segment.until - 1])
 
     def _select_validated(self, curves: Curves) -> CostCurves:
+        """Return the curves of all objectives with only the costs of the validated epochs."""
         selected = CostCurves()
         for number, curve in curves.items():
             selected[number] = [curve[epoch - 1] for epoch in self._validated if epoch <= len(curve)]

@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 from nnlo.errors import OptionsError
 from nnlo.optimize.pruners import PRUNERS, Pruner, TrainingSegment, pruner_of
 from nnlo.optimize.pruners.base import CostCurves
+from nnlo.optimize.pruners.validated import ValidatedEpochsPruner
 
 NAN = math.nan
 
@@ -388,3 +389,15 @@ def test_a_ranking_scores_each_trial_once():
         assert curves.ranking(score, 1)[0].number == number
         curves.record(number, 2, [0.0])
     assert len(scored) == 200
+
+
+@pytest.mark.parametrize(
+    ("text", "why"),
+    [
+        ("median:min_trials=1", "its best is worse than the median of the means of 1 others"),
+        ("asha:reduction=2", "it is not among the best of its rung"),
+    ],
+)
+def test_a_stop_names_the_epoch_and_not_the_number_of_validations(text, why):
+    pruner = ValidatedEpochsPruner(pruner_of(text, 12, 4, can_pause=False), validation_freq=3)
+    assert pruner.stops(1, {0: [1.0] * 6, 1: [2.0] * 6}) == f"after epoch 6 {why}"
