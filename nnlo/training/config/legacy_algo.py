@@ -26,7 +26,10 @@ def read_legacy_arguments(optimizer: Any, mode: str, options: dict[str, Any]) ->
     if mode in ("downpour", "gem"):
         name = options.pop("worker_optimizer", "sgd")
         if options.pop("worker_optimizer_params", None) or name != "sgd":
-            _warn(f"worker_optimizer {name} is not used: in mode {mode}, workers take no steps of an optimizer")
+            message = f"worker_optimizer {name} is not used: in mode {mode}, workers take no steps of an optimizer"
+            if mode == "gem" and name != "sgd" and not options.get("gem_adaptive"):
+                message += "; for steps like Adam's, give gem_adaptive=True (--gem-adaptive) and a far lower rate"
+            _warn(message)
     if mode == "easgd" and options.get("worker_optimizer", "sgd") != "sgd":
         for name, default in _ELASTIC_DEFAULTS.items():
             if options.get(name) == default and options.pop(name):

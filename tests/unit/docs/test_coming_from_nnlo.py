@@ -135,6 +135,21 @@ def test_the_arguments_of_its_algo(caplog):
     assert Algo("adadelta", rho=0.5).optimizer.settings == {"rho": 0.5}
 
 
+@pytest.mark.parametrize(
+    ("options", "is_advised"),
+    [
+        ({"mode": "gem", "worker_optimizer": "adam"}, True),
+        ({"mode": "gem", "worker_optimizer": "adam", "gem_adaptive": True}, False),
+        ({"mode": "gem", "worker_optimizer_params": {"momentum": 0.9}}, False),
+        ({"mode": "downpour", "worker_optimizer": "adam"}, False),
+    ],
+)
+def test_gem_names_what_replaces_an_adaptive_optimizer(options, is_advised):
+    [warning] = Algo(**options).warnings.texts
+    assert "is not used" in warning
+    assert ("--gem-adaptive" in warning) == is_advised
+
+
 def test_the_calls_of_its_scripts():
     digits = prepare("digits")
     files = [str(path) for path in resolve_files(digits.test_list, "--train-data")]
