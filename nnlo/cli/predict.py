@@ -65,7 +65,7 @@ def write_predictions(command_line: Command, user_options: Values, comm: Any) ->
                 transport, DataError("--restore: ranks have found different checkpoints: name a single checkpoint")
             )
         seed_rank(transport)
-        await predictor.write(transport, paths, attributes)
+        await predictor.write(transport, paths, attributes, build_options(OutputArguments, user_options).overwrite)
         return paths
 
     return world.run(run)

@@ -5,12 +5,10 @@ from __future__ import annotations
 import os
 import socket
 import sys
-import threading
 import uuid
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from functools import partial
-from pathlib import Path
 from types import TracebackType
 from typing import Any
 
@@ -23,7 +21,7 @@ from nnlo.logs import warn_once
 from nnlo.reporting.files import OutputFiles
 from nnlo.roles.coordinator.base import Coordinator
 from nnlo.runtime.launcher import launched_rank
-from nnlo.runtime.reservation import LOCK_FILE, Reservation, remove_abandoned
+from nnlo.runtime.reservation import LOCK_FILE, Reservation
 from nnlo.runtime.status import (
     COMPLETE,
     StatusFile,
@@ -37,7 +35,8 @@ from nnlo.runtime.status import (
 from nnlo.runtime.supervision import find_supervisor, join_attempt, watch_supervisor
 from nnlo.runtime.trial_scope import TrialScope
 from nnlo.runtime.watchdog import MIN_SECONDS, VALIDATION, Watchdog
-from nnlo.storage.io.atomic import TEMPORARY_PREFIX, unwritable_folder_error
+from nnlo.storage.io.atomic import unwritable_folder_error
+from nnlo.storage.io.reserved_names import reserve_stem
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.signals import SignalCatcher
 
@@ -130,7 +129,8 @@ class JobGuard:
     def _reserve(self, files: OutputFiles | None) -> None:
         folder = self._options.checkpoint
         if files is not None:
-            self._reserve_names(files)
+            names = reserve_stem(files.folder, files.stem, self._job, "give another --trial-name", self._contexts)
+            self._reservations.append(names)
             self._files = files
             files.remove_unfinished(files.prefix)
         if self._supervised and not (folder and folder.resolve().is_relative_to(self._supervised.folder.resolve())):
@@ -158,24 +158,6 @@ class JobGuard:
         if files is not None and files.is_unnamed and (prefix := self._earlier_status.get("output")):
             files.remove_unfinished(prefix)
         StatusFile(folder, self._job).begin(stall_timeout=self._stall_timeout)
-
-    def _reserve_names(self, files: OutputFiles) -> None:
-        subject = f"--output {files.folder}"
-        path = files.folder / f"{TEMPORARY_PREFIX}{files.stem}.lock"
-        try:
-            for folder in reversed([files.folder, *files.folder.parents]):
-                if not os.path.lexists(folder):
-                    folder.mkdir(exist_ok=True)
-                    self._contexts.callback(_remove_if_empty, folder)
-            reservation = Reservation(path, self._job, f"{files.folder / files.stem}_*", "give another --trial-name")
-        except OSError as error:
-            raise unwritable_folder_error(subject, error, "name another") from None
-        self._contexts.callback(reservation.release, remove=True)
-        self._reservations.append(reservation)
-        if others := [lock.absolute() for lock in files.folder.glob(f"{TEMPORARY_PREFIX}*.lock") if lock != path]:
-            cleaner = threading.Thread(target=remove_abandoned, args=(others,), name="lock cleaner", daemon=True)
-            cleaner.start()  # the training does not wait for their leases
-            self._contexts.callback(cleaner.join)
 
     def _is_supervised(self) -> bool:
         """Whether a supervisor watches this training's checkpoint folder."""
@@ -257,8 +239,3 @@ def watch_for_hangs(stall_timeout: float) -> Iterator[None]:
         yield
     finally:
         watchdog.stop()
-
-
-def _remove_if_empty(folder: Path) -> None:
-    with suppress(OSError):
-        folder.rmdir()

@@ -20,7 +20,7 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.adapter import adapter_of
-from nnlo.comm.agreement import all_gather_object, run_on_all
+from nnlo.comm.agreement import all_gather_object, run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport
 from nnlo.data.arrays.names import FIRST_INPUT, DataNames, check_names
 from nnlo.data.datasets.layout import BatchLayout
@@ -50,6 +50,7 @@ from nnlo.runtime.scoped import deterministic_kernels
 from nnlo.runtime.threads import own_placement, set_threads, set_threads_alone
 from nnlo.runtime.watchdog import watched_batches
 from nnlo.storage.io.atomic import atomic_write, catch_write_errors
+from nnlo.storage.io.reserved_names import reserve_files
 from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.outline import is_dense
@@ -111,9 +112,17 @@ class Predictor:
             return cast(Tensor, joined[PREDICTIONS])
         return {name.partition("/")[2]: tensor for name, tensor in joined.items()}
 
-    async def write(self, transport: Transport, paths: Sequence[Path], attributes: Sequence[Mapping[str, str]]) -> None:
-        """Have rank 0 write the outputs and attributes of each source to its path. Raises NnloError on all ranks."""
-        with _PredictionWriter(paths, [len(source) for source in self.sources], attributes) as writer:
+    async def write(
+        self, transport: Transport, paths: Sequence[Path], attributes: Sequence[Mapping[str, str]], overwrite: bool
+    ) -> None:
+        """Have rank 0 reserve the paths, and write the outputs and attributes of each source to its path.
+
+        Raises:
+            NnloError: On all ranks; also if another job writes to one of the paths, whatever `overwrite` is.
+        """
+        lengths = [len(source) for source in self.sources]
+        with ExitStack() as reservation, _PredictionWriter(paths, lengths, attributes, overwrite) as writer:
+            await run_on_rank_zero(transport, partial(_reserve, paths, overwrite, reservation))
             async for results in self._predict(transport):
                 await run_on_all(transport, partial(writer.add, [] if transport.rank else results))
 
@@ -380,14 +389,28 @@ def _check_shapes(outputs: Outputs, expected: Mapping[str, tuple[int, ...]]) -> 
         raise DataError(f"the rows of the model's output have the shapes {shapes}: pad them to one length")
 
 
+def _reserve(paths: Sequence[Path], overwrite: bool, stack: ExitStack) -> None:
+    reserve_files(paths, "name another --output", stack)
+    for path in paths:  # another job may have finished since this one has chosen its paths
+        _check_free(path, overwrite)
+
+
+def _check_free(path: Path, overwrite: bool) -> None:
+    if path.exists() and not overwrite:
+        raise OptionsError(f"{path} is there: give --overwrite, or name another --output")
+
+
 class _PredictionWriter(ExitStack):
     """Writes chunks, which arrive in order. A file gets its name once it is complete."""
 
-    def __init__(self, paths: Sequence[Path], lengths: Sequence[int], attributes: Sequence[Mapping[str, str]]) -> None:
+    def __init__(
+        self, paths: Sequence[Path], lengths: Sequence[int], attributes: Sequence[Mapping[str, str]], overwrite: bool
+    ) -> None:
         super().__init__()
         self._paths = paths
         self._lengths = lengths
         self._attributes = attributes
+        self._overwrite = overwrite
 
     def add(self, results: Sequence[tuple[Chunk, Outputs]]) -> None:
         for chunk, outputs in results:
@@ -408,6 +431,7 @@ class _PredictionWriter(ExitStack):
                 dataset = self._file.require_dataset(name, (length, *values.shape[1:]), values.dtype)
                 dataset[chunk.start : chunk.stop] = values
             if chunk.stop == length:
+                _check_free(path, self._overwrite)  # a job that was suspended may have lost its reservation
                 self.close()
 
 
@@ -442,7 +466,6 @@ def prediction_paths(files: Sequence[str], folder: Path, overwrite: bool) -> lis
             raise OptionsError(f"--predict: {path} is an input, and would be overwritten: name another --output")
         if path in seen:
             raise OptionsError(f"--predict: two files would both be written to {path}: name each once, or rename one")
-        if path.exists() and not overwrite:
-            raise OptionsError(f"{path} is there: give --overwrite, or name another --output")
+        _check_free(path, overwrite)
         seen.add(path)
     return paths

@@ -72,9 +72,9 @@ class Reservation:
         began = running_time()
         while not self._try_to_take():
             if running_time() > began + LOCK_SECONDS and not self._break_stale_lock(first_seen, began):
-                other = _read_record(path)
-                where = f" (process {other['pid']} on {other['host']})" if "pid" in other else ""
-                raise OptionsError(f"{subject}: another job is writing there{where}: end it, or {advice}")
+                raise OptionsError(
+                    f"{subject}: another job is writing there{describe_holder(path)}: end it, or {advice}"
+                )
             time.sleep(_POLL_SECONDS)
         self._parent_only = ParentOnly(self._close)
         self._heartbeat = threading.Thread(target=self._beat, name="heartbeat", daemon=True)
@@ -181,6 +181,12 @@ class Reservation:
     def _close(self) -> None:
         with suppress(OSError):  # NFS reports failed writes here
             os.close(self._file)
+
+
+def describe_holder(path: Path) -> str:
+    """The process that holds a reservation, in brackets after a space; empty if its file names none."""
+    record = _read_record(path)
+    return f" (process {record['pid']} on {record['host']})" if "pid" in record else ""
 
 
 def remove_abandoned(paths: Iterable[Path]) -> None:

@@ -130,6 +130,21 @@ def test_the_members_of_a_group_go_to_forward_by_name(model):
     torch.testing.assert_close(read(path), model(2 * X))
 
 
+def test_a_file_that_appears_meanwhile_is_replaced_only_with_overwrite(model):
+    write_h5("a.h5", features=X.numpy())
+    path = Path("out/a_predictions.h5")
+
+    def write_other_file(module, inputs):
+        path.write_text("other")
+
+    with nn.modules.module.register_module_forward_pre_hook(write_other_file):
+        with pytest.raises(OptionsError, match="give --overwrite"):
+            write("--predict", "a.h5")
+        assert list(Path("out").iterdir()) == [path] and path.read_text() == "other"
+        write("--predict", "a.h5", "--overwrite")
+    torch.testing.assert_close(read(path), model(X))
+
+
 def test_features_that_do_not_fit_leave_no_file(model):
     write_h5("a.h5", features=X[:, :4].numpy())
     with pytest.raises(OptionsError, match=r"predicting for a\.h5: .*shapes"):
