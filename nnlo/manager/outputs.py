@@ -13,6 +13,7 @@ from nnlo.errors import DataError, describe_error
 from nnlo.logs import LOG, RunWarnings
 from nnlo.manager.data_probe import read_first_batch
 from nnlo.manager.data_setup import unsharded_copy
+from nnlo.manager.evaluation.exporter import make_exporter
 from nnlo.manager.guard import JobGuard
 from nnlo.model.step import eval_without_grad
 from nnlo.reporting.files import OutputFiles
@@ -25,7 +26,7 @@ from nnlo.roles.coordinator.base import Coordinator
 from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.status import describe_ending
 from nnlo.storage.io.atomic import WriteError, atomic_write, try_overwrite
-from nnlo.storage.io.export import ModelExporter, export_inputs
+from nnlo.storage.io.export import ModelExporter
 from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.placement import on_host
 from nnlo.text.redaction import redact_message
@@ -113,7 +114,7 @@ def prepare_exports(files: OutputFiles | None, job: Job, context: RankContext) -
     if sample is None:
         raise DataError(f"generate_data() of {type(job.data).__name__} yields no sample to export the model with")
     batch = sample.to_batch(context.layout.input_dtype)
-    exports = ModelExporter(files.exports, export_inputs(context.module, job.loss.step.name_inputs(batch.x), batch.y))
+    exports = make_exporter(files.exports, job, context.module, batch)
     exports.check(context.module)
     return exports
 

@@ -33,6 +33,7 @@ from nnlo.logs import LOG
 from nnlo.manager.data_cache import CachedFiles
 from nnlo.manager.devices import take_trained_devices
 from nnlo.manager.evaluation.class_weights import ClassTables, find_trained_weights, weigh_loss
+from nnlo.manager.evaluation.exporter import make_exporter
 from nnlo.manager.evaluation.scoring import RankScoring, read_first_batch
 from nnlo.manager.evaluation.stored_split import plan_stored_split
 from nnlo.manager.setup.lightning import attach_stand_ins
@@ -47,7 +48,6 @@ from nnlo.model.replica import place_model
 from nnlo.model.weight_files import get_trained_names
 from nnlo.runtime.rng import RngState
 from nnlo.runtime.threads import own_placement, set_threads, set_threads_alone
-from nnlo.storage.io.export import ModelExporter, export_inputs
 from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.ownership import BorrowedModel
@@ -234,8 +234,7 @@ class Evaluator:
 
     def _export(self, module: nn.Module, sample: ProbeBatch) -> None:
         batch = sample.to_batch(parameter_dtype(module))
-        inputs = export_inputs(module, self.job.loss.step.name_inputs(batch.x), batch.y)
-        ModelExporter(self.exports, inputs).write(module)
+        make_exporter(self.exports, self.job, module, batch).write(module)
 
     async def _set_threads(self) -> None:
         if isinstance(self.world, LocalWorld):

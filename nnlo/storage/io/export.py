@@ -8,7 +8,7 @@ import logging
 import sys
 import tempfile
 import warnings
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, redirect_stderr
 from dataclasses import dataclass
 from functools import partial
@@ -19,6 +19,7 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.errors import OptionsError, describe_with_location
+from nnlo.logs import LOG, announce
 from nnlo.model.inputs import as_positional, split_labels
 from nnlo.model.step import eval_without_grad
 from nnlo.options import split_words
@@ -26,37 +27,82 @@ from nnlo.registry import Registry
 from nnlo.storage.io.atomic import atomic_write, merge_write_errors, try_write
 from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.placement import HOST, deep_copy, move_attributes
-from nnlo.tensors.structure import LABEL_NAMES
+from nnlo.tensors.structure import LABEL_NAMES, list_arrays
 
 Inputs = tuple[Tensor, ...]
+
+
+@dataclass(frozen=True)
+class ExportedInput:
+    """An input of an exported model. `shape` has None for an axis of any size."""
+
+    name: str
+    dtype: str
+    shape: tuple[int | None, ...]
+
+    @classmethod
+    def of(cls, name: str, dtype: object, shape: Iterable[object]) -> ExportedInput:
+        """From a type of torch or numpy, and sizes that are numbers or an exporter's symbols."""
+        sizes = tuple(size if isinstance(size, int) else None for size in shape)
+        return cls(name, str(dtype).removeprefix("torch."), sizes)
+
+    def __str__(self) -> str:
+        sizes = ", ".join("batch" if size is None else str(size) for size in self.shape)
+        return f"{self.name} of shape ({sizes}) and type {self.dtype}"
 
 
 @dataclass(frozen=True)
 class ExportFormat:
     """An export format: the ending of its file names, how to write it, and the packages it needs besides torch.
 
-    `write(module, inputs, path)` gets the module in eval mode and its positional arguments with two samples each; the
-    exported model accepts any number of samples.
+    `write(module, inputs, path)` gets the module in eval mode and its positional arguments with two samples each. It
+    asks the exporter for a batch of any size, and returns the inputs that the exported model has.
     """
 
     ending: str
-    write: Callable[[nn.Module, Inputs, Path], None]
+    write: Callable[[nn.Module, Inputs, Path], list[ExportedInput]]
     packages: tuple[str, ...] = ()
 
 
-def _write_onnx(module: nn.Module, inputs: Inputs, path: Path) -> None:
+def _write_onnx(module: nn.Module, inputs: Inputs, path: Path) -> list[ExportedInput]:
     sizes = _dynamic_batch_shapes(inputs)
-    torch.onnx.export(module, inputs, path, dynamo=True, dynamic_shapes=sizes, external_data=False, verbose=False)
+    program: Any = torch.onnx.export(
+        module, inputs, path, dynamo=True, dynamic_shapes=sizes, external_data=False, verbose=False
+    )
+    return [ExportedInput.of(value.name, value.dtype.numpy(), value.shape) for value in program.model.graph.inputs]
 
 
-def _write_torch_export(module: nn.Module, inputs: Inputs, path: Path) -> None:
+def _write_torch_export(module: nn.Module, inputs: Inputs, path: Path) -> list[ExportedInput]:
     program = torch.export.export(module, inputs, dynamic_shapes=_dynamic_batch_shapes(inputs), strict=False)
     _write_buffered(path, lambda buffer: torch.export.save(program, buffer))
+    names = program.graph_signature.user_inputs
+    values = {node.name: node.meta["val"] for node in program.graph.nodes if node.name in names}
+    return [ExportedInput.of(name, value.dtype, value.shape) for name, value in values.items()]
 
 
-def _write_torchscript(module: nn.Module, inputs: Inputs, path: Path) -> None:
+def _write_torchscript(module: nn.Module, inputs: Inputs, path: Path) -> list[ExportedInput]:
     traced = torch.jit.trace(module, inputs)  # type: ignore[no-untyped-call]
     _write_buffered(path, lambda buffer: torch.jit.save(traced, buffer))
+    # TorchScript stores no shapes, so these are the shapes that were traced.
+    batch = None if _takes_other_batches(traced, inputs) else len(inputs[0])
+    arguments = traced.forward.schema.arguments[1:]
+    return [
+        ExportedInput.of(argument.name, value.dtype, (batch, *value.shape[1:]))
+        for argument, value in zip(arguments, inputs, strict=False)
+    ]
+
+
+def _takes_other_batches(traced: nn.Module, inputs: Inputs) -> bool:
+    """Whether a trace works for twice the samples. Running it calls none of the model's Python code."""
+    try:
+        outputs = traced(*(torch.cat([value, value]) for value in inputs))
+    except Exception:  # whatever an operator raises, the export itself has succeeded
+        return False
+    shapes = [output.shape for output in list_arrays(outputs)]
+    samples = len(inputs[0])
+    # A reshape to the traced number of rows need not fail. The batch may also be a later axis, as in an RNN's state.
+    has_traced_rows = [shape[:1] == (samples,) and 2 * samples not in shape for shape in shapes]
+    return not (shapes and all(has_traced_rows))
 
 
 def _write_buffered(path: Path, save: Callable[[BinaryIO], None]) -> None:
@@ -107,22 +153,29 @@ def export_inputs(module: nn.Module, x: Any, y: Any) -> list[Tensor]:
 
 
 class ModelExporter:
-    """Exports a model to the files of a run.
+    """Exports a model to the files of a run, says what each file takes, and warns if its batch size is fixed.
 
     Args:
         paths: The file of each format.
         inputs: Positional arguments to trace the model with.
+        reading: How the inputs are read from the data files, for the end of the line on each file.
+        verbose: Whether a script that has no log gets that line on stderr.
     """
 
-    def __init__(self, paths: Mapping[str, Path], inputs: Sequence[Tensor]) -> None:
+    def __init__(
+        self, paths: Mapping[str, Path], inputs: Sequence[Tensor], reading: str = "", verbose: bool = False
+    ) -> None:
         self.paths = dict(paths)
         self._inputs = tuple(_two_samples(value) for value in inputs)
+        self._reading = reading
+        self._verbose = verbose
+        self._warned_formats: set[str] = set()
 
     def check(self, module: nn.Module) -> None:
         """Try every format. Raises OptionsError if the model cannot be exported to one of them."""
         with tempfile.TemporaryDirectory(prefix="nnlo-export-") as temporary:
             for name, path in self.paths.items():
-                self._write(name, module, Path(temporary) / path.name)
+                self._warn_of_fixed_batch(name, self._write(name, module, Path(temporary) / path.name))
 
     def write(self, module: nn.Module) -> tuple[Path, ...]:
         """Write every file atomically, even if another one cannot be written. Raises WriteError."""
@@ -132,14 +185,28 @@ class ModelExporter:
 
     def _replace(self, name: str, module: nn.Module) -> None:
         with atomic_write(self.paths[name]) as temporary:
-            self._write(name, module, temporary)
+            inputs = self._write(name, module, temporary)
+        self._warn_of_fixed_batch(name, inputs)
+        line = f"the export {self.paths[name].name} takes {', '.join(map(str, inputs))}"
+        announce(f"{line}, {self._reading}" if self._reading else line, self._verbose)
 
-    def _write(self, name: str, module: nn.Module, path: Path) -> None:
+    def _warn_of_fixed_batch(self, name: str, inputs: Sequence[ExportedInput]) -> None:
+        sizes = [value.shape[0] for value in inputs if value.shape[0] is not None]
+        if sizes and name not in self._warned_formats:
+            self._warned_formats.add(name)
+            LOG.warning(
+                "--export %s: the batch size is fixed, so the export takes only %d samples at a time: in forward(), "
+                "write x.size(0) instead of len(x), and do not loop over the samples",
+                name,
+                sizes[0],
+            )
+
+    def _write(self, name: str, module: nn.Module, path: Path) -> list[ExportedInput]:
         try:
             with _silence_exporters(), torch.random.fork_rng(devices=[]), redirect_default_device(HOST):
                 clone = _clone_unshared(module)
                 with eval_without_grad(clone):
-                    FORMATS[name].write(clone, self._inputs, path)
+                    return FORMATS[name].write(clone, self._inputs, path)
         except OSError:
             raise
         except Exception as error:

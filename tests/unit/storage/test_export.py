@@ -65,6 +65,10 @@ def exports(name: str, folder: Path, *inputs: Tensor) -> ModelExporter:
     return ModelExporter(OutputFiles(folder, "m", "t", wanted=OutputSelection(exports=(name,))).exports, inputs)
 
 
+def logged(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [record.getMessage() for record in caplog.records if record.name == "nnlo"]
+
+
 def batch(samples: int) -> list[Tensor]:
     torch.manual_seed(samples)
     return [torch.randn(samples, 8), torch.randn(samples, 3)]
@@ -84,13 +88,18 @@ def test_every_format_is_tested() -> None:
 
 
 @pytest.mark.slow
-def test_what_is_loaded_computes_the_same_for_any_number_of_samples(name: str, tmp_path: Path) -> None:
+def test_what_is_loaded_computes_the_same_for_any_number_of_samples(
+    name: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "nnlo")
     torch.manual_seed(1)
     module = in_an_arena(Normed()).train()
     module.norm.running_mean.fill_(0.25)
     places, inputs = [value.data_ptr() for value in module.state_dict().values()], batch(1)
     state = torch.get_rng_state()
     (path,) = exports(name, tmp_path, *inputs).write(module)
+    takes = "x of shape (batch, 8) and type float32, other of shape (batch, 3) and type float32"
+    assert logged(caplog) == [f"the export {path.name} takes {takes}"]
     assert os.listdir(tmp_path) == [path.name]
     assert module.training and module.dropout.training
     assert [value.data_ptr() for value in module.state_dict().values()] == places
@@ -120,6 +129,47 @@ class Recurrent(nn.Module):
 def test_no_warning_that_means_nothing(name: str, tmp_path: Path, recwarn: pytest.WarningsRecorder) -> None:
     exports(name, tmp_path, torch.rand(2, 6, 8)).check(Recurrent())
     assert not [one for one in recwarn if "list at the output" in str(one.message) or "_flat" in str(one.message)]
+
+
+class Counting(nn.Module):
+    """`len` makes a constant of the batch size. Without a layer, other sizes give a wrong result and no error."""
+
+    def __init__(self, has_layer: bool) -> None:
+        super().__init__()
+        self.layer = nn.Linear(12, 2) if has_layer else nn.Identity()
+
+    def forward(self, ids: Tensor) -> Tensor:
+        return self.layer(ids.view(len(ids), -1).float())
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:Using len to get tensor shape")
+@pytest.mark.parametrize(
+    ("name", "has_layer"),
+    [("onnx", True), *(pytest.param("torchscript", has, marks=needs_torchscript) for has in (True, False))],
+    indirect=["name"],
+)
+def test_a_fixed_batch_size_is_named_once(
+    name: str, has_layer: bool, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level("INFO", "nnlo")
+    exporter = exports(name, tmp_path, torch.ones(5, 3, 4, dtype=torch.int64))
+    exporter.check(Counting(has_layer))
+    [warning] = logged(caplog)
+    assert warning.startswith(f"--export {name}: the batch size is fixed, so the export takes only 2 samples")
+    (path,) = exporter.write(Counting(has_layer))
+    assert logged(caplog) == [warning, f"the export {path.name} takes ids of shape (2, 3, 4) and type int64"]
+
+
+class LastState(nn.GRU):
+    def forward(self, x: Tensor) -> Tensor:
+        return super().forward(x)[1]
+
+
+@needs_torchscript
+def test_an_output_with_two_layers_first_has_no_fixed_batch(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    exports("torchscript", tmp_path, torch.rand(2, 6, 8)).check(LastState(8, 5, num_layers=2, batch_first=True))
+    assert not logged(caplog)
 
 
 class Branching(nn.Module):
