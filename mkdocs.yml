@@ -59,6 +59,7 @@ nav:
       - Train a Keras model: howto/keras.md
       - From Hugging Face's Trainer: reference/trainer.md
       - Write a model file: howto/model.md
+      - Use a model without nnlo: howto/deploy.md
       - Read data from files: howto/data.md
       - Other layouts of HDF5 files: howto/layouts.md
       - Subclass ModelBuilder and Data: howto/subclass.md

@@ -13,10 +13,12 @@ from tests.mpi.launch import MARKER, forking_prefix
 from tests.support.pages import Reader, blocks_of
 
 DOCS = Path(__file__).parents[2] / "docs"
+#: test_deploy_page.py follows this page.
+DEPLOY_PAGE = DOCS / "howto" / "deploy.md"
 PAGES = sorted(
     path
     for path in DOCS.rglob("*.md")
-    if any(block.language in ("sh", "python") for block in blocks_of(path.read_text()))
+    if path != DEPLOY_PAGE and any(block.language in ("sh", "python") for block in blocks_of(path.read_text()))
 )
 
 
