@@ -112,6 +112,10 @@ class ModelAdapter:
     async def share_optimizer_state(self, transport: Any, job: Any, has_trained: bool) -> None:
         """Make the user's optimizer object the same on all ranks, for a later training. All ranks call this."""
 
+    def has_unkept_steps(self, job: Any) -> bool:
+        """Whether a training has taken steps that the user's optimizer of Keras has not got back."""
+        return False
+
     def describe_build(self) -> dict[str, Any]:
         """Metadata for a `state_dict`, from which `build_from` can create the weights."""
         return {}
@@ -122,6 +126,10 @@ class ModelAdapter:
     def load_archive(self, path: Path) -> bool:
         """Load weights from a file of Keras; False for any other file or model. Raises DataError."""
         return False
+
+    def compare_with_archive(self, path: Path) -> tuple[str, str] | None:
+        """The first layer that differs, as a .keras file has it and as the model has it; None for a torch model."""
+        return None
 
     def save_archive(self, path: Path) -> None:
         """Write the whole model to a file that ends with .keras; nothing for a torch model."""

@@ -23,6 +23,7 @@ from nnlo.keras.job import adapt_to_keras, find_compiled_optimizer, make_keras_s
 from nnlo.keras.module import KerasModule
 from nnlo.keras.norms import PooledMoments
 from nnlo.keras.optimizer import CompiledOptimizer, list_parts, read_numbers, write_settings
+from nnlo.keras.stored_layers import find_changed_layer
 from nnlo.model.inspect.walker import is_users
 from nnlo.optim.scheduler_length import SchedulerLength
 from nnlo.roles.broadcast import broadcast_state
@@ -139,6 +140,12 @@ class KerasAdapter(ModelAdapter):
         for part, settings in zip(list_parts(optimizer), gathered[0][2], strict=True):
             write_settings(part, settings)
 
+    def has_unkept_steps(self, job: Job) -> bool:
+        compiled = find_compiled_optimizer(job)  # one that was given in place of the model's
+        if compiled is None and self.compiled["optimizer"] is not None:
+            compiled = CompiledOptimizer.shared(self.compiled["optimizer"])
+        return bool(compiled and compiled.stepped)
+
     def describe_build(self) -> dict[str, Any]:
         return {_BUILD_KEY: self.module.shared_model.get_build_config() or {}}
 
@@ -153,6 +160,9 @@ class KerasAdapter(ModelAdapter):
             self._check_built(path)
             load_keras_weights(self.module, path)
         return is_archive
+
+    def compare_with_archive(self, path: Path) -> tuple[str, str] | None:
+        return find_changed_layer(self.module.shared_model, path)
 
     def _check_built(self, path: Path) -> None:
         if not self.module.is_built:

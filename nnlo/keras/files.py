@@ -21,6 +21,8 @@ from nnlo.keras.backend import import_keras
 from nnlo.keras.module import KerasModule
 from nnlo.keras.old_models import OldModelReader, code_error, unknown_class_error
 from nnlo.logs import LOG
+from nnlo.model.weight_files import read_provenance
+from nnlo.storage.io.weights import remember_training
 
 
 def as_local_path(path: Path) -> Path:
@@ -55,6 +57,8 @@ def read_model(path: Path, custom_objects: Mapping[str, Any] | None = None) -> A
                 model = keras.saving.deserialize_keras_object(document) if path.suffix == ".json" else load()
         if not is_keras(model, "Model"):
             raise OptionsError(f"it holds a {document['class_name']}: give a whole model")
+        if path.suffix == ".keras" and (provenance := read_provenance(path)):
+            remember_training(KerasModule(model), provenance)
         return model
     except OptionsError as error:
         raise OptionsError(f"model file '{path}': {error}") from error

@@ -19,15 +19,17 @@ from nnlo.data.base import Data
 from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.fold import Fold
-from nnlo.data.h5 import H5Data
 from nnlo.data.index import SampleIndex
 from nnlo.data.plan import TrainingDataPlan, ValidationDataPlan
 from nnlo.data.sample_sums import sum_samples
+from nnlo.data.split import split_index
 from nnlo.errors import OptionsError
 from nnlo.io_errors import suppress_unless_io_error
 from nnlo.logs import LOG
 from nnlo.manager.data_probe import read_first_batch, reads_with_rank_zero
 from nnlo.manager.data_setup import unsharded_copy
+from nnlo.manager.evaluation.split_files import describe_files, is_plain_h5
+from nnlo.manager.evaluation.trained_rows import warn_of_trained_rows
 from nnlo.manager.weighting import has_balanced_weights, weighting_of
 from nnlo.model import ModelBuilder, ModelPytorch
 from nnlo.model.losses import get_loss
@@ -36,7 +38,7 @@ from nnlo.model.weighted_loss import LabelWeightedLoss
 from nnlo.roles.context import RankContext
 from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
-from nnlo.storage.io.weights import set_provenance
+from nnlo.storage.io.weights import recall_training, set_provenance
 from nnlo.storage.provenance import (
     DataFingerprint,
     Provenance,
@@ -48,10 +50,13 @@ from nnlo.storage.provenance import (
 from nnlo.tensors.structure import list_arrays
 from nnlo.text.redaction import mask
 from nnlo.training.job import Job
+from nnlo.training.seeds import SeedPurpose, derive_seed
 
 #: The fingerprint of files and arrays is taken at so many places, from about so many bytes at each.
 _PLACES = 16
 _PLACE_BYTES = 16 << 10
+#: Weights do not store which fold they are of, so each of up to so many is tried.
+_MOST_FOLDS = 20
 #: Validation data up to this size are summed up as a whole, in pieces of the second size.
 _MOST_SUMMED_BYTES = 128 << 20
 _SUMMED_PIECE_BYTES = 1 << 20
@@ -63,16 +68,20 @@ def with_provenance(
     """Describe the model, the loss and the data, for checkpoints and weight files; returns the context with that."""
     layout = context.layout
     initial = job.builder.weights if isinstance(job.builder, ModelPytorch) else None
+    earlier: Provenance = {}
+    if context.train_data.held_out:
+        earlier = read_provenance(initial) if initial else recall_training(context.module)
     provenance: dict[str, Any] = {
         "model": job.builder.name,
         "model_params": describe_params(job.builder),
         "layers": list_layers(context.module),
         "loss": _describe_loss(job),
         "data": data,
-        "split": _describe_split(job, context.train_data),
+        "split": _describe_split(job, context.train_data, earlier),
     }
-    if initial and provenance["split"]["held_out"]:
-        _warn_of_other_seed(read_provenance(initial), provenance["split"])
+    if "split" in earlier:
+        fingerprints = _fingerprint_as_trained(job, context.train_data, data, earlier["split"])
+        warn_of_trained_rows(job, earlier, provenance["split"], fingerprints)
     if name := _find_loss_name(job):
         provenance["loss_name"] = name
     if names := get_trained_names(context.module):
@@ -90,25 +99,27 @@ def with_provenance(
     return replace(context, provenance=provenance | for_checkpoints)
 
 
-def _describe_split(job: Job, plan: TrainingDataPlan) -> dict[str, Any]:
-    """What an evaluation needs to hold out the same samples. The seed also divides those of get_datasets()."""
+def _describe_split(job: Job, plan: TrainingDataPlan, earlier: Provenance) -> dict[str, Any]:
+    """What an evaluation needs to hold out the same samples, and a later training to recognize trained ones.
+
+    The seed also divides the samples of get_datasets(). `earlier` is the provenance of the initial weights.
+    """
     share = job.config.train_split
-    return {
+    split: dict[str, Any] = {
         "share": None if isinstance(share, Fold) else share,
         "seed": job.split_seed,
         "held_out": plan.held_out.samples if plan.held_out else 0,
         "is_of_files": plan.source is not None,
     }
+    if job.loop is None and (_is_stored(job) or job.config.is_trial or earlier):
+        split["classes"] = job.config.data_loading.classes
+        split["files"] = describe_files(job.data, plan, earlier.get("split", {}).get("files", ()))
+    return split
 
 
-def _warn_of_other_seed(earlier: Provenance, split: dict[str, Any]) -> None:
-    """Warn if the training of the initial weights has held out as many samples, but chose them by another seed."""
-    old = earlier.get("split", split)
-    if old["held_out"] == split["held_out"] and old["seed"] != split["seed"]:
-        LOG.warning(
-            "if --weights were trained on the same data, this run validates on trained samples: give --seed %d",
-            old["seed"],
-        )
+def _is_stored(job: Job) -> bool:
+    config = job.config
+    return bool(config.folder or config.checkpoints.checkpoint or config.checkpoints.source)
 
 
 def _find_loss_name(job: Job) -> str | None:
@@ -166,13 +177,41 @@ def fingerprint_training_data(transport: Transport, job: Job, plan: TrainingData
 
     Samples are read only in a run that writes files, and under a custom loop only from arrays.
     """
-    config = job.config
-    is_stored = config.folder or config.checkpoints.checkpoint or config.checkpoints.source
     has_arrays = isinstance(job.data, DatasetData) and job.data.indexes_arrays
     has_data = job.loop is None or (job.loop.has_dataset and has_arrays)
     reads = transport.rank == 0 if has_arrays or plan.source else reads_with_rank_zero(transport)
-    if not (is_stored and has_data and reads):
+    if not (_is_stored(job) and has_data and reads):
         return []
+    return _fingerprint_samples(job, plan)
+
+
+def _fingerprint_as_trained(
+    job: Job, plan: TrainingDataPlan, own: DataFingerprint, split: dict[str, Any]
+) -> Iterator[DataFingerprint]:
+    """The fingerprints that a training with this `split` may have stored, if it had the data of this job.
+
+    `own` is the job's own fingerprint. Without one, only data that no code of the user's reads have any.
+    """
+    has_arrays = isinstance(job.data, DatasetData) and job.data.indexes_arrays
+    if not (own or has_arrays or is_plain_h5(job.data)):
+        return
+    if plan.source is None or plan.index is None or plan.held_out is None or plan.sample is None:
+        yield own or _fingerprint_samples(job, plan)
+        return
+    # That of files covers only the samples that are trained on.
+    ends = tuple(trained + held for trained, held in zip(plan.index.ends, plan.held_out.ends, strict=True))
+    whole = SampleIndex(plan.index.files, ends, real_paths=plan.index.real_paths)
+    seed = derive_seed(split["seed"], SeedPurpose.SPLIT)
+    indexes: list[SampleIndex] = [whole]
+    if split["share"] is not None:
+        indexes = [split_index(whole, split["share"], seed)[0]]
+    elif split["held_out"] and 2 <= (folds := round(whole.samples / split["held_out"])) <= _MOST_FOLDS:
+        indexes = [Fold(number, folds).split(whole, seed)[0] for number in range(folds)]
+    for index in indexes:
+        yield _fingerprint_files(plan.source.data, index, plan.sample.bytes_per_sample)
+
+
+def _fingerprint_samples(job: Job, plan: TrainingDataPlan) -> DataFingerprint:
     data = unsharded_copy(job)
     sample = plan.sample
     if plan.source is None or plan.index is None or sample is None:
@@ -222,7 +261,7 @@ def _sum_validation(plan: ValidationDataPlan) -> dict[str, Any] | None:
         keys = np.asarray(_list_keys(data, index))
         pieces = (keys[start : start + step] for start in range(0, len(keys), step))
         batches: Iterator[tuple[Any, int]] = ((data.read_batch(rows), len(rows)) for rows in pieces)
-    elif type(data) is H5Data and not (data.features_spec.adaptor or data.labels_spec.adaptor):
+    elif is_plain_h5(data):
         reader = copy.copy(data)
         spans = ((start, min(start + step, index.samples)) for start in range(0, index.samples, step))
         batches = ((index.read(reader, start, stop), stop - start) for start, stop in spans)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import pickle
 import textwrap
+import zipfile
 from collections import OrderedDict
 from collections.abc import Mapping, MutableMapping
 from contextlib import suppress
@@ -42,6 +43,8 @@ from nnlo.torch_compat import COMPILED_MODULE, get_metadata, set_metadata
 
 #: The key of the provenance in the metadata of a file.
 PROVENANCE_KEY = "nnlo.provenance"
+#: The name of the provenance within a .keras file.
+KERAS_PROVENANCE = f"{PROVENANCE_KEY}.json"
 #: The most tensors named in one error.
 _MAX_LISTED = 5
 #: Usual endings of weights files; a file with another ending is read too if its content is of that kind.
@@ -141,9 +144,16 @@ def load_stored_state(model: nn.Module, stored: Mapping[str, Any], path: Path) -
         reason = textwrap.shorten(str(error) or describe_error(error), width=400)
         raise DataError(f"weights file '{path}' does not fit the model: {reason}: {_MISMATCH_ADVICE}") from error
     names = {}
-    with suppress(KeyError, TypeError, ValueError):  # weights load without a provenance, and with a damaged one
-        names = dict(json.loads(metadata[PROVENANCE_KEY]["json"])["names"])
+    with suppress(TypeError, ValueError):
+        names = dict(find_provenance(stored).get("names", {}))
     set_trained_names(model, names)
+
+
+def find_provenance(state: Mapping[str, Any]) -> dict[str, Any]:
+    """The provenance in the metadata of a state_dict; empty if it has none, or a damaged one."""
+    with suppress(KeyError, TypeError, ValueError):
+        return dict(json.loads(get_metadata(state)[PROVENANCE_KEY]["json"]))
+    return {}
 
 
 def read_provenance(path: Path) -> dict[str, Any]:
@@ -159,11 +169,13 @@ def _read_provenance(path: Path) -> dict[str, Any]:
     if path.suffix == ".safetensors":
         with safe_open(path, "pt") as file:
             return dict(json.loads(file.metadata()[PROVENANCE_KEY]))
+    if path.suffix == ".keras":
+        with zipfile.ZipFile(path) as archive:
+            return dict(json.loads(archive.read(KERAS_PROVENANCE)))
     if path.suffix in KERAS_SUFFIXES:
         return {}
     _warn_of_unsafe_torch(path)
-    state = read_pt(path, mmap=True)
-    return dict(json.loads(get_metadata(state)[PROVENANCE_KEY]["json"]))
+    return find_provenance(read_pt(path, mmap=True))
 
 
 def _restore_extra_state(

@@ -10,6 +10,7 @@ from typing import Any
 
 from torch import nn
 
+from nnlo.adapter import KERAS_SUFFIXES, adapter_of
 from nnlo.combinations import WHOLE_WEIGHTS, refuse
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import suppress_bad_file
@@ -57,6 +58,8 @@ class StoredModel(ModelPytorch):
     takes_best = False
     #: The layers that the weights were trained with, until a model has been compared with them.
     trained_layers: Sequence[str] = ()
+    #: The defaults of get_model() that a file of Keras does not confirm, until a model has been compared with it.
+    unconfirmed_params = ""
     _built_ahead: tuple[nn.Module, RngState] | None = None
 
     @property
@@ -90,6 +93,9 @@ class StoredModel(ModelPytorch):
         if self.trained_layers and (layers := find_changed_layer(self.trained_layers, list_layers(model))):
             LOG.warning("%s was trained with the layer %s where this model has %s: check --model", self.origin, *layers)
         self.trained_layers = ()
+        if self.unconfirmed_params and self.weights:
+            _report_unconfirmed_params(model, self.weights, self.unconfirmed_params)
+        self.unconfirmed_params = ""
         return model
 
     def _build_with_weights(self) -> nn.Module:
@@ -145,7 +151,23 @@ def make_builder(comm: Any, source: ModelSpec, options: Mapping[str, Any], param
         LOG.warning("%s was trained with --model-params %s, not %s", builder.origin, old, format_params(current, names))
     elif not trains and launched_rank() == 0:
         builder.trained_layers = provenance.get("layers", ())
+    if not provenance and builder.origin and builder.origin.suffix in KERAS_SUFFIXES and launched_rank() == 0:
+        defaults = sorted(current.keys() - options.get("model_params", {}).keys())
+        builder.unconfirmed_params = format_params(current, defaults) if defaults else ""
     return builder
+
+
+def _report_unconfirmed_params(model: nn.Module, path: Path, params: str) -> None:
+    """For a file of Keras without a provenance: warn if its layers show another model, or say what is assumed."""
+    if path.suffix != ".keras":
+        LOG.info("%s does not store its --model-params, so the model has the defaults %s", path, params)
+    elif layers := adapter_of(model).compare_with_archive(path):
+        LOG.warning(
+            "%s was trained with the layer %s where this model has %s: give the --model-params of its training, "
+            "which it does not store, or give the file as --model",
+            path,
+            *layers,
+        )
 
 
 def _take_params(builder: StoredModel, stored: Mapping[str, str], given: Mapping[str, Any]) -> dict[str, Any]:

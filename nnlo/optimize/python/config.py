@@ -22,7 +22,7 @@ from nnlo.logs import LOG
 from nnlo.manager import MPIManager
 from nnlo.model.losses import LOSSES
 from nnlo.model.spec import ModelSpec
-from nnlo.model.weight_files import get_trained_names, load_stored_state, set_trained_names
+from nnlo.model.weight_files import find_provenance, get_trained_names, load_stored_state, set_trained_names
 from nnlo.optimize.arguments import SearchArguments
 from nnlo.optimize.config import SearchConfig, list_late_options
 from nnlo.optimize.files import SearchFiles, read_search_to_resume
@@ -53,6 +53,7 @@ from nnlo.runtime.forks import EndForks
 from nnlo.runtime.rng import RngState
 from nnlo.runtime.scoped import collect_afterwards, collect_now
 from nnlo.runtime.watchdog import Hung
+from nnlo.storage.io.weights import remember_training
 from nnlo.storage.provenance import list_layers, spell_value
 from nnlo.training.config.core import TrainingArguments
 from nnlo.training.seeds import JobSeeds, read_script_seed, seed_construction
@@ -325,6 +326,7 @@ class PythonSearchConfig(SearchConfig):
         shared = first_parts.find_shared(module)
         self._shared.save(shared)
         load_stored_state(module, weights, Path("best_weights.pt"))
+        remember_training(module, find_provenance(weights))
         if adapter_of(module).is_keras:
             algo = self.trial_options.resolve(options).algo()
             optimizer = algo.algorithm.worker_optimizer or algo.optimizer

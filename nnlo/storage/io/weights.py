@@ -6,6 +6,7 @@ import errno
 import json
 import os
 import shutil
+import zipfile
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -19,6 +20,7 @@ import torch
 from safetensors import SafetensorError
 from safetensors.torch import save, save_file
 from torch import Tensor, nn
+from torch.nn.parameter import is_lazy
 from torch.utils.dlpack import from_dlpack
 
 from nnlo.adapter import adapter_of
@@ -26,7 +28,7 @@ from nnlo.combinations import WHOLE_WEIGHTS, refuse
 from nnlo.errors import describe_error
 from nnlo.io_errors import find_io_error
 from nnlo.logs import LOG, warn_once
-from nnlo.model.weight_files import PROVENANCE_KEY, unwrap_model
+from nnlo.model.weight_files import KERAS_PROVENANCE, PROVENANCE_KEY, unwrap_model
 from nnlo.storage.io.atomic import atomic_write, is_disk_full, merge_write_errors, try_side_by_side, try_write
 from nnlo.storage.io.pickled_entries import pickle_needed_entries, unpickle_entries
 from nnlo.tensors.extra_state import EXTRA_KEY, Decoder, Encoder, is_plain
@@ -53,6 +55,8 @@ _HEADER_START = 8
 _UNTRAINED: WeakKeyDictionary[nn.Module, dict[str, int]] = WeakKeyDictionary()
 #: The provenance of each model that is trained, as JSON.
 _PROVENANCE: WeakKeyDictionary[object, str] = WeakKeyDictionary()
+#: The provenance of trained weights that were handed to the user, by `_checksum_parameters`.
+_TRAINED: dict[tuple[int, ...], Mapping[str, Any]] = {}
 
 
 class WeightFiles(NamedTuple):
@@ -87,6 +91,24 @@ def set_provenance(module: nn.Module, provenance: Mapping[str, Any]) -> None:
 def get_provenance(module: nn.Module) -> dict[str, Any]:
     """What `set_provenance` has noted of the model's last training in this process; empty without one."""
     return dict(json.loads(_PROVENANCE.get(unwrap_model(module), "{}")))
+
+
+def remember_training(module: nn.Module, provenance: Mapping[str, Any]) -> None:
+    """Note the provenance of the weights that a model has now, for `recall_training`."""
+    if provenance:
+        _TRAINED[_checksum_parameters(module)] = provenance
+
+
+def recall_training(module: nn.Module) -> Mapping[str, Any]:
+    """What `remember_training` has noted of these weights; empty if nothing.
+
+    It goes by their values, so it knows a copy of the model, and does not know a model whose weights were reset.
+    """
+    return _TRAINED.get(_checksum_parameters(module), {}) if _TRAINED else {}
+
+
+def _checksum_parameters(module: nn.Module) -> tuple[int, ...]:
+    return tuple(sorted(compute_checksum(weights) for weights in module.parameters() if not is_lazy(weights)))
 
 
 def write_weights(paths: WeightFiles, module: nn.Module) -> None:
@@ -156,6 +178,7 @@ def write_keras(path: Path, module: nn.Module) -> bool:
     with atomic_write(path) as temporary:
         try:
             adapter_of(module).save_archive(temporary)
+            _add_provenance(temporary, module)
         except Exception as error:
             if _is_disk_error(error, temporary):
                 raise
@@ -164,6 +187,13 @@ def write_keras(path: Path, module: nn.Module) -> bool:
             temporary.write_bytes(b"")  # an empty file does not replace `path`
             return False
     return True
+
+
+def _add_provenance(path: Path, module: nn.Module) -> None:
+    """Put the model's provenance into its .keras file, as a further member of the archive, which Keras ignores."""
+    if provenance := _PROVENANCE.get(unwrap_model(module)):
+        with zipfile.ZipFile(path, "a") as archive:
+            archive.writestr(zipfile.ZipInfo(KERAS_PROVENANCE), provenance)
 
 
 def _is_disk_error(error: Exception, path: Path) -> bool:

@@ -1,0 +1,163 @@
+"""Notes which rows of which files a training holds out, so that a later training can recognize trained rows."""
+
+from __future__ import annotations
+
+import copy
+import hashlib
+import os
+from collections.abc import Iterable, Sequence
+from typing import Any, TypeAlias
+
+import numpy as np
+
+from nnlo.data.base import Data
+from nnlo.data.datasets.order_digest import to_numpy
+from nnlo.data.datasets.wrappers import DatasetData
+from nnlo.data.h5 import H5Data
+from nnlo.data.index import SampleIndex
+from nnlo.data.plan import TrainingDataPlan
+from nnlo.errors import DataError
+from nnlo.io_errors import raise_if_io_error
+from nnlo.tensors.structure import list_arrays
+
+#: What a provenance stores of one file; see `describe_files`.
+FileEntry: TypeAlias = dict[str, Any]
+#: Of a longer list, only so many files are noted.
+_MOST_FILES = 32
+#: Data are recognized by up to so many first rows, which stay the same when rows are appended.
+_FIRST_ROWS = 16
+_FIRST_BYTES = 64 << 10
+#: A file that the user's code reads is recognized by its bytes at so many places.
+_PLACES = 16
+_PLACE_BYTES = 1 << 10
+
+
+def describe_files(data: Data, plan: TrainingDataPlan, earlier: Sequence[FileEntry]) -> list[FileEntry]:
+    """An entry for each of some training files, or one for a dataset. No code of the user's is run.
+
+    Args:
+        data: The training data.
+        plan: Their plan.
+        earlier: The result for an earlier training, whose files are included if they are listed again.
+
+    Returns:
+        For each file, the number of rows that are `trained`, and digests of its `name`, its `content`, its `place` in
+        the list and its `held_out` rows. `content` is None if it cannot be told, and `held_out` if there are none.
+    """
+    if isinstance(data, DatasetData) and not data.sampler:
+        samples = len(data.dataset)
+        entry: FileEntry = {
+            "name": _digest([samples]),
+            "content": _digest_arrays(data, plan),
+            "place": _digest([samples]),
+            "trained": samples - _count_rows(plan.held_out, 0),
+            "held_out": _digest_held_out(plan, 0),
+        }
+        return [entry]
+    index = plan.index
+    if plan.source is None or index is None:
+        return []
+    reader = copy.copy(plan.source.data)
+    names = [_digest([os.path.basename(file)]) for file in index.files]
+    # By the digests of the names, so that two lists tend to choose the same of their common files.
+    numbers = sorted(range(len(names)), key=names.__getitem__)
+    earlier_names = {entry["name"] for entry in earlier}
+    listed_again = [number for number in numbers[_MOST_FILES:] if names[number] in earlier_names]
+    entries = []
+    for number in numbers[:_MOST_FILES] + listed_again[:_MOST_FILES]:
+        trained = _count_rows(index, number)
+        samples = trained + _count_rows(plan.held_out, number)
+        if not samples:
+            continue
+        end = index.ends[number] + (plan.held_out.ends[number] if plan.held_out else 0)
+        entry = {
+            "name": names[number],
+            "content": _digest_file(reader, index.files[number], samples, _count_first_rows(plan)),
+            "place": _digest([(number, samples, end)]),
+            "trained": trained,
+            "held_out": _digest_held_out(plan, number),
+        }
+        entries.append(entry)
+    return entries
+
+
+def find_resplit_files(earlier: Sequence[FileEntry], current: Sequence[FileEntry]) -> list[tuple[FileEntry, FileEntry]]:
+    """The earlier and the current entry of each file that was trained on, and of which other rows are now held out."""
+    resplit = []
+    for entry in current:
+        same = [old for old in earlier if _is_same_file(old, entry)]
+        trained = [old for old in same if old["trained"]]
+        is_split_alike = any(old["held_out"] == entry["held_out"] for old in same)  # a list may hold copies of a file
+        if entry["held_out"] and trained and not is_split_alike:
+            resplit.append((trained[0], entry))
+    return resplit
+
+
+def is_plain_h5(data: Data) -> bool:
+    """Whether these are HDF5 files that no code of the user's reads."""
+    return type(data) is H5Data and not (data.features_spec.adaptor or data.labels_spec.adaptor)
+
+
+def _is_same_file(first: FileEntry, second: FileEntry) -> bool:
+    key = "content" if first["content"] and second["content"] else "name"
+    return bool(first[key] == second[key])
+
+
+def _count_rows(index: SampleIndex | None, number: int) -> int:
+    if index is None:
+        return 0
+    return index.ends[number] - (index.ends[number - 1] if number else 0)
+
+
+def _count_first_rows(plan: TrainingDataPlan) -> int:
+    sample_bytes = plan.sample.bytes_per_sample if plan.sample else 0
+    return min(_FIRST_ROWS, max(1, _FIRST_BYTES // max(1, sample_bytes)))
+
+
+def _digest_held_out(plan: TrainingDataPlan, number: int) -> str | None:
+    if plan.held_out is None or not _count_rows(plan.held_out, number):
+        return None
+    return _digest([np.array(plan.held_out.spans(number), np.int64).tobytes()])
+
+
+def _digest_arrays(data: DatasetData, plan: TrainingDataPlan) -> str | None:
+    if not data.indexes_arrays or data.takes_batches:
+        return None
+    rows = np.arange(min(_count_first_rows(plan), len(data.dataset)))
+    return _digest_samples(data.read_batch(rows))
+
+
+def _digest_file(data: Data, file: str, samples: int, first_rows: int) -> str | None:
+    try:
+        if is_plain_h5(data) and not data.whole_files:
+            return _digest_samples(data.read_spans(file, [(0, min(first_rows, samples))]))
+        # A file may hold several sets of samples.
+        return _digest([samples, getattr(data, "features_name", None), *_read_places(file)])
+    except (DataError, OSError) as error:  # a subclass of `Data` may have names that are no files
+        raise_if_io_error(file, error)
+        return None
+
+
+def _read_places(file: str) -> list[bytes]:
+    size = os.path.getsize(file)
+    pieces = []
+    with open(file, "rb", buffering=0) as stream:
+        for place in range(_PLACES):
+            stream.seek(place * size // _PLACES)
+            pieces.append(stream.read(_PLACE_BYTES))
+    return pieces
+
+
+def _digest_samples(batch: Any) -> str | None:
+    """The same for the same numbers, whatever their type; None if the batch has no arrays."""
+    arrays = [np.real(to_numpy(array)) for array in list_arrays(batch)]
+    with np.errstate(over="ignore"):
+        parts = [array.astype(np.float32).tobytes() for array in arrays]
+    return _digest(parts) if parts else None
+
+
+def _digest(parts: Iterable[object]) -> str:
+    digest = hashlib.sha256()
+    for part in parts:
+        digest.update(part if isinstance(part, bytes) else ascii(part).encode())
+    return digest.hexdigest()[:12]
