@@ -28,7 +28,7 @@ from nnlo.logs import configure_logging, warn_once
 from nnlo.manager.checks import choose_masterless_world
 from nnlo.manager.evaluation.ranks import choose_ranks
 from nnlo.manager.setup.held_generators import save_loop_generators
-from nnlo.manager.setup.instances import load_trained_state
+from nnlo.manager.setup.instances import load_trained_state, warn_of_lost_progress
 from nnlo.manager.sharing import lend_model
 from nnlo.options import build_options
 from nnlo.prediction.inputs import DatasetInputs, FileInputs
@@ -188,7 +188,12 @@ def fit(
             manager.job = replace(manager.job, seeds=replace(seeds, split=split_seed, earlier_fits=earlier_fits))
         if TrialScope.current is None and not values.keys() & {"split_batches", "mode"}:
             manager.job = replace(manager.job, explains_mode=True)
-        history = manager.train_in_place(model)
+        try:
+            history = manager.train_in_place(model)
+        except KeyboardInterrupt:
+            if manager.recorder is not None and TrialScope.current is None:  # on rank 0, once the training has begun
+                warn_of_lost_progress(manager.job, model)
+            raise
     load_trained_state(manager.job)
     adapter_of(model).keep_history(history)
     EARLIER_FITS[given] = (earlier_fits + 1, history["split_seed" if "earlier_fits" in history else "seed"])

@@ -265,7 +265,10 @@ class HostingWorld(MpiWorld):
 def _describe_error(error: BaseException, where: str) -> str:
     """What to print about the error that ends the job; `where` names the rank that raised it."""
     if isinstance(error, KeyboardInterrupt):
-        return "nnlo: interrupted: all ranks end, and weights that were not saved are lost"
+        return (
+            "nnlo: interrupted: all ranks end, and weights that were not saved are lost, as is the progress of any "
+            "optimizer and scheduler: a training with a checkpoint folder saves them at Ctrl-C"
+        )
     if isinstance(error, NnloError):
         return f"{where}: {error}"
     if isinstance(error, MPI.Exception) and error.Get_error_class() in (MPI.ERR_PROC_FAILED, MPI.ERR_REVOKED):

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from functools import partial
 
-from torch import Tensor
+from torch import Tensor, nn
 
+from nnlo.adapter import adapter_of
 from nnlo.algos import Pattern
 from nnlo.comm.base import Transport
 from nnlo.logs import LOG
@@ -88,6 +89,23 @@ async def share_trained_state(transport: Transport, job: Job) -> None:
     states = [filter_entries(state, can_pickle) for state in instances.scheduler_states]
     gathered = await all_gather_tensors(transport, (instances.settings, states))
     instances.settings, instances.scheduler_states = gathered[0]
+
+
+def warn_of_lost_progress(job: Job, model: nn.Module) -> None:
+    """After Ctrl-C without a checkpoint, warn if the script has objects that a finished training would have updated."""
+    if job.instances:
+        has_scheduler = bool(job.instances.schedulers)
+    elif adapter_of(model).has_unkept_steps(job):
+        has_scheduler = False
+    else:
+        return
+    if job.config.checkpoints.checkpoint is None:
+        lost = "optimizer and the scheduler have not kept their" if has_scheduler else "optimizer has not kept its"
+        LOG.warning(
+            "interrupted: the %s progress in this fit: with a folder as --checkpoint, Ctrl-C saves it, and "
+            "--restore auto goes on from there",
+            lost,
+        )
 
 
 def load_trained_state(job: Job) -> None:
