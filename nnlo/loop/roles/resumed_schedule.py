@@ -1,7 +1,8 @@
 """Adapts the saved state of a custom loop to a script whose learning rates or schedulers have changed.
 
-A scheduler that only counts steps is replayed: the new object is stepped as often as the saved one. One that needs
-arguments cannot be, so it gets the saved counters with its new settings, and the saved rates are scaled.
+A scheduler that only counts steps is replayed: the new scheduler is stepped as often as the saved scheduler was. A
+scheduler whose `step` needs arguments cannot be replayed, so it gets the saved counters with its new settings, and the
+saved rates are scaled.
 """
 
 from __future__ import annotations
@@ -31,43 +32,109 @@ from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.torch_compat import mark_stepped
 
 
+class _SavedLoop:
+    """Names the parts of a worker's saved state that concern schedules. It reads them in place, and copies nothing.
+
+    Args:
+        saved: A result of `ScriptStates.read`.
+
+    Attributes:
+        objects: The saved result of `LoopObjects.state_dict`, which `follow_script` edits.
+        step: The steps that the saved run has taken.
+        epochs: The epochs that it has completed.
+        step_ratio: The steps of the resumed run for each step of the saved run; not 1 if the workers have changed.
+        is_first_worker: Whether this worker is the first, which alone warns.
+    """
+
+    def __init__(self, saved: Tree) -> None:
+        self.objects: dict[str, Tree] = saved["objects"]
+        self.step: int = saved["position"]["step"]
+        self.epochs: int = saved["epoch"]
+        self.step_ratio: float = saved["step_ratio"]
+        self.is_first_worker: bool = saved["is_first"]
+
+    @property
+    def initial_settings(self) -> dict[str, str]:
+        """The numbers in the optimizers' groups when the saved run began, by `name_setting`."""
+        settings: dict[str, str] = self.objects["initial_settings"]
+        return settings
+
+    def list_optimizer_classes(self) -> list[str]:
+        return [class_name for class_name, _ in self.objects["optimizers"]]
+
+    def read_groups(self, number: int) -> list[dict[str, Any]]:
+        """Return the parameter groups of optimizer `number`."""
+        _class_name, state = self.objects["optimizers"][number]
+        return read_saved_groups(state)
+
+    def read_use(self, number: int) -> Tree:
+        """Return the saved `OptimizerUse` of optimizer `number`: what it had been through before the saved run."""
+        return self.objects["optimizer_uses"][number]
+
+    def list_schedulers(self, number: int) -> list[SavedScheduler]:
+        """Return the schedulers of optimizer `number` that were prepared before the training."""
+        pairs = zip(self.objects["others"], self.objects["schedulers"], strict=True)
+        return [SavedScheduler(state, start) for (_, state), start in pairs if _drives(start, number)]
+
+    def list_non_schedulers(self) -> list[Tree]:
+        """Return [class name, state] of each prepared object that is no model, optimizer or scheduler."""
+        pairs = zip(self.objects["others"], self.objects["schedulers"], strict=True)
+        return [entry for entry, start in pairs if not start]
+
+    def has_late_scheduler(self) -> bool:
+        """Whether a scheduler that was prepared during the training has taken steps."""
+        for states_by_moment, _ in self.objects["late"].values():
+            for states in states_by_moment.values():
+                if any(read_position(state) for state in states):
+                    return True
+        return False
+
+
+def _drives(start: Tree | None, number: int) -> bool:
+    """Whether an entry of `LoopObjects.scheduler_starts` describes a scheduler of optimizer `number`."""
+    return bool(start and start["optimizer"] == number)
+
+
 class _Schedule:
     """The schedule of one optimizer, in the script and in the checkpoint.
 
     Args:
         objects: The script's objects, before anything is loaded into them.
-        saved: A result of `ScriptStates.read`.
+        saved: The worker's saved state.
         number: The optimizer's number.
 
     Attributes:
         schedulers: The script's schedulers for the optimizer.
-        states: The state that each of them is to get.
+        states: The state that each of these schedulers is to get.
         changes: How the script differs from the checkpoint.
         is_delayed: Whether a changed scheduler sets the new rate only at its next step.
     """
 
-    def __init__(self, objects: LoopObjects, saved: Tree, number: int) -> None:
+    def __init__(self, objects: LoopObjects, saved: _SavedLoop, number: int) -> None:
         self._objects = objects
         self._saved = saved
         self._number = number
+
+        # In the script.
         self.optimizer = objects.first_optimizers[number]
         self._groups = objects.number_groups(number)
-        self._saved_groups = read_saved_groups(saved["objects"]["optimizers"][number][1])
         pairs = zip(objects.first_others, objects.scheduler_starts, strict=True)
-        own = [(item, start) for item, start in pairs if start and start["optimizer"] == number]
-        self.schedulers = [item for item, _ in own]
+        own: list[tuple[Any, Tree]] = [(item, start) for item, start in pairs if _drives(start, number)]
+        self.schedulers = [scheduler for scheduler, _ in own]
         self._starts = [start for _, start in own]
-        others = zip(saved["objects"]["others"], saved["objects"]["schedulers"], strict=True)
-        self._old = [
-            SavedScheduler(state, start) for (_, state), start in others if start and start["optimizer"] == number
-        ]
-        self.states = [scheduler.state for scheduler in self._old]
+        self._new_rates = objects.read_initial_rates(objects.initial_settings, number)
+
+        # In the checkpoint.
+        self._saved_groups = saved.read_groups(number)
+        self._saved_schedulers = saved.list_schedulers(number)
+        self._old_rates = objects.read_initial_rates(saved.initial_settings, number)
+
+        # How the two differ.
+        self.states = [scheduler.state for scheduler in self._saved_schedulers]
         self.changes: list[Change] = []
         self.is_delayed = False
-        self._old_rates = objects.read_initial_rates(saved["objects"]["initial_settings"], number)
-        self._new_rates = objects.read_initial_rates(objects.initial_settings, number)
         self._needs_replay = False
-        first_use = objects.uses[self.optimizer].read_first(saved["objects"]["optimizer_uses"][number])
+        first_use = objects.uses[self.optimizer].read_first(saved.read_use(number))
         is_used = objects.uses[self.optimizer].is_since(first_use)
         if self._has_trained_rates(first_use, is_used):
             self._new_rates = self._old_rates
@@ -81,27 +148,25 @@ class _Schedule:
         saved_rates = [group.get("lr") for group in self._saved_groups]
         if self._new_rates == saved_rates and not self._can_replay:
             return True  # the script asks for the very rates with which the run goes on
-        both = (self._saved["objects"]["initial_settings"], self._objects.initial_settings)
+        both = (self._saved.initial_settings, self._objects.initial_settings)
         kept = [self._objects.read_initial_rates(settings, self._number, ["initial_lr"]) for settings in both]
         if not is_used or all(None not in rates for rates in kept):  # no training changes "initial_lr"
             return False
         have_moved = saved_rates[: len(self._old_rates)] != self._old_rates
-        return not self._objects.uses[self.optimizer].has_scripts_rates(
-            first_use, self._saved["position"]["step"], have_moved
-        )
+        return not self._objects.uses[self.optimizer].has_scripts_rates(first_use, self._saved.step, have_moved)
 
     def _keep_saved_start(self, first_use: OptimizerUse) -> None:
-        """Let warnings and later checkpoints go by the objects as the saved run began, and not by the used ones."""
+        """Let warnings and later checkpoints go by the objects as they were when the saved run began."""
         objects = self._objects
         objects.uses[self.optimizer] = first_use
         keys = list_scheduled_keys(any("max_momentum" in group for group in self.optimizer.param_groups))
-        saved = self._saved["objects"]["initial_settings"]
+        saved = self._saved.initial_settings
         for name in self._name_settings(keys):
             objects.initial_settings.pop(name, None)
             if name in saved:
                 objects.initial_settings[name] = saved[name]
         if not self.changes:
-            for start, old in zip(self._starts, self._old, strict=False):
+            for start, old in zip(self._starts, self._saved_schedulers, strict=False):
                 start.update(old.start)
 
     def _name_settings(self, keys: Sequence[str]) -> set[str]:
@@ -110,28 +175,28 @@ class _Schedule:
 
     @property
     def _can_replay(self) -> bool:
-        """Whether there are schedulers, which all go by one count of steps, and none has taken over from them."""
-        late = [moments for moments, _ in self._saved["objects"]["late"].values()]
-        if any(read_position(state) for moments in late for states in moments.values() for state in states):
+        """Whether there are schedulers that all go by one count of steps, and no later scheduler has taken over."""
+        if self._saved.has_late_scheduler():
             return False
-        positions = {read_position(scheduler.state) for scheduler in self._old}
+        positions = {read_position(scheduler.state) for scheduler in self._saved_schedulers}
         return len(positions) == 1 and None not in positions and all(map(_counts_steps, self.schedulers))
 
     def _compare(self) -> None:
+        """List the script's `changes`, and decide whether its schedulers have to be replayed."""
         if rate_change := find_other_rate(self._old_rates, self._new_rates):
             self.changes.append(rate_change)
             self._needs_replay = self._can_replay
-        if change := find_other_count(self._old, self.schedulers):
+        if change := find_other_count(self._saved_schedulers, self.schedulers):
             self.changes.append(change)
             self._needs_replay = True
             return
-        for old, scheduler, start in zip(self._old, self.schedulers, self._starts, strict=True):
+        for old, scheduler, start in zip(self._saved_schedulers, self.schedulers, self._starts, strict=True):
             if change := old.find_change(scheduler, start, self._warn, has_other_rate=rate_change is not None):
                 self.changes.append(change)
                 self._needs_replay |= _counts_steps(scheduler) or old.name != start["name"]
 
     def _warn(self, text: str) -> None:
-        if self._saved["is_first"]:
+        if self._saved.is_first_worker:
             LOG.warning("restore: %s", text)
 
     def follow(self) -> None:
@@ -149,26 +214,27 @@ class _Schedule:
             {key: copy.deepcopy(value) for key, value in group.items() if key in keys or value is not old.get(key)}
             for group, old in zip(groups, before, strict=True)
         ]
-        names = self._name_settings(keys)
-        state = self._saved["objects"]
-        with self._objects.edit_saved_optimizer(state, self._number):
+        with self._objects.edit_saved_optimizer(self._saved.objects, self._number):
             for group, new in zip(self.optimizer.param_groups, new_groups, strict=False):
                 for key in group.keys() & keys:
                     del group[key]
                 group.update(new)
-        kept = {name: text for name, text in state["initial_settings"].items() if name not in names}
+
+        names = self._name_settings(keys)
+        kept = {name: text for name, text in self._saved.initial_settings.items() if name not in names}
         followed = {name: text for name, text in self._objects.initial_settings.items() if name in names}
-        state["initial_settings"] = kept | followed
+        self._saved.objects["initial_settings"] = kept | followed
 
     def _merge(self) -> None:
-        """Scale the saved rates as the initial ones, and give the schedulers' saved states the new settings."""
+        """Scale the saved rates by the change of the initial rates, and put the new settings into `states`."""
         groups = zip(self.optimizer.param_groups, self._saved_groups, self._old_rates, self._new_rates, strict=False)
         for group, saved_group, old, new in groups:
             rate = saved_group["lr"]
             if None not in (old, new) and old != new:
                 rate = rate * (new / old) if old and rate != old else new
             group["lr"] = rate
-        for index, (old, scheduler, start) in enumerate(zip(self._old, self.schedulers, self._starts, strict=True)):
+        schedulers = zip(self._saved_schedulers, self.schedulers, self._starts, strict=True)
+        for index, (old, scheduler, start) in enumerate(schedulers):
             changed = {path.partition(".")[0] for path in old.find_other_settings(start)}
             if self._old_rates != self._new_rates:
                 changed.add("base_lrs")
@@ -198,26 +264,26 @@ class _Schedule:
 
     def _find_position(self) -> int:
         """Return the steps that the script's schedulers are to have taken. Raise OptionsError if that is not known."""
-        epochs = self._saved["epoch"]
-        if self._old and len(self._saved_groups) > len(self.optimizer.param_groups):
+        epochs = self._saved.epochs
+        if self._saved_schedulers and len(self._saved_groups) > len(self.optimizer.param_groups):
             self._refuse(
                 "nnlo cannot tell the new rates of the parameter groups that the loop has added: create the optimizer "
                 "with all of its groups"
             )
         if all(isinstance(scheduler, ReduceLROnPlateau) for scheduler in self.schedulers):
             return 0
-        if not self._old and all(start["position"] for start in self._starts):  # the script has stepped them itself
-            return 0
-        if not self._old:
+        if not self._saved_schedulers and all(start["position"] for start in self._starts):
+            return 0  # the script has stepped its new schedulers itself
+        if not self._saved_schedulers:
             self._refuse(
                 "nnlo cannot tell how often the loop steps a new scheduler: before run.prepare(), step it as the loop "
-                f"would have in the {epochs} epochs and {self._saved['position']['step']} steps so far"
+                f"would have in the {epochs} epochs and {self._saved.step} steps so far"
             )
         if not self._can_replay:
             self._refuse("nnlo cannot tell how the loop steps these schedulers: create them as in the saved run")
-        position = read_position(self._old[0].state) or 0
+        position = read_position(self._saved_schedulers[0].state) or 0
         counts_batches = position > epochs + 1
-        return round(position * self._saved["step_ratio"]) if counts_batches else position
+        return round(position * self._saved.step_ratio) if counts_batches else position
 
     def _refuse(self, advice: str) -> NoReturn:
         raise OptionsError(f"restore: {describe_changes(self.changes)}: {advice}, or train without restore=")
@@ -244,24 +310,27 @@ def follow_script(objects: LoopObjects, saved: Tree) -> None:
     Raises:
         OptionsError: If a new schedule cannot be taken to the saved step.
     """
-    state = saved["objects"]
-    if [name for name, _ in state["optimizers"]] != [type(one).__name__ for one in objects.first_optimizers]:
-        return  # loading refuses that
-    schedules = [_Schedule(objects, saved, number) for number in range(len(objects.first_optimizers))]
+    loop = _SavedLoop(saved)
+    if loop.list_optimizer_classes() != [type(optimizer).__name__ for optimizer in objects.first_optimizers]:
+        return  # loading refuses other optimizers
+    schedules = [_Schedule(objects, loop, number) for number in range(len(objects.first_optimizers))]
     changed = [schedule for schedule in schedules if schedule.changes]
     if not changed:
         return
     for schedule in changed:
         schedule.follow()
-    others = [other for other, start in zip(state["others"], state["schedulers"], strict=True) if not start]
+
+    # The saved list of objects gets the script's schedulers, at the script's places.
+    others = loop.list_non_schedulers()
     states = [iter(schedule.states) for schedule in schedules]
     for index, start in enumerate(objects.scheduler_starts):
         if start:
             others.insert(index, [start["name"], next(states[start["optimizer"]])])
-    state["others"] = others
-    if saved["is_first"]:
+    loop.objects["others"] = others
+
+    if loop.is_first_worker:
         changes = describe_changes([change for schedule in changed for change in schedule.changes])
-        outcome = f"the new schedule goes on from step {saved['position']['step']}"
+        outcome = f"the new schedule goes on from step {loop.step}"
         if any(schedule.is_delayed for schedule in changed):
             outcome = "the new schedule begins only when the loop next steps the scheduler, since nnlo cannot step it"
         LOG.warning("restore: %s: %s", changes, outcome)
