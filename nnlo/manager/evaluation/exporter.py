@@ -11,11 +11,12 @@ from torch import nn
 from nnlo.data.base import Data
 from nnlo.data.h5 import H5Data
 from nnlo.data.hdf5.files import open_file
-from nnlo.data.hdf5.selection import select_arrays
+from nnlo.data.hdf5.selection import FEATURES_FLAG, ArraySpec, select_arrays
 from nnlo.data.loader import Batch
-from nnlo.errors import DataError
+from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
 from nnlo.model.builder import ModelPytorch
+from nnlo.model.spec import ModelSpec
 from nnlo.storage.io.export import ModelExporter, export_inputs
 from nnlo.training.job import Job
 
@@ -36,6 +37,8 @@ def make_exporter(paths: Mapping[str, Path], job: Job, module: nn.Module, batch:
     left_out = []
     if isinstance(reader, H5Data):
         left_out = _list_preprocessing(reader, files, has_get_features=bool(source and source.get_features))
+    elif source and _has_feature_function(source):  # --predict applies it, even after a training on other data
+        left_out = ["the function in get_features()"]
     if source and source.predict_step:
         left_out.append("predict_step()")
     if left_out:
@@ -45,6 +48,14 @@ def make_exporter(paths: Mapping[str, Path], job: Job, module: nn.Module, batch:
             " and without ".join(left_out),
         )
     return ModelExporter(paths, inputs, _describe_reading(reader), job.config.verbose)
+
+
+def _has_feature_function(source: ModelSpec) -> bool:
+    if source.get_features is None:
+        return False
+    with suppress(OptionsError):  # the job does not depend on get_features(), so a fault in it must not end the job
+        return ArraySpec.of(source.features, FEATURES_FLAG).adaptor is not None
+    return False
 
 
 def _list_preprocessing(reader: H5Data, files: Sequence[str], has_get_features: bool) -> list[str]:

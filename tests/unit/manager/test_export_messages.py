@@ -93,6 +93,12 @@ def test_a_step_that_is_left_out_is_named(code, flags, lacks, capsys):
     assert f"saves only the model, without {lacks}" in warning and line == TAKES
 
 
+def test_the_function_of_predict_is_named_after_a_training_on_tensors(capsys):
+    tensors = "def get_datasets():\n    return (torch.ones(20, 8), torch.zeros(20).long()), None\n"
+    [warning], line = export(capsys, FUNCTION + tensors, "--epochs", "1")
+    assert "without the function in get_features()" in warning and line == TAKES
+
+
 def test_an_evaluation_says_the_same(capsys):
     torch.save(torch.nn.Linear(8, 4).state_dict(), "w.pt")
     [warning], line = export(capsys, FUNCTION + STEP, "--evaluate", "w.pt", "--val-data", "b.h5")
