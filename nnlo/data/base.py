@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice, starmap
 from numbers import Number
 from pathlib import Path
@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from nnlo.data.arrays.masks import fill_masked
+from nnlo.data.arrays.named_inputs import list_inputs, name_inputs, require_same_keys
 from nnlo.data.cache import CacheSettings
 from nnlo.data.datasets.keys import SampleKeys
 from nnlo.data.sample_weights import SampleWeights
@@ -63,7 +64,8 @@ class Data:
     `forward()` if each epoch should have samples of its own.
 
     Arrays have the samples along axis 0; a model with several inputs or outputs takes lists of arrays.
-    Row i of `x` and row i of `y` are the same sample.
+    Row i of `x` and row i of `y` are the same sample. The `x` of `load_data` may also be a dict of arrays, which
+    reaches the model as that of a dataset does. All files need the same keys, in any order.
 
     Args:
         batch_size: The number of samples in a batch of one worker, or with `split_batches` in the global batch; "all"
@@ -114,6 +116,8 @@ class Data:
     preloading = 0
     #: What the files of the list have in common; set on a job's copy of this object once they have been inspected.
     schema: Schema | None = None
+    #: The keys of the inputs in the file that was loaded last, if they are a dict; see `list_input_keys`.
+    loaded_keys: Sequence[str] = ()
     #: Is given each file that `inspect_file` loads, and its labels.
     label_observer: Callable[[str, Arrays], None] | None = None
 
@@ -162,8 +166,8 @@ class Data:
 
     set_full_file_names = set_file_names
 
-    def load_data(self, file: str) -> tuple[Arrays, Arrays]:
-        """All samples of one file, as (x, y)."""
+    def load_data(self, file: str) -> tuple[Arrays | Mapping[str, Array], Arrays]:
+        """All samples of one file, as (x, y). `x` is an array, a list of arrays, or a dict of them by name."""
         raise OptionsError(f"{type(self).__name__} overrides neither load_data nor generate_data: define one of them")
 
     def count_data(self) -> int:
@@ -182,12 +186,14 @@ class Data:
         for file in self.file_names:
             loaded = _load_file(self, file)
             x, y = loaded if rest is None else (concatenate([rest[0], loaded[0]]), concatenate([rest[1], loaded[1]]))
+            keys = list_input_keys(self)
             in_full_batches = count_rows(y) // self.batch_size * self.batch_size
             for start in range(0, in_full_batches, self.batch_size):
-                yield slice_rows(x, start, start + self.batch_size), slice_rows(y, start, start + self.batch_size)
+                stop = start + self.batch_size
+                yield name_inputs(slice_rows(x, start, stop), keys), slice_rows(y, start, stop)
             rest = slice_rows(x, in_full_batches, count_rows(y)), slice_rows(y, in_full_batches, count_rows(y))
         if rest is not None and count_rows(rest[1]):
-            yield rest
+            yield name_inputs(rest[0], keys), rest[1]
 
     @property
     def makes_batches(self) -> bool:
@@ -230,7 +236,7 @@ class Data:
 
     def describe_file(self, file: str) -> FileLayout:
         """What one file says about its samples beyond their form, such as the names of its arrays."""
-        return FileLayout()
+        return FileLayout(input_keys=list(list_input_keys(self)))
 
     def read_rows(self, file: str, start: int, stop: int | None) -> tuple[Arrays, Arrays]:
         """Samples [start, stop) of one file."""
@@ -291,10 +297,24 @@ def _check_batches(data: Data, source: str, batches: Any) -> Iterator[tuple[Any,
         yield x, y
 
 
+def list_input_keys(data: Data) -> Sequence[str]:
+    """The keys with which `name_inputs` turns the `x` that `data` reads into the dict of `load_data`; else empty.
+
+    Their order is that of the first file, since a model may go through the values of the dict.
+    """
+    return data.schema.layout.input_keys if data.schema else data.loaded_keys
+
+
 def _load_file(data: Data, file: str) -> tuple[Arrays, Arrays]:
+    """What `load_data` returns, checked and with a list in place of a dict of inputs. Raises DataError."""
     with guard_file(data.schema, file), report_io_error(file):
-        loaded = data.load_data(file)
+        returned = data.load_data(file)
+    loaded, keys = list_inputs(file, returned)
     x, y = check_pair(file, data.weight_source.attach(loaded) if data.weight_source else loaded)
+    if data.schema and count_rows(y):
+        require_same_keys(file, keys, data.schema.file, data.schema.layout.input_keys)
+    elif set(keys) != set(data.loaded_keys):
+        data.loaded_keys = keys
     check_weights(data, file, y)
     return convert_samples(data.schema, file, fill_masked(x), fill_masked(y, data.ignore_label))
 

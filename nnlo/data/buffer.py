@@ -294,5 +294,7 @@ def storage_dtype(dtype: np.dtype[Any], model_dtype: torch.dtype) -> np.dtype[An
 
 
 def map_arrays(value: Any, function: Callable[[Any], Any]) -> Any:
-    """`function` applied to an array or tensor, or to each of a list."""
+    """`function` applied to an array or tensor, or to each of a list or a dict."""
+    if isinstance(value, dict):
+        return {key: function(item) for key, item in value.items()}
     return [function(item) for item in value] if isinstance(value, (list, tuple)) else function(value)

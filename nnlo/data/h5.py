@@ -32,6 +32,7 @@ from nnlo.data.base import (
     copy_rows,
     count_rows,
     describe_form,
+    list_input_keys,
     make_empty_labels,
     slice_rows,
 )
@@ -85,7 +86,7 @@ class H5Data(Data):
         batch_size: As for `Data`.
         features_name: A dataset, a table, a list of datasets, or a group, which stands for the list of its datasets in
             alphabetical order. With `("name", function)`, the function gets the values as they are stored, and
-            returns the arrays to train on, of the same length.
+            returns the arrays to train on, of the same length; with a list of names, it gets a list of arrays.
         labels_name: The same for the labels. Files need no "labels" if a step or the model computes the loss.
         preloading: The number of shuffle buffers that a thread reads ahead.
         cache: As for `Data`.
@@ -278,7 +279,7 @@ class H5Data(Data):
                 if len(selections) == 1:
                     contents = describe_contents(file, handle, self.__labels_spec)
                     layout.missing_labels.extend([self.labels_name, contents, self.__labels_spec.name_flag])
-                return layout
+                return replace(layout, input_keys=list(list_input_keys(self))) if self.whole_files else layout
             except (KeyError, RuntimeError, ValueError) as error:
                 raise DataError(f"{file}: cannot be read: damaged ({error.args[0]})") from None
 

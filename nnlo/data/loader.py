@@ -20,7 +20,17 @@ import torch
 from torch import Tensor
 
 from nnlo.data.arrays.masks import fill_masked
-from nnlo.data.base import Arrays, Data, are_empty_labels, as_list, count_batch, count_rows, split_batch
+from nnlo.data.arrays.named_inputs import name_inputs
+from nnlo.data.base import (
+    Arrays,
+    Data,
+    are_empty_labels,
+    as_list,
+    count_batch,
+    count_rows,
+    list_input_keys,
+    split_batch,
+)
 from nnlo.data.buffer import ShuffleBuffer, Tensors, map_arrays, storage_dtype
 from nnlo.data.cut import ALL_ROWS, BatchCut
 from nnlo.data.datasets.layout import BatchLayout
@@ -162,6 +172,7 @@ class IndexedLoader(BatchLoader):
         self._dtype = dtype
         self._buffer = ShuffleBuffer(data, index, order, dtype, rows_per_read)
         self._preloads = data.preloading > 0
+        self._input_keys = list_input_keys(data)
         self._pending_windows: dict[tuple[int, int], list[int]] = {}
         self._span_table = lru_cache(maxsize=4 * order.streams)(lambda window: SpanTable(order.spans(window)))
 
@@ -192,7 +203,8 @@ class IndexedLoader(BatchLoader):
             x, y = parts[0]
         else:
             x, y = (_concatenate([x for x, _ in parts]), _concatenate([y for _, y in parts]))
-        return _pair_batch(x, y, sum(piece.stop - piece.start for piece in pieces), first_row)
+        samples = sum(piece.stop - piece.start for piece in pieces)
+        return _pair_batch(name_inputs(x, self._input_keys), y, samples, first_row)
 
     def read_ahead(self, epoch: int, k: int, upcoming: Sequence[BatchSpan], submit: Submit) -> PendingBatch | None:
         # A batch may span more windows than there is room for.
@@ -416,7 +428,7 @@ def as_batch(x: Any, y: Arrays | None, dtype: torch.dtype) -> Batch:
     )
 
 
-def _pair_batch(x: Tensors, y: Tensors, samples: int, first_row: int = 0) -> Batch:
+def _pair_batch(x: Tensors | dict[str, Tensor], y: Tensors, samples: int, first_row: int = 0) -> Batch:
     """The batch (x, y); of files without labels, x alone."""
     if are_empty_labels(y):
         return Batch(Inputs(x) if isinstance(x, list) else x, None, samples, first_row=first_row)

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
+from nnlo.data.arrays.named_inputs import name_inputs
 from nnlo.data.base import Array, Data, as_list, count_rows, describe_form
 from nnlo.data.cut import BatchCut
 from nnlo.data.index import SampleIndex
@@ -43,7 +44,8 @@ class ProbeBatch:
         """A copy of the samples as training would get them, for a model of this type."""
         if self.batch:
             return cast_numpy_floats(copy_samples(self.batch), dtype)
-        return as_batch(self.x, self.y, dtype)
+        keys = self.schema.layout.input_keys if self.schema else ()
+        return as_batch(name_inputs(self.x, keys), self.y, dtype)
 
     @property
     def arrays(self) -> list[Array]:

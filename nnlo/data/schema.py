@@ -11,6 +11,7 @@ from functools import cached_property
 
 import numpy as np
 
+from nnlo.data.arrays.named_inputs import require_same_keys
 from nnlo.data.arrays.names import DataNames
 from nnlo.data.stamps import FileStamps
 from nnlo.errors import DataError
@@ -36,6 +37,7 @@ class FileLayout:
         sources: The real paths of the files that hold its features, if these are virtual or an external link.
         missing_labels: If the file has no labels: their name, what the file has instead, and the flag to name others.
         names: The names of the columns and dimensions of the features and the labels.
+        input_keys: The keys of the inputs, if `load_data` returns them as a dict.
     """
 
     datasets: str = ""
@@ -48,6 +50,7 @@ class FileLayout:
     missing_labels: list[str] = field(default_factory=list)
     categories: dict[str, dict[str, int]] = field(default_factory=dict)
     names: DataNames = field(default_factory=dict)
+    input_keys: list[str] = field(default_factory=list)
 
 
 def describe_repeated_source(files: Sequence[str], layouts: Sequence[FileLayout]) -> str:
@@ -109,6 +112,7 @@ class Schema:
         """
         if self.layout.missing_labels and not layout.missing_labels:
             raise DataError(f"{file}: has labels, while {self.file} has none")
+        require_same_keys(file, layout.input_keys, self.file, self.layout.input_keys)
         for name, members in layout.members.items():
             known = self.layout.members.get(name, members)
             if members != known:

@@ -8,7 +8,6 @@ import textwrap
 import warnings
 import zipfile
 from collections.abc import Mapping
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -34,53 +33,60 @@ def as_local_path(path: Path) -> Path:
     return Path("/..", *path.parts[1:]) if path.is_absolute() else path
 
 
-def read_model(path: Path, custom_objects: Mapping[str, Any] | None = None) -> Any:
-    """The Keras model of a JSON file, with new weights, or of a .keras or .h5 file. No code in the file is run.
+def read_model(source: Path | str, custom_objects: Mapping[str, Any] | None = None) -> Any:
+    """The Keras model of a JSON text or file, with new weights, or of a .keras or .h5 file. No code in it is run.
 
     Raises:
         OptionsError: If it cannot be read, or has a layer that is unknown or holds code.
     """
     keras = import_keras()
     custom_objects = dict(custom_objects or {})
+    what = f"model file '{source}'" if isinstance(source, Path) else "json_str"
+    saved = source if isinstance(source, Path) and source.suffix != ".json" else None  # a file with weights
     try:
-        document = _read_document(path)
+        document = _read_document(source)
         with keras.saving.custom_object_scope(custom_objects), keras.device("cpu"), warnings.catch_warnings():
             warnings.filterwarnings("ignore", "Skipping variable loading for optimizer")
             version = str(document.get("keras_version", ""))
             if version.startswith(("0.", "1.", "2.")) or not (version or "module" in document):
                 model = OldModelReader(keras, custom_objects).read(document)
-                if path.suffix not in (".json", ".keras"):
-                    load_keras_weights(KerasModule(model), path)
+                if saved and saved.suffix != ".keras":
+                    load_keras_weights(KerasModule(model), saved)
             else:
                 _refuse_code(document)
-                load = partial(keras.saving.load_model, as_local_path(path), compile=path.suffix == ".keras")
-                model = keras.saving.deserialize_keras_object(document) if path.suffix == ".json" else load()
+                if saved:
+                    model = keras.saving.load_model(as_local_path(saved), compile=saved.suffix == ".keras")
+                else:
+                    model = keras.saving.deserialize_keras_object(document)
         if not is_keras(model, "Model"):
             raise OptionsError(f"it holds a {document['class_name']}: give a whole model")
-        if path.suffix == ".keras" and (provenance := read_provenance(path)):
+        if saved and saved.suffix == ".keras" and (provenance := read_provenance(saved)):
             remember_training(KerasModule(model), provenance)
         return model
     except OptionsError as error:
-        raise OptionsError(f"model file '{path}': {error}") from error
+        raise OptionsError(f"{what}: {error}") from error
     except Exception as error:
-        raise_if_io_error(path, error)
+        if isinstance(source, Path):
+            raise_if_io_error(source, error)
         if unknown := re.search(r"Could not locate \w+ '([^']+)'", str(error)):
-            raise OptionsError(f"model file '{path}': {unknown_class_error(unknown[1])}") from error
-        raise OptionsError(f"model file '{path}' cannot be read ({_shorten(error)}): export it again") from error
+            raise OptionsError(f"{what}: {unknown_class_error(unknown[1])}") from error
+        raise OptionsError(f"{what} cannot be read ({_shorten(error)}): export it again") from error
 
 
-def _read_document(path: Path) -> dict[str, Any]:
-    if path.suffix == ".keras":
-        with zipfile.ZipFile(path) as archive:
+def _read_document(source: Path | str) -> dict[str, Any]:
+    if not isinstance(source, Path):
+        document = json.loads(source)
+    elif source.suffix == ".keras":
+        with zipfile.ZipFile(source) as archive:
             document = json.loads(archive.read("config.json"))
-    elif path.suffix == ".json":
-        document = json.loads(path.read_bytes())
+    elif source.suffix == ".json":
+        document = json.loads(source.read_bytes())
     else:
-        with h5py.File(path) as file:
+        with h5py.File(source) as file:
             if "model_config" not in file.attrs:
                 raise OptionsError("it holds no whole model: give weights as --weights, and data as --train-data")
             if "training_config" in file.attrs:
-                LOG.warning("%s: its compile() is not read from an .h5 file: give --loss and --optimizer", path)
+                LOG.warning("%s: its compile() is not read from an .h5 file: give --loss and --optimizer", source)
             version = file.attrs.get("keras_version", "1.0")
             document = json.loads(file.attrs["model_config"])
             document["keras_version"] = version.decode() if isinstance(version, bytes) else version

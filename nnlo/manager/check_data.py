@@ -18,6 +18,7 @@ from torch import nn
 from nnlo.adapter import adapter_of
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_gather, run_on_all
 from nnlo.comm.base import Transport
+from nnlo.data.arrays.named_inputs import name_inputs
 from nnlo.data.base import Arrays, Data, count_rows
 from nnlo.data.buffer import map_arrays
 from nnlo.data.check import ArrayStats, CheckReport, check_file, check_generator
@@ -189,12 +190,13 @@ class _ModelFitCheck:
                 y, "these samples", f"--classes {self._job.config.data_loading.classes}", self._job.data.ignore_label
             )
             indices = indices[np.isin(classes, self._classes)]
+        inputs = name_inputs(x, schema.layout.input_keys if schema else ())
         first_fault = ""
         if first_row == 0 and len(indices):
-            first = self._batch(x, y, indices[:SAMPLE_ROWS])
+            first = self._batch(inputs, y, indices[:SAMPLE_ROWS])
             feature_names = names if isinstance(x, list) else ()
             first_fault = self._try_first(ProbeBatch(x, y, schema, first, feature_names))
-        find_fault = partial(self._find_fault, x, y)
+        find_fault = partial(self._find_fault, inputs, y)
         size = max(SAMPLE_ROWS, self._job.data.batch_size)
         for start in range(0, len(indices), size):
             batch = indices[start : start + size]

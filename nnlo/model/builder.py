@@ -10,7 +10,7 @@ from typing import Any
 from torch import nn
 
 from nnlo.errors import OptionsError
-from nnlo.model.source import load_keras_file, load_model
+from nnlo.model.source import load_keras_file, load_keras_json, load_model
 from nnlo.model.spec import HOOKS, ModelSpec
 from nnlo.model.weight_files import load_weights, read_provenance
 
@@ -125,9 +125,10 @@ class ModelFromJson(ModelPytorch):
 
     Args:
         comm: kept as the attribute `comm`; may be None.
-        filename: the file.
+        filename: the file, unless `json_str` is given.
         custom_objects: the classes and functions that it names and Keras does not have, by name.
         weights: the weights to start from: an .h5 or .keras file, or a file that a training has written.
+        json_str: the text of a JSON file, as `model.to_json()` returns it, in place of `filename`.
 
     Raises:
         OptionsError: if the file or Keras is missing; from `build_model`, for a layer that is unknown or holds code.
@@ -137,10 +138,19 @@ class ModelFromJson(ModelPytorch):
     def __init__(
         self,
         comm: object,
-        filename: str | os.PathLike[str],
+        filename: str | os.PathLike[str] | None = None,
         custom_objects: Mapping[str, Any] | None = None,
         weights: str | os.PathLike[str] | None = None,
+        json_str: str | None = None,
     ) -> None:
-        if not isinstance(filename, (str, os.PathLike)):
+        if (filename is None) == (json_str is None):
+            raise OptionsError("ModelFromJson takes either filename or json_str: give one of the two")
+        if isinstance(filename, (str, os.PathLike)):
+            source = load_keras_file(Path(filename), custom_objects)
+        elif isinstance(json_str, str):
+            source = load_keras_json(json_str, custom_objects)
+        elif json_str is None:
             raise OptionsError(f"ModelFromJson takes one file, not {filename!r:.60}: join several models in a builder")
-        super().__init__(comm, load_keras_file(Path(filename), custom_objects), weights)
+        else:
+            raise OptionsError(f"json_str must be a text, not {json_str!r:.60}: give what model.to_json() returns")
+        super().__init__(comm, source, weights)

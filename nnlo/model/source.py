@@ -93,6 +93,12 @@ def load_keras_file(path: Path, custom_objects: Mapping[str, Any] | None = None)
     return ModelSpec(path.stem, what, lambda: keras_adapter().read_model(path, custom_objects))
 
 
+def load_keras_json(text: str, custom_objects: Mapping[str, Any] | None = None) -> ModelSpec:
+    """The model in a text that Keras' `to_json()` has returned; otherwise like `load_keras_file`."""
+    keras_adapter().require_keras()
+    return ModelSpec("model", "json_str", lambda: keras_adapter().read_model(text, custom_objects))
+
+
 def _from_file(path: Path) -> ModelSpec:
     what = f"model file '{path}'"
     if not path.is_file():

@@ -25,8 +25,9 @@ from torch.utils.data import (
 
 from nnlo.adapter import is_keras
 from nnlo.data.arrays.dataset import ArrayDataset
+from nnlo.data.arrays.named_inputs import name_inputs
 from nnlo.data.arrays.names import FIRST_INPUT, DataNames, find_order
-from nnlo.data.base import Arrays, Data, count_rows, slice_rows
+from nnlo.data.base import Arrays, Data, count_rows, list_input_keys, slice_rows
 from nnlo.data.buffer import map_arrays
 from nnlo.data.datasets.collate import Collate
 from nnlo.data.datasets.keys import SampleKeys
@@ -168,6 +169,7 @@ class LoadedInputs(FileInputs):
         self._data = data
         self._features: Arrays | None = None
         self._rows = count_rows(self._load())
+        self._input_keys = list_input_keys(data)
 
     def reorder_columns(self, known: DataNames) -> None:
         """Leave the arrays as they are, since they have no names."""
@@ -181,7 +183,7 @@ class LoadedInputs(FileInputs):
     def _read_rows(self, start: int, stop: int) -> Any:
         if self._features is None:
             self._features = self._load()
-        return slice_rows(self._features, start, stop)
+        return name_inputs(slice_rows(self._features, start, stop), self._input_keys)
 
     def close(self) -> None:
         self._features = None

@@ -480,12 +480,13 @@ def choose_dataset(kind: str, name: str, of_model: Any, user_options: Values, wa
     if f"{kind}_name" not in user_options:
         return of_model or name
     if isinstance(of_model, (tuple, list)) and of_model:
-        if str(of_model[0]).strip("/") == name.strip("/"):
+        own = ",".join(map(str, of_model[0])) if isinstance(of_model[0], list) else str(of_model[0])
+        if own.strip("/") == name.strip("/"):
             return of_model
         if warns:
             LOG.warning(
                 "--%s-name %s is read without the function that get_%s() of the model gives for '%s': "
                 "to apply it, change the name there",
-                kind, name, kind, of_model[0],
+                kind, name, kind, own,
             )  # fmt: skip
     return name

@@ -41,7 +41,7 @@ from nnlo.logs import warn_once
 from nnlo.options import split_words
 
 Adaptor: TypeAlias = Callable[[Arrays], Arrays]
-DatasetName: TypeAlias = "str | list[str] | tuple[str, Adaptor]"
+DatasetName: TypeAlias = "str | list[str] | tuple[str | list[str], Adaptor]"
 
 FEATURES_FLAG = "--features-name"
 LABELS_FLAG = "--labels-name"
@@ -83,7 +83,7 @@ class ArraySpec:
 
     @classmethod
     def of(cls, name: DatasetName, flag: str, columns: str | Sequence[str] | None = None) -> ArraySpec:
-        """From one or more names or ("name", function), and columns as a list or "a,b". Raises OptionsError."""
+        """From one or more names or (names, function), and columns as a list or "a,b". Raises OptionsError."""
         picked: Sequence[str]
         if isinstance(columns, str):
             picked = split_words(columns)
@@ -93,13 +93,15 @@ class ArraySpec:
             picked = columns
         if not np.iterable(picked) or not all(isinstance(column, str) for column in picked):
             raise OptionsError(f"{_COLUMNS_FLAGS[flag]} must be a list of names, not {columns!r}")
-        if isinstance(name, str):
-            return cls(name, None, flag, tuple(picked))
-        if isinstance(name, (tuple, list)) and len(name) == 2 and isinstance(name[0], str) and callable(name[1]):
-            return cls(name[0], name[1], flag, tuple(picked))
-        if isinstance(name, list) and name and all(isinstance(each, str) for each in name):
-            return cls(",".join(name), None, flag, tuple(picked))
-        raise OptionsError(f'{flag}: give a name, or ("name", function), not {name!r}')
+        names: Any = name
+        adaptor: Any = None
+        if isinstance(name, (tuple, list)) and len(name) == 2 and callable(name[1]):
+            names, adaptor = name
+        if isinstance(names, str):
+            return cls(names, adaptor, flag, tuple(picked))
+        if isinstance(names, list) and names and all(isinstance(each, str) for each in names):
+            return cls(",".join(names), adaptor, flag, tuple(picked))
+        raise OptionsError(f'{flag}: give a name, or ("name", function), not {name!r}; several names go in a list')
 
 
 @dataclass(frozen=True)

@@ -278,3 +278,14 @@ def test_files_are_written_and_read_in_a_folder_that_keras_takes_for_remote(tmp_
     np.testing.assert_array_equal(loaded.get_weights()[0], model.get_weights()[0])
     load_keras_weights(KerasModule(loaded), tmp_path / "first.weights.h5")
     assert np.mean((loaded.predict(x, verbose=0) - x) ** 2) == first_loss
+
+
+def test_a_json_text_stands_for_its_file():
+    text = json.dumps(sequential(layer("Dense", "d", batch_input_shape=[None, 3], output_dim=2)))
+    old = nnlo.ModelFromJson(None, json_str=text).build_model()
+    new = nnlo.ModelFromJson(None, json_str=old.to_json()).build_model()
+    assert [tuple(weight.shape) for weight in new.weights] == [(3, 2), (2,)]
+    with pytest.raises(OptionsError, match=r"^json_str cannot be read"):
+        nnlo.ModelFromJson(None, json_str="m.json").build_model()
+    with pytest.raises(OptionsError, match="either filename or json_str"):
+        nnlo.ModelFromJson(None, "m.json", json_str=text)

@@ -488,3 +488,11 @@ def test_a_subclass_may_load_files_of_its_own(tmp_path):
         None, Own(4), Algo("sgd"), Built(lambda: nn.Linear(3, 2)), 1, [str(tmp_path / "a.npz")], None, output=None
     )
     assert manager.train()["epochs"][0]["samples"] == 20
+
+
+def test_a_function_gets_the_datasets_of_a_list_of_names_in_their_order(tmp_path):
+    path = str(tmp_path / "two.h5")
+    with h5py.File(path, "w") as file:
+        file["a"], file["b"], file["labels"] = [1.0, 2.0], [10.0, 30.0], [0, 1]
+    data = H5Data(1, (["b", "a"], lambda arrays: arrays[0] - arrays[1]))
+    assert data.read_rows(path, 0, None)[0].tolist() == [9.0, 28.0]
