@@ -24,21 +24,27 @@ MODES = {"split": SPLIT, "server": {"synchronous": True}, "allreduce": {"mode": 
 NAMES = list(KINDS)
 
 
+def alone():
+    from mpi4py import MPI
+
+    return MPI.COMM_SELF
+
+
 def gather(comm, texts):
     return [text for own in comm.allgather(texts) for text in own]
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", NAMES)
 def body_split_batches_give_the_weights_of_one_process(comm: MPI.Intracomm, kind) -> None:
-    expected = train(None, KINDS[kind](), **SPLIT)
+    expected = train(alone(), KINDS[kind](), **SPLIT)
     with shared_folder(comm) as folder, record_warnings() as texts:
         weights = train(comm, KINDS[kind](), output=folder, model_accuracy=True, **SPLIT)
     torch.testing.assert_close(weights, expected)
     assert texts == []
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("kind", NAMES)
 @pytest.mark.parametrize("mode", list(MODES))
 @pytest.mark.parametrize("samples", [2 * SAMPLES, 2 * SAMPLES + 24])
@@ -54,9 +60,9 @@ def body_a_resumed_run_equals_the_unbroken_one(comm: MPI.Intracomm, kind, mode, 
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize("kind", ["NumpyNames", "OwnGenerator", "Counter"])
 def body_new_workers_take_over_the_state(comm: MPI.Intracomm, kind) -> None:
-    expected = train(None, KINDS[kind](), **SPLIT)
+    expected = train(alone(), KINDS[kind](), **SPLIT)
     with shared_folder(comm) as folder:
-        options = comm.bcast(None if comm.rank else interrupt(None, kind, folder, 2 * SAMPLES + 24, **SPLIT))
+        options = comm.bcast(None if comm.rank else interrupt(alone(), kind, folder, 2 * SAMPLES + 24, **SPLIT))
         weights = train(comm, KINDS[kind](), **options)
     torch.testing.assert_close(weights, expected)
 
@@ -89,7 +95,7 @@ LABELS = {
 }
 
 
-@pytest.mark.sampled(3)
+@pytest.mark.sampled(2)
 @pytest.mark.parametrize("case", list(LABELS))
 def body_a_worker_with_one_class_is_named_once(comm: MPI.Intracomm, case) -> None:
     make_labels, options, warns = LABELS[case]

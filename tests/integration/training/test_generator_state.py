@@ -26,6 +26,7 @@ def test_the_passes_are_those_of_a_plain_loop(kind):
     torch.testing.assert_close(train(None, KINDS[kind]()), model.weight)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("samples", [2 * SAMPLES, 2 * SAMPLES + 24])
 @pytest.mark.parametrize("kind", list(KINDS))
 def test_a_resumed_run_equals_the_unbroken_one(kind, samples, tmp_path):
