@@ -48,7 +48,7 @@ def describe_files(data: Data, plan: TrainingDataPlan, earlier: Sequence[FileEnt
         samples = len(data.dataset)
         entry: FileEntry = {
             "name": _digest([samples]),
-            "content": _digest_arrays(data, plan),
+            "content": _digest_arrays(data),
             "place": _digest([samples]),
             "trained": samples - _count_rows(plan.held_out, 0),
             "held_out": _digest_held_out(plan, 0),
@@ -58,6 +58,7 @@ def describe_files(data: Data, plan: TrainingDataPlan, earlier: Sequence[FileEnt
     if plan.source is None or index is None:
         return []
     reader = copy.copy(plan.source.data)
+    first_rows = _count_first_rows(plan.source.sample.bytes_per_sample)
     names = [_digest([os.path.basename(file)]) for file in index.files]
     # By the digests of the names, so that two lists tend to choose the same of their common files.
     numbers = sorted(range(len(names)), key=names.__getitem__)
@@ -72,7 +73,7 @@ def describe_files(data: Data, plan: TrainingDataPlan, earlier: Sequence[FileEnt
         end = index.ends[number] + (plan.held_out.ends[number] if plan.held_out else 0)
         entry = {
             "name": names[number],
-            "content": _digest_file(reader, index.files[number], samples, _count_first_rows(plan)),
+            "content": _digest_file(reader, index.files[number], samples, first_rows),
             "place": _digest([(number, samples, end)]),
             "trained": trained,
             "held_out": _digest_held_out(plan, number),
@@ -109,8 +110,7 @@ def _count_rows(index: SampleIndex | None, number: int) -> int:
     return index.ends[number] - (index.ends[number - 1] if number else 0)
 
 
-def _count_first_rows(plan: TrainingDataPlan) -> int:
-    sample_bytes = plan.sample.bytes_per_sample if plan.sample else 0
+def _count_first_rows(sample_bytes: int) -> int:
     return min(_FIRST_ROWS, max(1, _FIRST_BYTES // max(1, sample_bytes)))
 
 
@@ -120,10 +120,12 @@ def _digest_held_out(plan: TrainingDataPlan, number: int) -> str | None:
     return _digest([np.array(plan.held_out.spans(number), np.int64).tobytes()])
 
 
-def _digest_arrays(data: DatasetData, plan: TrainingDataPlan) -> str | None:
+def _digest_arrays(data: DatasetData) -> str | None:
     if not data.indexes_arrays or data.takes_batches:
         return None
-    rows = np.arange(min(_count_first_rows(plan), len(data.dataset)))
+    first_sample = list_arrays(data.read_batch(np.arange(1)))
+    sample_bytes = sum(to_numpy(array).nbytes for array in first_sample)
+    rows = np.arange(min(_count_first_rows(sample_bytes), len(data.dataset)))
     return _digest_samples(data.read_batch(rows))
 
 

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 from torch import nn
+from torch.utils.data import TensorDataset
 
 import nnlo
 from nnlo.data.fold import Fold
@@ -172,3 +173,19 @@ def test_the_weights_of_a_fold_need_new_samples(fold_by, monkeypatch):
     weights = "search/build_search/best_weights.pt"
     assert "new samples" in fit(make_rows(0), weights=weights, train_split=0.5)[2][0]
     assert not fit(make_rows(0), weights=weights, val_data=make_rows(1))[2]
+
+
+def test_samples_without_labels_are_recognized():
+    x = torch.from_numpy(make_rows(0)[0])
+
+    def fit_unlabelled(**options):
+        def step(model, batch):
+            return model(batch[0]).square().mean()
+
+        history = nnlo.fit(build(), TensorDataset(x), step=step, train_split=0.8, **OPTIONS, **options)
+        return [text for text in history.get("warnings", []) if "trained on" in text]
+
+    assert not fit_unlabelled(seed=1, output="first", trial_name="a")
+    [weights] = Path("first").glob("*_weights.pt")
+    assert not fit_unlabelled(seed=1, weights=weights)
+    assert len(fit_unlabelled(seed=2, weights=weights)) == 1
