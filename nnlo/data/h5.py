@@ -267,9 +267,7 @@ class H5Data(Data):
 
     @_retried
     def describe_file(self, file: str) -> FileLayout:
-        if self.whole_files and not self.__open_files.selections.get(
-            file
-        ):  # a subclass has read it in a way of its own
+        if self.whole_files and not self.__open_files.has_selections(file):  # a subclass has read it in its own way
             return super().describe_file(file)
         with self.__open_files.use_layout(file, self.schema) as handle:
             try:
@@ -302,9 +300,8 @@ class H5Data(Data):
     def read_sizes(self, file: str, name: str) -> Arrays:
         """The values of the dataset or column that --sample-sizes names, for all samples of a file."""
         with self.__open_files.use(file, self.schema) as handle:
-            sizes = select_sizes(
-                file, handle, name, self.__features_spec, self.__labels_spec, self.sample_axis == "last"
-            )
+            samples_last = self.sample_axis == "last"
+            sizes = select_sizes(file, handle, name, self.__features_spec, self.__labels_spec, samples_last)
             return read_arrays(sizes.arrays, [(0, sys.maxsize)])[0]
 
     def read_rows(self, file: str, start: int, stop: int | None) -> tuple[Arrays, Arrays]:
@@ -312,16 +309,13 @@ class H5Data(Data):
             return super().read_rows(file, start, stop)
         if start < 0 or (stop is not None and stop < start):
             start, stop, _ = slice(start, stop).indices(self.count_file(file))
-        return convert_samples(
-            self.schema, file, *self.__read_pair(file, [(start, sys.maxsize if stop is None else max(start, stop))])
-        )
+        span = (start, sys.maxsize if stop is None else max(start, stop))
+        return convert_samples(self.schema, file, *self.__read_pair(file, [span]))
 
     @_retried
     def read_small_labels(self, file: str, most_bytes: int) -> Arrays | None:
         """All labels of a file; None if that takes more than `most_bytes`, other files, or code of the user's."""
-        if self.whole_files or not self.__open_files.selections.get(
-            file
-        ):  # a subclass has inspected it in a way of its own
+        if self.whole_files or not self.__open_files.has_selections(file):  # a subclass has inspected it in its own way
             return None
         with self.__open_files.use(file, self.schema) as handle:
             arrays = [array for selection in self.__select_stored(file, handle)[1:] for array in selection.arrays]
@@ -349,11 +343,9 @@ class H5Data(Data):
         return concatenate([slice_rows(labels, start - low, stop - low) for start, stop in spans])
 
     def read_spans(self, file: str, spans: Sequence[Span]) -> tuple[Arrays, Arrays]:
-        return (
-            super().read_spans(file, spans)
-            if self.whole_files
-            else convert_samples(self.schema, file, *self.__read_pair(file, spans))
-        )
+        if self.whole_files:
+            return super().read_spans(file, spans)
+        return convert_samples(self.schema, file, *self.__read_pair(file, spans))
 
     def fill_rows(self, file: str, start: int, stop: int, x: Arrays, y: Arrays) -> None:
         if self.whole_files:
@@ -377,9 +369,8 @@ class H5Data(Data):
         if reads_y:
             unfilled.append((y, types[len(as_list(x)) :]))
         if unfilled:
-            for arrays, (target, dtypes) in zip(
-                self.__read_sides(file, spans, reads_x, reads_y), unfilled, strict=True
-            ):
+            sides = self.__read_sides(file, spans, reads_x, reads_y)
+            for arrays, (target, dtypes) in zip(sides, unfilled, strict=True):
                 copy_rows(file, convert_types(file, arrays, dtypes), target)
 
     def __read_pair(self, file: str, spans: Sequence[Span]) -> tuple[Arrays, Arrays]:
@@ -409,13 +400,10 @@ class H5Data(Data):
 
     def __select_stored(self, file: str, handle: h5py.File) -> list[ArraySelection]:
         """The features, and any labels and weights, of a file that is in use."""
-        if file not in self.__open_files.selections:
+        if not self.__open_files.has_selections(file):
             specs = [self.__features_spec, self.__labels_spec, *self.__weights_specs]
-            if (
-                not (self.needs_labels or self.__weights_specs)
-                and self.__labels_spec.is_default
-                and self.labels_name not in handle
-            ):
+            may_lack_labels = self.__labels_spec.is_default and not (self.needs_labels or self.__weights_specs)
+            if may_lack_labels and self.labels_name not in handle:
                 specs = [self.__features_spec]
             selections = select_arrays(file, handle, specs, self.sample_axis == "last", self.ignore_label)
             self.__open_files.keep_selections(file, handle, selections)

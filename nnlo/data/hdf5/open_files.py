@@ -77,6 +77,10 @@ class OpenFiles:
             yield handle
             self._close_datasets(file)
 
+    def has_selections(self, file: str) -> bool:
+        """Whether the datasets of a file are open."""
+        return file in self.selections
+
     def keep_selections(self, file: str, handle: h5py.File, selections: list[ArraySelection]) -> None:
         """Keep the datasets of a file that is in use open."""
         self.selections[file] = selections
