@@ -109,3 +109,9 @@ def body_unread_validation_files_are_named_once(comm: MPI.Intracomm) -> None:
         manager = kinds.make_manager(comm, kinds.OwnList(), ["5"])
         manager.train()
     assert sum("does not read self.file_names" in text for text in gather(comm, texts)) == 1
+
+
+def body_a_counter_is_not_taken_for_a_shard_by_rank(comm: MPI.Intracomm) -> None:
+    with record_warnings() as texts:
+        train(comm, kinds.Counter(), **MODES["server"])
+    assert gather(comm, texts) == []

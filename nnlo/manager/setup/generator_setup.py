@@ -114,7 +114,7 @@ async def plan_generator(
     samples = counts[0] if in_turn[0] else sum(counts)
     await _require_samples(transport, data, samples)
     if not has_warned:
-        await _warn_of_rank_shards(transport, job, data)
+        await _warn_of_rank_shards(transport, job, unread.set_apart(data))  # as on rank 0, which has not probed
     distinct_orders = set(orders) - {None}
     if len(distinct_orders) > 1:
         await _refuse_different_orders(transport, job, data)
