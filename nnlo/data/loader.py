@@ -272,8 +272,8 @@ class GeneratorLoader(BatchLoader):
         epoch_seed: The seed of the generator's random stream in an epoch; None if it needs no stream of its own.
         locator: Places the batches in the training; None if they are for something else.
         digests: Receives the `OrderDigest` of each epoch that has been read to its end.
-        numpy_seed: Without `epoch_seed`, the same for only NumPy and Python, which a background thread may swap.
-        starts: Keeps what the passes leave on `data`, so that an epoch can begin again.
+        numpy_seed: Like `epoch_seed`, but only for the streams of NumPy and Python, so a background thread may read.
+        starts: Keeps the order of the files and the random generators of `data`, so that an epoch can begin again.
         watchers: Are shown all batches of the first epoch, also those of other workers.
     """
 

@@ -128,7 +128,7 @@ class TrainingDataPlan:
         longest_assignment: Replaces a lower `batches_per_assignment`, which checkpoints compare, for large windows.
         window_batches: The number of batches in a window of the shuffle buffer; 0 if the data stay in memory.
         reading: What a dry run says of how often the files are read; empty without files.
-        rewind: Gives the data the state that they had before the set-up read any batch, as far as that is possible.
+        rewind: Gives the generators that the data hold their states from before the set-up has read any batch.
         epoch_starts: What a checkpoint keeps of a subclass with `generate_data`; None for other data.
     """
 

@@ -25,7 +25,7 @@ from nnlo.errors import DataError, NnloError, OptionsError, describe_error
 from nnlo.logs import LOG, announce
 from nnlo.manager import MPIManager
 from nnlo.manager.evaluation.trained_model import TrainedModel
-from nnlo.manager.setup.held_generators import UnreadState
+from nnlo.manager.setup.held_generators import HeldStates, find_generators
 from nnlo.manager.setup.own_model import build_model
 from nnlo.manager.validation_data import plan_validation_data
 from nnlo.options import flag_of
@@ -222,7 +222,7 @@ def _inspect_files(job: Job, known: Job) -> None:
     if isinstance(reader, H5Data) and isinstance(known.val_data, H5Data):  # which datasets correspond to each other
         reader = known.val_data.with_own_names(reader.list_hdf5_options(), TEST_SET.prefix)
     compared = replace(job, data=known.val_data, val_data=reader)
-    with compared.release_on_exit(), UnreadState(reader):
+    with compared.release_on_exit(), HeldStates(find_generators({"data": reader}).values()):
         LocalWorld(2).run(inspect)
 
 

@@ -31,7 +31,7 @@ from nnlo.data.sources import list_own_files
 from nnlo.errors import DataError, NnloError
 from nnlo.io_errors import raise_if_io_error, suppress_unless_io_error
 from nnlo.logs import LOG, warn_once
-from nnlo.manager.setup.held_generators import UnreadState
+from nnlo.manager.setup.held_generators import HeldStates, find_generators
 from nnlo.model.inspect.walker import is_users
 from nnlo.model.spec import ModelSpec
 from nnlo.options import flag_of, split_paths
@@ -173,10 +173,10 @@ def reads_files(given: Any, files: FileList) -> bool:
         return False
     reader = copy.copy(given)
     reader.reads_files = False
-    with isolated_rng(0), suppress_unless_io_error("reading the data"):  # the training reports any error
+    held = HeldStates(find_generators({"data": reader}).values())
+    with held, isolated_rng(0), suppress_unless_io_error("reading the data"):  # the training reports any error
         reader.file_names = resolve_files(name_files(given, files), "--train-data")
-        with UnreadState(reader):
-            next(reader.checked_batches(), None)
+        next(reader.checked_batches(), None)
     return reader.reads_files
 
 

@@ -45,24 +45,25 @@ def body_split_batches_give_the_weights_of_one_process(comm: MPI.Intracomm, kind
 
 
 @pytest.mark.sampled(2)
-@pytest.mark.parametrize("kind", NAMES)
+@pytest.mark.parametrize("kind", kinds.RESUMABLE)
 @pytest.mark.parametrize("mode", list(MODES))
 @pytest.mark.parametrize("samples", [2 * SAMPLES, 2 * SAMPLES + 24])
 def body_a_resumed_run_equals_the_unbroken_one(comm: MPI.Intracomm, kind, mode, samples) -> None:
     expected = train(comm, KINDS[kind](), **MODES[mode])
     with shared_folder(comm) as folder:
-        options = interrupt(comm, kind, folder, samples, **MODES[mode])
+        options = interrupt(comm, KINDS[kind](), folder, samples, **MODES[mode])
         weights = train(comm, KINDS[kind](), **options)
     if comm.rank == 0:
         assert torch.equal(weights, expected)
 
 
 @pytest.mark.sampled(1)
-@pytest.mark.parametrize("kind", ["NumpyNames", "OwnGenerator", "Counter"])
+@pytest.mark.parametrize("kind", ["NumpyNames", "OwnGenerator"])
 def body_new_workers_take_over_the_state(comm: MPI.Intracomm, kind) -> None:
     expected = train(alone(), KINDS[kind](), **SPLIT)
     with shared_folder(comm) as folder:
-        options = comm.bcast(None if comm.rank else interrupt(alone(), kind, folder, 2 * SAMPLES + 24, **SPLIT))
+        options = None if comm.rank else interrupt(alone(), KINDS[kind](), folder, 2 * SAMPLES + 24, **SPLIT)
+        options = comm.bcast(options)
         weights = train(comm, KINDS[kind](), **options)
     torch.testing.assert_close(weights, expected)
 

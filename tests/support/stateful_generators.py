@@ -61,6 +61,12 @@ class PythonNames(Rows):
         return list_rows(self.file_names)
 
 
+class Reversal(Rows):
+    def choose_rows(self):
+        self.file_names.reverse()
+        return list_rows(self.file_names)
+
+
 class Rotation(Rows):
     def choose_rows(self):
         self.file_names = [*self.file_names[1:], self.file_names[0]]
@@ -99,28 +105,26 @@ class Counter(Rows):
         return np.random.default_rng(self.passes).permutation(SAMPLES)
 
 
-class CounterAndCache(Counter):
-    cache = None
+class NamesWithLabels(Rows):
+    """Keeps a second list in step with the file names, so restoring only their order would give wrong labels."""
+
+    def set_file_names(self, names):
+        super().set_file_names(names)
+        self.names = list(names)
 
     def choose_rows(self):
-        if self.cache is None:
-            self.cache = X.copy()
-        return super().choose_rows()
+        order = np.random.permutation(len(self.names))
+        self.file_names = [self.file_names[place] for place in order]
+        self.names = [self.names[place] for place in order]
+        assert self.file_names == self.names
+        return list_rows(self.file_names)
 
 
+#: Those whose state a checkpoint keeps.
+RESUMABLE = ["NumpyNames", "PythonNames", "Reversal", "OwnGenerator"]
 KINDS = {
     kind.__name__: kind
-    for kind in (
-        NumpyNames,
-        PythonNames,
-        Rotation,
-        OwnList,
-        OwnArray,
-        OwnTensor,
-        OwnGenerator,
-        Counter,
-        CounterAndCache,
-    )
+    for kind in (NumpyNames, PythonNames, Reversal, OwnGenerator, Rotation, OwnList, OwnArray, OwnTensor, Counter)
 }
 
 
@@ -173,11 +177,11 @@ def make_manager(comm, data, val_list, **options):
     return nnlo.MPIManager(comm, data, algo, Builder(), 2, FILES, val_list, output=None, verbose=False, **options)
 
 
-def interrupt(comm, kind, folder, samples, **options):
+def interrupt(comm, data, folder, samples, **options):
     """Leave a checkpoint from after that many samples; returns the options that resume from it."""
     options |= {"checkpoint": folder / "checkpoint", "restore": "auto"}
     try:
-        train(comm, KINDS[kind](), callbacks=[Interrupter(samples)], **options)
+        train(comm, data, callbacks=[Interrupter(samples)], **options)
     except Preempted:
         return options | {"callbacks": [Interrupter(0)]}
     raise AssertionError("the training was not interrupted")

@@ -2,42 +2,39 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
 from nnlo.data.base import Data
-from nnlo.data.order.attributes import AttributeSnapshot
 
 #: Batches are read ahead, so a checkpoint may lie in the epoch before the one that is being read, or in the next.
 _KEPT_EPOCHS = 3
 
 
 class EpochStarts:
-    """The lists, counters and random generators of one worker's `Data` at the start of its latest epochs.
+    """The order of the file names, and the random generators, of one worker's `Data` at the start of its latest epochs.
 
-    It does nothing until `watch` is called.
+    Other attributes belong to the user, and so does a list that the generator assigns to `file_names`: nnlo cannot know
+    what else has to stay in step with them. Create this object before the first pass; it records from `watch` on.
     """
 
     def __init__(self, data: Data) -> None:
         self.data = data
-        self._snapshot: AttributeSnapshot | None = None
-        self._generators: Mapping[str, Any] = {}
+        self._names = data.file_names  # the list that the generator may shuffle in place
+        self._listed = list(self._names)
+        self._generators: Mapping[str, Any] | None = None
         self._states: dict[int, Any] = {}
         self._next_epoch: int | None = None
 
     def watch(self, generators: Mapping[str, Any]) -> None:
-        """Start from the present state. `generators` has a `GeneratorState` for each that the object holds."""
-        self._snapshot = AttributeSnapshot(self.data)
+        """Start to record. `generators` has a `GeneratorState` for each random generator that the object holds."""
         self._generators = generators
 
     def begin(self, epoch: int) -> None:
         """A pass begins. If it does not follow the last one, as after a resume, restore the state that it had."""
-        if self._snapshot and epoch != self._next_epoch and epoch in self._states:
-            state = self._states[epoch]
-            self._snapshot.repeat(state["attributes"])
-            for path, (kind, saved) in state["generators"].items():
-                if path in self._generators and _name_kind(self._generators[path]) == kind:
-                    self._generators[path].load_state_dict(saved)
+        if epoch != self._next_epoch and epoch in self._states:
+            self._restore(self._states[epoch])
         self._next_epoch = None
         self._record(epoch)
 
@@ -47,17 +44,37 @@ class EpochStarts:
         self._record(epoch + 1)
 
     def _record(self, epoch: int) -> None:
-        if self._snapshot is None:
+        if self._generators is None:
             return
         generators = {path: (_name_kind(held), held.state_dict()) for path, held in self._generators.items()}
         kept = {number: state for number, state in self._states.items() if epoch - _KEPT_EPOCHS < number < epoch}
         # A new dict, since another thread may be writing the old one to a checkpoint.
-        self._states = {**kept, epoch: {"attributes": self._snapshot.find_changes(), "generators": generators}}
+        self._states = {**kept, epoch: {"file_order": self._find_file_order(), "generators": generators}}
+
+    def _restore(self, state: Mapping[str, Any]) -> None:
+        order = state["file_order"] or range(len(self._listed))
+        if self._has_listed_names() and len(order) == len(self._listed):
+            self._names[:] = [self._listed[place] for place in order]
+        for path, held in (self._generators or {}).items():
+            kind, saved = state["generators"].get(path, (None, None))
+            if kind == _name_kind(held):
+                held.load_state_dict(saved)
+
+    def _has_listed_names(self) -> bool:
+        """Whether `file_names` is still the list that nnlo has given, with the same names in any order."""
+        return self.data.file_names is self._names and Counter(self._names) == Counter(self._listed)
+
+    def _find_file_order(self) -> list[int]:
+        """The place in the given list of each file name; empty unless the generator has shuffled that list."""
+        if self._names == self._listed or not self._has_listed_names():
+            return []
+        places = {name: place for place, name in enumerate(self._listed)}
+        return [places[name] for name in self._names]
 
     def state_dict(self) -> dict[str, Any]:
         """Empty if the passes leave nothing behind. The keys are part of the file format."""
         states = self._states
-        if not any(state["attributes"] or state["generators"] for state in states.values()):
+        if not any(state["file_order"] or state["generators"] for state in states.values()):
             return {}
         return {"workers": self.data.num_workers, "epochs": states}
 

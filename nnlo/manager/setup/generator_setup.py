@@ -42,12 +42,7 @@ from nnlo.manager.data_probe import (
     read_on_all,
     require_pairs_for_teams,
 )
-from nnlo.manager.setup.held_generators import (
-    UnreadState,
-    choose_evaluation_loader,
-    find_generators,
-    has_own_generator,
-)
+from nnlo.manager.setup.held_generators import HeldStates, choose_evaluation_loader, find_generators
 from nnlo.runtime.rng import fingerprint_torch_rng, has_random_draws, isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.storage.checkpoint.serialize import deserialize, serialize
@@ -105,7 +100,9 @@ async def plan_generator(
         return await _plan_split_generator(transport, job, unsharded, data.worker, checks_balance)
     data.file_names = job.train_files[data.worker :: data.num_workers]
     has_warned = await _begin_first_epoch(transport, job, data)
-    data, unread = await _save_unread_state(transport, data)
+    data, starts = await _share_object(transport, data)
+    unread = HeldStates(find_generators({"data": data}).values())
+    unprobed = copy.copy(data)  # as on a rank 0 that is no worker, so it has not counted the probe's passes
     is_worker = job.topology.nodes[transport.rank].worker
     probe = await _probe_on_workers(transport, job, data)
     size = count_batch(probe.sample.x, probe.sample.y) if probe.sample else 1
@@ -114,7 +111,7 @@ async def plan_generator(
     samples = counts[0] if in_turn[0] else sum(counts)
     await _require_samples(transport, data, samples)
     if not has_warned:
-        await _warn_of_rank_shards(transport, job, unread.set_apart(data))  # as on rank 0, which has not probed
+        await _warn_of_rank_shards(transport, job, unprobed)
     distinct_orders = set(orders) - {None}
     if len(distinct_orders) > 1:
         await _refuse_different_orders(transport, job, data)
@@ -131,17 +128,15 @@ async def plan_generator(
         step_samples *= data.num_workers
     locator = BatchLocator(data.worker, data.num_workers, -(-max(counts) // step_samples))
     if is_worker:
-        measured = BatchRange(partial(loader, unread.set_apart(data), locator=locator))
+        measured = BatchRange(partial(loader, _copy_with_own_list(data), locator=locator))
     else:
-        make_aside = choose_evaluation_loader(data, seed)
-        measured = BatchRange(partial(make_aside, unread.set_apart(unsharded), epoch_seed=epoch_seed))
+        measured = BatchRange(partial(choose_evaluation_loader(data, seed), unsharded, epoch_seed=epoch_seed))
     is_monitored = checks_balance and transport.rank == job.topology.leads[0]
     monitor = BalanceMonitor(type(data).__name__) if is_monitored else None
     watchers = [
         *_watch_count(transport, job, data, counts[:1] if in_turn[0] else counts, max(sizes)),
         *await _watch_classes(transport, job, data, probe, checks_balance),
     ]
-    starts = EpochStarts(data) if has_own_generator(data) else None
     make_loader = partial(
         loader,
         data,
@@ -176,7 +171,8 @@ async def _plan_split_generator(
 ) -> TrainingDataPlan:
     """Return the data plan for `split_batches`: each worker runs the whole generator, and keeps its rows of a batch."""
     await _begin_first_epoch(transport, job, data)
-    data, unread = await _save_unread_state(transport, data)
+    data, starts = await _share_object(transport, data)
+    unread = HeldStates(find_generators({"data": data}).values())
     if data.shards_itself and not isinstance(data, PyDatasetData):
         await run_on_all(transport, partial(refuse, OWN_SHARDS, fault="the training data have shards_itself = True"))
     is_worker = job.topology.nodes[transport.rank].worker
@@ -197,13 +193,12 @@ async def _plan_split_generator(
     epoch_seed = partial(mix_seed, seed) if needs_stream else None
     turn = (worker, workers) if is_worker else (0, 1)
     loader = GeneratorLoader if is_worker else choose_evaluation_loader(data, seed)
-    measured = BatchRange(partial(loader, unread.set_apart(data), turn=turn, epoch_seed=epoch_seed))
+    measured = BatchRange(partial(loader, _copy_with_own_list(data), turn=turn, epoch_seed=epoch_seed))
     monitor = BalanceMonitor(type(data).__name__) if checks_balance and worker == 0 else None
     alone = BatchLocator(0, 1, batches)
     # A first axis that is time, say, would not count the samples.
     has_rows_first = probe.sample and count_batch(probe.sample.x, probe.sample.y) == data.batch_size
     watchers = _watch_count(transport, job, data, [samples], data.batch_size) if has_rows_first else []
-    starts = EpochStarts(data) if has_own_generator(data) else None
     make_whole = partial(
         RewindingGeneratorLoader,
         data,
@@ -232,20 +227,32 @@ async def _plan_split_generator(
     )
 
 
-async def _save_unread_state(transport: Transport, data: Data) -> tuple[Data, UnreadState]:
-    """Return the object to probe and to train on, and its state. Every rank must call this.
+def _has_own_generator(data: Data) -> bool:
+    """Whether `data` is of a user's subclass with `generate_data`, and not nnlo's wrapper of another stream."""
+    return data.makes_batches and not isinstance(data, IterableData | PyDatasetData)
+
+
+async def _share_object(transport: Transport, data: Data) -> tuple[Data, EpochStarts | None]:
+    """Return the object to probe and to train on, and what checkpoints keep of it. Every rank must call this.
 
     A process probes only once. If rank 0 shares it with the first worker, both take one object, so that the worker's
     has had as many passes as those of the other workers.
     """
-    if has_own_generator(data):
-        return await read_on_all(transport, lambda: (data, UnreadState(data)))
-    return data, UnreadState(data)
+    if _has_own_generator(data):
+        return await read_on_all(transport, lambda: (data, EpochStarts(data)))
+    return data, None
+
+
+def _copy_with_own_list(data: Data) -> Data:
+    """Return a copy whose passes do not shuffle the file names of the training."""
+    twin = copy.copy(data)
+    twin.file_names = list(twin.file_names)
+    return twin
 
 
 def _watch_count(transport: Transport, job: Job, data: Data, counts: Sequence[int], batch: int) -> list[PassWatcher]:
     """Return what checks the user's `count_data` on the first worker; `counts` are those that add up to an epoch."""
-    is_users_count = has_own_generator(data) and type(data).count_data is not Data.count_data
+    is_users_count = _has_own_generator(data) and type(data).count_data is not Data.count_data
     if not is_users_count or transport.rank != job.topology.leads[0]:
         return []
     files = len(job.train_files[:: len(counts)])
@@ -260,7 +267,7 @@ async def _watch_classes(
     transport: Transport, job: Job, data: Data, probe: _GeneratorProbe, classifies: bool
 ) -> list[PassWatcher]:
     """Return what checks on the first worker that its files have several classes. Every rank must call this."""
-    if not (classifies and has_own_generator(data)) or data.shards_itself or job.topology.workers == 1:
+    if not (classifies and _has_own_generator(data)) or data.shards_itself or job.topology.workers == 1:
         return []
     classes = list_classes(probe.sample.y) if probe.sample and probe.shards_files else []
     by_rank = await all_gather_object(transport, classes)
@@ -273,9 +280,9 @@ async def _watch_classes(
 async def start_generator(
     transport: Transport, job: Job, plan: TrainingDataPlan, restored: RestoredCheckpoint | None
 ) -> None:
-    """Undo what the set-up's reads have done to the training data, and hand them their states from a checkpoint.
+    """Rewind the random generators of the training data, and hand the data their states from a checkpoint.
 
-    Every rank must call this, after the last of these reads. `restored` is the checkpoint on rank 0.
+    Every rank must call this, after the last read of the set-up. `restored` is the checkpoint on rank 0.
     """
     if plan.rewind:
         await run_on_all(transport, plan.rewind)
@@ -534,15 +541,12 @@ async def plan_generator_validation(transport: Transport, job: Job, data: Data) 
     """
 
     def require_batch() -> None:
-        nonlocal data
         data.reads_files = False
-        unread = UnreadState(data)
         sample = read_first_batch(data)
         if sample is None:
             raise DataError(f"generate_data() of {type(data).__name__} yields no sample to validate on")
         _require_rows(job, data, sample)
         _warn_of_unread_files(job, data)
-        data = unread.set_apart(data)  # it may share its lists with the training data
 
     draws = await run_on_all(transport, lambda: transport.rank == 0 and has_random_draws(require_batch))
     seed = derive_seed(job.split_seed, SeedPurpose.SPLIT)
@@ -552,7 +556,7 @@ async def plan_generator_validation(transport: Transport, job: Job, data: Data) 
 
 def _warn_of_unread_files(job: Job, data: Data) -> None:
     """Warn if `data`, which was given the files to score, has made its first batch without them."""
-    can_tell = has_own_generator(data) and type(data).file_names is Data.file_names
+    can_tell = _has_own_generator(data) and type(data).file_names is Data.file_names
     if not can_tell or data.reads_files or not job.val_files:
         return
     scored = job.config.scored_set

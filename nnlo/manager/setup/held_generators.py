@@ -1,14 +1,12 @@
 """Finds the random generators that the user's data hold, and keeps nnlo's own reads from advancing them.
 
 Before training, all workers read a stream equally often, and `fit` then resets any generator that the stream holds.
-Of a subclass of `Data`, it also resets the lists that these reads have shuffled, and the counters.
 While rank 0 reads a stream alone, as it does to validate, the generator gives separate random numbers, so the order of
 the training does not change.
 """
 
 from __future__ import annotations
 
-import copy
 import random
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
@@ -19,10 +17,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset
 
 from nnlo.data.base import Data
-from nnlo.data.datasets.batches import PyDatasetData
-from nnlo.data.datasets.wrappers import IterableData
 from nnlo.data.loader import Batch, GeneratorLoader, mix_seed
-from nnlo.data.order.attributes import AttributeSnapshot
 from nnlo.model.inspect.walker import list_members, walk
 from nnlo.open_loop import find_unfinished_loop
 from nnlo.runtime.accelerator import global_generators
@@ -69,37 +64,6 @@ class HeldStates:
     def restore(self) -> None:
         for holder, state in self._states:
             holder.load_state_dict(state)
-
-
-def has_own_generator(data: Data) -> bool:
-    """Whether `data` is of a user's subclass with `generate_data`, and not nnlo's wrapper of another stream."""
-    return data.makes_batches and not isinstance(data, IterableData | PyDatasetData)
-
-
-class UnreadState:
-    """The state of `data` before nnlo's own reads. As a context, it restores that state at the end."""
-
-    def __init__(self, data: Data) -> None:
-        self._generators = HeldStates(find_generators({"data": data}).values())
-        self._attributes = AttributeSnapshot(data) if has_own_generator(data) else None
-
-    def __enter__(self) -> None:
-        pass
-
-    def __exit__(self, *_: object) -> None:
-        self.restore()
-
-    def restore(self) -> None:
-        self._generators.restore()
-        if self._attributes:
-            self._attributes.restore()
-
-    def set_apart(self, twin: Data) -> Data:
-        """Return a copy of `twin`, itself a copy of the data, that does not share what the reads have shuffled."""
-        twin = copy.copy(twin)
-        if self._attributes:
-            self._attributes.set_apart(twin)
-        return twin
 
 
 def save_loop_generators(data: Any) -> HeldStates:
