@@ -15,8 +15,10 @@ from nnlo.logs import LOG
 
 #: Settings that do not change what a trained layer computes.
 _IDLE_SETTINGS = frozenset({"name", "trainable", "dtype", "seed", "dropout", "recurrent_dropout", "momentum"})
+#: The same for the endings of settings, whose values are objects.
+_IDLE_ENDINGS = ("initializer", "regularizer", "constraint")
 #: Layers that pass their inputs on outside of training have one of these in the names of their classes.
-_IDLE_LAYERS = ("InputLayer", "Identity", "Dropout", "GaussianNoise", "Random")
+_IDLE_LAYERS = ("InputLayer", "Identity", "Dropout", "GaussianNoise", "Random", "ActivityRegularization")
 
 _Layer = tuple[str, dict[str, Any]]
 
@@ -42,12 +44,19 @@ def find_changed_layer(model: Any, path: Path) -> tuple[str, str] | None:
 
 
 def _list_layers(document: dict[str, Any]) -> Iterator[_Layer]:
-    """The class and the plain settings of each innermost layer."""
+    """The class and the plain settings of each layer, and then those of any layers that it wraps."""
     kind = document["class_name"]
     config = document["config"]
     if kind in ("Sequential", "Functional"):
         for layer in config["layers"]:
             yield from _list_layers(layer)
     elif not any(word in kind for word in _IDLE_LAYERS):
-        is_plain = {name: isinstance(value, str | int | float | list) for name, value in config.items()}
-        yield kind, {name: value for name, value in config.items() if is_plain[name] and name not in _IDLE_SETTINGS}
+        names = [name for name in config if name not in _IDLE_SETTINGS and not name.endswith(_IDLE_ENDINGS)]
+        yield kind, {name: config[name] for name in names if not isinstance(config[name], dict)}
+        for name in names:
+            if _is_layer(config[name]):
+                yield from _list_layers(config[name])
+
+
+def _is_layer(setting: Any) -> bool:
+    return isinstance(setting, dict) and isinstance(setting.get("config"), dict) and "trainable" in setting["config"]

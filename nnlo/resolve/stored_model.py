@@ -151,14 +151,14 @@ def make_builder(comm: Any, source: ModelSpec, options: Mapping[str, Any], param
         LOG.warning("%s was trained with --model-params %s, not %s", builder.origin, old, format_params(current, names))
     elif not trains and launched_rank() == 0:
         builder.trained_layers = provenance.get("layers", ())
-    if not provenance and builder.origin and builder.origin.suffix in KERAS_SUFFIXES and launched_rank() == 0:
+    if not stored and builder.origin and builder.origin.suffix in KERAS_SUFFIXES and launched_rank() == 0:
         defaults = sorted(current.keys() - options.get("model_params", {}).keys())
         builder.unconfirmed_params = format_params(current, defaults) if defaults else ""
     return builder
 
 
 def _report_unconfirmed_params(model: nn.Module, path: Path, params: str) -> None:
-    """For a file of Keras without a provenance: warn if its layers show another model, or say what is assumed."""
+    """For a file of Keras that stores no arguments: warn if its layers show another model, or say what is assumed."""
     if path.suffix != ".keras":
         LOG.info("%s does not store its --model-params, so the model has the defaults %s", path, params)
     elif layers := adapter_of(model).compare_with_archive(path):

@@ -15,6 +15,7 @@ from nnlo.data.hdf5.selection import FEATURES_FLAG, ArraySpec, select_arrays
 from nnlo.data.loader import Batch
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
+from nnlo.manager.setup.generator_setup import has_own_generator
 from nnlo.model.builder import ModelPytorch
 from nnlo.model.spec import ModelSpec
 from nnlo.storage.io.export import ModelExporter, export_inputs
@@ -83,8 +84,10 @@ def _is_packed(reader: H5Data, file: str) -> bool:
 
 def _describe_reading(reader: Data) -> str:
     """How a reader makes the model's inputs of what a file holds; empty if it takes the arrays as they are."""
+    if has_own_generator(reader):
+        return f"as {type(reader).__name__}.generate_data() yields them"
     if not isinstance(reader, H5Data):
-        loads_files = type(reader).load_data is not Data.load_data and not reader.makes_batches
+        loads_files = type(reader).load_data is not Data.load_data
         return f"as {type(reader).__name__}.load_data() returns them" if loads_files else ""
     parts = []
     if columns := reader.features_spec.columns:

@@ -6,26 +6,27 @@ import copy
 import hashlib
 import os
 from collections.abc import Iterable, Sequence
+from pathlib import Path
 from typing import Any, TypeAlias
 
 import numpy as np
 
-from nnlo.data.base import Data
+from nnlo.data.base import Data, split_batch
 from nnlo.data.datasets.order_digest import to_numpy
 from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.h5 import H5Data
 from nnlo.data.index import SampleIndex
 from nnlo.data.plan import TrainingDataPlan
-from nnlo.errors import DataError
-from nnlo.io_errors import raise_if_io_error
+from nnlo.io_errors import suppress_unless_io_error
 from nnlo.tensors.structure import list_arrays
 
 #: What a provenance stores of one file; see `describe_files`.
 FileEntry: TypeAlias = dict[str, Any]
 #: Of a longer list, only so many files are noted.
 _MOST_FILES = 32
-#: Data are recognized by up to so many first rows, which stay the same when rows are appended.
-_FIRST_ROWS = 16
+#: Data are recognized by the features of their first rows, which stay the same when rows are appended.
+_LEAST_ROWS = 4
+_MOST_ROWS = 16
 _FIRST_BYTES = 64 << 10
 #: A file that the user's code reads is recognized by its bytes at so many places.
 _PLACES = 16
@@ -41,13 +42,14 @@ def describe_files(data: Data, plan: TrainingDataPlan, earlier: Sequence[FileEnt
         earlier: The result for an earlier training, whose files are included if they are listed again.
 
     Returns:
-        For each file, the number of rows that are `trained`, and digests of its `name`, its `content`, its `place` in
-        the list and its `held_out` rows. `content` is None if it cannot be told, and `held_out` if there are none.
+        For each file, the number of rows that are `trained`, and digests of its `name`, its `path`, its `content`, its
+        `place` in the list and its `held_out` rows. Those that do not apply or cannot be told are None.
     """
     if isinstance(data, DatasetData) and not data.sampler:
         samples = len(data.dataset)
         entry: FileEntry = {
             "name": _digest([samples]),
+            "path": None,
             "content": _digest_arrays(data),
             "place": _digest([samples]),
             "trained": samples - _count_rows(plan.held_out, 0),
@@ -73,6 +75,7 @@ def describe_files(data: Data, plan: TrainingDataPlan, earlier: Sequence[FileEnt
         end = index.ends[number] + (plan.held_out.ends[number] if plan.held_out else 0)
         entry = {
             "name": names[number],
+            "path": _digest_path(reader, index.files[number]),
             "content": _digest_file(reader, index.files[number], samples, first_rows),
             "place": _digest([(number, samples, end)]),
             "trained": trained,
@@ -94,12 +97,19 @@ def find_resplit_files(earlier: Sequence[FileEntry], current: Sequence[FileEntry
     return resplit
 
 
+def has_same(first: FileEntry, second: FileEntry, key: str) -> bool:
+    """Whether two entries have this digest, and agree in it."""
+    return bool(first[key] and first[key] == second[key])
+
+
 def is_plain_h5(data: Data) -> bool:
     """Whether these are HDF5 files that no code of the user's reads."""
     return type(data) is H5Data and not (data.features_spec.adaptor or data.labels_spec.adaptor)
 
 
 def _is_same_file(first: FileEntry, second: FileEntry) -> bool:
+    if has_same(first, second, "path"):  # the file may have been edited since
+        return True
     key = "content" if first["content"] and second["content"] else "name"
     return bool(first[key] == second[key])
 
@@ -111,7 +121,7 @@ def _count_rows(index: SampleIndex | None, number: int) -> int:
 
 
 def _count_first_rows(sample_bytes: int) -> int:
-    return min(_FIRST_ROWS, max(1, _FIRST_BYTES // max(1, sample_bytes)))
+    return min(_MOST_ROWS, max(_LEAST_ROWS, _FIRST_BYTES // max(1, sample_bytes)))
 
 
 def _digest_held_out(plan: TrainingDataPlan, number: int) -> str | None:
@@ -123,21 +133,27 @@ def _digest_held_out(plan: TrainingDataPlan, number: int) -> str | None:
 def _digest_arrays(data: DatasetData) -> str | None:
     if not data.indexes_arrays or data.takes_batches:
         return None
-    first_sample = list_arrays(data.read_batch(np.arange(1)))
-    sample_bytes = sum(to_numpy(array).nbytes for array in first_sample)
-    rows = np.arange(min(_count_first_rows(sample_bytes), len(data.dataset)))
-    return _digest_samples(data.read_batch(rows))
+    with suppress_unless_io_error("--train-data"):  # numpy lacks some types of torch
+        first_sample = list_arrays(data.read_batch(np.arange(1)))
+        sample_bytes = sum(to_numpy(array).nbytes for array in first_sample)
+        rows = np.arange(min(_count_first_rows(sample_bytes), len(data.dataset)))
+        features, _ = split_batch(data.read_batch(rows))
+        return _digest_features(features)
+    return None
+
+
+def _digest_path(data: Data, file: str) -> str:
+    """Of the name and its folder alone, since a project may be moved. A file may hold several sets of samples."""
+    return _digest([*Path(file).absolute().parts[-2:], getattr(data, "features_name", None)])
 
 
 def _digest_file(data: Data, file: str, samples: int, first_rows: int) -> str | None:
-    try:
-        if is_plain_h5(data) and not data.whole_files:
-            return _digest_samples(data.read_spans(file, [(0, min(first_rows, samples))]))
-        # A file may hold several sets of samples.
+    with suppress_unless_io_error(file):  # a subclass of `Data` may have names that are no files
+        if is_plain_h5(data):
+            features, _ = data.read_spans(file, [(0, min(first_rows, samples))])
+            return _digest_features(features)
         return _digest([samples, getattr(data, "features_name", None), *_read_places(file)])
-    except (DataError, OSError) as error:  # a subclass of `Data` may have names that are no files
-        raise_if_io_error(file, error)
-        return None
+    return None
 
 
 def _read_places(file: str) -> list[bytes]:
@@ -150,12 +166,13 @@ def _read_places(file: str) -> list[bytes]:
     return pieces
 
 
-def _digest_samples(batch: Any) -> str | None:
-    """The same for the same numbers, whatever their type; None if the batch has no arrays."""
-    arrays = [np.real(to_numpy(array)) for array in list_arrays(batch)]
-    with np.errstate(over="ignore"):
-        parts = [array.astype(np.float32).tobytes() for array in arrays]
-    return _digest(parts) if parts else None
+def _digest_features(features: Any) -> str | None:
+    """The same for the same numbers, whatever their type; None if all rows are alike, as blank images are."""
+    with np.errstate(all="ignore"):
+        arrays = [np.real(to_numpy(array)).astype(np.float32) for array in list_arrays(features)]
+    if all((array == array[0]).all() for array in arrays):
+        return None
+    return _digest(array.tobytes() for array in arrays)
 
 
 def _digest(parts: Iterable[object]) -> str:

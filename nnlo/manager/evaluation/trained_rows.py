@@ -3,14 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from enum import Enum, auto
 from typing import Any
 
 from nnlo.data.fold import Fold
 from nnlo.data.partition import parse_classes
 from nnlo.logs import LOG, warn_once
-from nnlo.manager.evaluation.split_files import find_resplit_files
+from nnlo.manager.evaluation.split_files import find_resplit_files, has_same
+from nnlo.model.builder import ModelPytorch
 from nnlo.storage.provenance import DataFingerprint, Provenance, has_other_samples
 from nnlo.training.job import Job
+
+
+class _Reuse(Enum):
+    """How a training lists data that an earlier one has used."""
+
+    SAME = auto()
+    REARRANGED = auto()
+    EDITED = auto()
 
 
 def warn_of_trained_rows(
@@ -27,23 +37,41 @@ def warn_of_trained_rows(
     old = earlier["split"]
     if _has_no_common_class(old, split):
         return
-    if old.get("files"):
-        resplit = find_resplit_files(old["files"], split["files"])
-        is_known_by_content = any(before["content"] and now["content"] for before, now in resplit)
-        if not resplit or (not is_known_by_content and _compare_samples(earlier, fingerprints) is False):
-            return
-        has_same_data = all(before["place"] == now["place"] for before, now in resplit)
-    elif _has_resplit_data(earlier, split, fingerprints):
-        has_same_data = True
+    flag = "--n-fold" if isinstance(job.config.train_split, Fold) else "--train-split"
+    has_weights_file = isinstance(job.builder, ModelPytorch) and job.builder.weights is not None
+    if reuse := _find_reuse(earlier, split, fingerprints):
+        cause, remedy = _explain(job, old, split, reuse)
+        text = f"{flag}: {cause}, so the validation samples may have been trained on: {remedy}"
+    elif has_weights_file and old["held_out"] == split["held_out"] and old["seed"] != split["seed"]:
+        # Other values do not prove other samples: the data may have been rescaled or augmented.
+        fix = f"give --seed {old['seed']}"
+        text = f"if --weights were trained on the same data, this run validates on trained samples: {fix}"
     else:
         return
-    flag = "--n-fold" if isinstance(job.config.train_split, Fold) else "--train-split"
-    cause, remedy = _explain(job, old, split, has_same_data)
-    text = f"{flag}: {cause}, so the validation samples may have been trained on: {remedy}"
     if job.config.is_trial:  # all trials begin with the same weights
         warn_once(text)
     else:
         LOG.warning("%s", text)
+
+
+def _find_reuse(earlier: Provenance, split: dict[str, Any], fingerprints: Iterable[DataFingerprint]) -> _Reuse | None:
+    """How data of the earlier training come back with another split; None if there is no sign of that."""
+    old = earlier["split"]
+    if not old.get("files"):
+        return _Reuse.SAME if _has_resplit_data(earlier, split, fingerprints) else None
+    resplit = find_resplit_files(old["files"], split["files"])
+    if not resplit:
+        return None
+    is_in_place = all(has_same(before, now, "place") for before, now in resplit)
+    if any(has_same(before, now, "content") for before, now in resplit):
+        return _Reuse.SAME if is_in_place else _Reuse.REARRANGED
+    if any(has_same(before, now, "path") for before, now in resplit):
+        return _Reuse.SAME if is_in_place else _Reuse.EDITED
+    # Only a name or a length agrees. For pretraining without a split, that is too common to warn of.
+    has_same_samples = _compare_samples(earlier, fingerprints)
+    if has_same_samples or (has_same_samples is None and old["held_out"]):
+        return _Reuse.SAME if is_in_place else _Reuse.REARRANGED
+    return None
 
 
 def _has_no_common_class(old: dict[str, Any], split: dict[str, Any]) -> bool:
@@ -70,7 +98,7 @@ def _compare_samples(earlier: Provenance, fingerprints: Iterable[DataFingerprint
     return any(matches) if matches else None
 
 
-def _explain(job: Job, old: dict[str, Any], split: dict[str, Any], has_same_data: bool) -> tuple[str, str]:
+def _explain(job: Job, old: dict[str, Any], split: dict[str, Any], reuse: _Reuse) -> tuple[str, str]:
     """Why the split is not that of the weights, and what to do."""
     new_samples = "validate on new samples with --val-data instead"
     if not old["held_out"]:
@@ -81,12 +109,14 @@ def _explain(job: Job, old: dict[str, Any], split: dict[str, Any], has_same_data
         return "the weights were trained with --train-split", new_samples
     if "files" in old and old["classes"] != split["classes"]:
         return "the weights were trained with other --classes", new_samples
+    if reuse is _Reuse.EDITED:
+        return "the weights were trained with an earlier version of these files", new_samples
     flags = []
     if old["share"] != split["share"]:
         flags.append(f"--train-split {old['share']}")
     if old["seed"] != split["seed"]:
         flags.append(f"--seed {old['seed']}")
-    if has_same_data and flags and old["is_of_files"] == split["is_of_files"]:
+    if reuse is _Reuse.SAME and flags and old["is_of_files"] == split["is_of_files"]:
         return "the weights were trained with another split", f"give {' and '.join(flags)}"
     steps = ["list all files of that training first, in the same order"]
     if not (old["is_of_files"] and split["is_of_files"]):

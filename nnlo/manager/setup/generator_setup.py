@@ -227,7 +227,7 @@ async def _plan_split_generator(
     )
 
 
-def _has_own_generator(data: Data) -> bool:
+def has_own_generator(data: Data) -> bool:
     """Whether `data` is of a user's subclass with `generate_data`, and not nnlo's wrapper of another stream."""
     return data.makes_batches and not isinstance(data, IterableData | PyDatasetData)
 
@@ -238,7 +238,7 @@ async def _share_object(transport: Transport, data: Data) -> tuple[Data, EpochSt
     A process probes only once. If rank 0 shares it with the first worker, both take one object, so that the worker's
     has had as many passes as those of the other workers.
     """
-    if _has_own_generator(data):
+    if has_own_generator(data):
         return await read_on_all(transport, lambda: (data, EpochStarts(data)))
     return data, None
 
@@ -252,7 +252,7 @@ def _copy_with_own_list(data: Data) -> Data:
 
 def _watch_count(transport: Transport, job: Job, data: Data, counts: Sequence[int], batch: int) -> list[PassWatcher]:
     """Return what checks the user's `count_data` on the first worker; `counts` are those that add up to an epoch."""
-    is_users_count = _has_own_generator(data) and type(data).count_data is not Data.count_data
+    is_users_count = has_own_generator(data) and type(data).count_data is not Data.count_data
     if not is_users_count or transport.rank != job.topology.leads[0]:
         return []
     files = len(job.train_files[:: len(counts)])
@@ -267,7 +267,7 @@ async def _watch_classes(
     transport: Transport, job: Job, data: Data, probe: _GeneratorProbe, classifies: bool
 ) -> list[PassWatcher]:
     """Return what checks on the first worker that its files have several classes. Every rank must call this."""
-    if not (classifies and _has_own_generator(data)) or data.shards_itself or job.topology.workers == 1:
+    if not (classifies and has_own_generator(data)) or data.shards_itself or job.topology.workers == 1:
         return []
     classes = list_classes(probe.sample.y) if probe.sample and probe.shards_files else []
     by_rank = await all_gather_object(transport, classes)
@@ -556,7 +556,7 @@ async def plan_generator_validation(transport: Transport, job: Job, data: Data) 
 
 def _warn_of_unread_files(job: Job, data: Data) -> None:
     """Warn if `data`, which was given the files to score, has made its first batch without them."""
-    can_tell = _has_own_generator(data) and type(data).file_names is Data.file_names
+    can_tell = has_own_generator(data) and type(data).file_names is Data.file_names
     if not can_tell or data.reads_files or not job.val_files:
         return
     scored = job.config.scored_set

@@ -8,6 +8,7 @@ import pytest
 
 import nnlo
 from nnlo.drivers.TrainingDriver import train
+from nnlo.keras.stored_layers import find_changed_layer
 
 keras = pytest.importorskip("keras")
 pytestmark = pytest.mark.slow
@@ -64,6 +65,24 @@ def test_a_file_of_plain_keras_is_compared_by_its_layers(run, task):
     assert "with the layer" not in run(f"--weights plain.keras {task} --model-params activation=tanh")
     Path("fixed.py").write_text(MODEL.replace("def get_model(", "def get_model():\n    return make()\ndef make("))
     assert "with the layer" not in run(f"--weights plain.keras {task} --model fixed.py")
+
+
+def test_a_file_of_fit_has_no_arguments_and_is_compared_by_its_layers(run):
+    nnlo.fit(build(activation="tanh"), (X, Y), epochs=1, output="out", verbose=False)
+    [path] = Path("out").glob("*.keras")
+    assert "Dense(activation=tanh) where" in run(f"--weights {path} --predict data.h5")
+
+
+def test_wrapped_layers_and_missing_values_are_compared(tmp_path):
+    def make(activation="relu", most=None):
+        wrapped = keras.layers.TimeDistributed(keras.layers.Dense(2, activation))
+        return keras.Sequential([keras.Input((3, 4)), wrapped, keras.layers.ReLU(most)])
+
+    path = tmp_path / "model.keras"
+    make().save(path)
+    assert find_changed_layer(make(), path) is None
+    assert find_changed_layer(make("tanh"), path) == ("Dense(activation=relu)", "Dense(activation=tanh)")
+    assert find_changed_layer(make(most=6), path) == ("ReLU(max_value=None)", "ReLU(max_value=6)")
 
 
 def test_the_defaults_are_named_for_bare_weights(run):

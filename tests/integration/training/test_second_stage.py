@@ -56,7 +56,8 @@ def fit(data, model=None, **options):
         return nn.functional.cross_entropy(model(batch[0]), batch[1])
 
     history = nnlo.fit(model or build(), data, step=step, callbacks=[Watch()], **OPTIONS, **options)
-    return rows[True], rows[False], [text for text in history.get("warnings", []) if "trained on" in text]
+    warnings = [text for text in history.get("warnings", []) if "may have been trained on" in text]
+    return rows[True], rows[False], warnings
 
 
 def find_weights():
@@ -92,9 +93,33 @@ def test_files_are_known_by_their_rows():
     fit(FILES, output="first", **SPLIT)
     write_file("renamed.h5", make_rows(0, count=80))
     assert fit(["renamed.h5"], weights=find_weights(), **SPLIT)[2]
+    Path("other").mkdir()
     for number, name in enumerate(FILES):
-        write_file(name, make_rows(10 + number))
-    assert not fit(FILES, weights=find_weights(), train_split=0.8, seed=4)[2]
+        write_file(f"other/{name}", make_rows(10 + number))
+    assert not fit([f"other/{name}" for name in FILES], weights=find_weights(), train_split=0.8, seed=4)[2]
+
+
+def test_an_edited_file_is_known_by_its_path():
+    fit(FILES, output="first", **SPLIT)
+    x, y = make_rows(0)
+    write_file(FILES[0], (x[5:], y[5:]))
+    assert "an earlier version of these files" in fit(FILES[:1], weights=find_weights(), **SPLIT)[2][0]
+
+
+def test_rescaled_data_with_another_seed_are_named():
+    x, y = make_rows(0)
+    fit((x, y), output="first", **SPLIT)
+    history = nnlo.fit(build(), (2 * x, y), weights=find_weights(), train_split=0.8, seed=4, **OPTIONS)
+    assert any("validates on trained samples: give seed=3" in text for text in history["warnings"])
+
+
+def test_data_that_only_begin_alike_or_have_one_length_are_not_taken_for_the_same():
+    sets = [make_rows(number) for number in range(2)]
+    for x, _ in sets:
+        x[:20] = 0
+    for kind in (tuple, lambda rows: torch.utils.data.StackDataset(*rows)):
+        fit(kind(sets[0]), output="first", trial_name="a", overwrite=True)
+        assert not fit(kind(sets[1]), weights=find_weights(), **SPLIT)[2]
 
 
 def test_files_that_code_of_the_user_reads_are_known_by_their_bytes():
