@@ -55,8 +55,8 @@ class Data:
     resumes within an epoch runs the generator from the start of that epoch and skips the batches that
     were already trained on; with another number of workers, the epoch starts over. Its batches may have
     any structure. If it shuffles with the global generators of torch, numpy or Python, these are seeded for
-    it in each epoch, alike on all workers; workers that see different orders all the same are refused. If it has
-    a method `set_epoch(epoch)`, the method is called before each epoch of training.
+    it in each epoch, alike on all workers that share its batches; workers that see different orders all the same are
+    refused. If it has a method `set_epoch(epoch)`, the method is called before each epoch of training.
 
     Draw random numbers in `load_data` from numpy or from a random generator of your own, not from
     torch's global generator: `load_data` runs concurrently with training, which draws dropout masks from that
@@ -116,6 +116,8 @@ class Data:
     preloading = 0
     #: What the files of the list have in common; set on a job's copy of this object once they have been inspected.
     schema: Schema | None = None
+    #: Whether `file_names` have not been read since a call of `set_file_names`.
+    has_unread_names = False
     #: The keys of the inputs in the file that was loaded last, if they are a dict; see `list_input_keys`.
     loaded_keys: Sequence[str] = ()
     #: Is given each file that `inspect_file` loads, and its labels.
@@ -153,6 +155,7 @@ class Data:
     def file_names(self) -> list[str]:
         """The files that this rank reads."""
         self.reads_files = True
+        self.has_unread_names = False
         names: list[str] = vars(self).setdefault("file_names", [])
         return names
 
@@ -163,6 +166,7 @@ class Data:
     def set_file_names(self, names: Sequence[str]) -> None:
         """Name the files to read. A list that is given to `MPIManager`, or by a flag, replaces them in a training."""
         self.file_names = [name for name in names if name]
+        self.has_unread_names = True
 
     set_full_file_names = set_file_names
 

@@ -109,7 +109,16 @@ def find_datasets(
 def find_given_part(given: Any) -> DataPart:
     """The part for the data of `nnlo.evaluate`, with the files of a `Data` that reads files."""
     files = list_own_files(given)
-    return _with_files(given, files) if reads_files(given, files) else DataPart.of(given)
+    if reads_files(given, files):
+        return _with_files(given, files)
+    # An override may keep the names elsewhere.
+    is_unused = files and given.has_unread_names and type(given).set_file_names is Data.set_file_names
+    if is_unused and launched_rank() == 0:
+        warn_once(
+            f"generate_data() of {type(given).__name__} does not read self.file_names, so set_file_names() has no "
+            "effect, and the scores are those of whatever it yields: read self.file_names there"
+        )
+    return DataPart.of(given)
 
 
 def _find_own_files(given: Any, source: ModelSpec, get_files: Any) -> FileList:

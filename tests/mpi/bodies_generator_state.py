@@ -116,3 +116,29 @@ def body_a_counter_is_not_taken_for_a_shard_by_rank(comm: MPI.Intracomm) -> None
     with record_warnings() as texts:
         train(comm, kinds.Counter(), **MODES["server"])
     assert gather(comm, texts) == []
+
+
+def body_shuffled_file_names_are_not_taken_for_a_shard_by_rank(comm: MPI.Intracomm) -> None:
+    with record_warnings() as texts:
+        for count in (3, 4, 6):
+            train(comm, kinds.PythonNames(), files=FILES[:count], epochs=1, **MODES["server"])
+    assert gather(comm, texts) == []
+
+
+def body_a_generator_that_shards_itself_keeps_the_seed_that_it_has_set(comm: MPI.Intracomm) -> None:
+    passes = []
+
+    class Seeded(kinds.Rows):
+        shards_itself = True
+
+        def set_epoch(self, epoch):
+            if not epoch:
+                np.random.seed(0)
+
+        def choose_rows(self):
+            passes.append(np.random.permutation(SAMPLES)[self.worker :: self.num_workers])
+            return passes[-1]
+
+    train(comm, Seeded(), epochs=2, **MODES["server"])
+    last_epoch = comm.allgather(passes[-1].tolist() if comm.rank else [])
+    assert sorted(row for rows in last_epoch for row in rows) == list(range(SAMPLES))

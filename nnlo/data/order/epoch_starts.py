@@ -66,7 +66,7 @@ class EpochStarts:
 
     def _find_file_order(self) -> list[int]:
         """The place in the given list of each file name; empty unless the generator has shuffled that list."""
-        if self._names == self._listed or not self._has_listed_names():
+        if list(self._names) == self._listed or not self._has_listed_names():
             return []
         places = {name: place for place, name in enumerate(self._listed)}
         return [places[name] for name in self._names]

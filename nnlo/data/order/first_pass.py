@@ -11,6 +11,7 @@ import numpy as np
 from nnlo.data.base import as_list, count_batch
 from nnlo.data.datasets.order_digest import to_numpy
 from nnlo.logs import LOG
+from nnlo.tensors.structure import find_label_key, get_entry, list_arrays
 
 #: A count that is wrong by more than this share moves the end of a schedule noticeably.
 _LARGE_ERROR = 0.1
@@ -68,8 +69,10 @@ class CountWatcher:
         return is_large + is_unexplained + adds_up_to_epoch >= 2
 
 
-def list_classes(y: Any) -> list[int]:
-    """The class of each sample; empty unless the (first) labels are one whole number each, or one-hot."""
+def list_classes(x: Any, y: Any) -> list[int]:
+    """The class of each sample of a batch; empty unless the (first) labels are one whole number each, or one-hot."""
+    if y is None and (key := find_label_key(x)):
+        y = next(iter(list_arrays(get_entry(x, key))), None)
     if y is None:
         return []
     first = as_list(y)[0]
@@ -101,7 +104,7 @@ class ClassWatcher:
 
     def observe(self, x: Any, y: Any) -> None:
         if self._is_watching and count_batch(x, y):
-            classes = list_classes(y)
+            classes = list_classes(x, y)
             self._classes.update(classes)
             self._is_watching = bool(classes) and len(self._classes) == 1
 

@@ -102,7 +102,7 @@ async def plan_generator(
     has_warned = await _begin_first_epoch(transport, job, data)
     data, starts = await _share_object(transport, data)
     unread = HeldStates(find_generators({"data": data}).values())
-    unprobed = copy.copy(data)  # as on a rank 0 that is no worker, so it has not counted the probe's passes
+    unprobed = _copy_with_own_list(data)  # to compare with a rank 0 that is no worker, and so makes no probe
     is_worker = job.topology.nodes[transport.rank].worker
     probe = await _probe_on_workers(transport, job, data)
     size = count_batch(probe.sample.x, probe.sample.y) if probe.sample else 1
@@ -133,8 +133,10 @@ async def plan_generator(
         measured = BatchRange(partial(choose_evaluation_loader(data, seed), unsharded, epoch_seed=epoch_seed))
     is_monitored = checks_balance and transport.rank == job.topology.leads[0]
     monitor = BalanceMonitor(type(data).__name__) if is_monitored else None
+    # One that shards itself may rely on drawing what the other workers draw.
+    has_own_order = starts and probe.draws and probe.shards_files and not data.shards_itself
     watchers = [
-        *_watch_count(transport, job, data, counts[:1] if in_turn[0] else counts, max(sizes)),
+        *_watch_count(transport, job, data, probe, counts[:1] if in_turn[0] else counts),
         *await _watch_classes(transport, job, data, probe, checks_balance),
     ]
     make_loader = partial(
@@ -143,7 +145,7 @@ async def plan_generator(
         monitor=monitor,
         locator=locator,
         digests=digests if len(distinct_orders) == 1 else None,
-        numpy_seed=partial(mix_seed, seed) if starts and probe.draws else None,
+        numpy_seed=partial(mix_seed, seed) if has_own_order else None,
         starts=starts,
         watchers=watchers,
     )
@@ -196,9 +198,7 @@ async def _plan_split_generator(
     measured = BatchRange(partial(loader, _copy_with_own_list(data), turn=turn, epoch_seed=epoch_seed))
     monitor = BalanceMonitor(type(data).__name__) if checks_balance and worker == 0 else None
     alone = BatchLocator(0, 1, batches)
-    # A first axis that is time, say, would not count the samples.
-    has_rows_first = probe.sample and count_batch(probe.sample.x, probe.sample.y) == data.batch_size
-    watchers = _watch_count(transport, job, data, [samples], data.batch_size) if has_rows_first else []
+    watchers = _watch_count(transport, job, data, probe, [samples])
     make_whole = partial(
         RewindingGeneratorLoader,
         data,
@@ -250,10 +250,15 @@ def _copy_with_own_list(data: Data) -> Data:
     return twin
 
 
-def _watch_count(transport: Transport, job: Job, data: Data, counts: Sequence[int], batch: int) -> list[PassWatcher]:
+def _watch_count(
+    transport: Transport, job: Job, data: Data, probe: _GeneratorProbe, counts: Sequence[int]
+) -> list[PassWatcher]:
     """Return what checks the user's `count_data` on the first worker; `counts` are those that add up to an epoch."""
     is_users_count = has_own_generator(data) and type(data).count_data is not Data.count_data
     if not is_users_count or transport.rank != job.topology.leads[0]:
+        return []
+    batch = data.batch_size
+    if not probe.sample or count_batch(probe.sample.x, probe.sample.y) != batch:  # its first axis may be time
         return []
     files = len(job.train_files[:: len(counts)])
     epochs = job.epochs if job.rounds is None else 1
@@ -269,7 +274,7 @@ async def _watch_classes(
     """Return what checks on the first worker that its files have several classes. Every rank must call this."""
     if not (classifies and has_own_generator(data)) or data.shards_itself or job.topology.workers == 1:
         return []
-    classes = list_classes(probe.sample.y) if probe.sample and probe.shards_files else []
+    classes = list_classes(probe.sample.x, probe.sample.y) if probe.sample and probe.shards_files else []
     by_rank = await all_gather_object(transport, classes)
     first, *others = job.topology.leads
     if transport.rank != first or not classes:
@@ -559,15 +564,15 @@ def _warn_of_unread_files(job: Job, data: Data) -> None:
     can_tell = has_own_generator(data) and type(data).file_names is Data.file_names
     if not can_tell or data.reads_files or not job.val_files:
         return
-    scored = job.config.scored_set
-    if scored is VALIDATION_SET and job.val_data is not job.data:  # an object of its own knows what to validate on
-        return
-    if job.val_files == (list_own_files(job.val_data) or job.train_files):  # the files that it has anyway
-        return
-    files = "val_list (--val-data)" if scored is VALIDATION_SET else scored.flag
-    other = "as val_data" if scored is VALIDATION_SET else "to nnlo.evaluate()"
-    warn_once(
-        f"generate_data() of {type(data).__name__} does not read self.file_names, so the files of {files} are not "
-        f"read, and the scores are those of whatever it yields: read self.file_names there, or give an object with "
-        f"these samples {other}"
-    )
+    own_files = job.train_files
+    if job.val_data is not job.data:
+        if job.config.scored_set is VALIDATION_SET:  # an object of its own knows what to validate on
+            return
+        own_files = list_own_files(job.val_data) or own_files
+    if job.val_files != own_files:
+        flag = "val_list (--val-data)" if job.config.scored_set is VALIDATION_SET else job.config.scored_set.flag
+        warn_once(
+            f"generate_data() of {type(data).__name__} does not read self.file_names, so the files of {flag} are not "
+            "read, and the scores are those of whatever it yields: read self.file_names there, or give an object with "
+            "these samples as val_data"
+        )

@@ -273,8 +273,8 @@ class CollectiveWorker(PeerWorker):
             self._has_warned_of_batches = True
             LOG.warning(
                 "the training data have yielded other batches on each worker in epoch %d, so sharding them loses "
-                "samples, unless these are made anew: if they shuffle in place, shuffle a copy; if they count their "
-                "passes, give them a set_epoch(epoch); if they hold an unseeded generator, seed it alike on all ranks",
+                "samples, unless these are made anew: shuffle before the first batch, and shuffle a copy of any "
+                "list but file_names; count epochs by set_epoch(epoch); seed your own generator alike on all ranks",
                 self.progress.epoch,
             )
 

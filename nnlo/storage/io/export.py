@@ -100,8 +100,8 @@ def _takes_other_batches(traced: nn.Module, inputs: Inputs) -> bool:
         return False
     shapes = [output.shape for output in list_arrays(outputs) if output.ndim]
     samples = len(inputs[0])
-    # A reshape to the traced number of rows need not fail. The batch may also be a later axis, as in an RNN's state.
-    has_traced_rows = [shape[:1] == (samples,) and 2 * samples not in shape for shape in shapes]
+    # A reshape to the traced number of rows need not fail. The batch may also be a middle axis, as in an RNN's state.
+    has_traced_rows = [shape[:1] == (samples,) and 2 * samples not in shape[:-1] for shape in shapes]
     return not (shapes and all(has_traced_rows))
 
 

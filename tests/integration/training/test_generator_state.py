@@ -4,6 +4,7 @@ import pytest
 import torch
 
 import nnlo
+from nnlo.data.order.first_pass import list_classes
 from tests.support import stateful_generators as kinds
 from tests.support.stateful_generators import FILES, KINDS, SAMPLES, interrupt, make_counted, record_warnings, train
 
@@ -90,3 +91,27 @@ def test_a_generator_that_was_given_its_own_files_gets_no_warning():
         train(None, KeepsNames(), val_data)
         nnlo.evaluate(kinds.make_model(), val_data, loss="cross_entropy")
     assert texts == []
+
+
+def test_a_list_that_was_set_on_the_training_object_is_named_too():
+    data = kinds.OwnList()
+    data.set_file_names(["5"])
+    with record_warnings() as texts:
+        kinds.make_manager(None, data, ["5"]).train()
+    assert ["val_list (--val-data) are not read" in text for text in texts] == [True]
+
+
+@pytest.mark.parametrize("is_read", [False, True])
+def test_test_files_that_are_never_read_are_named(is_read):
+    data = kinds.OwnList()
+    data.set_file_names(["5"])
+    if is_read:  # as by a constructor that loads them
+        data.names = list(data.file_names)
+    with record_warnings() as texts:
+        nnlo.evaluate(kinds.make_model(), data, loss="cross_entropy")
+    assert ["set_file_names() has no effect" in text for text in texts] == [True] * (not is_read)
+
+
+def test_the_classes_of_a_dict_are_those_of_its_labels():
+    assert list_classes({"input": kinds.X[:3], "labels": kinds.Y[:3]}, None) == [0, 1, 2]
+    assert list_classes({"input": kinds.X[:3]}, None) == []
