@@ -56,7 +56,8 @@ class Data:
     were already trained on; with another number of workers, the epoch starts over. Its batches may have
     any structure. If it shuffles with the global generators of torch, numpy or Python, these are seeded for
     it in each epoch, alike on all workers that share its batches; workers that see different orders all the same are
-    refused. If it has a method `set_epoch(epoch)`, the method is called before each epoch of training.
+    refused, or warned if that shows only in training. If it has a method `set_epoch(epoch)`, the method is called
+    before each epoch of training.
 
     Draw random numbers in `load_data` from numpy or from a random generator of your own, not from
     torch's global generator: `load_data` runs concurrently with training, which draws dropout masks from that
@@ -64,6 +65,7 @@ class Data:
     `forward()` if each epoch should have samples of its own.
 
     Arrays have the samples along axis 0; a model with several inputs or outputs takes lists of arrays.
+    For sample weights, set `has_sample_weights = True`, and give `y` as the list `[labels, weights]`.
     Row i of `x` and row i of `y` are the same sample. The `x` of `load_data` may also be a dict of arrays, which
     reaches the model as that of a dataset does. All files need the same keys, in any order.
 

@@ -198,12 +198,10 @@ class IndexedLoader(BatchLoader):
     def _assemble(self, pieces: Sequence[WindowSlice], first_row: int) -> Batch:
         if not pieces:
             return EMPTY_PART
-        parts = [self._gather(piece) for piece in pieces]
-        if len(parts) == 1:
-            x, y = parts[0]
-        else:
-            x, y = (_concatenate([x for x, _ in parts]), _concatenate([y for _, y in parts]))
         samples = sum(piece.stop - piece.start for piece in pieces)
+        x, y = self._gather(pieces, samples)
+        x = map_arrays(x, partial(_cast_floats, dtype=self._dtype))
+        y = map_arrays(y, partial(_cast_floats, dtype=labels_dtype(self._dtype)))
         return _pair_batch(name_inputs(x, self._input_keys), y, samples, first_row)
 
     def read_ahead(self, epoch: int, k: int, upcoming: Sequence[BatchSpan], submit: Submit) -> PendingBatch | None:
@@ -248,14 +246,24 @@ class IndexedLoader(BatchLoader):
         rows = ALL_ROWS if self.cut and self.cut.sizes else self._own_rows(span.epoch, span.first, self._order.batch)
         return self._order.windows_of(span, rows)
 
-    def _gather(self, piece: WindowSlice) -> tuple[Tensors, Tensors]:
-        x, y = self._buffer[piece.window]
-        index = torch.from_numpy(self._buffer.rows(piece))
-        return _select_rows(x, index, self._dtype), _select_rows(y, index, labels_dtype(self._dtype))
+    def _gather(self, pieces: Sequence[WindowSlice], samples: int) -> tuple[Tensors, Tensors]:
+        """Copy the rows of each piece straight to their place in the batch."""
+        first = self._buffer[pieces[0].window]
+        x, y = (map_arrays(side, lambda stored: stored.new_empty((samples, *stored.shape[1:]))) for side in first)
+        targets = _list_tensors(x, y)
+        start = 0
+        for piece in pieces:  # one at a time, since a window may take over the memory of an earlier one
+            sources = _list_tensors(*self._buffer[piece.window])
+            index = torch.from_numpy(self._buffer.rows(piece))
+            stop = start + piece.stop - piece.start
+            for source, target in zip(sources, targets, strict=True):
+                torch.index_select(source, 0, index, out=target[start:stop])
+            start = stop
+        return x, y
 
 
-def _select_rows(value: Tensors, index: Tensor, dtype: torch.dtype) -> Tensors:
-    return map_arrays(value, lambda t: _cast_floats(t.index_select(0, index), dtype))  # type: ignore[no-any-return]
+def _list_tensors(*sides: Tensors) -> list[Tensor]:
+    return [tensor for side in sides for tensor in (side if isinstance(side, list) else [side])]
 
 
 @dataclass(eq=False)
@@ -275,6 +283,7 @@ class GeneratorLoader(BatchLoader):
         numpy_seed: Like `epoch_seed`, but only for the streams of NumPy and Python, so a background thread may read.
         starts: Keeps the order of the files and the random generators of `data`, so that an epoch can begin again.
         watchers: Are shown all batches of the first epoch, also those of other workers.
+        end_watcher: Is shown the batches of all epochs.
     """
 
     data: Data
@@ -287,6 +296,7 @@ class GeneratorLoader(BatchLoader):
     numpy_seed: Callable[[int], int] | None = None
     starts: EpochStarts | None = None
     watchers: Sequence[PassWatcher] = ()
+    end_watcher: PassWatcher | None = None
 
     def __post_init__(self) -> None:
         self.draws_random_numbers = self.epoch_seed is not None
@@ -316,8 +326,10 @@ class GeneratorLoader(BatchLoader):
         return None
 
     def _own_batches(self, epoch: int) -> Iterator[tuple[Arrays, Arrays]]:
-        watchers = () if epoch else self.watchers
+        watchers = [] if epoch else list(self.watchers)
         self.watchers = ()  # they count on one pass
+        if self.end_watcher:
+            watchers.append(self.end_watcher)
         if self.starts:
             self.starts.begin(epoch)
         if self.locator and hasattr(self.data, "set_epoch"):
@@ -514,10 +526,3 @@ def copy_to_tensor(array: Any, dtype: torch.dtype) -> Tensor:
 def _cast_floats(tensor: Tensor, dtype: torch.dtype) -> Tensor:
     """Floats in the model's dtype; integers unchanged."""
     return tensor.to(dtype) if tensor.dtype is not dtype and tensor.is_floating_point() else tensor
-
-
-def _concatenate(parts: list[Tensors]) -> Tensors:
-    """The samples of all parts, concatenated."""
-    if isinstance(parts[0], list):
-        return [torch.cat(tensors) for tensors in zip(*parts, strict=True)]
-    return torch.cat([part for part in parts if isinstance(part, Tensor)])

@@ -167,7 +167,9 @@ async def _plan_data(
     transport: Transport, job: Job, validates: bool
 ) -> tuple[TrainingDataPlan, ValidationDataPlan | None]:
     train = await (job.loop.plan_data if job.loop else plan_training_data)(transport, job)
-    return train, await plan_validation_data(transport, job, train.held_out, train.sample) if validates else None
+    if not validates:
+        return train, None
+    return train, await plan_validation_data(transport, job, train.held_out, train.sample, train.samples)
 
 
 def _adapt_to_keras(job: Job, module: nn.Module, sample: ProbeBatch | None, warns: bool) -> Job:

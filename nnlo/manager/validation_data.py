@@ -45,7 +45,11 @@ _PIECE_BYTES = 4 << 20
 
 
 async def plan_validation_data(
-    transport: Transport, job: Job, held_out: SampleIndex | None, train_sample: ProbeBatch | None = None
+    transport: Transport,
+    job: Job,
+    held_out: SampleIndex | None,
+    train_sample: ProbeBatch | None = None,
+    epoch_samples: int = 0,
 ) -> ValidationDataPlan | None:
     """The validation data; None if there are none. Raises the same DataError on every rank.
 
@@ -54,13 +58,14 @@ async def plan_validation_data(
         job: The job, with its files.
         held_out: The samples that a split has left for validation.
         train_sample: A few training samples; validation files must match their schema if one class reads both.
+        epoch_samples: The samples in an epoch of the training, if there is one.
     """
     flag = job.config.scored_set.flag
     data = _copy_reader(job)
     if data.makes_batches:
         if not job.val_files and job.val_data is job.data:
             return None
-        plan = await plan_generator_validation(transport, job, data)
+        plan = await plan_generator_validation(transport, job, data, epoch_samples)
         return replace(plan, source=ValidationSource(data, None, data.batch_size))
     if isinstance(data, DatasetData):
         if job.val_files:

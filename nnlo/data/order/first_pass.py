@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
@@ -13,10 +14,11 @@ from nnlo.data.datasets.order_digest import to_numpy
 from nnlo.logs import LOG
 from nnlo.tensors.structure import find_label_key, get_entry, list_arrays
 
-#: A count that is wrong by more than this share moves the end of a schedule noticeably.
-_LARGE_ERROR = 0.1
 #: Classes that make up more than this share of a batch are not rare.
 _COMMON_SHARE = 0.25
+#: A validation seems endless once it has yielded the samples of so many epochs, and has taken so many seconds.
+_ENDLESS_EPOCHS = 10
+_ENDLESS_SECONDS = 10.0
 
 
 class PassWatcher(Protocol):
@@ -61,12 +63,41 @@ class CountWatcher:
             )
 
     def _is_far_from(self, expected: float) -> bool:
-        """Any one of the three signs alone is common in programs that train well."""
+        """Dropping the last batch of each file is common, and harmless unless it adds up to half an epoch."""
         error = abs(self._samples - expected)
-        is_large = error > _LARGE_ERROR * expected
-        is_unexplained = error > self.leftovers
-        adds_up_to_epoch = error * self.epochs >= expected
-        return is_large + is_unexplained + adds_up_to_epoch >= 2
+        return error > self.leftovers or error * self.epochs >= expected / 2
+
+
+class EndlessWatcher:
+    """Warns if a validation's pass does not end. With a `count_data`, the set-up has not waited for the end of any.
+
+    Args:
+        name: The name of the generator's class.
+        epoch_samples: The samples in an epoch of the training.
+    """
+
+    def __init__(self, name: str, epoch_samples: int) -> None:
+        self._name = name
+        self._most_samples = _ENDLESS_EPOCHS * epoch_samples
+        self._samples = 0
+        self._began = time.monotonic()
+        self._is_watching = True
+
+    def observe(self, x: Any, y: Any) -> None:
+        if not self._is_watching:
+            return
+        self._samples += count_batch(x, y)
+        if self._samples > self._most_samples and time.monotonic() - self._began > _ENDLESS_SECONDS:
+            self._is_watching = False
+            LOG.warning(
+                "generate_data() of %s has yielded %d samples for one validation, which lasts until it returns: if it "
+                "loops for ever, let it return after one pass",
+                self._name,
+                self._samples,
+            )
+
+    def finish(self) -> None:
+        self._is_watching = False
 
 
 def list_classes(x: Any, y: Any) -> list[int]:

@@ -27,7 +27,7 @@ from nnlo.data.datasets.wrappers import IterableData
 from nnlo.data.loader import GeneratorLoader, RewindingGeneratorLoader, RowsLoader, join_sides, mix_seed
 from nnlo.data.order.balance import BalanceMonitor
 from nnlo.data.order.epoch_starts import EpochStarts
-from nnlo.data.order.first_pass import ClassWatcher, CountWatcher, PassWatcher, list_classes
+from nnlo.data.order.first_pass import ClassWatcher, CountWatcher, EndlessWatcher, PassWatcher, list_classes
 from nnlo.data.plan import BatchRange, ProbeBatch, TrainingDataPlan, ValidationDataPlan
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator
 from nnlo.data.sources import list_own_files
@@ -232,6 +232,10 @@ def has_own_generator(data: Data) -> bool:
     return data.makes_batches and not isinstance(data, IterableData | PyDatasetData)
 
 
+def _has_own_count(data: Data) -> bool:
+    return has_own_generator(data) and type(data).count_data is not Data.count_data
+
+
 async def _share_object(transport: Transport, data: Data) -> tuple[Data, EpochStarts | None]:
     """Return the object to probe and to train on, and what checkpoints keep of it. Every rank must call this.
 
@@ -254,8 +258,7 @@ def _watch_count(
     transport: Transport, job: Job, data: Data, probe: _GeneratorProbe, counts: Sequence[int]
 ) -> list[PassWatcher]:
     """Return what checks the user's `count_data` on the first worker; `counts` are those that add up to an epoch."""
-    is_users_count = has_own_generator(data) and type(data).count_data is not Data.count_data
-    if not is_users_count or transport.rank != job.topology.leads[0]:
+    if not _has_own_count(data) or transport.rank != job.topology.leads[0]:
         return []
     batch = data.batch_size
     if not probe.sample or count_batch(probe.sample.x, probe.sample.y) != batch:  # its first axis may be time
@@ -513,7 +516,8 @@ def _inspect_generator(job: Job, data: Data, probe: _GeneratorProbe) -> None:
         )
     if probe.sample is None and data.reads_files and job.train_files and not data.file_names:
         raise DataError(
-            f"worker {data.worker + 1} of {data.num_workers} has no file: list at least one file per worker"
+            f"worker {data.worker + 1} of {data.num_workers} has no file: list at least one file per worker, give "
+            "split_batches=True (--split-batches), or override load_data() instead of generate_data()"
         )
     require_pairs_for_teams(job, probe.sample)
     digest = OrderDigest()
@@ -538,8 +542,12 @@ def _inspect_generator(job: Job, data: Data, probe: _GeneratorProbe) -> None:
     probe.order = digest.value if compares_order else None
 
 
-async def plan_generator_validation(transport: Transport, job: Job, data: Data) -> ValidationDataPlan:
+async def plan_generator_validation(
+    transport: Transport, job: Job, data: Data, epoch_samples: int
+) -> ValidationDataPlan:
     """Return the data plan for a validation generator, seeded so that every validation sees the same samples.
+
+    `epoch_samples` are those of an epoch of the training; 0 if there is none.
 
     Raises:
         DataError: On every rank, if it yields no sample.
@@ -556,7 +564,9 @@ async def plan_generator_validation(transport: Transport, job: Job, data: Data) 
     draws = await run_on_all(transport, lambda: transport.rank == 0 and has_random_draws(require_batch))
     seed = derive_seed(job.split_seed, SeedPurpose.SPLIT)
     epoch_seed = (lambda _: seed) if draws else None
-    return ValidationDataPlan(None, partial(choose_evaluation_loader(job.data, seed), data, epoch_seed=epoch_seed))
+    watcher = EndlessWatcher(type(data).__name__, epoch_samples) if epoch_samples and _has_own_count(data) else None
+    loader = choose_evaluation_loader(job.data, seed)
+    return ValidationDataPlan(None, partial(loader, data, epoch_seed=epoch_seed, end_watcher=watcher))
 
 
 def _warn_of_unread_files(job: Job, data: Data) -> None:

@@ -1,5 +1,6 @@
 """What the passes of a `generate_data` leave on its object, and the warnings of its first pass, in one process."""
 
+import numpy as np
 import pytest
 import torch
 
@@ -51,7 +52,8 @@ class Leftovers(kinds.Rows):
         (SAMPLES // 2, kinds.Rows, {}, True),
         (SAMPLES, kinds.Rows, {}, False),
         (SAMPLES, kinds.Rows, {"epochs": None, "rounds": 5}, False),
-        (SAMPLES, Leftovers, {"epochs": 14}, False),
+        (SAMPLES, Leftovers, {"epochs": 5}, False),
+        (SAMPLES + 8, kinds.Rows, {"epochs": 10}, True),
     ],
 )
 def test_a_count_that_moves_the_epochs_is_named(count, base, options, warns):
@@ -115,3 +117,27 @@ def test_test_files_that_are_never_read_are_named(is_read):
 def test_the_classes_of_a_dict_are_those_of_its_labels():
     assert list_classes({"input": kinds.X[:3], "labels": kinds.Y[:3]}, None) == [0, 1, 2]
     assert list_classes({"input": kinds.X[:3]}, None) == []
+
+
+def test_a_validation_that_seems_endless_is_named(monkeypatch):
+    class Long(kinds.Rows):
+        def choose_rows(self):
+            return np.tile(super().choose_rows(), 100 if self.file_names == ["5"] else 1)
+
+    monkeypatch.setattr("nnlo.data.order.first_pass._ENDLESS_SECONDS", 0)
+    for val_list, warnings in ((["5"], 1), (["4"], 0)):
+        with record_warnings() as texts:
+            kinds.make_manager(None, make_counted(lambda _: SAMPLES, Long), val_list).train()
+        assert ["if it loops for ever" in text for text in texts] == [True] * warnings
+
+
+def test_a_subclass_gives_sample_weights_with_its_labels():
+    class Weighted(kinds.Rows):
+        has_sample_weights = True
+
+        def make_labels(self, rows):
+            return [kinds.Y[rows], np.zeros(len(rows))]
+
+    manager = kinds.make_manager(None, Weighted(), None)
+    manager.train()
+    assert torch.equal(manager.model.weight, kinds.make_model().weight)
