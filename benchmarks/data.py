@@ -2,6 +2,7 @@
 
     python benchmarks/data.py --rounds 20 --out data.json
     python benchmarks/data.py --reading
+    python benchmarks/data.py --long-lists --megabytes 1200 --ranks 4
     python benchmarks/data.py --asynchronous --megabytes 2000
 
 The mnist network with two workers. The contenders take turns (`helpers/turns.py`). Workers keep data of up to 256 MiB
@@ -11,6 +12,7 @@ for one epoch on lists that name the same files 1, 10 and 50 times.
 
 `--reading` counts instead what one epoch with split batches reads, with its set-up (`helpers/file_reads.py`): for
 images, volumes, jets and a table, in each way of storing them with h5py's automatic chunks, and for a `load_data`.
+`--long-lists` compares an epoch over 20 to 6,000 files with a plain h5py loop (`helpers/long_lists.py`).
 `--shards` counts the passes of 128 workers over 20 GB from the order alone (`helpers/shard_reads.py`).
 `--lookups 10000 --ranks 9` counts the opens and stats of that many files up to the first step.
 """
@@ -31,6 +33,7 @@ from helpers.driver_command import DOWNPOUR, training
 from helpers.file_lookups import print_lookups
 from helpers.file_reads import count_on_ranks, print_reads
 from helpers.launch import CONTENDERS, PYTHON, ranks_of
+from helpers.long_lists import measure_on_ranks, print_long_lists
 from helpers.quick import parse_with_quick
 from helpers.shard_reads import print_shard_passes
 from helpers.turns import SPEED, Command, Speeds, compared
@@ -147,10 +150,11 @@ def main() -> None:
     parser.add_argument("--out", type=Path, help="JSON file for all results")
     parser.add_argument("--reading", action="store_true", help="only count the reads and opens of an epoch")
     parser.add_argument("--asynchronous", action="store_true", help="the same for --ranks asynchronous workers")
+    parser.add_argument("--long-lists", action="store_true", help="only measure an epoch over many files")
     parser.add_argument("--lookups", type=int, metavar="FILES", help="only count opens and stats up to the first step")
-    parser.add_argument("--megabytes", type=int, default=320, help="of the data for --reading")
-    parser.add_argument("--ranks", type=int, default=8, help="that --reading compares with one")
-    parser.add_argument("--only", default="", help="for --reading, a part of the names of its rows, such as gzip")
+    parser.add_argument("--megabytes", type=int, default=320, help="of the data for --reading and --long-lists")
+    parser.add_argument("--ranks", type=int, default=8, help="that these compare with one")
+    parser.add_argument("--only", default="", help="for these, a part of the names of their rows, such as gzip")
     parser.add_argument("--shards", action="store_true", help="only count the passes of many workers")
     parser.add_argument("--rank", help=argparse.SUPPRESS)
     arguments = parse_with_quick(parser, rounds=1, seconds=0.2, megabytes=4, ranks=2)
@@ -163,8 +167,14 @@ def main() -> None:
     if arguments.rank and arguments.reading:
         count_on_ranks(Path(arguments.rank))
         return
+    if arguments.rank and arguments.long_lists:
+        measure_on_ranks(Path(arguments.rank))
+        return
     if arguments.rank:
         rank(arguments.rank)
+        return
+    if arguments.long_lists:
+        print_long_lists(__file__, arguments.megabytes, arguments.ranks, arguments.only)
         return
     if arguments.shards:
         print_shard_passes(arguments.quick)

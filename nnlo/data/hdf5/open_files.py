@@ -115,7 +115,7 @@ class OpenFiles:
         outdated = [
             file
             for file, held in self._versions.items()
-            if file != in_use and held.get(version.identity, version) != version
+            if version.identity in held and held[version.identity] != version and file != in_use
         ]
         for file in outdated:
             self._drop_handle(file)
@@ -134,7 +134,8 @@ class OpenFiles:
             self._close(file)
         if file not in self.handles:
             if not can_open_another(len(self.handles)):
-                self._close(next(iter(self.handles)))
+                # It closes with its last reference. `close()` would visit the objects of all other open files.
+                self._forget(next(iter(self.handles)))
             handle = self._shared.open(file)
             self.handles[file] = handle
             self._versions[file] = {handle.version.identity: handle.version}
@@ -167,10 +168,14 @@ class OpenFiles:
                 self._close(file)
 
     def _close(self, file: str) -> None:
+        self._forget(file).close()
+
+    def _forget(self, file: str) -> OpenFile:
+        """Remove all that is kept of a file, and return its handle."""
         self._close_datasets(file)
         self._versions.pop(file, None)
         self._metadata_bytes.pop(file, None)
-        self.handles.pop(file).close()
+        return self.handles.pop(file)
 
     def _close_datasets(self, file: str) -> None:
         self.selections.pop(file, None)

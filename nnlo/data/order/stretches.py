@@ -28,9 +28,11 @@ class MixingLevel:
     tolerance: float
 
 
+#: The number of stretches in a window, unless sorted samples need more, or split batches do with fewer.
+USUAL_STRETCHES = 16
 #: From the cheapest to the finest. Each stretch costs a read, and in a long list the opening of a file.
 MIXING_LEVELS = (
-    MixingLevel(stretches=16, reads=1, tolerance=0.005),
+    MixingLevel(stretches=USUAL_STRETCHES, reads=1, tolerance=0.005),
     MixingLevel(stretches=128, reads=1, tolerance=0.05),
     MixingLevel(stretches=256, reads=4, tolerance=0.05),
     MixingLevel(stretches=1024, reads=16, tolerance=0.05),

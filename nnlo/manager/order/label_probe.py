@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from nnlo.data.order.aligned_shuffle import AlignedShuffle
 from nnlo.data.order.balance import has_simple_labels, label_skew, read_label_groups
 from nnlo.data.order.shuffle import WindowShuffle
+from nnlo.data.order.stretches import USUAL_STRETCHES
 from nnlo.data.plan import FileSource
 from nnlo.errors import DataError
 from nnlo.io_errors import raise_if_io_error
@@ -29,11 +30,17 @@ _PROBED_SAMPLES = 1024
 _PROBED_ALIGNED_WINDOWS = 64
 
 
-def probe_skew(source: FileSource, order: WindowShuffle, classifies: bool, joins_streams: bool) -> float:
-    """Return the `label_skew` of the windows of `order`; with `joins_streams`, of those that a batch draws on."""
+def probe_skew(
+    source: FileSource, order: WindowShuffle, classifies: bool, joins_streams: bool, stretches: int
+) -> float:
+    """Return the `label_skew` of the windows of `order`; with `joins_streams`, of those that a batch draws on.
+
+    If a window has fewer `stretches` than usual, more windows are read, so as to meet the files of a rare class.
+    """
     if order.num_windows == 1 or not has_simple_labels(source.sample.y):
         return 0.0
-    count = min(order.num_windows, max(_PROBED_BUFFERS, _PROBED_SAMPLES // order.buffer))
+    windows = _PROBED_BUFFERS * max(1, USUAL_STRETCHES // stretches)
+    count = min(order.num_windows, max(windows, _PROBED_SAMPLES // order.buffer))
     try:
         if isinstance(order, AlignedShuffle):
             count = max(count, min(2 * order.num_windows, _PROBED_ALIGNED_WINDOWS) // order.streams)

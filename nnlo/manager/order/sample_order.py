@@ -12,13 +12,15 @@ from nnlo.comm.agreement import run_and_broadcast, run_and_gather, run_on_all, r
 from nnlo.comm.base import Transport
 from nnlo.data.buffer import KEPT_WINDOWS, can_keep_all, storage_dtype
 from nnlo.data.loader import IndexedLoader
-from nnlo.data.order.balance import HARMFUL_SKEW
+from nnlo.data.order.balance import HARMFUL_SKEW, has_simple_labels
 from nnlo.data.order.shuffle import FileOrder, WindowShuffle
+from nnlo.data.order.stretches import USUAL_STRETCHES
 from nnlo.data.plan import FileSource, TrainingDataPlan
 from nnlo.logs import LOG
 from nnlo.manager.data_setup import DATASET_ORDER, count_least_window, is_classification
 from nnlo.manager.order.epoch_shares import plan_shares
 from nnlo.manager.order.label_probe import probe_skew
+from nnlo.manager.order.long_stretches import lengthen_stretches
 from nnlo.manager.order.order_choices import OrderChoice, OrderChoices
 from nnlo.manager.order.read_factor import (
     describe_large_shards,
@@ -162,9 +164,15 @@ def _open_loader(source: FileSource, order: WindowShuffle, cleanup: ExitStack, d
 
 async def _choose_by_labels(transport: Transport, job: Job, context: RankContext, choices: OrderChoices) -> OrderChoice:
     """Return the cheapest order that mixes the labels well, or else the one that mixes them best."""
+    candidates = choices.list_for_new_run()
+    # Long stretches give a worker the samples of few files. Only labels can show that this does not harm BatchNorm.
+    may_lengthen = has_simple_labels(choices.source.sample.y) or not _has_batch_statistics(context)
+    if may_lengthen and (longer := lengthen_stretches(choices, candidates[0])):
+        candidates.insert(0, longer)
     skews = {}
-    for choice in choices.list_for_new_run():
-        skews[choice] = await _measure_skew(transport, job, context, choices.build(choice))
+    for choice in candidates:
+        order = choices.build(choice)
+        skews[choice] = await _measure_skew(transport, job, context, order, choice.level.stretches)
         if skews[choice] <= choice.level.tolerance:
             break
     choice = min(skews, key=skews.__getitem__)
@@ -199,10 +207,18 @@ async def _share_chunk_rows(transport: Transport, source: FileSource) -> dict[st
     return {file: shares[number % transport.size][number // transport.size] for number, file in enumerate(files)}
 
 
-async def _measure_skew(transport: Transport, job: Job, context: RankContext, order: WindowShuffle | None) -> float:
+def _has_batch_statistics(context: RankContext) -> bool:
+    """Whether the model may take statistics of a worker's own samples, as BatchNorm does."""
+    return bool(context.layout.buffers or list_norms(context.module, includes_plain=True))
+
+
+async def _measure_skew(
+    transport: Transport, job: Job, context: RankContext, order: WindowShuffle | None, stretches: int = USUAL_STRETCHES
+) -> float:
     """Return how unevenly `order` spreads the labels over shuffle buffers: 0 is random. All ranks must call it.
 
     With None, buffers hold consecutive samples. If workers have separate data, the worst value is returned.
+    `stretches` is the number of stretches in a window of `order`.
     """
     source = context.train_data.source
     assert source is not None
@@ -210,8 +226,9 @@ async def _measure_skew(transport: Transport, job: Job, context: RankContext, or
     if len(context.train_data.epoch_batches) > 1:
         probes = transport.rank in job.topology.leads
     # A batch joins the windows of all streams, but the statistics of BatchNorm may come from a single window.
-    joins_streams = not (context.layout.buffers or list_norms(context.module, includes_plain=True))
-    probe = partial(probe_skew, source, order or source.order, is_classification(job), joins_streams)
+    # Long stretches are judged by single windows too, so that sorted files keep the usual ones.
+    joins_streams = stretches >= USUAL_STRETCHES and not _has_batch_statistics(context)
+    probe = partial(probe_skew, source, order or source.order, is_classification(job), joins_streams, stretches)
     skews: list[float] = await run_and_gather(transport, probe if probes else lambda: 0.0)
     return max(skews)
 
