@@ -74,3 +74,8 @@ def test_regression_compares_with_another_checkout(tmp_path):
 @pytest.mark.sweep
 def test_convergence_measures_the_shapes(tmp_path):
     assert re.search(r"votes +3 bits +1 workers", run_quickly("convergence", tmp_path, "--shapes"))
+
+
+@pytest.mark.sweep
+def test_data_measures_a_long_list(tmp_path):
+    assert re.search(TABLE_ROW, run_quickly("data", tmp_path, "--long-lists", "--only", "lzf"), re.MULTILINE)
