@@ -132,12 +132,12 @@ def test_a_validation_that_seems_endless_is_named(monkeypatch):
 
 
 def test_a_subclass_gives_sample_weights_with_its_labels():
-    class Weighted(kinds.Rows):
-        has_sample_weights = True
+    def train_with(label_of_unweighted):
+        data = kinds.make_labelled(lambda rows: [np.where(rows % 2, kinds.Y[rows], label_of_unweighted), rows % 2.0])
+        data.has_sample_weights = True
+        manager = kinds.make_manager(None, data, None)
+        manager.train()
+        return manager.model.weight
 
-        def make_labels(self, rows):
-            return [kinds.Y[rows], np.zeros(len(rows))]
-
-    manager = kinds.make_manager(None, Weighted(), None)
-    manager.train()
-    assert torch.equal(manager.model.weight, kinds.make_model().weight)
+    assert torch.equal(train_with(0), train_with(1))
+    assert not torch.equal(train_with(0), kinds.make_model().weight)
