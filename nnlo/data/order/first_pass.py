@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -14,9 +15,11 @@ from nnlo.data.datasets.order_digest import to_numpy
 from nnlo.logs import LOG
 from nnlo.tensors.structure import find_label_key, get_entry, list_arrays
 
+#: A count that is wrong by less than this share is taken for an estimate.
+_SMALL_ERROR = 0.01
 #: Classes that make up more than this share of a batch are not rare.
 _COMMON_SHARE = 0.25
-#: A validation seems endless once it has yielded the samples of so many epochs, and has taken so many seconds.
+#: A validation seems endless once it has yielded the samples of so many epochs, and goes on for so many seconds.
 _ENDLESS_EPOCHS = 10
 _ENDLESS_SECONDS = 10.0
 
@@ -65,7 +68,7 @@ class CountWatcher:
     def _is_far_from(self, expected: float) -> bool:
         """Dropping the last batch of each file is common, and harmless unless it adds up to half an epoch."""
         error = abs(self._samples - expected)
-        return error > self.leftovers or error * self.epochs >= expected / 2
+        return error > max(self.leftovers, _SMALL_ERROR * expected) or error * self.epochs >= expected / 2
 
 
 class EndlessWatcher:
@@ -80,14 +83,16 @@ class EndlessWatcher:
         self._name = name
         self._most_samples = _ENDLESS_EPOCHS * epoch_samples
         self._samples = 0
-        self._began = time.monotonic()
+        self._deadline = math.inf
         self._is_watching = True
 
     def observe(self, x: Any, y: Any) -> None:
         if not self._is_watching:
             return
         self._samples += count_batch(x, y)
-        if self._samples > self._most_samples and time.monotonic() - self._began > _ENDLESS_SECONDS:
+        if self._samples > self._most_samples:
+            self._deadline = min(self._deadline, time.monotonic() + _ENDLESS_SECONDS)
+        if time.monotonic() >= self._deadline:
             self._is_watching = False
             LOG.warning(
                 "generate_data() of %s has yielded %d samples for one validation, which lasts until it returns: if it "

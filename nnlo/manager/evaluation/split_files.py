@@ -6,7 +6,6 @@ import copy
 import hashlib
 import os
 from collections.abc import Iterable, Sequence
-from pathlib import Path
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -143,8 +142,8 @@ def _digest_arrays(data: DatasetData) -> str | None:
 
 
 def _digest_path(data: Data, file: str) -> str:
-    """Of the name and its folder alone, since a project may be moved. A file may hold several sets of samples."""
-    return _digest([*Path(file).absolute().parts[-2:], getattr(data, "features_name", None)])
+    """With the name of the features, since a file may hold several sets of samples."""
+    return _digest([os.path.abspath(file), getattr(data, "features_name", None)])
 
 
 def _digest_file(data: Data, file: str, samples: int, first_rows: int) -> str | None:

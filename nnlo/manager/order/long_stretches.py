@@ -16,14 +16,17 @@ from nnlo.manager.order.order_choices import OrderChoice, OrderChoices
 
 #: The numbers of stretches in a window that are tried before the usual one.
 _FEWER_STRETCHES = (1, 2, 4, 8)
+#: With so many, sorted samples are still mixed as well as in an unsplit batch.
+_LEAST_UNJUDGED = 4
 #: The files are counted in so many batches.
 _COUNTED_BATCHES = 64
 
 
-def lengthen_stretches(choices: OrderChoices, usual: OrderChoice) -> OrderChoice | None:
+def lengthen_stretches(choices: OrderChoices, usual: OrderChoice, is_judged: bool) -> OrderChoice | None:
     """Return `usual` with the fewest stretches at which its batches come from as many files as unsplit ones do.
 
     There is no such order for an aligned one, whose stretches are large chunks or whole files already.
+    `is_judged` says whether the labels will show if the samples are sorted.
     """
     if usual.streams == 1 or usual.is_aligned:
         return None
@@ -31,6 +34,8 @@ def lengthen_stretches(choices: OrderChoices, usual: OrderChoice) -> OrderChoice
     unsplit = replace(usual, window=choices.source.buffer, streams=1)
     least_files = _count_files(index, choices.build(unsplit))
     for stretches in _FEWER_STRETCHES:
+        if not is_judged and stretches < _LEAST_UNJUDGED:
+            continue
         choice = replace(usual, level=replace(usual.level, stretches=stretches))
         if _count_files(index, choices.build(choice)) >= least_files:
             return choice

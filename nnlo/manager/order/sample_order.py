@@ -164,18 +164,14 @@ def _open_loader(source: FileSource, order: WindowShuffle, cleanup: ExitStack, d
 
 async def _choose_by_labels(transport: Transport, job: Job, context: RankContext, choices: OrderChoices) -> OrderChoice:
     """Return the cheapest order that mixes the labels well, or else the one that mixes them best."""
-    candidates = choices.list_for_new_run()
-    # Long stretches give a worker the samples of few files. Only labels can show that this does not harm BatchNorm.
-    may_lengthen = has_simple_labels(choices.source.sample.y) or not _has_batch_statistics(context)
-    if may_lengthen and (longer := lengthen_stretches(choices, candidates[0])):
-        candidates.insert(0, longer)
     skews = {}
-    for choice in candidates:
-        order = choices.build(choice)
-        skews[choice] = await _measure_skew(transport, job, context, order, choice.level.stretches)
+    for choice in choices.list_for_new_run():
+        skews[choice] = await _measure_skew(transport, job, context, choices.build(choice))
         if skews[choice] <= choice.level.tolerance:
             break
     choice = min(skews, key=skews.__getitem__)
+    if len(skews) == 1 and (longer := await _try_longer_stretches(transport, job, context, choices, choice)):
+        return longer
     fix = f"store the samples in smaller {'files' if choices.source.data.whole_files else 'chunks'}"
     cuts_units = choice.level.reads > 1 and choices.unit > max(1, choice.window // choice.level.stretches)
     if skews[choice] > HARMFUL_SKEW:
@@ -184,6 +180,20 @@ async def _choose_by_labels(transport: Transport, job: Job, context: RankContext
         reads = estimate_reads(choices, choice)
         LOG.info("--train-data: sorted samples are read about %.1f times to mix them; to read faster, %s", reads, fix)
     return choice
+
+
+async def _try_longer_stretches(
+    transport: Transport, job: Job, context: RankContext, choices: OrderChoices, usual: OrderChoice
+) -> OrderChoice | None:
+    """Return the `usual` order with longer stretches, unless the samples may be sorted in a way that would harm."""
+    is_judged = has_simple_labels(choices.source.sample.y)
+    if not is_judged and _has_batch_statistics(context):  # each worker would get the samples of very few files
+        return None
+    longer = lengthen_stretches(choices, usual, is_judged)
+    if longer is None:
+        return None
+    skew = await _measure_skew(transport, job, context, choices.build(longer), longer.level.stretches)
+    return longer if skew <= longer.level.tolerance else None
 
 
 async def _count_rows_in_order(transport: Transport, source: FileSource, usual: int) -> int:

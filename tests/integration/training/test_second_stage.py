@@ -93,10 +93,11 @@ def test_files_are_known_by_their_rows():
     fit(FILES, output="first", **SPLIT)
     write_file("renamed.h5", make_rows(0, count=80))
     assert fit(["renamed.h5"], weights=find_weights(), **SPLIT)[2]
-    Path("other").mkdir()
+    other = Path("other", Path.cwd().name)  # as mnist/data/train.h5 and fashion/data/train.h5
+    other.mkdir(parents=True)
     for number, name in enumerate(FILES):
-        write_file(f"other/{name}", make_rows(10 + number))
-    assert not fit([f"other/{name}" for name in FILES], weights=find_weights(), train_split=0.8, seed=4)[2]
+        write_file(other / name, make_rows(10 + number))
+    assert not fit([other / name for name in FILES], weights=find_weights(), train_split=0.8, seed=4)[2]
 
 
 def test_an_edited_file_is_known_by_its_path():

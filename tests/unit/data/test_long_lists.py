@@ -126,7 +126,7 @@ def test_files_of_one_class_are_mixed_as_well_as_with_short_stretches(
 
 
 @pytest.mark.parametrize("has_norm", [False, True])
-def test_batchnorm_keeps_short_stretches_if_the_labels_cannot_be_judged(has_norm, tmp_path, counts):
+def test_stretches_are_shorter_if_the_labels_cannot_be_judged(has_norm, tmp_path, counts):
     files = write_files(tmp_path, [WINDOW] * 60)
     for name in files:
         with h5py.File(name, "r+") as file:
@@ -134,7 +134,8 @@ def test_batchnorm_keeps_short_stretches_if_the_labels_cannot_be_judged(has_norm
             file["labels"] = np.zeros((WINDOW, 2, 2), "f2")
     model = nn.Sequential(make_model(has_norm), nn.Unflatten(1, (2, 2)))
     train(files, model=model, loss="mse")
-    assert (counts["rows"] / counts["reads"] < WINDOW / 8) == has_norm
+    stretches = 16 if has_norm else 4
+    assert counts["rows"] / counts["reads"] == pytest.approx(WINDOW / stretches, rel=0.3)
 
 
 def test_a_run_with_short_stretches_resumes_in_its_own_order(tmp_path, monkeypatch):
