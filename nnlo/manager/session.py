@@ -28,6 +28,7 @@ from nnlo.manager.devices import DeviceAssignment, log_assignment, options_for_a
 from nnlo.manager.evaluation.run import Evaluator
 from nnlo.manager.evaluation.worker import measure_worker
 from nnlo.manager.order.file_lookup import share_file_list
+from nnlo.manager.order.generator_state import start_generator
 from nnlo.manager.order.sample_order import choose_order
 from nnlo.manager.outputs import prepare_exports, record_late_warnings
 from nnlo.manager.preflight import prepare_rank
@@ -40,7 +41,7 @@ from nnlo.manager.schedule_check import (
     describe_epoch_steps,
 )
 from nnlo.manager.setup.batch_cut import prepare_shares, prepare_sizes
-from nnlo.manager.setup.generator_setup import follow_torch_group, start_generator
+from nnlo.manager.setup.generator_setup import follow_torch_group
 from nnlo.manager.setup.instances import keep_trained_state
 from nnlo.manager.setup.loader_generator import align_generators
 from nnlo.manager.setup.measured import record_measured

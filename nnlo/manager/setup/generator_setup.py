@@ -5,11 +5,10 @@ from __future__ import annotations
 import copy
 import os
 import socket
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain, islice
-from typing import Any
 
 import numpy as np
 
@@ -26,14 +25,12 @@ from nnlo.data.datasets.self_sharding import depends_on_worker
 from nnlo.data.datasets.wrappers import IterableData
 from nnlo.data.loader import GeneratorLoader, RewindingGeneratorLoader, RowsLoader, join_sides, mix_seed
 from nnlo.data.order.balance import BalanceMonitor
-from nnlo.data.order.epoch_starts import EpochStarts
-from nnlo.data.order.first_pass import ClassWatcher, CountWatcher, EndlessWatcher, PassWatcher, list_classes
+from nnlo.data.order.first_pass import EndlessWatcher
 from nnlo.data.plan import BatchRange, ProbeBatch, TrainingDataPlan, ValidationDataPlan
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator
-from nnlo.data.sources import list_own_files
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import suppress_unless_io_error
-from nnlo.logs import LOG, warn_once
+from nnlo.logs import LOG
 from nnlo.manager.data_probe import (
     compare_samples,
     cut_sample,
@@ -42,14 +39,13 @@ from nnlo.manager.data_probe import (
     read_on_all,
     require_pairs_for_teams,
 )
+from nnlo.manager.order.generator_state import copy_with_own_list, share_object
+from nnlo.manager.order.generator_warnings import has_own_count, warn_of_unread_files, watch_classes, watch_count
 from nnlo.manager.setup.held_generators import HeldStates, choose_evaluation_loader, find_generators
 from nnlo.runtime.rng import fingerprint_torch_rng, has_random_draws, isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
-from nnlo.storage.checkpoint.serialize import deserialize, serialize
-from nnlo.training.checkpoint_contents import RestoredCheckpoint
-from nnlo.training.config.scored_set import VALIDATION_SET
 from nnlo.training.job import Job
-from nnlo.training.seeds import GeneratorState, SeedPurpose, derive_seed
+from nnlo.training.seeds import SeedPurpose, derive_seed
 
 _OTHER_BATCHES = "the training data yield other batches on each worker"
 _SEED_ADVICE = "write random.seed(0); np.random.seed(0); torch.manual_seed(0) before you create the dataset"
@@ -100,9 +96,9 @@ async def plan_generator(
         return await _plan_split_generator(transport, job, unsharded, data.worker, checks_balance)
     data.file_names = job.train_files[data.worker :: data.num_workers]
     has_warned = await _begin_first_epoch(transport, job, data)
-    data, starts = await _share_object(transport, data)
+    data, starts = await share_object(transport, data)
     unread = HeldStates(find_generators({"data": data}).values())
-    unprobed = _copy_with_own_list(data)  # to compare with a rank 0 that is no worker, and so makes no probe
+    unprobed = copy_with_own_list(data)  # to compare with a rank 0 that is no worker, and so makes no probe
     is_worker = job.topology.nodes[transport.rank].worker
     probe = await _probe_on_workers(transport, job, data)
     size = count_batch(probe.sample.x, probe.sample.y) if probe.sample else 1
@@ -128,7 +124,7 @@ async def plan_generator(
         step_samples *= data.num_workers
     locator = BatchLocator(data.worker, data.num_workers, -(-max(counts) // step_samples))
     if is_worker:
-        measured = BatchRange(partial(loader, _copy_with_own_list(data), locator=locator))
+        measured = BatchRange(partial(loader, copy_with_own_list(data), locator=locator))
     else:
         measured = BatchRange(partial(choose_evaluation_loader(data, seed), unsharded, epoch_seed=epoch_seed))
     is_monitored = checks_balance and transport.rank == job.topology.leads[0]
@@ -136,8 +132,8 @@ async def plan_generator(
     # One that shards itself may rely on drawing what the other workers draw.
     has_own_order = starts and probe.draws and probe.shards_files and not data.shards_itself
     watchers = [
-        *_watch_count(transport, job, data, probe, counts[:1] if in_turn[0] else counts),
-        *await _watch_classes(transport, job, data, probe, checks_balance),
+        *watch_count(transport, job, data, probe.sample, counts[:1] if in_turn[0] else counts),
+        *await watch_classes(transport, job, data, probe.sample if probe.shards_files else None, checks_balance),
     ]
     make_loader = partial(
         loader,
@@ -173,7 +169,7 @@ async def _plan_split_generator(
 ) -> TrainingDataPlan:
     """Return the data plan for `split_batches`: each worker runs the whole generator, and keeps its rows of a batch."""
     await _begin_first_epoch(transport, job, data)
-    data, starts = await _share_object(transport, data)
+    data, starts = await share_object(transport, data)
     unread = HeldStates(find_generators({"data": data}).values())
     if data.shards_itself and not isinstance(data, PyDatasetData):
         await run_on_all(transport, partial(refuse, OWN_SHARDS, fault="the training data have shards_itself = True"))
@@ -195,10 +191,10 @@ async def _plan_split_generator(
     epoch_seed = partial(mix_seed, seed) if needs_stream else None
     turn = (worker, workers) if is_worker else (0, 1)
     loader = GeneratorLoader if is_worker else choose_evaluation_loader(data, seed)
-    measured = BatchRange(partial(loader, _copy_with_own_list(data), turn=turn, epoch_seed=epoch_seed))
+    measured = BatchRange(partial(loader, copy_with_own_list(data), turn=turn, epoch_seed=epoch_seed))
     monitor = BalanceMonitor(type(data).__name__) if checks_balance and worker == 0 else None
     alone = BatchLocator(0, 1, batches)
-    watchers = _watch_count(transport, job, data, probe, [samples])
+    watchers = watch_count(transport, job, data, probe.sample, [samples])
     make_whole = partial(
         RewindingGeneratorLoader,
         data,
@@ -225,94 +221,6 @@ async def _plan_split_generator(
         rewind=unread.restore,
         epoch_starts=starts,
     )
-
-
-def has_own_generator(data: Data) -> bool:
-    """Whether `data` is of a user's subclass with `generate_data`, and not nnlo's wrapper of another stream."""
-    return data.makes_batches and not isinstance(data, IterableData | PyDatasetData)
-
-
-def _has_own_count(data: Data) -> bool:
-    return has_own_generator(data) and type(data).count_data is not Data.count_data
-
-
-async def _share_object(transport: Transport, data: Data) -> tuple[Data, EpochStarts | None]:
-    """Return the object to probe and to train on, and what checkpoints keep of it. Every rank must call this.
-
-    A process probes only once. If rank 0 shares it with the first worker, both take one object, so that the worker's
-    has had as many passes as those of the other workers.
-    """
-    if has_own_generator(data):
-        return await read_on_all(transport, lambda: (data, EpochStarts(data)))
-    return data, None
-
-
-def _copy_with_own_list(data: Data) -> Data:
-    """Return a copy whose passes do not shuffle the file names of the training."""
-    twin = copy.copy(data)
-    twin.file_names = list(twin.file_names)
-    return twin
-
-
-def _watch_count(
-    transport: Transport, job: Job, data: Data, probe: _GeneratorProbe, counts: Sequence[int]
-) -> list[PassWatcher]:
-    """Return what checks the user's `count_data` on the first worker; `counts` are those that add up to an epoch."""
-    if not _has_own_count(data) or transport.rank != job.topology.leads[0]:
-        return []
-    batch = data.batch_size
-    if not probe.sample or count_batch(probe.sample.x, probe.sample.y) != batch:  # its first axis may be time
-        return []
-    files = len(job.train_files[:: len(counts)])
-    epochs = job.epochs if job.rounds is None else 1
-    watcher = CountWatcher(type(data).__name__, counts[0], max(1, files) * (batch - 1), epochs)
-    if files and len(counts) > 1 and max(counts) - min(counts) <= 1:  # perhaps all samples, divided by the workers
-        watcher.alternative = sum(counts) * files / len(job.train_files)
-    return [watcher]
-
-
-async def _watch_classes(
-    transport: Transport, job: Job, data: Data, probe: _GeneratorProbe, classifies: bool
-) -> list[PassWatcher]:
-    """Return what checks on the first worker that its files have several classes. Every rank must call this."""
-    if not (classifies and has_own_generator(data)) or data.shards_itself or job.topology.workers == 1:
-        return []
-    classes = list_classes(probe.sample.x, probe.sample.y) if probe.sample and probe.shards_files else []
-    by_rank = await all_gather_object(transport, classes)
-    first, *others = job.topology.leads
-    if transport.rank != first or not classes:
-        return []
-    return [ClassWatcher(type(data).__name__, [by_rank[lead] for lead in others])]
-
-
-async def start_generator(
-    transport: Transport, job: Job, plan: TrainingDataPlan, restored: RestoredCheckpoint | None
-) -> None:
-    """Rewind the random generators of the training data, and hand the data their states from a checkpoint.
-
-    Every rank must call this, after the last read of the set-up. `restored` is the checkpoint on rank 0.
-    """
-    if plan.rewind:
-        await run_on_all(transport, plan.rewind)
-    starts = plan.epoch_starts
-    if starts is None:
-        return
-    starts.watch({path: GeneratorState(held) for path, held in find_generators({"data": starts.data}).items()})
-    message = await run_on_all(transport, lambda: serialize(_read_epoch_starts(job, restored)) if restored else b"")
-    if message := (await transport.all_gather_bytes(message))[0]:
-        starts.load(deserialize(message, "rank 0"), plan.is_replicated)
-
-
-def _read_epoch_starts(job: Job, restored: RestoredCheckpoint) -> dict[int, Any]:
-    """Return what the workers have saved of their generators, by their numbers from 0."""
-    saved = {}
-    for number in filter(restored.has_worker, range(1, restored.history["ranks"])):
-        state = restored.read_worker(number).get("computing", {}).get("generator")
-        if state:
-            saved[number - 1] = state
-        if job.splits_batches or not saved:  # the others have the same, or nothing either
-            break
-    return saved
 
 
 async def _require_samples(transport: Transport, data: Data, samples: int) -> None:
@@ -559,30 +467,11 @@ async def plan_generator_validation(
         if sample is None:
             raise DataError(f"generate_data() of {type(data).__name__} yields no sample to validate on")
         _require_rows(job, data, sample)
-        _warn_of_unread_files(job, data)
+        warn_of_unread_files(job, data)
 
     draws = await run_on_all(transport, lambda: transport.rank == 0 and has_random_draws(require_batch))
     seed = derive_seed(job.split_seed, SeedPurpose.SPLIT)
     epoch_seed = (lambda _: seed) if draws else None
-    watcher = EndlessWatcher(type(data).__name__, epoch_samples) if epoch_samples and _has_own_count(data) else None
+    watcher = EndlessWatcher(type(data).__name__, epoch_samples) if epoch_samples and has_own_count(data) else None
     loader = choose_evaluation_loader(job.data, seed)
     return ValidationDataPlan(None, partial(loader, data, epoch_seed=epoch_seed, end_watcher=watcher))
-
-
-def _warn_of_unread_files(job: Job, data: Data) -> None:
-    """Warn if `data`, which was given the files to score, has made its first batch without them."""
-    can_tell = has_own_generator(data) and type(data).file_names is Data.file_names
-    if not can_tell or data.reads_files or not job.val_files:
-        return
-    own_files = job.train_files
-    if job.val_data is not job.data:
-        if job.config.scored_set is VALIDATION_SET:  # an object of its own knows what to validate on
-            return
-        own_files = list_own_files(job.val_data) or own_files
-    if job.val_files != own_files:
-        flag = "val_list (--val-data)" if job.config.scored_set is VALIDATION_SET else job.config.scored_set.flag
-        warn_once(
-            f"generate_data() of {type(data).__name__} does not read self.file_names, so the files of {flag} are not "
-            "read, and the scores are those of whatever it yields: read self.file_names there, or give an object with "
-            "these samples as val_data"
-        )

@@ -56,7 +56,7 @@ def fit(data, model=None, **options):
         return nn.functional.cross_entropy(model(batch[0]), batch[1])
 
     history = nnlo.fit(model or build(), data, step=step, callbacks=[Watch()], **OPTIONS, **options)
-    warnings = [text for text in history.get("warnings", []) if "may have been trained on" in text]
+    warnings = [text for text in history.get("warnings", []) if "trained on" in text]
     return rows[True], rows[False], warnings
 
 
@@ -65,6 +65,8 @@ def find_weights():
 
 
 SPLIT = {"train_split": 0.8, "seed": 3}
+#: For as many held-out samples and another seed, since the data might only have been rescaled.
+IF_SAME = "if `weights` were trained on the same data, this run validates on trained samples: give seed=3"
 
 
 @pytest.mark.parametrize(
@@ -73,7 +75,8 @@ SPLIT = {"train_split": 0.8, "seed": 3}
         (FILES, SPLIT, None),
         ([*FILES, "3.h5"], SPLIT, None),
         (FILES[:2], SPLIT, None),
-        (["3.h5", "4.h5", "5.h5"], {"train_split": 0.8}, None),
+        (["3.h5", "4.h5", "5.h5"], SPLIT, None),
+        (["3.h5", "4.h5"], {"train_split": 0.8}, None),
         (FILES, {"val_data": ["3.h5"]}, None),
         (FILES, {"train_split": 0.8, "seed": 4}, "give seed=3"),
         (FILES, {"train_split": 0.6, "seed": 3}, "give train_split=0.8"),
@@ -97,7 +100,7 @@ def test_files_are_known_by_their_rows():
     other.mkdir(parents=True)
     for number, name in enumerate(FILES):
         write_file(other / name, make_rows(10 + number))
-    assert not fit([other / name for name in FILES], weights=find_weights(), train_split=0.8, seed=4)[2]
+    assert fit([other / name for name in FILES], weights=find_weights(), train_split=0.8, seed=4)[2] == [IF_SAME]
 
 
 def test_an_edited_file_is_known_by_its_path():
@@ -110,8 +113,7 @@ def test_an_edited_file_is_known_by_its_path():
 def test_rescaled_data_with_another_seed_are_named():
     x, y = make_rows(0)
     fit((x, y), output="first", **SPLIT)
-    history = nnlo.fit(build(), (2 * x, y), weights=find_weights(), train_split=0.8, seed=4, **OPTIONS)
-    assert any("validates on trained samples: give seed=3" in text for text in history["warnings"])
+    assert fit((2 * x, y), weights=find_weights(), train_split=0.8, seed=4)[2] == [IF_SAME]
 
 
 def test_data_that_only_begin_alike_or_have_one_length_are_not_taken_for_the_same():
@@ -168,7 +170,8 @@ def test_weights_that_store_no_files_are_compared_by_their_samples(split, remedy
     torch.save(state, "old.pt")
     assert remedy in fit(FILES, weights="old.pt", train_split=0.5, seed=4)[2][0]
     assert bool(fit(FILES, weights="old.pt", **SPLIT)[2]) == (split != 0.8)
-    assert not fit(["3.h5", "4.h5", "5.h5"], weights="old.pt", train_split=0.8, seed=4)[2]
+    of_other_files = fit(["3.h5", "4.h5", "5.h5"], weights="old.pt", train_split=0.8, seed=4)[2]
+    assert of_other_files == ([IF_SAME] if split == 0.8 else [])
 
 
 def search(data, **options):

@@ -1,0 +1,75 @@
+"""Keeps the state of a user's `generate_data` alike on all workers, and hands it its state from a checkpoint."""
+
+from __future__ import annotations
+
+import copy
+from typing import Any
+
+from nnlo.comm.agreement import run_on_all
+from nnlo.comm.base import Transport
+from nnlo.data.base import Data
+from nnlo.data.datasets.batches import PyDatasetData
+from nnlo.data.datasets.wrappers import IterableData
+from nnlo.data.order.epoch_starts import EpochStarts
+from nnlo.data.plan import TrainingDataPlan
+from nnlo.manager.data_probe import (
+    read_on_all,
+)
+from nnlo.manager.setup.held_generators import find_generators
+from nnlo.storage.checkpoint.serialize import deserialize, serialize
+from nnlo.training.checkpoint_contents import RestoredCheckpoint
+from nnlo.training.job import Job
+from nnlo.training.seeds import GeneratorState
+
+
+def has_own_generator(data: Data) -> bool:
+    """Whether `data` is of a user's subclass with `generate_data`, and not nnlo's wrapper of another stream."""
+    return data.makes_batches and not isinstance(data, IterableData | PyDatasetData)
+
+
+async def share_object(transport: Transport, data: Data) -> tuple[Data, EpochStarts | None]:
+    """Return the object to probe and to train on, and what checkpoints keep of it. Every rank must call this.
+
+    A process probes only once. If rank 0 shares it with the first worker, both take one object, so that the worker's
+    has had as many passes as those of the other workers.
+    """
+    if has_own_generator(data):
+        return await read_on_all(transport, lambda: (data, EpochStarts(data)))
+    return data, None
+
+
+def copy_with_own_list(data: Data) -> Data:
+    """Return a copy whose passes do not shuffle the file names of the training."""
+    twin = copy.copy(data)
+    twin.file_names = list(twin.file_names)
+    return twin
+
+
+async def start_generator(
+    transport: Transport, job: Job, plan: TrainingDataPlan, restored: RestoredCheckpoint | None
+) -> None:
+    """Rewind the random generators of the training data, and hand the data their states from a checkpoint.
+
+    Every rank must call this, after the last read of the set-up. `restored` is the checkpoint on rank 0.
+    """
+    if plan.rewind:
+        await run_on_all(transport, plan.rewind)
+    starts = plan.epoch_starts
+    if starts is None:
+        return
+    starts.watch({path: GeneratorState(held) for path, held in find_generators({"data": starts.data}).items()})
+    message = await run_on_all(transport, lambda: serialize(_read_epoch_starts(job, restored)) if restored else b"")
+    if message := (await transport.all_gather_bytes(message))[0]:
+        starts.load(deserialize(message, "rank 0"), plan.is_replicated)
+
+
+def _read_epoch_starts(job: Job, restored: RestoredCheckpoint) -> dict[int, Any]:
+    """Return what the workers have saved of their generators, by their numbers from 0."""
+    saved = {}
+    for number in filter(restored.has_worker, range(1, restored.history["ranks"])):
+        state = restored.read_worker(number).get("computing", {}).get("generator")
+        if state:
+            saved[number - 1] = state
+        if job.splits_batches or not saved:  # the others have the same, or nothing either
+            break
+    return saved
