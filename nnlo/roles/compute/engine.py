@@ -261,8 +261,8 @@ class GradientEngine:
                 break
             if Observer.current:
                 Observer.current.see_numbered_batch([batch.x, batch.y], self.prefetcher.taken)
+            mark = transport.trace.now()  # first, so that the span holds all the time that counts as busy
             began = transport.clock()
-            mark = transport.trace.now()
             await self._compute_batch(batch, before, after)
             if self._staging and (ahead := self.prefetcher.assemble_next()) and ahead.samples and not ahead.fault:
                 self._staged = (ahead, self._staging.start_batch(self._own_part(ahead)))

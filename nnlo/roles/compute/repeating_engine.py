@@ -71,8 +71,8 @@ class RepeatingEngine(GradientEngine):
             else:
                 batch = await self._next_batch()
             assert batch is not None
-            began = self._transport.clock()
             mark = self._transport.trace.now()
+            began = self._transport.clock()
             await self._evaluate(batch, before, after)
             if self._delay is not None:
                 await self._transport.wait([], self._transport.clock() + self._delay(self._transport.id))
