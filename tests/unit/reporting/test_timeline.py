@@ -253,3 +253,23 @@ def test_the_parts_of_the_time_add_up_and_are_printed_in_one_line(tmp_path, line
     assert sum(spent.values()) - spent["setup"] == pytest.approx(history["seconds"], rel=0.02)
     (line,) = [line for line in lines if line.startswith("time spent")]
     assert f"forward and backward {spent['compute'] / sum(spent.values()):.0%}, " in line
+
+
+def test_a_rank_that_loses_the_processor_is_busy_only_within_its_spans(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Here it loses a millisecond whenever it begins a span."""
+    lost = []
+    read_clock = VirtualTransport.clock
+    begin_span = RecordingTrace.now
+
+    def begin_late(self: RecordingTrace) -> Any:
+        lost.append(1e-3)
+        return begin_span(self)
+
+    monkeypatch.setattr(VirtualTransport, "clock", lambda self: read_clock(self) + sum(lost))
+    monkeypatch.setattr(RecordingTrace, "now", begin_late)
+    history, spans = traced(world(), tmp_path)
+    busy = sum(entry["busy_seconds"] for epoch in history["epochs"] for entry in epoch["ranks"].values())
+    computed = sum(1e-6 * span["dur"] for span in spans if span["name"] == "compute")
+    assert busy == pytest.approx(computed, abs=1e-4)
