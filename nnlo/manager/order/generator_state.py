@@ -41,7 +41,8 @@ async def share_object(transport: Transport, data: Data) -> tuple[Data, EpochSta
 def copy_with_own_list(data: Data) -> Data:
     """Return a copy whose passes do not shuffle the file names of the training."""
     twin = copy.copy(data)
-    twin.file_names = list(twin.file_names)
+    if "file_names" in vars(twin):  # not through the setter, since a subclass's may change the names
+        vars(twin)["file_names"] = list(vars(twin)["file_names"])
     return twin
 
 
