@@ -118,7 +118,7 @@ class Data:
     preloading = 0
     #: What the files of the list have in common; set on a job's copy of this object once they have been inspected.
     schema: Schema | None = None
-    #: Whether `file_names` have not been read since a call of `set_file_names`.
+    #: Whether `file_names` have not been read since `set_file_names` has replaced other names.
     has_unread_names = False
     #: The keys of the inputs in the file that was loaded last, if they are a dict; see `list_input_keys`.
     loaded_keys: Sequence[str] = ()
@@ -167,8 +167,11 @@ class Data:
 
     def set_file_names(self, names: Sequence[str]) -> None:
         """Name the files to read. A list that is given to `MPIManager`, or by a flag, replaces them in a training."""
+        earlier = vars(self).get("file_names")
         self.file_names = [name for name in names if name]
-        self.has_unread_names = True
+        # A constructor may name its files, and load them from its argument.
+        if earlier and earlier != vars(self).get("file_names"):
+            self.has_unread_names = True
 
     set_full_file_names = set_file_names
 

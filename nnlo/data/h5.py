@@ -161,10 +161,9 @@ class H5Data(Data):
         """Where the features are in a file, and the user's function for them."""
         return self.__features_spec
 
-    @property
-    def labels_spec(self) -> ArraySpec:
-        """Where the labels are in a file, and the user's function for them."""
-        return self.__labels_spec
+    def applies_functions(self) -> bool:
+        """Whether the features or the labels pass through a function of the user's."""
+        return bool(self.__features_spec.adaptor or self.__labels_spec.adaptor)
 
     def list_hdf5_options(self) -> dict[str, Any]:
         """Where the samples are in a file, by the names of the options."""

@@ -112,8 +112,8 @@ def find_given_part(given: Any) -> DataPart:
     if reads_files(given, files):
         return _with_files(given, files)
     # An override may keep the names elsewhere.
-    is_unused = files and given.has_unread_names and type(given).set_file_names is Data.set_file_names
-    if is_unused and launched_rank() == 0:
+    can_tell = files and type(given).set_file_names is Data.set_file_names and type(given).file_names is Data.file_names
+    if can_tell and given.has_unread_names and launched_rank() == 0:
         warn_once(
             f"generate_data() of {type(given).__name__} does not read self.file_names, so set_file_names() has no "
             "effect, and the scores are those of whatever it yields: read self.file_names there"

@@ -60,6 +60,8 @@ class StoredModel(ModelPytorch):
     trained_layers: Sequence[str] = ()
     #: The defaults of get_model() that a file of Keras does not confirm, until a model has been compared with it.
     unconfirmed_params = ""
+    #: Whether the model is trained. A training may start from the weights of a model that it has changed on purpose.
+    trains = True
     _built_ahead: tuple[nn.Module, RngState] | None = None
 
     @property
@@ -94,7 +96,7 @@ class StoredModel(ModelPytorch):
             LOG.warning("%s was trained with the layer %s where this model has %s: check --model", self.origin, *layers)
         self.trained_layers = ()
         if self.unconfirmed_params and self.weights:
-            _report_unconfirmed_params(model, self.weights, self.unconfirmed_params)
+            _report_unconfirmed_params(model, self.weights, self.unconfirmed_params, self.trains)
         self.unconfirmed_params = ""
         return model
 
@@ -131,6 +133,7 @@ def make_builder(comm: Any, source: ModelSpec, options: Mapping[str, Any], param
     weights = build_options(WeightsArguments, options)
     builder = StoredModel(comm, source, weights.initial, **params)
     trains = weights.predict is None and weights.evaluate is None
+    builder.trains = trains
     if not trains:
         builder.checkpoint = _find_checkpoint(weights, build_options(CheckpointArguments, options))
         builder.takes_best = bool({**source.defaults, **options}.get("restore_best_weights"))
@@ -157,11 +160,15 @@ def make_builder(comm: Any, source: ModelSpec, options: Mapping[str, Any], param
     return builder
 
 
-def _report_unconfirmed_params(model: nn.Module, path: Path, params: str) -> None:
-    """For a file of Keras that stores no arguments: warn if its layers show another model, or say what is assumed."""
+def _report_unconfirmed_params(model: nn.Module, path: Path, params: str, trains: bool) -> None:
+    """For a file of Keras that stores no arguments: say if its layers show another model, or what is assumed."""
     if path.suffix != ".keras":
         LOG.info("%s does not store its --model-params, so the model has the defaults %s", path, params)
-    elif layers := adapter_of(model).compare_with_archive(path):
+        return
+    layers = adapter_of(model).compare_with_archive(path)
+    if layers and trains:
+        LOG.info("%s was trained with the layer %s where this model has %s", path, *layers)
+    elif layers:
         LOG.warning(
             "%s was trained with the layer %s where this model has %s: give the --model-params of its training, "
             "which it does not store, or give the file as --model",

@@ -72,7 +72,9 @@ class CountWatcher:
 
 
 class EndlessWatcher:
-    """Warns if a validation's pass does not end. With a `count_data`, the set-up has not waited for the end of any.
+    """Says why a long validation goes on. With a `count_data`, the set-up has not waited for the end of any pass.
+
+    It is no warning, since the pass may be finite.
 
     Args:
         name: The name of the generator's class.
@@ -94,7 +96,7 @@ class EndlessWatcher:
             self._deadline = min(self._deadline, time.monotonic() + _ENDLESS_SECONDS)
         if time.monotonic() >= self._deadline:
             self._is_watching = False
-            LOG.warning(
+            LOG.info(
                 "generate_data() of %s has yielded %d samples for one validation, which lasts until it returns: if it "
                 "loops for ever, let it return after one pass",
                 self._name,
@@ -124,6 +126,12 @@ def list_classes(x: Any, y: Any) -> list[int]:
     return [int(label) for label in labels.argmax(1)] if is_one_hot else []
 
 
+def _has_further_classes(y: Any) -> bool:
+    """Whether labels after the first have several classes. The first may then be a mere tag, such as the file's."""
+    further = [] if y is None else as_list(y)[1:]
+    return any(len(set(list_classes(None, labels))) > 1 for labels in further)
+
+
 class ClassWatcher:
     """Warns if a worker's share of the files has only one class, whereas another worker has plenty of others.
 
@@ -142,7 +150,7 @@ class ClassWatcher:
         if self._is_watching and count_batch(x, y):
             classes = list_classes(x, y)
             self._classes.update(classes)
-            self._is_watching = bool(classes) and len(self._classes) == 1
+            self._is_watching = bool(classes) and len(self._classes) == 1 and not _has_further_classes(y)
 
     def finish(self) -> None:
         if not (self._is_watching and self._classes):

@@ -26,7 +26,7 @@ def make_exporter(paths: Mapping[str, Path], job: Job, module: nn.Module, batch:
     """The exporter that traces `module` with `batch`. Warns of the steps that `--predict` runs besides the model.
 
     A step that changes values gets a warning. One that only selects or arranges them is a part of reading the files,
-    so the line on the export's inputs names it.
+    so the line on the export's inputs names it. It also names a subclass's method, which may leave the features alone.
 
     Raises:
         OptionsError: If the batch does not hold positional arguments for the model.
@@ -65,9 +65,7 @@ def _list_preprocessing(reader: H5Data, files: Sequence[str], has_get_features: 
     name = reader.features_name
     if reader.features_spec.adaptor:
         steps.append(f"the function for '{name}' in {'get_features()' if has_get_features else 'features_name'}")
-    if reader.whole_files:
-        steps.append(f"{type(reader).__name__}.load_data()")
-    elif files and _is_packed(reader, files[0]):
+    if files and not reader.whole_files and _is_packed(reader, files[0]):
         steps.append(f"the unpacking of '{name}' by its scale_factor, add_offset or _Unsigned")
     return steps
 
@@ -86,7 +84,7 @@ def _describe_reading(reader: Data) -> str:
     """How a reader makes the model's inputs of what a file holds; empty if it takes the arrays as they are."""
     if has_own_generator(reader):
         return f"as {type(reader).__name__}.generate_data() yields them"
-    if not isinstance(reader, H5Data):
+    if not isinstance(reader, H5Data) or reader.whole_files:
         loads_files = type(reader).load_data is not Data.load_data
         return f"as {type(reader).__name__}.load_data() returns them" if loads_files else ""
     parts = []

@@ -41,8 +41,9 @@ def describe_files(data: Data, plan: TrainingDataPlan, earlier: Sequence[FileEnt
         earlier: The result for an earlier training, whose files are included if they are listed again.
 
     Returns:
-        For each file, the number of rows that are `trained`, and digests of its `name`, its `path`, its `content`, its
-        `place` in the list and its `held_out` rows. Those that do not apply or cannot be told are None.
+        For each file, the number of its `rows` and of those that are `trained`, and digests of its `name`, its `path`,
+        its `content`, its `place` in the list and its `held_out` rows. Those that do not apply or cannot be told are
+        None.
     """
     if isinstance(data, DatasetData) and not data.sampler:
         samples = len(data.dataset)
@@ -51,6 +52,7 @@ def describe_files(data: Data, plan: TrainingDataPlan, earlier: Sequence[FileEnt
             "path": None,
             "content": _digest_arrays(data),
             "place": _digest([samples]),
+            "rows": samples,
             "trained": samples - _count_rows(plan.held_out, 0),
             "held_out": _digest_held_out(plan, 0),
         }
@@ -77,6 +79,7 @@ def describe_files(data: Data, plan: TrainingDataPlan, earlier: Sequence[FileEnt
             "path": _digest_path(reader, index.files[number]),
             "content": _digest_file(reader, index.files[number], samples, first_rows),
             "place": _digest([(number, samples, end)]),
+            "rows": samples,
             "trained": trained,
             "held_out": _digest_held_out(plan, number),
         }
@@ -103,14 +106,15 @@ def has_same(first: FileEntry, second: FileEntry, key: str) -> bool:
 
 def is_plain_h5(data: Data) -> bool:
     """Whether these are HDF5 files that no code of the user's reads."""
-    return type(data) is H5Data and not (data.features_spec.adaptor or data.labels_spec.adaptor)
+    return type(data) is H5Data and not data.applies_functions()
 
 
 def _is_same_file(first: FileEntry, second: FileEntry) -> bool:
     if has_same(first, second, "path"):  # the file may have been edited since
         return True
-    key = "content" if first["content"] and second["content"] else "name"
-    return bool(first[key] == second[key])
+    if first["content"] and second["content"]:
+        return has_same(first, second, "content")
+    return has_same(first, second, "name") and has_same(first, second, "rows")
 
 
 def _count_rows(index: SampleIndex | None, number: int) -> int:
@@ -141,8 +145,10 @@ def _digest_arrays(data: DatasetData) -> str | None:
     return None
 
 
-def _digest_path(data: Data, file: str) -> str:
+def _digest_path(data: Data, file: str) -> str | None:
     """With the name of the features, since a file may hold several sets of samples."""
+    if not os.path.exists(file):  # a subclass may look up the same name in another folder
+        return None
     return _digest([os.path.abspath(file), getattr(data, "features_name", None)])
 
 

@@ -57,11 +57,13 @@ def test_a_file_of_a_training_has_its_provenance(run):
     assert "give --seed 5" in run(f"{TRAINING} --model net_a_model.keras")
 
 
-@pytest.mark.parametrize("task", ["--predict data.h5", TRAINING])
-def test_a_file_of_plain_keras_is_compared_by_its_layers(run, task):
+@pytest.mark.parametrize(("task", "warns"), [("--predict data.h5", True), (TRAINING, False)])
+def test_a_file_of_plain_keras_is_compared_by_its_layers(run, task, warns):
+    """A training may have changed a layer on purpose, so it only names it."""
     build(activation="tanh", rate=0.5).save("plain.keras")
-    warning = "Dense(activation=tanh) where this model has Dense(activation=relu)"
-    assert warning in run(f"--weights plain.keras {task}")
+    difference = "Dense(activation=tanh) where this model has Dense(activation=relu)"
+    lines = run(f"--weights plain.keras {task}").splitlines()
+    assert ["warning" in line for line in lines if difference in line] == [warns]
     assert "with the layer" not in run(f"--weights plain.keras {task} --model-params activation=tanh")
     Path("fixed.py").write_text(MODEL.replace("def get_model(", "def get_model():\n    return make()\ndef make("))
     assert "with the layer" not in run(f"--weights plain.keras {task} --model fixed.py")

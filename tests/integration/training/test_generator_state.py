@@ -5,7 +5,7 @@ import pytest
 import torch
 
 import nnlo
-from nnlo.data.order.first_pass import list_classes
+from nnlo.data.order.first_pass import ClassWatcher, list_classes
 from tests.support import stateful_generators as kinds
 from tests.support.stateful_generators import FILES, KINDS, SAMPLES, interrupt, make_counted, record_warnings, train
 
@@ -103,15 +103,56 @@ def test_a_list_that_was_set_on_the_training_object_is_named_too():
     assert ["val_list (--val-data) are not read" in text for text in texts] == [True]
 
 
-@pytest.mark.parametrize("is_read", [False, True])
-def test_test_files_that_are_never_read_are_named(is_read):
-    data = kinds.OwnList()
-    data.set_file_names(["5"])
-    if is_read:  # as by a constructor that loads them
+class NamesOfTheClass(kinds.Rows):
+    file_names = FILES
+
+
+@pytest.mark.parametrize(
+    ("kind", "lists", "is_read", "warns"),
+    [
+        (kinds.OwnList, [FILES, ["5"]], False, True),
+        (kinds.OwnList, [FILES, ["5"]], True, False),
+        (kinds.OwnList, [FILES], False, False),  # as by a constructor that names its files
+        (NamesOfTheClass, [FILES, ["5"]], False, False),
+    ],
+)
+def test_test_files_that_are_never_read_are_named(kind, lists, is_read, warns):
+    data = kind()
+    for names in lists:
+        data.set_file_names(names)
+    if is_read:
         data.names = list(data.file_names)
     with record_warnings() as texts:
         nnlo.evaluate(kinds.make_model(), data, loss="cross_entropy")
-    assert ["set_file_names() has no effect" in text for text in texts] == [True] * (not is_read)
+    assert ["set_file_names() has no effect" in text for text in texts] == [True] * warns
+
+
+def test_a_setter_of_the_file_names_gets_each_name_once():
+    class InFolder(kinds.Rows):
+        @property
+        def file_names(self):
+            return self.paths
+
+        @file_names.setter
+        def file_names(self, names):
+            self.paths = [f"data/{name}" for name in names]
+
+        def choose_rows(self):
+            paths.update(self.file_names)
+            return np.arange(SAMPLES)
+
+    paths = set()
+    kinds.make_manager(None, InFolder(), ["5"], worker_accuracy=True).train()
+    assert paths == {f"data/{name}" for name in [*FILES, "5"]}
+
+
+@pytest.mark.parametrize(("second", "warns"), [(np.linspace(0, 1, 4), True), (np.arange(4), False)])
+def test_first_labels_of_one_class_are_a_tag_if_later_ones_have_classes(second, warns):
+    watcher = ClassWatcher("Rows", [[1, 1, 1, 1]])
+    with record_warnings() as texts:
+        watcher.observe(kinds.X[:4], [np.zeros(4), second])
+        watcher.finish()
+    assert ["only class 0" in text for text in texts] == [True] * warns
 
 
 def test_the_classes_of_a_dict_are_those_of_its_labels():
@@ -119,16 +160,17 @@ def test_the_classes_of_a_dict_are_those_of_its_labels():
     assert list_classes({"input": kinds.X[:3]}, None) == []
 
 
-def test_a_validation_that_seems_endless_is_named(monkeypatch):
+def test_a_validation_that_seems_endless_is_named(monkeypatch, caplog):
     class Long(kinds.Rows):
         def choose_rows(self):
             return np.tile(super().choose_rows(), 100 if self.file_names == ["5"] else 1)
 
     monkeypatch.setattr("nnlo.data.order.first_pass._ENDLESS_SECONDS", 0)
-    for val_list, warnings in ((["5"], 1), (["4"], 0)):
-        with record_warnings() as texts:
-            kinds.make_manager(None, make_counted(lambda _: SAMPLES, Long), val_list).train()
-        assert ["if it loops for ever" in text for text in texts] == [True] * warnings
+    caplog.set_level("INFO", "nnlo")
+    for val_list, levels in ((["5"], ["INFO"]), (["4"], [])):
+        caplog.clear()
+        kinds.make_manager(None, make_counted(lambda _: SAMPLES, Long), val_list).train()
+        assert [record.levelname for record in caplog.records if "if it loops for ever" in record.message] == levels
 
 
 def test_a_subclass_gives_sample_weights_with_its_labels():

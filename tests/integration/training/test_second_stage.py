@@ -140,6 +140,21 @@ def test_files_that_code_of_the_user_reads_are_known_by_their_bytes():
     assert not find_warnings([*FILES, "3.h5"], find_weights())
 
 
+def test_names_that_a_subclass_looks_up_in_another_folder_are_other_files():
+    class Rooted(nnlo.Data):
+        def __init__(self, number, count):
+            super().__init__(10)
+            self.rows = make_rows(number, count)
+            self.set_file_names(["part"])
+
+        def load_data(self, file):
+            return self.rows
+
+    fit(Rooted(0, 50), output="first", **SPLIT)
+    assert not fit(Rooted(1, 80), weights=find_weights(), **SPLIT)[2]
+    assert fit(Rooted(0, 50), weights=find_weights(), train_split=0.6, seed=3)[2]
+
+
 @pytest.mark.slow
 def test_a_long_list_is_compared_by_some_of_its_files(monkeypatch):
     files = [f"part{number}.h5" for number in range(12)]

@@ -84,9 +84,8 @@ def test_a_complete_export_gets_no_warning(code, flags, capsys):
         (FUNCTION, [], "the function for 'features' in get_features():"),
         (FUNCTION, ["--train-split", "0.5"], "the function for 'features' in get_features():"),
         (STEP, [], "predict_step():"),
-        (SUBCLASS, ["--val-data", "b.h5"], "Scaled.load_data():"),
     ],
-    ids=["function", "function and split", "step", "subclass"],
+    ids=["function", "function and split", "step"],
 )
 def test_a_step_that_is_left_out_is_named(code, flags, lacks, capsys):
     [warning], line = train(capsys, code, *flags)
@@ -127,6 +126,11 @@ def test_the_line_names_a_transposition(capsys):
 
 def test_the_line_names_a_reader_of_other_files(capsys):
     assert train(capsys, OWN_READER) == ([], f"{TAKES}, as Ones.load_data() returns them")
+
+
+def test_the_line_names_an_override_of_load_data(capsys):
+    """It may change only the labels, so there is no warning."""
+    assert train(capsys, SUBCLASS, "--val-data", "b.h5") == ([], f"{TAKES}, as Scaled.load_data() returns them")
 
 
 def test_fit_keeps_the_warning_in_its_history():
