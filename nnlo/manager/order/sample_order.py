@@ -186,10 +186,10 @@ async def _try_longer_stretches(
     transport: Transport, job: Job, context: RankContext, choices: OrderChoices, usual: OrderChoice
 ) -> OrderChoice | None:
     """Return the `usual` order with longer stretches, unless the samples may be sorted in a way that would harm."""
-    is_judged = has_simple_labels(choices.source.sample.y)
-    if not is_judged and _has_batch_statistics(context):  # each worker would get the samples of very few files
+    # A worker would get the samples of very few files, whose features may differ although their labels are alike.
+    if _has_batch_statistics(context):
         return None
-    longer = lengthen_stretches(choices, usual, is_judged)
+    longer = lengthen_stretches(choices, usual, has_simple_labels(choices.source.sample.y))
     if longer is None:
         return None
     skew = await _measure_skew(transport, job, context, choices.build(longer), longer.level.stretches)

@@ -138,6 +138,11 @@ def test_stretches_are_shorter_if_the_labels_cannot_be_judged(has_norm, tmp_path
     assert counts["rows"] / counts["reads"] == pytest.approx(WINDOW / stretches, rel=0.3)
 
 
+def test_batchnorm_keeps_short_stretches_since_files_may_differ_in_their_features(tmp_path, counts):
+    train(write_files(tmp_path, [WINDOW] * 60), model=make_model(has_norm=True))
+    assert counts["rows"] / counts["reads"] == pytest.approx(WINDOW / 16, rel=0.3)
+
+
 def test_a_run_with_short_stretches_resumes_in_its_own_order(tmp_path, monkeypatch):
     files = write_files(tmp_path, [WINDOW] * 60)
     with monkeypatch.context() as earlier:
