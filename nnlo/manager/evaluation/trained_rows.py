@@ -20,7 +20,10 @@ class _Reuse(Enum):
 
     SAME = auto()
     REARRANGED = auto()
-    EDITED = auto()
+    #: Only the path of a file agrees, so its samples may be edited or wholly new. It has as many as before.
+    REWRITTEN = auto()
+    #: The same with another number of samples, or another place in the list.
+    RESIZED = auto()
 
 
 def warn_of_trained_rows(
@@ -41,7 +44,9 @@ def warn_of_trained_rows(
     has_weights_file = isinstance(job.builder, ModelPytorch) and job.builder.weights is not None
     if reuse := _find_reuse(earlier, split, fingerprints):
         cause, remedy = _explain(job, old, split, reuse)
-        text = f"{flag}: {cause}, so the validation samples may have been trained on: {remedy}"
+        may_be_new = reuse in (_Reuse.REWRITTEN, _Reuse.RESIZED)
+        condition = "unless the files now hold wholly new samples, " if may_be_new else ""
+        text = f"{flag}: {cause}, so {condition}the validation samples may have been trained on: {remedy}"
     elif has_weights_file and old["held_out"] == split["held_out"] and old["seed"] != split["seed"]:
         # Other values do not prove other samples: the data may have been rescaled or augmented.
         fix = f"give --seed {old['seed']}"
@@ -66,7 +71,7 @@ def _find_reuse(earlier: Provenance, split: dict[str, Any], fingerprints: Iterab
     if any(has_same(before, now, "content") for before, now in resplit):
         return _Reuse.SAME if is_in_place else _Reuse.REARRANGED
     if any(has_same(before, now, "path") for before, now in resplit):
-        return _Reuse.SAME if is_in_place else _Reuse.EDITED
+        return _Reuse.REWRITTEN if is_in_place else _Reuse.RESIZED
     # Only a name or a length agrees. For pretraining without a split, that is too common to warn of.
     has_same_samples = _compare_samples(earlier, fingerprints)
     if has_same_samples or (has_same_samples is None and old["held_out"]):
@@ -109,14 +114,14 @@ def _explain(job: Job, old: dict[str, Any], split: dict[str, Any], reuse: _Reuse
         return "the weights were trained with --train-split", new_samples
     if "files" in old and old["classes"] != split["classes"]:
         return "the weights were trained with other --classes", new_samples
-    if reuse is _Reuse.EDITED:
+    if reuse is _Reuse.RESIZED:
         return "the weights were trained with an earlier version of these files", new_samples
     flags = []
     if old["share"] != split["share"]:
         flags.append(f"--train-split {old['share']}")
     if old["seed"] != split["seed"]:
         flags.append(f"--seed {old['seed']}")
-    if reuse is _Reuse.SAME and flags and old["is_of_files"] == split["is_of_files"]:
+    if reuse is not _Reuse.REARRANGED and flags and old["is_of_files"] == split["is_of_files"]:
         return "the weights were trained with another split", f"give {' and '.join(flags)}"
     steps = ["list all files of that training first, in the same order"]
     if not (old["is_of_files"] and split["is_of_files"]):

@@ -107,7 +107,11 @@ def test_an_edited_file_is_known_by_its_path():
     fit(FILES, output="first", **SPLIT)
     x, y = make_rows(0)
     write_file(FILES[0], (x[5:], y[5:]))
-    assert "an earlier version of these files" in fit(FILES[:1], weights=find_weights(), **SPLIT)[2][0]
+    [warning] = fit(FILES[:1], weights=find_weights(), **SPLIT)[2]
+    assert "an earlier version of these files, so unless the files now hold wholly new samples" in warning
+    write_file(FILES[0], (2 * x, y))
+    [warning] = fit(FILES[:1], weights=find_weights(), train_split=0.8, seed=4)[2]
+    assert "unless the files now hold wholly new samples" in warning and "give seed=3" in warning
 
 
 def test_rescaled_data_with_another_seed_are_named():
