@@ -466,7 +466,6 @@ class SearchConfig:
             checks.warn_of_ambiguous_names()
             checks.warn_of_model_only_names()
             checks.warn_of_hidden_settings()
-            checks.warn_of_weighted_metrics()
         has_journal = self.rank == 0 and self.folder is not None
         files = None if self.folder is None else self._build_files(self.folder)
         if files and has_journal and (start := self._options.get("weights")):
@@ -519,7 +518,8 @@ class SearchConfig:
         workers = self.roles.list_workers(blocks)
         is_chosen = "block_size" in self._options or self.roles.options.split_batches
         is_wasteful = not is_chosen and len(workers) < blocks.ranks - 1
-        return Allocation(self.source.name, blocks, workers, is_wasteful=is_wasteful)
+        may_split = self._options.get("mode") in (None, "allreduce")
+        return Allocation(self.source.name, blocks, workers, is_wasteful=is_wasteful, may_split=may_split)
 
     def _check_trials(self, plan: SearchPlan) -> None:
         """Raises OptionsError if a training would refuse the options of every trial."""

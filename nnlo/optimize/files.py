@@ -7,6 +7,7 @@ import shutil
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from itertools import count
 from pathlib import Path
 from shlex import quote
 
@@ -25,6 +26,7 @@ from nnlo.storage.checkpoint.store import MANIFEST_FILE
 from nnlo.storage.io.atomic import (
     WriteError,
     atomic_write,
+    catch_write_errors,
     earlier_path,
     merge_write_errors,
     remove_if_possible,
@@ -121,6 +123,20 @@ class SearchFiles:
         """Delete the folders of an earlier search's trials, from which this one's would go on."""
         for folder in self._list_trial_folders():
             shutil.rmtree(folder, ignore_errors=True)
+
+    def keep_function_files(self) -> None:
+        """Delete the checkpoints of a search without a result, but rename the files that its function has written.
+
+        Raises WriteError.
+        """
+        folder = self.folder / FUNCTION_FILES
+        if any(path.is_file() for path in folder.rglob("*")):
+            names = (folder.with_name(f"earlier{number}_{folder.name}") for number in count(1))
+            kept = next(name for name in names if not name.exists())
+            with catch_write_errors(kept):
+                folder.rename(kept)
+            LOG.info("the files of the failed trials of an earlier search are kept in %s", kept)
+        self.delete_trial_folders()
 
     def _list_trial_folders(self) -> list[Path]:
         return [*self.folder.glob(CHECKPOINT_PATTERN), self.folder / FUNCTION_FILES]

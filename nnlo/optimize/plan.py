@@ -285,9 +285,14 @@ class SearchPlan:
             return None
         if stored is not None and not self.overwrite and holds_work(stored):
             raise OptionsError(f"{stored.path}: there is a search: give --opt-restore to go on, or --overwrite")
-        clear = None
-        if stored is not None and self.files is not None:
-            clear = self.files.set_aside if stored.has_result else self.files.delete_trial_folders
+        if stored is None or self.files is None:
+            clear = None
+        elif stored.has_result:
+            clear = self.files.set_aside
+        elif self.overwrite:
+            clear = self.files.delete_trial_folders
+        else:
+            clear = self.files.keep_function_files
         ranking = {"rank_by": BEST} if self.objective.rank_by == BEST else {}
         return TrialJournal.create(self.folder, self._settings | ranking, clear)
 

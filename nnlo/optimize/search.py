@@ -72,7 +72,7 @@ class Search:
         closing: Why no more trials begin; None while they do.
         halts: Whether the running trials are to end too.
         gave_up: The error message, if too many trials failed.
-        failures: How many trials have failed in a row with the one that ended last; 0 if that has not failed.
+        failures: How many trials have failed since the last one that has ended well or paused.
     """
 
     def __init__(
@@ -358,10 +358,12 @@ class Search:
         return replace(trial, status=status, reason=reason)
 
     def _count_failures(self, trial: Trial, block: int) -> None:
-        row = self._rows.end(trial.number, block, trial.status is Status.FAILED)
-        self.failures = len(row)
-        if self.failures > self.limits.failures and self.gave_up is None:
-            problem = f"{pluralize(self.failures, 'trial')} in a row failed, the last one: {trial.reason}"
+        """Give up if too many trials have failed in a row, both by their numbers and in the order of their ends."""
+        has_failed = trial.status is Status.FAILED
+        row = self._rows.end(trial.number, block, has_failed)
+        self.failures = self.failures + 1 if has_failed else 0
+        if min(len(row), self.failures) > self.limits.failures and self.gave_up is None:
+            problem = f"{pluralize(len(row), 'trial')} in a row failed, the last one: {trial.reason}"
             self.gave_up = f"{problem}; {self._advise_after_failures(set(row))}"
             self._halt(problem)
 

@@ -31,6 +31,7 @@ class Allocation:
         workers: The ranks that do the `work`; None if only the trials know them.
         work: What the workers do, in words; `{s}` is the ending for a single worker.
         is_wasteful: Whether half of the ranks only serve, and the user has not asked for that.
+        may_split: Whether the mode of the trials allows split batches.
     """
 
     name: str
@@ -38,6 +39,7 @@ class Allocation:
     workers: Collection[int] | None
     work: str = "compute{s} gradients"
     is_wasteful: bool = False
+    may_split: bool = True
 
     def count_ranks(self, trials: int) -> tuple[int, int] | None:
         """The number of workers that get one of so many trials, and of all ranks; None if the workers are not known."""
@@ -64,7 +66,8 @@ class Allocation:
         if self.is_wasteful:
             LOG.warning(
                 "by default a block has 2 ranks, and one of them computes no gradients: give --block-size 1 to train "
-                "a trial on each rank, or give --split-batches to let both ranks train"
+                "a trial on each rank%s",
+                ", or give --split-batches to let both ranks train" if self.may_split else "",
             )
 
 

@@ -111,15 +111,6 @@ class SpaceChecks:
             if problem := self._options.find_refusal(name, option):
                 LOG.warning("%s goes to the model alone, and not to the training (%s): rename it", name, problem)
 
-    def warn_of_weighted_metrics(self) -> None:
-        """Say so if the trials weigh the classes differently, so that neither a loss nor a metric can rank them."""
-        name = "class_weights"
-        if name in self._space.names and name not in self._source.parameters and not self._names.find_takers(name):
-            LOG.warning(
-                "the search space has class_weights, which weigh the metrics as well as the loss, so the values of "
-                "the trials cannot be compared: search the weights of a loss instead, and rank by a metric"
-            )
-
     def warn_of_hidden_settings(self) -> None:
         """Say so if the model takes a searched name that only the optimizer can put to use."""
         for layer, option in product(self._options.shared.layers, ("optimizer", "worker_optimizer")):

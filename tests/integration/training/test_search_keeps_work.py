@@ -225,6 +225,19 @@ def test_the_files_of_an_interrupted_function_are_not_deleted_unasked():
     assert [path.read_text() for path in Path("base").rglob("state.txt")] == ["kept"]
 
 
+@pytest.mark.parametrize("options", [{}, {"opt_restore": True}])
+def test_the_files_of_failed_functions_are_not_deleted_unasked(options):
+    def save_and_fail(trial):
+        (trial.folder / "model.txt").write_text(str(trial.params["x"]))
+        raise ValueError("on purpose")
+
+    for x in (1, 2):
+        with pytest.raises(TrainingError):
+            search(save_and_fail, {"x": [x]}, checkpoint="base", **options)
+    assert column(search(succeed, {"x": [3]}, checkpoint="base", **options), "status") == ["done"]
+    assert [Path(f"base/earlier{x}_trial-files/0000/model.txt").read_text() for x in (1, 2)] == ["1", "2"]
+
+
 def test_warnings_about_other_files_are_of_another_kind():
     warnings = SearchWarnings()
     texts = [
@@ -235,9 +248,9 @@ def test_warnings_about_other_files_are_of_another_kind():
     assert list(map(warnings.admit, texts)) == [True, False, True]
 
 
-def test_searched_class_weights_get_a_warning(caplog):
-    search(build, {"class_weights": [None, "balanced"]}, TRAIN, VAL, epochs=1)
-    assert "the values of the trials cannot be compared" in caplog.text
+def test_searched_class_weights_may_be_none():
+    result = search(build, {"class_weights": [None, "balanced"]}, TRAIN, VAL, epochs=1)
+    assert column(result, "status") == ["done", "done"]
 
 
 def test_a_trial_has_the_older_name_for_a_float_with_a_step():

@@ -222,10 +222,17 @@ def test_failures_count_by_number_and_not_as_they_arrive(blocks: int, pruner: st
 
 
 def test_a_late_failure_joins_the_rows_before_and_after_it() -> None:
-    trainer = Curves(lambda assignment: 1 <= assignment.number <= 3)
-    slow = {5: 3.0}  # the block of trial 2
+    trainer = Curves(lambda assignment: assignment.number <= 2)
+    slow = {3: 3.0}  # the block of trial 1
     with pytest.raises(TrainingError, match="3 trials in a row failed"):
-        search_here(5, 40, trainer, limits=Limits(failures=2), compute=lambda peer, _: slow.get(peer, 1.0))
+        search_here(3, 3, trainer, limits=Limits(failures=2), compute=lambda peer, _: slow.get(peer, 1.0))
+
+
+def test_a_good_trial_that_ends_among_the_failures_keeps_the_search_going() -> None:
+    trainer = Failing(lambda number, block: 1 <= number <= 6, seconds=2)
+    search = search_here(2, 10, trainer)
+    assert len(search.ended) == 10
+    assert failed_numbers(search) == [1, 2, 3, 4, 5, 6]
 
 
 @pytest.mark.parametrize("blocks", [4, 1, 16])
