@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import math
+import warnings
 from collections.abc import Collection, Sequence
 from contextlib import nullcontext, suppress
 from numbers import Real
@@ -199,7 +200,9 @@ class KerasCallbacks(ScoreKeeper):
             callback.on_epoch_end(epoch, self._drop_aliases(logs))
         elif self._gets_extra_score(callback, "ReduceLROnPlateau"):
             training_logs = {name: value for name, value in logs.items() if not name.startswith("val_")}
-            callback.on_epoch_end(epoch, training_logs)
+            with warnings.catch_warnings():  # Keras would say that the epoch has no such score
+                warnings.filterwarnings("ignore", "Learning rate reduction is conditioned on")
+                callback.on_epoch_end(epoch, training_logs)
             logs.update(training_logs)  # it adds the learning rate
         else:
             callback.on_epoch_end(epoch, logs)
@@ -288,11 +291,13 @@ class KerasCallbacks(ScoreKeeper):
     def list_fresh_starts(self) -> list[FreshStart]:
         return self._fresh_starts
 
+    def list_best_files(self) -> list[Path]:
+        watching = filter(_monitors_validation, self._callbacks)
+        savers = [callback for callback in watching if is_keras(callback, "ModelCheckpoint")]
+        return [Path(saver.filepath) for saver in savers if saver.save_best_only]
+
     def forget_validation_scores(self) -> list[Path]:
-        files = []
-        for callback in self._callbacks:
-            if not (any(is_keras(callback, kind) for kind in _MONITORING) and callback.monitor.startswith("val_")):
-                continue
+        for callback in filter(_monitors_validation, self._callbacks):
             callback.best = None
             if callback.monitor_op is not None:  # otherwise Keras sets both at the end of the first epoch
                 callback.best = math.inf if callback.monitor_op(0.0, math.inf) else -math.inf
@@ -300,9 +305,7 @@ class KerasCallbacks(ScoreKeeper):
                 callback.best_weights = None
             if not is_keras(callback, "ModelCheckpoint"):
                 callback.wait = 0
-            elif callback.save_best_only:
-                files.append(Path(callback.filepath))
-        return files
+        return self.list_best_files()
 
 
 class KerasBatchCallbacks(KerasCallbacks):
@@ -312,6 +315,10 @@ class KerasBatchCallbacks(KerasCallbacks):
         if self._first_batch is None:
             self._first_batch = batch
         self._call("on_train_batch_end", batch - self._first_batch, self._select(logs))
+
+
+def _monitors_validation(callback: Any) -> bool:
+    return any(is_keras(callback, kind) for kind in _MONITORING) and callback.monitor.startswith("val_")
 
 
 def _describe_rule(callback: Any) -> ScoreRule:

@@ -82,11 +82,14 @@ class BestWeightsRestorer(ScoreKeeper):
             LOG.warning("%s: %s", FLAG, "; ".join([fault, *kept]))
         saved.clear()
 
+    def list_best_files(self) -> list[Path]:
+        return self._list_final_files() if self._state and self._monitor.is_validation_metric else []
+
     def forget_validation_scores(self) -> list[Path]:
-        if not (self._state and self._monitor.is_validation_metric):
-            return []
-        self._state = {}
-        return self._list_final_files()
+        files = self.list_best_files()
+        if self._monitor.is_validation_metric:
+            self._state = {}
+        return files
 
     def _list_final_files(self) -> list[Path]:
         """Where a finished run has written its best weights, and this run will write its own."""

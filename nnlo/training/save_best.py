@@ -97,12 +97,14 @@ class SaveBest(OutputCallback, ScoreKeeper):
     def describe_rule(self) -> ScoreRule:
         return ScoreRule.of(type(self).__name__, self._monitor.name, self._monitor.mode, self._paths)
 
+    def list_best_files(self) -> list[Path]:
+        return list(self._paths) if self._monitor.is_validation_metric else []
+
     def forget_validation_scores(self) -> list[Path]:
-        if not self._monitor.is_validation_metric:
-            return []
-        self.best = math.nan
-        self.epoch = math.nan
-        return list(self._paths)
+        if self._monitor.is_validation_metric:
+            self.best = math.nan
+            self.epoch = math.nan
+        return self.list_best_files()
 
     def on_test_end(self, logs: Logs) -> None:
         if self._monitor.is_validation_metric:

@@ -83,8 +83,12 @@ class ScoreKeeper(Callback):
         """After a resume, the rules within this callback that have not got a saved state."""
         return []
 
+    def list_best_files(self) -> list[Path]:
+        """The files that a new best score of a validation would replace."""
+        return []
+
     def forget_validation_scores(self) -> list[Path]:
-        """Start anew if the scores are those of validations; returns the files that a new best score would replace."""
+        """Start anew if the scores are those of validations; returns what `list_best_files` gave before."""
         raise NotImplementedError
 
 
@@ -119,7 +123,7 @@ def match_rules(rules: Sequence[ScoreRule], saved: Sequence[ScoreRule]) -> tuple
     # An earlier release's checkpoint may name metrics also for a class that only has a score in its state.
     comparing = {rule.name for rule in rules if rule.metrics}
     saved = [earlier if earlier.name in comparing else ScoreRule(earlier.name) for earlier in saved]
-    matches: dict[int, int] = {}
+    matches = _pair_namesakes(rules, saved)
 
     def pair(fits: Callable[[ScoreRule, ScoreRule], bool]) -> None:
         for position, rule in enumerate(rules):
@@ -140,6 +144,22 @@ def match_rules(rules: Sequence[ScoreRule], saved: Sequence[ScoreRule]) -> tuple
             replaced = saved[matches[position]] if position in matches else None
             fresh_starts.append(FreshStart(rule, replaced))
     return continued, fresh_starts
+
+
+def _pair_namesakes(rules: Sequence[ScoreRule], saved: Sequence[ScoreRule]) -> dict[int, int]:
+    """Pair the callbacks of a name by their order if a user's class is named as one that compares scores.
+
+    That is only for saved rules without a direction: those of an earlier release do not tell the two classes apart.
+    """
+    comparing = {rule.name for rule in rules if rule.metrics}
+    others = {rule.name for rule in rules if not rule.metrics}
+    matches: dict[int, int] = {}
+    for name in comparing & others:
+        positions = [position for position, rule in enumerate(rules) if rule.name == name]
+        numbers = [number for number, earlier in enumerate(saved) if earlier.name == name]
+        if len(positions) == len(numbers) and not any(saved[number].mode for number in numbers):
+            matches.update(zip(positions, numbers, strict=True))
+    return matches
 
 
 def find_scored_metrics(scores: Iterable[object], history: Mapping[str, Any]) -> tuple[str, ...]:

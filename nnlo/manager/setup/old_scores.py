@@ -60,14 +60,18 @@ def review_old_scores(coordinator: Coordinator, context: RankContext, callbacks:
         _warn_of_other_batch(coordinator.job, restored.provenance, context.provenance)
     if change is ValidationChange.NONE:
         return
+    keepers = [callback for callback in callbacks if isinstance(callback, ScoreKeeper)]
+    # Also if the scores are kept: on other data, a better score need not mean better weights.
+    copies = keep_earlier_best(_list_best_files(coordinator.job, restored, keepers))
     if change is ValidationChange.PROVEN:
         parts = ["the saved run had other validation data, so the best score and the patience start anew"]
-        parts += keep_earlier_best(_forget_validation_scores(coordinator, restored, callbacks))
+        _forget_validation_scores(coordinator, restored, keepers)
     else:
         parts = [
             "the validation data may differ from those of the saved run, or only have another order or container, so "
             "the best score and the patience are kept: if they do differ, begin a new run from its weights (--weights)"
         ]
+    parts += copies
     if context.train_data.held_out:
         parts.append("--train-split may now hold out samples that were trained on: give the data in their old order")
     LOG.warning("--restore: %s", "; ".join(parts))
@@ -104,21 +108,30 @@ def _review_plateaus(coordinator: Coordinator, restored: RestoredCheckpoint) -> 
     return fresh_starts
 
 
+def _keeps_best_by_validation(restored: RestoredCheckpoint) -> bool:
+    metric: str = restored.record["keep_best"] or ""
+    return metric.startswith("val_")
+
+
+def _list_best_files(job: Job, restored: RestoredCheckpoint, keepers: Sequence[ScoreKeeper]) -> list[Path]:
+    """The checkpoint and the files that new best scores of validations would replace."""
+    best_files = _list_best_checkpoint(job) if _keeps_best_by_validation(restored) else []
+    for keeper in keepers:
+        best_files += keeper.list_best_files()
+    return best_files
+
+
 def _forget_validation_scores(
-    coordinator: Coordinator, restored: RestoredCheckpoint, callbacks: Sequence[Callback]
-) -> list[Path]:
-    """Reset all that follows validations; returns the files and the checkpoint that new best scores would replace."""
-    best_files = []
-    if (restored.record["keep_best"] or "").startswith("val_"):
+    coordinator: Coordinator, restored: RestoredCheckpoint, keepers: Sequence[ScoreKeeper]
+) -> None:
+    """Reset all that follows validations."""
+    if _keeps_best_by_validation(restored):
         coordinator.checkpointer.best = math.nan
-        best_files += _list_best_checkpoint(coordinator.job)
-    for callback in callbacks:
-        if isinstance(callback, ScoreKeeper):
-            best_files += callback.forget_validation_scores()
+    for keeper in keepers:
+        keeper.forget_validation_scores()
     for config in coordinator.controller.schedulers:
         if isinstance(config.scheduler, ReduceLROnPlateau) and config.follows_validation:
             _reset_plateau(config.scheduler)
-    return best_files
 
 
 def _reset_plateau(scheduler: ReduceLROnPlateau) -> None:

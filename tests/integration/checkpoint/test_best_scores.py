@@ -125,6 +125,15 @@ def test_copies_and_other_batches_are_the_same_data(kind, caplog):
     assert (OTHER in caplog.text, MAY_DIFFER in caplog.text) == (is_read_by_nnlo, not is_read_by_nnlo)
 
 
+def test_the_best_files_are_copied_if_the_data_may_differ(caplog):
+    options = {"save_best": "val_loss", **NAMED}
+    fit(DataLoader(Stream(-Y), 8), 2, **options)
+    fit(DataLoader(Stream(Y), 8), 4, **options)
+    assert MAY_DIFFER in caplog.text
+    assert_weights("out/earlier1_*_best.pt", 1)
+    assert_weights("out/[!e]*_best.pt", 4)
+
+
 ORDER = torch.randperm(40, generator=torch.Generator().manual_seed(1))
 
 
@@ -155,7 +164,7 @@ def resume_with(first, second, **options):
 def test_the_same_samples_in_another_order_or_container_keep_the_best_weights(form, caplog):
     make, is_seen = SAME_SAMPLES[form]
     assert resume_with((X, -Y), make()) == 1
-    assert_weights("out/*_best.pt", 1)
+    assert_weights("out/[!e]*_best.pt", 1)
     assert OTHER not in caplog.text
     assert (MAY_DIFFER in caplog.text and "begin a new run" in caplog.text) != is_seen
 

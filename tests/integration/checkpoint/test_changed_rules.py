@@ -90,6 +90,28 @@ def test_early_stopping_on_another_metric_starts_anew(comparison, first_job, cap
     assert "loss, and now goes by the lowest val_loss, so it starts anew" in caplog.text
 
 
+@pytest.mark.parametrize("step", [1, -1])
+def test_a_class_of_the_user_may_be_named_as_a_rule(step, first_job):
+    class Own(nnlo.Callback):
+        best = None
+
+        def on_epoch_end(self, epoch, logs):
+            self.best = self.best or logs["val_loss"]
+
+        def state_dict(self):
+            return {"best": self.best}
+
+        def load_state_dict(self, state):
+            self.best = state["best"]
+
+    Own.__name__ = "EarlyStopping"
+    first_job(2, callbacks=[Own(), EarlyStopping.of("val_loss,<,3")][::step])
+    own = Own()
+    history = fit(20, callbacks=[own, EarlyStopping.of("val_loss,<,3")][::step])
+    assert len(history["epochs"]) == 4
+    assert own.best == history["epochs"][0]["val_loss"]
+
+
 def test_the_best_files_of_another_metric_stay(first_job, caplog):
     def follow(metric):
         return {"save_best": metric, "keep_best": metric, "restore_best_weights": True, "checkpoint_interval": 1}
@@ -249,3 +271,9 @@ def test_the_callbacks_of_keras_use_no_patience_for_an_extra_validation(val_data
     train(2, "extended")
     train(4, "extended")
     assert train(15, "extended") == train(15, "unbroken")
+
+
+@pytest.mark.slow
+def test_keras_does_not_miss_the_score_of_an_extra_validation(recwarn):
+    fit(1, build_keras(), validation_freq=2, callbacks=[import_keras().callbacks.ReduceLROnPlateau()])
+    assert not [warning for warning in recwarn if "conditioned on metric" in str(warning.message)]
