@@ -296,7 +296,7 @@ class KerasCallbacks(ScoreKeeper):
         savers = [callback for callback in watching if is_keras(callback, "ModelCheckpoint")]
         return [Path(saver.filepath) for saver in savers if saver.save_best_only]
 
-    def forget_validation_scores(self) -> list[Path]:
+    def forget_validation_scores(self) -> None:
         for callback in filter(_monitors_validation, self._callbacks):
             callback.best = None
             if callback.monitor_op is not None:  # otherwise Keras sets both at the end of the first epoch
@@ -305,7 +305,6 @@ class KerasCallbacks(ScoreKeeper):
                 callback.best_weights = None
             if not is_keras(callback, "ModelCheckpoint"):
                 callback.wait = 0
-        return self.list_best_files()
 
 
 class KerasBatchCallbacks(KerasCallbacks):

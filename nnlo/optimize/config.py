@@ -505,7 +505,7 @@ class SearchConfig:
             verbose=verbose,
             folds=search.n_fold,
             topology=self.roles.topology,
-            allocation=None if self.blocks is None else self._allocate(self.blocks),
+            allocation=None if self.blocks is None else self._allocate(self.blocks, space),
             rank_by=search.rank_by,
             trackers=self._trackers,
             name="_".join(filter(None, (self.source.name, self.output.trial_name, "search"))),
@@ -514,11 +514,12 @@ class SearchConfig:
             self._check_trials(plan)
         return plan
 
-    def _allocate(self, blocks: Blocks) -> Allocation:
+    def _allocate(self, blocks: Blocks, space: Space) -> Allocation:
         workers = self.roles.list_workers(blocks)
         is_chosen = "block_size" in self._options or self.roles.options.split_batches
         is_wasteful = not is_chosen and len(workers) < blocks.ranks - 1
-        may_split = self._options.get("mode") in (None, "allreduce")
+        has_other_mode = "mode" in space.names or self._options.get("mode") not in (None, "allreduce")
+        may_split = not (has_other_mode or self._options.get("hogwild"))
         return Allocation(self.source.name, blocks, workers, is_wasteful=is_wasteful, may_split=may_split)
 
     def _check_trials(self, plan: SearchPlan) -> None:

@@ -2,6 +2,7 @@
 
 Failures are often quick, so on several blocks they arrive together while the good trials between them still run. They
 are therefore counted in the order in which the trials began, which is that of their numbers, as in one process.
+A search ends only if too many have also ended in a row, since a good trial among them shows that it can work.
 
 A block with a broken GPU fails trial after trial, and would take more than its share of them. But its points may be
 just as much to blame, so it is only held back, for twice as long after each further failure, and one success clears it.
@@ -42,6 +43,10 @@ class FailureRows:
         while last + 1 in self._failed:
             last += 1
         return [self._failed[one] for one in range(first, last + 1)]
+
+    def find_failed_blocks(self) -> set[int]:
+        """The blocks on which any trial has failed."""
+        return set(self._failed.values())
 
 
 class FailingBlocks:

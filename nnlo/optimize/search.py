@@ -364,18 +364,20 @@ class Search:
         self.failures = self.failures + 1 if has_failed else 0
         if min(len(row), self.failures) > self.limits.failures and self.gave_up is None:
             problem = f"{pluralize(len(row), 'trial')} in a row failed, the last one: {trial.reason}"
-            self.gave_up = f"{problem}; {self._advise_after_failures(set(row))}"
+            self.gave_up = f"{problem}; {self._advise_after_failures(row)}"
             self._halt(problem)
 
-    def _advise_after_failures(self, blocks: set[int]) -> str:
-        """How to go on after too many failures on these blocks."""
+    def _advise_after_failures(self, row: Sequence[int]) -> str:
+        """How to go on after too many failures; `row` has the block of each."""
         advice = f"to go on past such trials, allow more than --max-failures {self.limits.failures}"
         if self._journal is not None:
             advice += ", and give --opt-restore to keep the trials so far"
-        if blocks == self._used_blocks:
+        blocks = self._rows.find_failed_blocks()
+        # If no block has failed twice, the others may only be slower to fail.
+        if blocks == self._used_blocks or len(set(row)) == len(row):
             return advice
         names = f"block{'s' * (len(blocks) > 1)} {', '.join(map(str, sorted(blocks)))}"
-        return f"they ran only on {names}, so a host or a GPU there may be broken; {advice}"
+        return f"trials have failed only on {names}, so a host or a GPU there may be broken; {advice}"
 
     def _mark_ended(self, number: int) -> None:
         if number not in self._ended_set:

@@ -85,11 +85,9 @@ class BestWeightsRestorer(ScoreKeeper):
     def list_best_files(self) -> list[Path]:
         return self._list_final_files() if self._state and self._monitor.is_validation_metric else []
 
-    def forget_validation_scores(self) -> list[Path]:
-        files = self.list_best_files()
+    def forget_validation_scores(self) -> None:
         if self._monitor.is_validation_metric:
             self._state = {}
-        return files
 
     def _list_final_files(self) -> list[Path]:
         """Where a finished run has written its best weights, and this run will write its own."""

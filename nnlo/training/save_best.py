@@ -100,11 +100,10 @@ class SaveBest(OutputCallback, ScoreKeeper):
     def list_best_files(self) -> list[Path]:
         return list(self._paths) if self._monitor.is_validation_metric else []
 
-    def forget_validation_scores(self) -> list[Path]:
+    def forget_validation_scores(self) -> None:
         if self._monitor.is_validation_metric:
             self.best = math.nan
             self.epoch = math.nan
-        return self.list_best_files()
 
     def on_test_end(self, logs: Logs) -> None:
         if self._monitor.is_validation_metric:

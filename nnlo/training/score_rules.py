@@ -87,8 +87,8 @@ class ScoreKeeper(Callback):
         """The files that a new best score of a validation would replace."""
         return []
 
-    def forget_validation_scores(self) -> list[Path]:
-        """Start anew if the scores are those of validations; returns what `list_best_files` gave before."""
+    def forget_validation_scores(self) -> None:
+        """Start anew if the scores are those of validations."""
         raise NotImplementedError
 
 
@@ -157,8 +157,10 @@ def _pair_namesakes(rules: Sequence[ScoreRule], saved: Sequence[ScoreRule]) -> d
     for name in comparing & others:
         positions = [position for position, rule in enumerate(rules) if rule.name == name]
         numbers = [number for number, earlier in enumerate(saved) if earlier.name == name]
-        if len(positions) == len(numbers) and not any(saved[number].mode for number in numbers):
-            matches.update(zip(positions, numbers, strict=True))
+        has_direction = any(saved[number].mode for number in numbers)
+        has_scores = any(saved[number].metrics for number in numbers)
+        if not has_direction and (has_scores or len(positions) == len(numbers)):
+            matches.update(zip(positions, numbers, strict=False))
     return matches
 
 

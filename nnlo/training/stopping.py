@@ -14,7 +14,6 @@ import math
 import operator
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
-from pathlib import Path
 from statistics import fmean
 from typing import Any, ClassVar
 
@@ -47,10 +46,9 @@ class StoppingRule(ScoreKeeper):
     def reset(self) -> None:
         """Forget all values seen so far."""
 
-    def forget_validation_scores(self) -> list[Path]:
+    def forget_validation_scores(self) -> None:
         if self.metric.startswith("val_"):
             self.reset()
-        return []
 
     def on_train_begin(self, logs: Logs) -> None:
         self.missed_stop = None

@@ -12,7 +12,7 @@ import numpy as np
 
 from nnlo.data.base import as_list, count_batch
 from nnlo.data.datasets.order_digest import to_numpy
-from nnlo.logs import LOG
+from nnlo.logs import LOG, announce
 from nnlo.tensors.structure import find_label_key, get_entry, list_arrays
 
 #: A count that is wrong by less than this share is taken for an estimate.
@@ -79,10 +79,12 @@ class EndlessWatcher:
     Args:
         name: The name of the generator's class.
         epoch_samples: The samples in an epoch of the training.
+        verbose: Whether to say it also if the log has only warnings.
     """
 
-    def __init__(self, name: str, epoch_samples: int) -> None:
+    def __init__(self, name: str, epoch_samples: int, verbose: bool) -> None:
         self._name = name
+        self._verbose = verbose
         self._most_samples = _ENDLESS_EPOCHS * epoch_samples
         self._samples = 0
         self._deadline = math.inf
@@ -96,12 +98,11 @@ class EndlessWatcher:
             self._deadline = min(self._deadline, time.monotonic() + _ENDLESS_SECONDS)
         if time.monotonic() >= self._deadline:
             self._is_watching = False
-            LOG.info(
-                "generate_data() of %s has yielded %d samples for one validation, which lasts until it returns: if it "
-                "loops for ever, let it return after one pass",
-                self._name,
-                self._samples,
+            text = (
+                f"generate_data() of {self._name} has yielded {self._samples} samples for one validation, which lasts "
+                "until it returns: if it loops for ever, let it return after one pass"
             )
+            announce(text, self._verbose)
 
     def finish(self) -> None:
         self._is_watching = False

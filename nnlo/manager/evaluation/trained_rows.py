@@ -20,9 +20,9 @@ class _Reuse(Enum):
 
     SAME = auto()
     REARRANGED = auto()
-    #: Only the path of a file agrees, so its samples may be edited or wholly new. It has as many as before.
+    #: Only the paths or names and the sizes agree, so the samples may be wholly new.
     REWRITTEN = auto()
-    #: The same with another number of samples, or another place in the list.
+    #: Only the paths agree.
     RESIZED = auto()
 
 
@@ -45,7 +45,7 @@ def warn_of_trained_rows(
     if reuse := _find_reuse(earlier, split, fingerprints):
         cause, remedy = _explain(job, old, split, reuse)
         may_be_new = reuse in (_Reuse.REWRITTEN, _Reuse.RESIZED)
-        condition = "unless the files now hold wholly new samples, " if may_be_new else ""
+        condition = "unless the data are wholly new, " if may_be_new else ""
         text = f"{flag}: {cause}, so {condition}the validation samples may have been trained on: {remedy}"
     elif has_weights_file and old["held_out"] == split["held_out"] and old["seed"] != split["seed"]:
         # Other values do not prove other samples: the data may have been rescaled or augmented.
@@ -74,8 +74,10 @@ def _find_reuse(earlier: Provenance, split: dict[str, Any], fingerprints: Iterab
         return _Reuse.REWRITTEN if is_in_place else _Reuse.RESIZED
     # Only a name or a length agrees. For pretraining without a split, that is too common to warn of.
     has_same_samples = _compare_samples(earlier, fingerprints)
-    if has_same_samples or (has_same_samples is None and old["held_out"]):
+    if has_same_samples:
         return _Reuse.SAME if is_in_place else _Reuse.REARRANGED
+    if has_same_samples is None and old["held_out"]:
+        return _Reuse.REWRITTEN if is_in_place else _Reuse.REARRANGED
     return None
 
 

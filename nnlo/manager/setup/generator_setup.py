@@ -472,6 +472,8 @@ async def plan_generator_validation(
     draws = await run_on_all(transport, lambda: transport.rank == 0 and has_random_draws(require_batch))
     seed = derive_seed(job.split_seed, SeedPurpose.SPLIT)
     epoch_seed = (lambda _: seed) if draws else None
-    watcher = EndlessWatcher(type(data).__name__, epoch_samples) if epoch_samples and has_own_count(data) else None
+    watcher = None
+    if epoch_samples and has_own_count(data):
+        watcher = EndlessWatcher(type(data).__name__, epoch_samples, job.config.verbose)
     loader = choose_evaluation_loader(job.data, seed)
     return ValidationDataPlan(None, partial(loader, data, epoch_seed=epoch_seed, end_watcher=watcher))

@@ -90,8 +90,8 @@ def test_early_stopping_on_another_metric_starts_anew(comparison, first_job, cap
     assert "loss, and now goes by the lowest val_loss, so it starts anew" in caplog.text
 
 
-@pytest.mark.parametrize("step", [1, -1])
-def test_a_class_of_the_user_may_be_named_as_a_rule(step, first_job):
+@pytest.mark.parametrize(("step", "is_added"), [(1, False), (-1, False), (1, True)])
+def test_a_class_of_the_user_may_be_named_as_a_rule(step, is_added, first_job):
     class Own(nnlo.Callback):
         best = None
 
@@ -105,10 +105,10 @@ def test_a_class_of_the_user_may_be_named_as_a_rule(step, first_job):
             self.best = state["best"]
 
     Own.__name__ = "EarlyStopping"
-    first_job(2, callbacks=[Own(), EarlyStopping.of("val_loss,<,3")][::step])
+    first_job(2, callbacks=[Own()] if is_added else [Own(), EarlyStopping.of("val_loss,<,3")][::step])
     own = Own()
     history = fit(20, callbacks=[own, EarlyStopping.of("val_loss,<,3")][::step])
-    assert len(history["epochs"]) == 4
+    assert len(history["epochs"]) == (6 if is_added else 4)
     assert own.best == history["epochs"][0]["val_loss"]
 
 

@@ -108,10 +108,10 @@ def test_an_edited_file_is_known_by_its_path():
     x, y = make_rows(0)
     write_file(FILES[0], (x[5:], y[5:]))
     [warning] = fit(FILES[:1], weights=find_weights(), **SPLIT)[2]
-    assert "an earlier version of these files, so unless the files now hold wholly new samples" in warning
+    assert "an earlier version of these files, so unless the data are wholly new" in warning
     write_file(FILES[0], (2 * x, y))
     [warning] = fit(FILES[:1], weights=find_weights(), train_split=0.8, seed=4)[2]
-    assert "unless the files now hold wholly new samples" in warning and "give seed=3" in warning
+    assert "unless the data are wholly new" in warning and "give seed=3" in warning
 
 
 def test_rescaled_data_with_another_seed_are_named():
@@ -156,7 +156,8 @@ def test_names_that_a_subclass_looks_up_in_another_folder_are_other_files():
 
     fit(Rooted(0, 50), output="first", **SPLIT)
     assert not fit(Rooted(1, 80), weights=find_weights(), **SPLIT)[2]
-    assert fit(Rooted(0, 50), weights=find_weights(), train_split=0.6, seed=3)[2]
+    [warning] = fit(Rooted(1, 50), weights=find_weights(), train_split=0.6, seed=3)[2]
+    assert "unless the data are wholly new" in warning
 
 
 @pytest.mark.slow

@@ -238,7 +238,7 @@ def test_a_good_trial_that_ends_among_the_failures_keeps_the_search_going() -> N
 @pytest.mark.parametrize("blocks", [4, 1, 16])
 def test_a_search_in_which_all_fail_ends_early(blocks: int) -> None:
     trainer = Failing(lambda number, block: True, seconds=1)
-    with pytest.raises(TrainingError, match="6 trials in a row failed"):
+    with pytest.raises(TrainingError, match="6 trials in a row failed, the last one: on purpose; to go on"):
         search_here(blocks, 200, trainer)
     assert len(trainer.begun) <= 6 + blocks
 
