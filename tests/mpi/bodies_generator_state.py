@@ -22,6 +22,8 @@ test = bodies_test(ranks=(3,), seconds=90, others=())
 SPLIT = {"split_batches": True}
 MODES = {"split": SPLIT, "server": {"synchronous": True}, "allreduce": {"mode": "allreduce", "master_trains": True}}
 NAMES = list(KINDS)
+#: These shuffle a list of their own in place, so each further pass changes the order of the later ones.
+IN_PLACE = ["OwnList", "OwnArray"]
 
 
 def alone():
@@ -35,13 +37,28 @@ def gather(comm, texts):
 
 
 @pytest.mark.sampled(2)
-@pytest.mark.parametrize("kind", NAMES)
+@pytest.mark.parametrize("kind", [name for name in NAMES if name not in IN_PLACE])
 def body_split_batches_give_the_weights_of_one_process(comm: MPI.Intracomm, kind) -> None:
     expected = train(alone(), KINDS[kind](), **SPLIT)
     with shared_folder(comm) as folder, record_warnings() as texts:
         weights = train(comm, KINDS[kind](), output=folder, model_accuracy=True, **SPLIT)
     torch.testing.assert_close(weights, expected)
     assert texts == []
+
+
+@pytest.mark.parametrize("kind", IN_PLACE)
+def body_an_own_list_gives_the_weights_of_one_process_with_the_same_options(comm: MPI.Intracomm, kind) -> None:
+    with shared_folder(comm) as folder, record_warnings() as texts:
+        expected = train(alone(), KINDS[kind](), output=folder / f"alone{comm.rank}", **SPLIT)
+        weights = train(comm, KINDS[kind](), output=folder, **SPLIT)
+    torch.testing.assert_close(weights, expected)
+    assert texts == []
+
+
+def body_passes_that_only_rank_0_makes_over_an_own_list_are_named(comm: MPI.Intracomm) -> None:
+    with record_warnings() as texts:
+        train(comm, kinds.OwnArray(), model_accuracy=True, **SPLIT)
+    assert ["shuffle a copy of any list" in text for text in gather(comm, texts)] == [True]
 
 
 @pytest.mark.sampled(2)
