@@ -27,7 +27,14 @@ from nnlo.training.best_weights import BestWeightsRestorer
 from nnlo.training.callbacks import Logs, ModelView
 from nnlo.training.metric_monitor import MeasuredNames, known_mode
 from nnlo.training.recorder import RESTORED_EPOCH
-from nnlo.training.score_rules import FreshStart, ScoreKeeper, ScoreRule, match_rules, read_saved_rules
+from nnlo.training.score_rules import (
+    FreshStart,
+    ScoreKeeper,
+    ScoreRule,
+    find_shared_names,
+    match_rules,
+    read_saved_rules,
+)
 
 #: Hooks for batches that rank 0 does not see.
 _IMPOSSIBLE_HOOKS = ("on_batch_begin", "on_train_batch_begin", "on_test_batch_begin", "on_test_batch_end")
@@ -280,7 +287,8 @@ class KerasCallbacks(ScoreKeeper):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         self._epoch = state.get("epoch")  # releases up to 0.4.0 stored only the callbacks
         self._first_batch = state.get("first_batch")
-        matches, self._fresh_starts = match_rules(self._describe_rules(), read_saved_rules(state))
+        shared_names = find_shared_names(self._callbacks)
+        matches, self._fresh_starts = match_rules(self._describe_rules(), read_saved_rules(state), shared_names)
         for position, number in sorted(matches.items()):
             _, saved = state["callbacks"][number]
             self._states[position].load(saved)

@@ -372,12 +372,12 @@ class Search:
         advice = f"to go on past such trials, allow more than --max-failures {self.limits.failures}"
         if self._journal is not None:
             advice += ", and give --opt-restore to keep the trials so far"
-        blocks = self._rows.find_failed_blocks()
+        blocks = set(row)
         # If no block has failed twice, the others may only be slower to fail.
-        if blocks == self._used_blocks or len(set(row)) == len(row):
+        if self._rows.find_failed_blocks() == self._used_blocks or len(blocks) == len(row):
             return advice
         names = f"block{'s' * (len(blocks) > 1)} {', '.join(map(str, sorted(blocks)))}"
-        return f"trials have failed only on {names}, so a host or a GPU there may be broken; {advice}"
+        return f"they ran only on {names}, so a host or a GPU there may be broken; {advice}"
 
     def _mark_ended(self, number: int) -> None:
         if number not in self._ended_set:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -113,8 +114,22 @@ def read_saved_rules(saved: Tree) -> list[ScoreRule]:
     return [ScoreRule.from_saved(name, rule) for (name, _), rule in pairs]
 
 
-def match_rules(rules: Sequence[ScoreRule], saved: Sequence[ScoreRule]) -> tuple[dict[int, int], list[FreshStart]]:
+def find_shared_names(callbacks: Iterable[object]) -> set[str]:
+    """The names that several classes among these callbacks have."""
+    classes = {type(callback) for callback in callbacks}
+    counts = Counter(kind.__name__ for kind in classes)
+    return {name for name, count in counts.items() if count > 1}
+
+
+def match_rules(
+    rules: Sequence[ScoreRule], saved: Sequence[ScoreRule], shared_names: Iterable[str] = ()
+) -> tuple[dict[int, int], list[FreshStart]]:
     """Pair the rules of a resumed run with the saved rules of the same names, the closest pairs first.
+
+    Args:
+        rules: Those of the resumed run.
+        saved: Those of its checkpoint.
+        shared_names: The result of `find_shared_names` for the callbacks of `rules`.
 
     Returns:
         The position of its saved state, by the position of each rule that goes on; and the other rules that compare
@@ -123,7 +138,7 @@ def match_rules(rules: Sequence[ScoreRule], saved: Sequence[ScoreRule]) -> tuple
     # An earlier release's checkpoint may name metrics also for a class that only has a score in its state.
     comparing = {rule.name for rule in rules if rule.metrics}
     saved = [earlier if earlier.name in comparing else ScoreRule(earlier.name) for earlier in saved]
-    matches = _pair_namesakes(rules, saved)
+    matches = _pair_namesakes(rules, saved, shared_names)
 
     def pair(fits: Callable[[ScoreRule, ScoreRule], bool]) -> None:
         for position, rule in enumerate(rules):
@@ -146,7 +161,7 @@ def match_rules(rules: Sequence[ScoreRule], saved: Sequence[ScoreRule]) -> tuple
     return continued, fresh_starts
 
 
-def _pair_namesakes(rules: Sequence[ScoreRule], saved: Sequence[ScoreRule]) -> dict[int, int]:
+def _pair_namesakes(rules: Sequence[ScoreRule], saved: Sequence[ScoreRule], names: Iterable[str]) -> dict[int, int]:
     """Pair the callbacks of a name by their order if a user's class is named as one that compares scores.
 
     That is only for saved rules without a direction: those of an earlier release do not tell the two classes apart.
@@ -154,7 +169,7 @@ def _pair_namesakes(rules: Sequence[ScoreRule], saved: Sequence[ScoreRule]) -> d
     comparing = {rule.name for rule in rules if rule.metrics}
     others = {rule.name for rule in rules if not rule.metrics}
     matches: dict[int, int] = {}
-    for name in comparing & others:
+    for name in comparing.intersection(others, names):
         positions = [position for position, rule in enumerate(rules) if rule.name == name]
         numbers = [number for number, earlier in enumerate(saved) if earlier.name == name]
         has_direction = any(saved[number].mode for number in numbers)

@@ -22,6 +22,8 @@ class _Reuse(Enum):
     REARRANGED = auto()
     #: Only the paths or names and the sizes agree, so the samples may be wholly new.
     REWRITTEN = auto()
+    #: Only the names and the sizes agree, and not the places in the list.
+    RELISTED = auto()
     #: Only the paths agree.
     RESIZED = auto()
 
@@ -44,7 +46,7 @@ def warn_of_trained_rows(
     has_weights_file = isinstance(job.builder, ModelPytorch) and job.builder.weights is not None
     if reuse := _find_reuse(earlier, split, fingerprints):
         cause, remedy = _explain(job, old, split, reuse)
-        may_be_new = reuse in (_Reuse.REWRITTEN, _Reuse.RESIZED)
+        may_be_new = reuse not in (_Reuse.SAME, _Reuse.REARRANGED)
         condition = "unless the data are wholly new, " if may_be_new else ""
         text = f"{flag}: {cause}, so {condition}the validation samples may have been trained on: {remedy}"
     elif has_weights_file and old["held_out"] == split["held_out"] and old["seed"] != split["seed"]:
@@ -77,7 +79,7 @@ def _find_reuse(earlier: Provenance, split: dict[str, Any], fingerprints: Iterab
     if has_same_samples:
         return _Reuse.SAME if is_in_place else _Reuse.REARRANGED
     if has_same_samples is None and old["held_out"]:
-        return _Reuse.REWRITTEN if is_in_place else _Reuse.REARRANGED
+        return _Reuse.REWRITTEN if is_in_place else _Reuse.RELISTED
     return None
 
 
@@ -123,12 +125,14 @@ def _explain(job: Job, old: dict[str, Any], split: dict[str, Any], reuse: _Reuse
         flags.append(f"--train-split {old['share']}")
     if old["seed"] != split["seed"]:
         flags.append(f"--seed {old['seed']}")
-    if reuse is not _Reuse.REARRANGED and flags and old["is_of_files"] == split["is_of_files"]:
+    is_in_place = reuse in (_Reuse.SAME, _Reuse.REWRITTEN)
+    if is_in_place and flags and old["is_of_files"] == split["is_of_files"]:
         return "the weights were trained with another split", f"give {' and '.join(flags)}"
     steps = ["list all files of that training first, in the same order"]
     if not (old["is_of_files"] and split["is_of_files"]):
         steps = ["give the same data in the same form"]
     if flags:
         steps.append(f"with {' and '.join(flags)}")
-    cause = "the weights were trained with some of these data in another list, order or form"
+    data = "these names" if reuse is _Reuse.RELISTED else "these data"
+    cause = f"the weights were trained with some of {data} in another list, order or form"
     return cause, f"{', '.join(steps)}, or {new_samples}"

@@ -8,7 +8,15 @@ from dataclasses import replace
 from nnlo.errors import TrainingError, describe_error
 from nnlo.storage.checkpoint.serialize import SerializedTree, Tree, load_object_state
 from nnlo.training.callbacks import Callback
-from nnlo.training.score_rules import KERAS_CALLBACKS, FreshStart, ScoreKeeper, ScoreRule, match_rules, read_saved_rules
+from nnlo.training.score_rules import (
+    KERAS_CALLBACKS,
+    FreshStart,
+    ScoreKeeper,
+    ScoreRule,
+    find_shared_names,
+    match_rules,
+    read_saved_rules,
+)
 
 
 def save_callback_states(callbacks: Sequence[Callback]) -> Tree:
@@ -28,7 +36,7 @@ def load_callback_states(callbacks: Sequence[Callback], record: Tree) -> list[Fr
     """Restore each callback from a saved state of its class and its metric; returns the rules that start anew."""
     rules = [_with_common_name(_describe_rule(callback)) for callback in callbacks]
     saved_rules = [_with_common_name(rule) for rule in read_saved_rules(record)]
-    matches, fresh_starts = match_rules(rules, saved_rules)
+    matches, fresh_starts = match_rules(rules, saved_rules, find_shared_names(callbacks))
     for position, callback in enumerate(callbacks):
         if position in matches:
             _, state = record["callbacks"][matches[position]]

@@ -213,6 +213,19 @@ def test_further_callbacks_of_keras_do_not_take_the_state_of_the_first(first_job
     assert not caplog.text
 
 
+@pytest.mark.slow
+def test_a_saver_of_every_epoch_does_not_hide_another_metric(first_job, caplog):
+    def make_callbacks(monitor):
+        every_epoch = import_keras().callbacks.ModelCheckpoint("last.weights.h5", save_weights_only=True)
+        return [save_best_of_keras("b.weights.h5", monitor), every_epoch]
+
+    first_job(2, build_keras(), callbacks=make_callbacks("loss"))
+    fit(4, build_keras(), callbacks=make_callbacks("val_loss"))
+    assert caplog.text.count("so it starts anew") == 1
+    assert_trained_for(load_keras_weight("earlier1_b.weights.h5"), 2)
+    assert_trained_for(load_keras_weight("b.weights.h5"), 3)
+
+
 def describe_course(history):
     return [entry["lr"] for entry in history["epochs"]], history["stop_reason"]
 

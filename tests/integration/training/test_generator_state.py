@@ -5,7 +5,7 @@ import pytest
 import torch
 
 import nnlo
-from nnlo.data.order.first_pass import ClassWatcher, list_classes
+from nnlo.data.order.first_pass import ClassWatcher, EndlessWatcher, list_classes
 from tests.support import stateful_generators as kinds
 from tests.support.stateful_generators import FILES, KINDS, SAMPLES, interrupt, make_counted, record_warnings, train
 
@@ -171,6 +171,14 @@ def test_a_validation_that_seems_endless_is_named(monkeypatch, caplog):
         caplog.clear()
         kinds.make_manager(None, make_counted(lambda _: SAMPLES, Long), val_list).train()
         assert [record.levelname for record in caplog.records if "if it loops for ever" in record.message] == levels
+
+
+@pytest.mark.parametrize("verbose", [False, True])
+def test_a_verbose_run_prints_that_a_validation_seems_endless(verbose, monkeypatch, capsys):
+    monkeypatch.setattr("nnlo.data.order.first_pass._ENDLESS_SECONDS", 0)
+    watcher = EndlessWatcher("Long", epoch_samples=1, verbose=verbose)
+    watcher.observe(kinds.X, kinds.Y)
+    assert ("if it loops for ever" in capsys.readouterr().err) == verbose
 
 
 def test_a_subclass_gives_sample_weights_with_its_labels():

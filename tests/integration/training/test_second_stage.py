@@ -146,10 +146,10 @@ def test_files_that_code_of_the_user_reads_are_known_by_their_bytes():
 
 def test_names_that_a_subclass_looks_up_in_another_folder_are_other_files():
     class Rooted(nnlo.Data):
-        def __init__(self, number, count):
+        def __init__(self, number, count, names=("part",)):
             super().__init__(10)
             self.rows = make_rows(number, count)
-            self.set_file_names(["part"])
+            self.set_file_names(list(names))
 
         def load_data(self, file):
             return self.rows
@@ -158,6 +158,8 @@ def test_names_that_a_subclass_looks_up_in_another_folder_are_other_files():
     assert not fit(Rooted(1, 80), weights=find_weights(), **SPLIT)[2]
     [warning] = fit(Rooted(1, 50), weights=find_weights(), train_split=0.6, seed=3)[2]
     assert "unless the data are wholly new" in warning
+    [warning] = fit(Rooted(1, 50, ["new", "part"]), weights=find_weights(), **SPLIT)[2]
+    assert "some of these names" in warning and "unless the data are wholly new" in warning
 
 
 @pytest.mark.slow

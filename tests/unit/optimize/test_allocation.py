@@ -139,6 +139,14 @@ def test_the_first_line_counts_the_workers(
     assert ["--block-size 1" in text and "--split-batches" in text for text in warnings] == [True] * warns
 
 
+@pytest.mark.parametrize("options", [{"mode": "easgd"}, {"hogwild": True}, {"space": {"mode": ["sgd", "easgd"]}}])
+def test_split_batches_are_not_advised_where_they_would_be_refused(options: dict[str, Any]) -> None:
+    with warnings_of_nnlo() as warnings:
+        plan_search(7, **options).create_search(lambda: 0.0)
+    [warning] = warnings
+    assert warning.endswith("give --block-size 1 to train a trial on each rank")
+
+
 def test_the_plot_gets_the_ranks_that_train(tmp_path: Path) -> None:
     plan = plan_search(7, block_size=3, checkpoint=tmp_path)
     plan.create_search(lambda: 0.0)[0].close()

@@ -261,6 +261,12 @@ def test_a_block_that_goes_bad_later_gets_few_trials() -> None:
     assert 6 <= len(failed_numbers(search)) <= 9
 
 
+def test_an_earlier_failure_does_not_blame_its_block() -> None:
+    trainer = Failing(lambda number, block: number == 0 or (block > 4 and number > 15))
+    with pytest.raises(TrainingError, match="only on blocks 5, 6, 7, 8,"):
+        search_here(8, 200, trainer)
+
+
 def test_a_bad_host_with_several_blocks_ends_the_search_early() -> None:
     trainer = Failing(lambda number, block: block > 4)
     with pytest.raises(TrainingError, match=r"6 trials in a row failed.*only on blocks 5, 6, 7, 8,.*--max-failures 5"):
