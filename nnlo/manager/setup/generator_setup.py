@@ -40,7 +40,13 @@ from nnlo.manager.data_probe import (
     require_pairs_for_teams,
 )
 from nnlo.manager.order.generator_state import copy_with_own_list, share_object
-from nnlo.manager.order.generator_warnings import has_own_count, warn_of_unread_files, watch_classes, watch_count
+from nnlo.manager.order.generator_warnings import (
+    has_own_count,
+    warn_of_nested_lists,
+    warn_of_unread_files,
+    watch_classes,
+    watch_count,
+)
 from nnlo.manager.setup.held_generators import HeldStates, choose_evaluation_loader, find_generators
 from nnlo.runtime.rng import fingerprint_torch_rng, has_random_draws, isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
@@ -194,6 +200,8 @@ async def _plan_split_generator(
     measured = BatchRange(partial(loader, copy_with_own_list(data), turn=turn, epoch_seed=epoch_seed))
     monitor = BalanceMonitor(type(data).__name__) if checks_balance and worker == 0 else None
     alone = BatchLocator(0, 1, batches)
+    if probe.sample and transport.rank == job.topology.leads[0]:
+        warn_of_nested_lists(data, probe.sample)
     watchers = watch_count(transport, job, data, probe.sample, [samples])
     make_whole = partial(
         RewindingGeneratorLoader,
