@@ -59,7 +59,11 @@ class LocatedStream:
 def depends_on_worker(read_first: Callable[[int], Any]) -> bool:
     """Whether the fingerprint of the first batch, by the worker's number, depends on that and is repeatable."""
     first = read_first(0)
-    return bool(read_first(1) != first == read_first(0))
+    second = read_first(1)
+    if second == first or read_first(0) != first:
+        return False
+    # A list that is shuffled in place may alternate between two orders, whoever reads it.
+    return bool(read_first(0) != second)
 
 
 class FirstBatches:

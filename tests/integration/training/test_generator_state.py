@@ -6,6 +6,7 @@ import torch
 
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
+from nnlo.data.datasets.self_sharding import depends_on_worker
 from nnlo.data.order.first_pass import ClassWatcher, EndlessWatcher, list_classes
 from tests.support import stateful_generators as kinds
 from tests.support.stateful_generators import FILES, KINDS, SAMPLES, interrupt, make_counted, record_warnings, train
@@ -196,6 +197,17 @@ def test_sentences_that_are_split_within_their_lists_are_named(convert, warnings
     with record_warnings() as texts:
         nnlo.fit(model, Sentences(), step=step, epochs=1, split_batches=True, comm=VirtualWorld(2), verbose=False)
     assert sum("takes the 6 lists in a batch's x for inputs with 4 samples" in text for text in texts) == warnings
+
+
+@pytest.mark.parametrize("shards_itself", [False, True])
+def test_two_alternating_orders_are_told_from_shards(shards_itself):
+    files = [0, 1, 2, 3]
+
+    def read_first(worker):
+        files.reverse()
+        return files[worker if shards_itself else 0]
+
+    assert depends_on_worker(read_first) == shards_itself
 
 
 def test_a_subclass_gives_sample_weights_with_its_labels():
