@@ -1,0 +1,1 @@
+"""What all loaders have in common, and the loader that assembles batches from the shuffle buffer."""
