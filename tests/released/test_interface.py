@@ -25,6 +25,7 @@ RELEASES = [
     FORMAT1.with_name("v0_8_0"),
     FORMAT1.with_name("v0_9_0"),
     FORMAT1.with_name("v0_10_0"),
+    FORMAT1.with_name("v0_11_0"),
 ]
 NAMES = interface.read_names(RELEASES)
 FLAGS = json.loads((FORMAT1 / "flags.json").read_text())
