@@ -36,7 +36,7 @@ from nnlo.data.base import (
     make_empty_labels,
     slice_rows,
 )
-from nnlo.data.hdf5.arrays import StoredArray, read_arrays
+from nnlo.data.hdf5.arrays import Decoding, StoredArray, read_arrays
 from nnlo.data.hdf5.missing import OTHER_LAYOUTS, MissingDatasetError
 from nnlo.data.hdf5.open_files import OpenFiles
 from nnlo.data.hdf5.selection import (
@@ -99,6 +99,8 @@ class H5Data(Data):
             sample. The labels are then read as a list that ends with the weights.
         class_weights: The weights of the classes in the loss and the metrics: a number for each, or "balanced".
         ignore_label: The value of labels that count in neither the loss nor the metrics.
+        read_threads: The number of threads that decode gzipped chunks; by default, one for each core of the rank. With
+            0, HDF5 decodes them.
 
     Raises:
         OptionsError: If an argument is invalid.
@@ -108,6 +110,8 @@ class H5Data(Data):
     needs_labels = True
     #: How the flags begin for the names that `with_validation_names` gets.
     names_flag_prefix = "--val-"
+    #: The default also serves objects that were pickled without the attribute.
+    read_threads: int | None = None
 
     def __init__(
         self,
@@ -124,6 +128,7 @@ class H5Data(Data):
         sample_weights_name: str | None = None,
         class_weights: Sequence[float] | Sequence[str] | None = None,
         ignore_label: int | None = None,
+        read_threads: int | None = None,
     ) -> None:
         super().__init__(batch_size, cache, copy_command)
         if not isinstance(preloading, int) or preloading < 0:
@@ -132,6 +137,10 @@ class H5Data(Data):
             raise OptionsError(f"--sample-axis must be first or last, not {sample_axis!r}")
         if not isinstance(sample_weights_name, str | None):
             raise OptionsError(f"{WEIGHTS_FLAG} must be a name, not {sample_weights_name!r}")
+        if read_threads is not None:  # otherwise a subclass may have set it
+            if not isinstance(read_threads, int) or read_threads < 0:
+                raise OptionsError(f"--read-threads must be a whole number, at least 0, not {read_threads!r}")
+            self.read_threads = read_threads
         self.preloading = preloading
         self.sample_axis = sample_axis
         self.sample_weights_name = sample_weights_name
@@ -177,7 +186,7 @@ class H5Data(Data):
         }
 
     def with_hdf5_options(self, options: Mapping[str, Any]) -> H5Data:
-        """A copy with other values for some of `list_hdf5_options`. It keeps the functions of features and labels."""
+        """A copy with other values for `read_threads` or some of `list_hdf5_options`. It keeps the user's functions."""
         values = self.list_hdf5_options() | {name: value for name, value in options.items() if value is not None}
         clone = copy.copy(self)
         clone.__features_spec = replace(
@@ -185,6 +194,8 @@ class H5Data(Data):
         )
         clone.__labels_spec = replace(self.__labels_spec, name=values["labels_name"], columns=values["label_columns"])
         clone.sample_axis = values["sample_axis"]
+        if "read_threads" in values:
+            clone.read_threads = values["read_threads"]
         if values["sample_weights_name"] != self.sample_weights_name:
             clone.sample_weights_name = values["sample_weights_name"]
             clone.__weights_specs = [ArraySpec.of(values["sample_weights_name"], WEIGHTS_FLAG)]
@@ -296,11 +307,19 @@ class H5Data(Data):
             return f"'{largest.dataset.name.lstrip('/')}' with chunks={largest.suggest_chunks(most_rows)}"
 
     @_retried
+    def describe_decoding(self, file: str) -> Decoding:
+        """What decodes the dataset with the largest samples."""
+        with self.__open_files.use_layout(file, self.schema) as handle:
+            return _find_largest(self.__select_stored(file, handle)).describe_decoding()
+
+    @_retried
     def read_sizes(self, file: str, name: str) -> Arrays:
         """The values of the dataset or column that --sample-sizes names, for all samples of a file."""
         with self.__open_files.use(file, self.schema) as handle:
             samples_last = self.sample_axis == "last"
-            sizes = select_sizes(file, handle, name, self.__features_spec, self.__labels_spec, samples_last)
+            sizes = select_sizes(
+                file, handle, name, self.__features_spec, self.__labels_spec, samples_last, self.read_threads
+            )
             return read_arrays(sizes.arrays, [(0, sys.maxsize)])[0]
 
     def read_rows(self, file: str, start: int, stop: int | None) -> tuple[Arrays, Arrays]:
@@ -404,7 +423,8 @@ class H5Data(Data):
             may_lack_labels = self.__labels_spec.is_default and not (self.needs_labels or self.__weights_specs)
             if may_lack_labels and self.labels_name not in handle:
                 specs = [self.__features_spec]
-            selections = select_arrays(file, handle, specs, self.sample_axis == "last", self.ignore_label)
+            samples_last = self.sample_axis == "last"
+            selections = select_arrays(file, handle, specs, samples_last, self.ignore_label, self.read_threads)
             self.__open_files.keep_selections(file, handle, selections)
         return self.__open_files.selections[file]
 

@@ -70,6 +70,7 @@ class FileInputs:
         file: Its path.
         spec: Where the features are in it.
         samples_last: Whether the samples lie along the last axis.
+        read_threads: As for `H5Data`.
 
     Attributes:
         members: The names of the arrays, if the features are the members of a group.
@@ -82,11 +83,12 @@ class FileInputs:
 
     has_rows = True
 
-    def __init__(self, file: str, spec: ArraySpec, samples_last: bool) -> None:
+    def __init__(self, file: str, spec: ArraySpec, samples_last: bool, read_threads: int | None = None) -> None:
         self.file = file
         self.picked_columns: Sequence[str] = spec.columns
         self._spec = spec
         self._samples_last = samples_last
+        self._read_threads = read_threads
         self._opened: tuple[h5py.File, ArraySelection] | None = None
         self._fields: Sequence[str] = ()
         retry_io(file, self._inspect)
@@ -117,7 +119,7 @@ class FileInputs:
             self.names[FIRST_INPUT]["columns"] = list(columns)
 
     def _select(self, handle: h5py.File) -> ArraySelection:
-        return select_arrays(self.file, handle, [self._spec], self._samples_last, None)[0]
+        return select_arrays(self.file, handle, [self._spec], self._samples_last, None, self._read_threads)[0]
 
     def _open(self) -> ArraySelection:
         """Open the file unless it is open. For a virtual dataset, that takes time for each of its sources."""

@@ -113,6 +113,12 @@ def launched_size() -> int:
     return current.size if current else 1
 
 
+def count_local_ranks() -> int:
+    """The number of processes that the launcher started on this host; 1 if it does not say."""
+    names = ("LOCAL_WORLD_SIZE", "OMPI_COMM_WORLD_LOCAL_SIZE", "MPI_LOCALNRANKS", "PALS_LOCAL_SIZE")
+    return max(1, _first_number(names, 1, os.environ))
+
+
 def is_size_unknown() -> bool:
     """Whether the launcher gives a rank but no size, so that only MPI knows the number of ranks."""
     current = detect_launcher()

@@ -1,20 +1,28 @@
-"""How many threads torch uses on each rank."""
+"""How many threads torch uses on each rank, and how many decode the rank's files."""
 
 from __future__ import annotations
 
 import ctypes
+import math
 import os
 import socket
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 
 from nnlo.logs import warn_once
-from nnlo.runtime.launcher import detect_launcher, is_size_unknown, launched_size
+from nnlo.runtime.launcher import count_local_ranks, detect_launcher, is_size_unknown, launched_size
+from nnlo.runtime.quota import count_quota_cores
 
 #: A host's name and the cores that a rank may use there.
 Placement = tuple[str, Sequence[int]]
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _CPUS = Path("/sys/devices/system/cpu")
+
+#: This rank's `share_read_threads` in its latest training, evaluation or prediction on several ranks.
+_read_share: int | None = None
+#: The limit of `limit_read_threads`.
+_most_read_threads = math.inf
 
 
 def own_placement() -> Placement:
@@ -74,6 +82,50 @@ def threads_per_rank(
     return max(1, int(share / hyperthreads + 1e-9))
 
 
+def share_read_threads(rank: int, places: Sequence[Placement], masters: Collection[int]) -> int:
+    """A rank's share of its logical cores, and of any quota. Masters count only for a master, which may validate."""
+    idle = () if rank in masters else masters
+    on_host = sum(host == places[rank][0] and other not in idle for other, (host, _) in enumerate(places))
+    return _within_quota(threads_per_rank(rank, places, idle), on_host)
+
+
+def _within_quota(threads: int, ranks_on_host: int) -> int:
+    return max(1, round(min(threads, count_quota_cores() / ranks_on_host)))
+
+
+def count_read_threads() -> int:
+    """The threads that decode files, unless --read-threads sets their number: a thread for each core of this process.
+
+    OMP_NUM_THREADS does not count, since jobs on GPUs often set it to 1. The workers of a DataLoader divide the cores.
+    """
+    from torch.utils.data import get_worker_info
+
+    share = _read_share
+    if share is None:  # no ranks have compared their cores
+        on_host = count_local_ranks()
+        share = _within_quota(min(len(allowed_cores()), (os.cpu_count() or 1) // on_host), on_host)
+    loader_worker = get_worker_info()
+    return max(1, int(min(share, _most_read_threads)) // (loader_worker.num_workers if loader_worker else 1))
+
+
+@contextmanager
+def limit_read_threads(most: int) -> Iterator[None]:
+    """A context for trainings that share their cores with other trainings, as those of a search do."""
+    global _most_read_threads
+    before = _most_read_threads
+    _most_read_threads = min(before, most)
+    try:
+        yield
+    finally:
+        _most_read_threads = before
+
+
+def unpin_thread() -> None:
+    """Let a new thread use all cores of the process, if it has inherited the one to which OpenMP pins its parent."""
+    if hasattr(os, "sched_setaffinity") and _list_openmp_cores():
+        os.sched_setaffinity(0, allowed_cores())
+
+
 def has_own_core(rank: int, places: Sequence[Placement], threads: Sequence[int]) -> bool:
     """Whether a rank's cores are enough for the `threads` of all ranks that may use any of them."""
     host = places[rank][0]
@@ -100,9 +152,14 @@ def binding_warning(rank: int, places: Sequence[Placement], masters: Collection[
 
 
 def set_threads(rank: int, places: Sequence[Placement], masters: Collection[int]) -> int:
-    """Set the number of threads that torch uses, unless OMP_NUM_THREADS is set; returns that number."""
+    """Set the number of threads that torch uses, unless OMP_NUM_THREADS is set; returns that number.
+
+    The call also tells `count_read_threads` which ranks share this rank's cores.
+    """
     import torch
 
+    global _read_share
+    _read_share = share_read_threads(rank, places, masters) if len(places) > 1 else None
     host, cores = places[rank]
     if not os.environ.get("OMP_NUM_THREADS", "").isdigit():
         torch.set_num_threads(threads_per_rank(rank, places, masters, count_hyperthreads(cores)))

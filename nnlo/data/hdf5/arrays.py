@@ -7,13 +7,14 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any
+from typing import Any, NamedTuple
 
 import h5py
 import numpy as np
 
 from nnlo.data.base import Array, Span
 from nnlo.data.hdf5.booleans import has_pytables_booleans, read_unconverted
+from nnlo.data.hdf5.chunks import ChunkDecoder, make_decoder
 from nnlo.data.hdf5.files import guard_shared_buffer, list_filters
 from nnlo.data.hdf5.netcdf import Packing
 from nnlo.data.hdf5.virtual import VirtualDataset
@@ -30,6 +31,18 @@ _FEW_SPANS = 64
 _DENSE_SPAN_BYTES = 4096
 
 
+class Decoding(NamedTuple):
+    """How the chunks of a dataset are decoded.
+
+    Attributes:
+        filters: The names of its filters, such as "deflate" for gzip, or "lzf"; empty if it has none or is virtual.
+        threads: The most threads that decode its chunks outside HDF5; 0 if HDF5 reads the dataset, in one thread.
+    """
+
+    filters: tuple[str, ...]
+    threads: int
+
+
 @dataclass(frozen=True)
 class StoredArray:
     """An array in a dataset, which is read with the samples along axis 0.
@@ -42,6 +55,7 @@ class StoredArray:
         key: The field of a compound dataset, or the column of a matrix; None for the whole dataset.
         packing: How to unpack its values; None to leave them as they are.
         virtual: Reads the dataset, if that is virtual.
+        read_threads: The threads that decode gzipped chunks; None for those of the rank's cores, 0 for HDF5's own way.
     """
 
     dataset: h5py.Dataset
@@ -51,6 +65,7 @@ class StoredArray:
     key: str | int | None = None
     packing: Packing | None = None
     virtual: VirtualDataset | None = None
+    read_threads: int | None = None
 
     @classmethod
     def of(cls, dataset: h5py.Dataset, samples_last: bool, field: str | None = None) -> StoredArray:
@@ -75,6 +90,13 @@ class StoredArray:
         return self.chunk_rows if CACHED_CHUNK < self.chunk_rows * self.row_bytes <= _MOST_AT_ONCE else 1
 
     @cached_property
+    def decoder(self) -> ChunkDecoder | None:
+        """What decodes the dataset's chunks outside HDF5; None if HDF5 reads the dataset."""
+        if self.read_threads == 0 or not self.dataset.chunks:
+            return None
+        return make_decoder(self.dataset, _axis_order(self.dataset, self.axis), self.read_threads)
+
+    @cached_property
     def is_read_unconverted(self) -> bool:
         """Whether the dataset has a type that HDF5 can copy, but not convert."""
         return has_pytables_booleans(self.dataset)
@@ -83,6 +105,10 @@ class StoredArray:
     def row_bytes(self) -> int:
         """The bytes that the dataset has for each sample."""
         return int(self.dataset.size * self.dataset.dtype.itemsize // max(1, self.shape[0]))
+
+    def describe_decoding(self) -> Decoding:
+        names = tuple(name.decode(errors="replace") for _, _, _, name in list_filters(self.dataset))
+        return Decoding(names, self.decoder.count_threads() if self.decoder else 0)
 
     def suggest_chunks(self, most_rows: int) -> tuple[int, ...]:
         """A shape for chunks of a few whole samples."""
@@ -115,6 +141,10 @@ class StoredArray:
 
     def fill(self, spans: Sequence[Span], target: Array) -> None:
         """Read spans into a target for which `can_fill` holds; h5py's `read_direct` costs more than a short span."""
+        if self.decoder:
+            with guard_shared_buffer(self.dataset):
+                self.decoder.fill(spans, target)
+            return
         file_space = self.dataset.id.get_space()
         memory_type = h5py.h5t.py_create(target.dtype)
         corner = (0,) * (len(self.shape) - 1)
@@ -148,7 +178,10 @@ class StoredArray:
 
     def _split(self, spans: Sequence[Span]) -> Iterator[Span]:
         """The spans, cut at boundaries of chunks into pieces of about TABLE_BYTES."""
-        return _cut_spans(spans, max(1, TABLE_BYTES // max(1, self.row_bytes * self.chunk_rows)) * self.chunk_rows)
+        return _cut_spans(spans, self._count_piece_rows())
+
+    def _count_piece_rows(self) -> int:
+        return max(1, TABLE_BYTES // max(1, self.row_bytes * self.chunk_rows)) * self.chunk_rows
 
 
 def _cut_spans(spans: Sequence[Span], step: int) -> Iterator[Span]:
@@ -188,6 +221,8 @@ def _read_dataset(arrays: Sequence[StoredArray], spans: Sequence[Span]) -> list[
     if not first.shape[0]:
         return [np.empty(array.shape, array.dtype) for array in arrays]
     spans = [(min(start, first.shape[0]), min(stop, first.shape[0])) for start, stop in spans]
+    if first.decoder:
+        return _decode_dataset(first.decoder, arrays, spans)
     if first.virtual:  # all spans are read together, so that each source is opened once
         wanted = np.concatenate([np.arange(start, stop) for start, stop in spans])
         spans = [(0, len(wanted))]
@@ -211,17 +246,35 @@ def _read_dataset(arrays: Sequence[StoredArray], spans: Sequence[Span]) -> list[
         if first.axis:
             slab = slab.transpose(*order, *range(len(order), slab.ndim))
         for array, array_parts in zip(arrays, parts, strict=True):
-            if array.key is None:
-                picked = slab
-            elif slab.dtype.names:
-                picked = slab[array.key]
-            else:
-                picked = slab[:, array.key]
+            picked = _pick_column(slab, array.key)
             for low, high in group:
                 rows = picked[low - begin : high - begin]
                 is_all = array is first and not first.axis and rows.nbytes == slab.nbytes
                 array_parts.append(rows if is_all else rows.copy())  # a view would keep the whole slab in memory
     return [array_parts[0] if len(array_parts) == 1 else np.concatenate(array_parts) for array_parts in parts]
+
+
+def _decode_dataset(decoder: ChunkDecoder, arrays: Sequence[StoredArray], spans: Sequence[Span]) -> list[Array]:
+    """Like `_read_dataset`. The decoder gets as many spans at once as memory allows, so that all threads have work."""
+    first = arrays[0]
+    if len(arrays) == 1 and first.key is None:
+        return [decoder.read(spans)]
+    rows = sum(max(0, stop - start) for start, stop in spans)
+    results = [np.empty((rows, *array.shape[1:]), array.dtype) for array in arrays]
+    offset = 0
+    for group in _group_by_chunk(list(first._split(spans)), first._count_piece_rows()):
+        slab = decoder.read(group)
+        for array, result in zip(arrays, results, strict=True):
+            result[offset : offset + len(slab)] = _pick_column(slab, array.key)
+        offset += len(slab)
+    return results
+
+
+def _pick_column(slab: Any, key: str | int | None) -> Any:
+    """The part of a dataset's rows that the `key` of a `StoredArray` names."""
+    if key is None:
+        return slab
+    return slab[key] if slab.dtype.names else slab[:, key]
 
 
 def _axis_order(dataset: h5py.Dataset, axis: int) -> list[int]:

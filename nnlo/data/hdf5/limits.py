@@ -30,8 +30,8 @@ _FILE_BYTES = 524 << 10
 _METADATA_EXPANSION = 10
 #: The smallest metadata cache that HDF5 accepts.
 _LEAST_METADATA_BYTES = 1024
-#: The size of a dataset's chunk cache in HDF5 2.0. Earlier versions have 1 MiB.
-_DATASET_CACHE_BYTES = 8 << 20
+#: The size of a dataset's chunk cache in HDF5 2.0. Earlier versions have 1 MiB. A `ChunkDecoder` keeps as much.
+DATASET_CACHE_BYTES = 8 << 20
 _CACHE_TABLE_BYTES = 64 << 10
 #: The most chunks in a chunk cache, and the bytes that HDF5 needs to keep track of each.
 _CACHE_SLOTS = 8191
@@ -54,11 +54,11 @@ def count_cache_bytes(handle: h5py.File, datasets: Iterable[h5py.Dataset]) -> in
     nbytes = 0
     for dataset in set(datasets):
         if dataset.is_virtual or dataset.id.fileno != handle.id.fileno:
-            nbytes += _DATASET_CACHE_BYTES
+            nbytes += DATASET_CACHE_BYTES
         elif dataset.chunks:
             chunk_bytes = math.prod(dataset.chunks) * dataset.dtype.itemsize
-            nbytes += min(dataset.nbytes + chunk_bytes + _CACHE_TABLE_BYTES, _DATASET_CACHE_BYTES)
-            chunks = min(dataset.nbytes, _DATASET_CACHE_BYTES) // chunk_bytes
+            nbytes += min(dataset.nbytes + chunk_bytes + _CACHE_TABLE_BYTES, DATASET_CACHE_BYTES)
+            chunks = min(dataset.nbytes, DATASET_CACHE_BYTES) // chunk_bytes
             nbytes += min(chunks, _CACHE_SLOTS) * _CACHE_ENTRY_BYTES
     return nbytes
 

@@ -174,7 +174,12 @@ class ArraySelection:
 
 
 def select_arrays(
-    file: str, handle: h5py.File, specs: Sequence[ArraySpec], samples_last: bool, ignore_label: int | None
+    file: str,
+    handle: h5py.File,
+    specs: Sequence[ArraySpec],
+    samples_last: bool,
+    ignore_label: int | None,
+    read_threads: int | None = None,
 ) -> list[ArraySelection]:
     """Find the arrays of a file, without reading samples.
 
@@ -184,6 +189,7 @@ def select_arrays(
         specs: The features, perhaps the labels, and after those perhaps the weights.
         samples_last: Whether the samples are on the last axis of a dataset.
         ignore_label: A label that stays a number even if it is the file's fill value.
+        read_threads: As for `StoredArray`.
 
     Returns:
         A selection for each of `specs`.
@@ -191,7 +197,7 @@ def select_arrays(
     Raises:
         DataError: If something is missing, damaged or does not hold numbers.
     """
-    finder = _ArrayFinder(file, handle, samples_last)
+    finder = _ArrayFinder(file, handle, samples_last, read_threads)
     with _report_damage(file):
         if len(specs) == 1:
             return [finder.select(finder.locate_table(specs[0], specs[0]))]
@@ -202,13 +208,19 @@ def select_arrays(
 
 
 def select_sizes(
-    file: str, handle: h5py.File, name: str, features: ArraySpec, labels: ArraySpec, samples_last: bool
+    file: str,
+    handle: h5py.File,
+    name: str,
+    features: ArraySpec,
+    labels: ArraySpec,
+    samples_last: bool,
+    read_threads: int | None,
 ) -> ArraySelection:
     """The dataset `name`, or else that column of the labels, of the features or of a table at the top of the file.
 
     The file need not have `features` and `labels`, since a subclass of `Data` may read others. Raises DataError.
     """
-    finder = _ArrayFinder(file, handle, samples_last)
+    finder = _ArrayFinder(file, handle, samples_last, read_threads)
     with _report_damage(file):
         features = finder.locate_table(features, labels)
         tables = [finder.locate_table(labels, features), features]
@@ -235,6 +247,7 @@ class _ArrayFinder:
     file: str
     handle: h5py.File
     samples_last: bool
+    read_threads: int | None = None
 
     def locate_table(self, spec: ArraySpec, other: ArraySpec) -> ArraySpec:
         """If columns are picked from an unnamed table: the table of `other`, or the only one that has them."""
@@ -265,7 +278,10 @@ class _ArrayFinder:
             check_shape(self.file, dataset)
             check_sources(self.file, dataset, is_unpacked=spec.adaptor is None)
             virtual[key] = VirtualDataset(dataset) if dataset.is_virtual else None
-        arrays = [replace(array, virtual=virtual[id(array.dataset)]) for array in selection.arrays]
+        arrays = [
+            replace(array, virtual=virtual[id(array.dataset)], read_threads=self.read_threads)
+            for array in selection.arrays
+        ]
         if spec.adaptor is None:
             arrays = [replace(array, packing=read_packing(self.file, array.dataset, not_missing)) for array in arrays]
         return replace(selection, arrays=arrays)

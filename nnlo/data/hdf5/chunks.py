@@ -1,0 +1,292 @@
+"""Reads gzipped datasets on several cores. HDF5 decodes in one thread, and under a lock for the whole process.
+
+The calling thread takes the stored bytes of the chunks from HDF5. Threads decode these bytes and copy the wanted rows
+into place. HDF5 itself reads any chunk that is missing or fails to decode, so values and errors are those of h5py.
+
+A band is the set of chunks that hold the same rows. It is one chunk if chunks hold whole samples, and hundreds with
+h5py's automatic chunks. In place of HDF5's chunk cache, a decoder keeps the last bands of which rows were left unread.
+"""
+
+from __future__ import annotations
+
+import itertools
+import math
+from collections import OrderedDict, defaultdict
+from collections.abc import Iterator, Sequence
+from functools import cached_property, partial
+from typing import Any, NamedTuple, TypeAlias
+
+import h5py
+import numpy as np
+from h5py import h5f, h5i, h5t, h5z
+
+from nnlo.data.base import Array, Span
+from nnlo.data.hdf5.files import Filter, list_filters
+from nnlo.data.hdf5.filters import UndecodableChunk, can_undo, undo_filters
+from nnlo.data.hdf5.limits import DATASET_CACHE_BYTES
+from nnlo.data.hdf5.parallel import WAITING_TASKS, Task, run_tasks
+from nnlo.io_errors import find_io_error
+from nnlo.runtime.threads import count_read_threads
+
+#: HDF5 decodes smaller chunks than this, since Python would take longer for each than it saves.
+LEAST_CHUNK_BYTES = 8 << 10
+#: A checksum makes Python's work for each chunk so many times as long.
+_CHECKSUM_COST = 4
+#: By default, a chunk of the least size gets so many threads, and larger ones more. Others would wait for the GIL.
+_THREADS_FOR_LEAST_CHUNK = 2
+#: A thread gets chunks of at least so many decoded bytes at a time, which take far longer than handing them over.
+TASK_BYTES = 128 << 10
+#: Fewer threads decode if their chunks would take more memory than this.
+_MOST_BYTES_IN_WORK = 256 << 20
+#: The copies of its chunk that a thread may hold: stored, inflated and unshuffled.
+_COPIES_IN_WORK = 3
+#: More runs of rows than this are copied out of a band by their indices, in one call.
+_FEW_RUNS = 4
+
+Rows: TypeAlias = "slice | Array"
+
+
+class _Run(NamedTuple):
+    """The rows [start, stop) of a band, which go to the target's rows from `offset` on."""
+
+    start: int
+    stop: int
+    offset: int
+
+
+class _Destination(NamedTuple):
+    """Where the rows of a band go: each move has rows of the band, and the rows of `target` that get them."""
+
+    band: int
+    target: Array
+    moves: list[tuple[Rows, Rows]]
+
+
+class _Tile(NamedTuple):
+    """The place of a chunk within any band.
+
+    Attributes:
+        before: The chunk's offsets along the dataset's axes before that of the samples.
+        after: The same for the later axes.
+        cells: The part of a sample that the chunk holds.
+        used: The part of the chunk's sample that lies within the dataset.
+    """
+
+    before: tuple[int, ...]
+    after: tuple[int, ...]
+    cells: tuple[slice, ...]
+    used: tuple[slice, ...]
+
+
+_Chunk: TypeAlias = tuple[_Destination, _Tile]
+
+
+def make_decoder(dataset: h5py.Dataset, order: Sequence[int], threads: int | None) -> ChunkDecoder | None:
+    """A decoder for a dataset; None if the dataset is left to HDF5. The arguments are those of `ChunkDecoder`."""
+    filters = list_filters(dataset)
+    if not can_undo(filters) or _weigh_chunk(dataset, filters) < 1 or not _is_stored_as_in_numpy(dataset):
+        return None
+    if h5i.get_file_id(dataset.id).get_intent() != h5f.ACC_RDONLY:  # only HDF5's cache sees what the script writes
+        return None
+    return ChunkDecoder(dataset, order, filters, threads)
+
+
+def _weigh_chunk(dataset: h5py.Dataset, filters: Sequence[Filter]) -> float:
+    """The size of a chunk, relative to the least that is worth decoding outside HDF5."""
+    has_checksum = any(code == h5z.FILTER_FLETCHER32 for code, _, _, _ in filters)
+    least_bytes = LEAST_CHUNK_BYTES * (_CHECKSUM_COST if has_checksum else 1)
+    return float(math.prod(dataset.chunks) * dataset.dtype.itemsize / least_bytes)
+
+
+def _is_stored_as_in_numpy(dataset: h5py.Dataset) -> bool:
+    """Whether a decoded chunk is an array of `dataset.dtype`, unlike one of texts or of integers with 12 bits."""
+    if dataset.dtype.hasobject or dataset.dtype.shape:
+        return False
+    return bool(dataset.id.get_type() == h5t.py_create(dataset.dtype, logical=True))
+
+
+class ChunkDecoder:
+    """Reads rows of a dataset that `make_decoder` accepts.
+
+    Args:
+        dataset: The open dataset.
+        order: Its axes in the order in which they are read, beginning with that of the samples.
+        filters: Its filters.
+        threads: The most threads that decode; None for those of the rank's cores.
+    """
+
+    def __init__(
+        self, dataset: h5py.Dataset, order: Sequence[int], filters: Sequence[Filter], threads: int | None
+    ) -> None:
+        self._dataset = dataset
+        self._order = tuple(order)
+        self._filters = filters
+        self._threads = threads
+        self._dtype: np.dtype[Any] = dataset.dtype
+        self._chunk_shape: tuple[int, ...] = dataset.chunks
+        self._chunk_bytes = math.prod(self._chunk_shape) * self._dtype.itemsize
+        self._length, *self._sample_shape = (int(dataset.shape[axis]) for axis in order)
+        self._band_rows = self._chunk_shape[order[0]]
+        band_bytes = min(self._band_rows, self._length) * math.prod(self._sample_shape) * self._dtype.itemsize
+        self._most_kept = DATASET_CACHE_BYTES // max(1, band_bytes)
+        self._kept: OrderedDict[int, Array] = OrderedDict()  # decoded bands, from the least recently read on
+
+    def count_threads(self) -> int:
+        """The most threads that decode for a read."""
+        affordable = _MOST_BYTES_IN_WORK // (self._chunk_bytes * (_COPIES_IN_WORK + WAITING_TASKS))
+        useful = int(_THREADS_FOR_LEAST_CHUNK * _weigh_chunk(self._dataset, self._filters))
+        return max(1, min(self._threads or min(count_read_threads(), useful), affordable))
+
+    def read(self, spans: Sequence[Span]) -> Array:
+        """The rows of the spans, concatenated, in the stored type."""
+        values = np.empty((sum(max(0, stop - start) for start, stop in spans), *self._sample_shape), self._dtype)
+        self.fill(spans, values)
+        return values
+
+    def fill(self, spans: Sequence[Span], target: Array) -> None:
+        """Read spans that lie within the dataset into a target of the stored type, or of any type of floats."""
+        runs_by_band = self._find_runs(spans)
+        missing: list[_Destination] = []
+        for band, runs in runs_by_band.items():
+            destination = _Destination(band, target, _list_moves(runs))
+            if (values := self._kept.pop(band, None)) is None:
+                missing.append(destination)
+            else:
+                self._kept[band] = values
+                _copy_rows(values, destination)
+        if not missing:
+            return
+        reusable = [each for each in missing if self._may_be_read_again(each.band, runs_by_band[each.band])]
+        to_keep = {each.band: self._make_room(each.band) for each in reusable[::-1][: self._most_kept]}
+        self._decode([to_keep.get(each.band, each) for each in missing])
+        for destination in missing:
+            if destination.band in to_keep:
+                values = to_keep[destination.band].target
+                _copy_rows(values, destination)
+                self._kept[destination.band] = values
+        while len(self._kept) > self._most_kept:
+            self._kept.popitem(last=False)
+
+    def _find_runs(self, spans: Sequence[Span]) -> dict[int, list[_Run]]:
+        """The wanted rows of each band."""
+        runs = defaultdict(list)
+        offset = 0
+        for start, stop in spans:
+            while start < stop:
+                band, low = divmod(int(start), self._band_rows)
+                count = min(stop - start, self._band_rows - low)
+                runs[band].append(_Run(low, low + count, offset))
+                start += count
+                offset += count
+        return runs
+
+    def _count_rows(self, band: int) -> int:
+        return min(self._band_rows, self._length - band * self._band_rows)
+
+    def _may_be_read_again(self, band: int, runs: Sequence[_Run]) -> bool:
+        """Whether later reads will want the other rows of a band, or the next epoch could still find the band."""
+        is_dataset_small = self._length <= self._most_kept * self._band_rows
+        return is_dataset_small or sum(run.stop - run.start for run in runs) < self._count_rows(band)
+
+    def _make_room(self, band: int) -> _Destination:
+        """A new array for all rows of a band."""
+        rows = slice(0, self._count_rows(band))
+        return _Destination(band, np.empty((rows.stop, *self._sample_shape), self._dtype), [(rows, rows)])
+
+    @cached_property
+    def _tiles(self) -> list[_Tile]:
+        axis, *others = self._order
+        steps = [self._chunk_shape[other] for other in others]
+        tiles = []
+        for corner in itertools.product(*map(range, itertools.repeat(0), self._sample_shape, steps)):
+            sizes = [min(step, length - at) for at, step, length in zip(corner, steps, self._sample_shape, strict=True)]
+            cells = tuple(slice(at, at + size) for at, size in zip(corner, sizes, strict=True))
+            offsets = tuple(at for _, at in sorted(zip(others, corner, strict=True)))
+            tiles.append(_Tile(offsets[:axis], offsets[axis:], cells, tuple(map(slice, sizes))))
+        return tiles
+
+    def _decode(self, destinations: Sequence[_Destination]) -> None:
+        """Decode bands into their destinations."""
+        chunks_in_task = -(-TASK_BYTES // self._chunk_bytes)
+        whole_tasks = len(destinations) * len(self._tiles) // chunks_in_task
+        chunks = itertools.product(destinations, self._tiles)
+        left_to_hdf5: list[_Chunk] = []
+
+        def make_tasks() -> Iterator[Task]:
+            while group := list(itertools.islice(chunks, chunks_in_task)):
+                yield partial(self._decode_group, group, list(map(self._fetch, group)), left_to_hdf5)
+
+        run_tasks(make_tasks(), min(whole_tasks, self.count_threads()) if whole_tasks > 1 else 1)
+        for chunk in left_to_hdf5:
+            self._place(self._read_with_hdf5(chunk), chunk)
+
+    def _locate(self, chunk: _Chunk) -> tuple[int, ...]:
+        destination, tile = chunk
+        return (*tile.before, destination.band * self._band_rows, *tile.after)
+
+    def _fetch(self, chunk: _Chunk) -> tuple[int, bytes] | None:
+        """The filter mask and the stored bytes of a chunk; None if it is left to HDF5. Raises an I/O error."""
+        try:
+            skipped, stored = self._dataset.id.read_direct_chunk(self._locate(chunk))
+        except (OSError, RuntimeError, ValueError, MemoryError) as error:  # it is missing, or the index is damaged
+            if found := find_io_error(error):
+                raise found from error
+            return None
+        if len(stored) == self._chunk_bytes and not skipped:
+            return None  # a dataset may store the chunks at its edges unfiltered, which no mask tells
+        return skipped, stored
+
+    def _decode_group(
+        self, group: Sequence[_Chunk], fetched: Sequence[tuple[int, bytes] | None], left_to_hdf5: list[_Chunk]
+    ) -> None:
+        for chunk, found in zip(group, fetched, strict=True):
+            if found is None:
+                left_to_hdf5.append(chunk)
+                continue
+            skipped, stored = found
+            try:
+                data = undo_filters(stored, self._filters, skipped, self._chunk_bytes)
+            except UndecodableChunk:
+                left_to_hdf5.append(chunk)
+            else:
+                self._place(np.ndarray(self._chunk_shape, self._dtype, data), chunk)
+
+    def _read_with_hdf5(self, chunk: _Chunk) -> Array:
+        region = tuple(slice(at, at + size) for at, size in zip(self._locate(chunk), self._chunk_shape, strict=True))
+        return np.asarray(self._dataset[region])
+
+    def _place(self, values: Array, chunk: _Chunk) -> None:
+        """Copy the wanted rows of a decoded chunk to their destination."""
+        destination, tile = chunk
+        _copy_rows(values.transpose(self._order), destination, tile.used, tile.cells)
+
+
+def _list_moves(runs: Sequence[_Run]) -> list[tuple[Rows, Rows]]:
+    if len(runs) <= _FEW_RUNS:
+        return [(slice(start, stop), slice(offset, offset + stop - start)) for start, stop, offset in runs]
+    starts, stops, offsets = np.array(runs).T
+    lengths = stops - starts
+    within_run = np.arange(lengths.sum()) - np.repeat(lengths.cumsum() - lengths, lengths)
+    return [(np.repeat(starts, lengths) + within_run, np.repeat(offsets, lengths) + within_run)]
+
+
+def _copy_rows(
+    values: Array, destination: _Destination, used: tuple[slice, ...] = (), cells: tuple[slice, ...] = ()
+) -> None:
+    """Copy the part `used` of the wanted rows of a band to the part `cells` of the target's rows."""
+    target = destination.target
+    for rows, target_rows in destination.moves:
+        picked = values[rows, *used]
+        if picked.itemsize != target.itemsize:
+            picked = _convert_floats(picked, target.dtype)
+        target[target_rows, *cells] = picked
+
+
+def _convert_floats(values: Array, dtype: np.dtype[Any]) -> Array:
+    """Floats that NumPy can assign to `dtype` with HDF5's result, which differs in rounding, overflow and NaN."""
+    if values.itemsize < dtype.itemsize and not np.isnan(values).any():
+        return values
+    memory = np.empty(values.size * max(values.itemsize, dtype.itemsize), np.uint8)  # HDF5 converts in place
+    np.ndarray(values.shape, values.dtype, memory)[...] = values
+    h5t.convert(h5t.py_create(values.dtype), h5t.py_create(dtype), values.size, memory)
+    return np.ndarray(values.shape, dtype, memory)
