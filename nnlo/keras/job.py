@@ -17,6 +17,7 @@ from nnlo.keras.backend import import_keras
 from nnlo.keras.metrics import KerasMetrics
 from nnlo.keras.module import KerasModule, name_outputs
 from nnlo.keras.optimizer import CompiledOptimizer, ConstrainedSpec
+from nnlo.keras.same_loss import is_compiled_loss
 from nnlo.keras.step import KerasStep, find_ignored_class
 from nnlo.logs import LOG
 from nnlo.model import LOSSES, METRICS, Loss, Metric, get_metrics
@@ -70,6 +71,7 @@ def adapt_to_keras(job: Job, module: KerasModule, sample: ProbeBatch, warns: boo
     )
     adapted = _with_optimizers(adapted, model)
     if warns:
+        _warn_of_other_loss(job.loss, model, step)
         _warn_of_unused(adapted, model, step)
     return adapted
 
@@ -268,10 +270,15 @@ def _with_optimizers(job: Job, model: Any) -> Job:
     return replace(job, algorithm=algorithm, optimizer=job.optimizer and ConstrainedSpec(**vars(job.optimizer)))
 
 
-def _warn_of_unused(job: Job, model: Any, step: KerasStep) -> None:
-    if model.loss is not None and not step.is_compiled:
-        used = "the step's" if step.training else job.loss.name
+def _warn_of_other_loss(loss: Loss, model: Any, step: KerasStep) -> None:
+    if model.loss is None or step.is_compiled:
+        return
+    if step.training or not is_compiled_loss(loss, model):
+        used = "the step's" if step.training else loss.name
         LOG.warning("the loss of the model's compile() is not used, but %s: choose with --loss", used)
+
+
+def _warn_of_unused(job: Job, model: Any, step: KerasStep) -> None:
     spec = job.torch_optimizer
     if getattr(model, "optimizer", None) is not None and not find_compiled_optimizer(job):
         flag = "--optimizer" if job.algorithm.worker_optimizer is None else "--worker-optimizer"

@@ -371,6 +371,11 @@ class _KerasLoss:
         return torch.stack([self.function(labels, one).mean() for one, labels in pair_outputs(output, target)]).sum()
 
 
+def find_keras_loss(loss: Loss) -> Callable[..., Tensor] | None:
+    """The function or object of Keras that `loss` was made from, if any."""
+    return loss.function.function if isinstance(loss.function, _KerasLoss) else None
+
+
 def _from_function(name: str, function: Callable[..., Tensor]) -> Loss:
     """A user's function, which gets output and labels unchanged; one of torch's own can only mean the logits."""
     if is_keras(function, "Loss") or str(getattr(function, "__module__", "")).startswith("keras."):
