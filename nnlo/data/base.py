@@ -23,6 +23,7 @@ from nnlo.data.schema import FileLayout, Schema, guard_file
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import report_io_error
 from nnlo.logs import LOG
+from nnlo.released.pickled_data import list_pickled_names
 from nnlo.tensors.structure import Inputs, count_samples, list_arrays
 
 Array: TypeAlias = "np.ndarray[Any, Any]"
@@ -55,9 +56,9 @@ class Data:
     resumes within an epoch runs the generator from the start of that epoch and skips the batches that
     were already trained on; with another number of workers, the epoch starts over. Its batches may have
     any structure. If it shuffles with the global generators of torch, numpy or Python, these are seeded for
-    it in each epoch, alike on all workers that share its batches; workers that see different orders all the same are
-    refused, or warned if that shows only in training. If it has a method `set_epoch(epoch)`, the method is called
-    before each epoch of training.
+    it in each epoch, alike on all workers that share its batches, whether it draws before, within or after its pass.
+    Workers that see different orders all the same are refused, or warned if that shows only in training. If it has a
+    method `set_epoch(epoch)`, the method is called before each epoch of training.
 
     Draw random numbers in `load_data` from numpy or from a random generator of your own, not from
     torch's global generator: `load_data` runs concurrently with training, which draws dropout masks from that
@@ -136,6 +137,7 @@ class Data:
         # Whether a generator has used `file_names` or `worker`, which decides how its batches are sharded.
         self.reads_files = False
         self.reads_worker = False
+        self.has_unread_names = False
 
     @property
     def requested_batch(self) -> BatchSize:
@@ -156,9 +158,11 @@ class Data:
     @property
     def file_names(self) -> list[str]:
         """The files that this rank reads."""
+        if "file_names" not in vars(self):
+            vars(self)["file_names"] = list_pickled_names(vars(self))
         self.reads_files = True
         self.has_unread_names = False
-        names: list[str] = vars(self).setdefault("file_names", [])
+        names: list[str] = vars(self)["file_names"]
         return names
 
     @file_names.setter

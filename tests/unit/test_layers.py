@@ -55,6 +55,7 @@ ALIASES = {
     "nnlo.released.__init__": "errors",
     "nnlo.released.option_names": "errors",
     "nnlo.released.digests": "tensors",
+    "nnlo.released.pickled_data": "tensors",
     "nnlo.released.master_state": "storage",
     "nnlo.released.score_rules": "training",
     "nnlo.released.schedules": "roles",
