@@ -21,6 +21,8 @@ from nnlo.tensors.flat import HEADER_BYTES, Arena
 FORMAT = struct.Struct("<HHHHqqqifqqq")
 MAGIC = 0x4E02  # "N" and the version of this format
 assert FORMAT.size == HEADER_BYTES
+#: The bits that a header has for `share`.
+SHARE_MASK = 0xFFFF
 
 
 class Kind(IntEnum):
@@ -88,6 +90,7 @@ class Header:
 
     Two fields are for workers that may differ in speed (see `roles.server.pacer`). `seconds` is the time that an update
     has taken, with the reading of its batches. A reply's `share` multiplies the number of batches in the next update.
+    An update with `Flag.EXHAUSTED` has the low 16 bits of the digest of its epoch's order in `share`.
     """
 
     kind: Kind

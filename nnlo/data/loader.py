@@ -108,12 +108,9 @@ class GeneratorLoader(BatchLoader):
 
     def _read_next(self, epoch: int, k: int) -> Batch | None:
         if epoch != self._epoch:
+            self._make_missed_passes(epoch)
             self._epoch = epoch
-            self._batches = filter(lambda batch: count_batch(*batch) > 0, self._own_batches(epoch))
-            if self.epoch_seed:
-                self._batches = iterate_isolated(self._batches, self.epoch_seed(epoch))
-            elif self.numpy_seed:
-                self._batches = _iterate_with_own_numpy(self._batches, self.numpy_seed(epoch))
+            self._batches = self._start_pass(epoch)
             deque(islice(self._batches, k), maxlen=0)  # when training resumes within an epoch
         for x, y in self._batches:
             batch = make_batch(self.data, x, y, self.dtype)
@@ -123,6 +120,20 @@ class GeneratorLoader(BatchLoader):
         if self.monitor:
             self.monitor.finish()
         return None
+
+    def _make_missed_passes(self, epoch: int) -> None:
+        """After a resume, make the passes that other workers have yet to finish, and drop their batches."""
+        for missed in self.starts.take_missed_epochs(epoch) if self.starts else ():
+            with self._worker_context(missed, 0):
+                deque(self._start_pass(missed), maxlen=0)
+
+    def _start_pass(self, epoch: int) -> Iterator[tuple[Arrays, Arrays]]:
+        batches = filter(lambda batch: count_batch(*batch) > 0, self._own_batches(epoch))
+        if self.epoch_seed:
+            return iterate_isolated(batches, self.epoch_seed(epoch))
+        if self.numpy_seed:
+            return _iterate_with_own_numpy(batches, self.numpy_seed(epoch))
+        return batches
 
     def _own_batches(self, epoch: int) -> Iterator[tuple[Arrays, Arrays]]:
         watchers = [] if epoch else list(self.watchers)

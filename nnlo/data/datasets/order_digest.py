@@ -4,8 +4,8 @@ nnlo checks the order twice:
 
 - Before training, it rejects a stream that gives the workers the same samples in different orders. If the samples
   themselves differ, as freshly generated ones do, it only warns, but with `split_batches` it rejects the stream.
-- In the mode `allreduce`, the workers compare the order of a stream or a sampler after each epoch. If it differs, `fit`
-  warns once and goes on.
+- After each epoch, the workers' orders of a stream are compared, and in the mode `allreduce` those of a sampler too.
+  If they differ, `fit` warns once and goes on.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from nnlo.logs import LOG
 from nnlo.tensors.structure import list_arrays
 
 #: Floats are compared to this many bits, since hosts may round differently.
@@ -53,6 +54,29 @@ class OrderDigest:
     def value(self) -> int:
         """Equal for equal orders."""
         return self._labels if len(self._label_values) > 1 else self._features
+
+
+class OrderComparison:
+    """Compares the digests that the workers report for each epoch, at any time.
+
+    It warns once, and training goes on: batches may rightly differ, if their samples are made anew or augmented.
+    """
+
+    def __init__(self) -> None:
+        self._first_digests: dict[int, int] = {}
+        self._has_warned = False
+
+    def add(self, epoch: int, digest: int) -> None:
+        """Take one worker's digest of an epoch, which is counted from 0."""
+        if self._first_digests.setdefault(epoch, digest) == digest or self._has_warned:
+            return
+        self._has_warned = True
+        LOG.warning(
+            "the training data have yielded other batches on each worker in epoch %d, so sharding them loses samples, "
+            "unless these are made anew: seed your own generator alike on all ranks; if validation or model_accuracy "
+            "reads the same object, shuffle a copy of any list but file_names, and count epochs by set_epoch(epoch)",
+            epoch + 1,
+        )
 
 
 def summarize_samples(batches: Iterable[tuple[Any, Any]]) -> list[list[int]]:

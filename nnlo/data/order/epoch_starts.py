@@ -26,10 +26,24 @@ class EpochStarts:
         self._generators: Mapping[str, Any] | None = None
         self._states: dict[int, Any] = {}
         self._next_epoch: int | None = None
+        self._oldest_resumed: int | None = None
 
     def watch(self, generators: Mapping[str, Any]) -> None:
         """Start to record. `generators` has a `GeneratorState` for each random generator that the object holds."""
         self._generators = generators
+
+    def resume_with_others(self, oldest_epoch: int | None) -> None:
+        """Note the earliest epoch in which any worker that shares these batches resumes."""
+        self._oldest_resumed = oldest_epoch
+
+    def take_missed_epochs(self, epoch: int) -> range:
+        """The passes to make before a resumed worker's first pass, which is that of `epoch`; later, none.
+
+        Each pass may shuffle the user's attributes. These stay alike only if all workers make the same passes.
+        """
+        oldest = self._oldest_resumed
+        self._oldest_resumed = None
+        return range(epoch if oldest is None else oldest, epoch)
 
     def begin(self, epoch: int) -> None:
         """A pass begins. If it does not follow the last one, as after a resume, restore the state that it had."""

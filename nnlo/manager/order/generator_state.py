@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import copy
+from contextlib import nullcontext
+from itertools import chain
 from typing import Any
 
-from nnlo.comm.agreement import run_on_all
+from nnlo.comm.agreement import run_and_gather, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.base import Data
 from nnlo.data.datasets.batches import PyDatasetData
@@ -16,10 +18,11 @@ from nnlo.manager.data_probe import (
     read_on_all,
 )
 from nnlo.manager.setup.held_generators import find_generators
+from nnlo.runtime.rng import isolated_rng
 from nnlo.storage.checkpoint.serialize import deserialize, serialize
 from nnlo.training.checkpoint_contents import RestoredCheckpoint
 from nnlo.training.job import Job
-from nnlo.training.seeds import GeneratorState
+from nnlo.training.seeds import GeneratorState, SeedPurpose, derive_seed
 
 
 def has_own_generator(data: Data) -> bool:
@@ -27,14 +30,21 @@ def has_own_generator(data: Data) -> bool:
     return data.makes_batches and not isinstance(data, IterableData | PyDatasetData)
 
 
-async def share_object(transport: Transport, data: Data) -> tuple[Data, EpochStarts | None]:
+async def share_object(transport: Transport, job: Job, data: Data) -> tuple[Data, EpochStarts | None]:
     """Return the object to probe and to train on, and what checkpoints keep of it. Every rank must call this.
 
     A process probes only once. If rank 0 shares it with the first worker, both take one object, so that the worker's
-    has had as many passes as those of the other workers.
+    has had as many passes as those of the other workers. That object is set to epoch 0.
     """
+
+    def prepare() -> tuple[Data, EpochStarts]:
+        if hasattr(data, "set_epoch"):  # which may shuffle, so all ranks need the same random numbers
+            with nullcontext() if data.shards_itself else isolated_rng(derive_seed(job.seed, SeedPurpose.SHUFFLE, 0)):
+                data.set_epoch(0)
+        return data, EpochStarts(data)
+
     if has_own_generator(data):
-        return await read_on_all(transport, lambda: (data, EpochStarts(data)))
+        return await read_on_all(transport, prepare)
     return data, None
 
 
@@ -62,6 +72,25 @@ async def start_generator(
     message = await run_on_all(transport, lambda: serialize(_read_epoch_starts(job, restored)) if restored else b"")
     if message := (await transport.all_gather_bytes(message))[0]:
         starts.load(deserialize(message, "rank 0"), plan.is_replicated)
+    if plan.is_replicated and job.topology.workers > 1 and not job.splits_batches:
+        by_rank = await run_and_gather(transport, lambda: restored and _find_oldest_epoch(job, restored))
+        starts.resume_with_others(by_rank[0])
+
+
+def _find_oldest_epoch(job: Job, restored: RestoredCheckpoint) -> int | None:
+    """Return the earliest epoch of which a worker has batches left; None if all workers begin an epoch together."""
+    if dealer := restored.master.get("dealer"):
+        workers = dealer["workers"]
+        epochs = [pool["epoch"] for pool in dealer["pools"]]
+        spans = list(dealer["granted"].values())
+    else:
+        workers = restored.master["workers"]
+        epochs = []
+        spans = [restored.read_worker(number)["ranges"] for number in range(1, workers + 1)]
+    if workers != job.topology.workers:
+        return None
+    epochs += [epoch for epoch, _, _ in chain.from_iterable(spans)]
+    return min(epochs, default=None)
 
 
 def _read_epoch_starts(job: Job, restored: RestoredCheckpoint) -> dict[int, Any]:

@@ -39,7 +39,7 @@ from nnlo.manager.data_probe import (
     read_on_all,
     require_pairs_for_teams,
 )
-from nnlo.manager.order.generator_state import copy_with_own_list, share_object
+from nnlo.manager.order.generator_state import copy_with_own_list, has_own_generator, share_object
 from nnlo.manager.order.generator_warnings import (
     has_own_count,
     warn_of_nested_lists,
@@ -68,7 +68,7 @@ class _GeneratorProbe:
         samples: The number of samples in an epoch.
         order: A checksum of the sample order, if the order has to be the same on all workers.
         needs_stream: Whether the generator needs its own random state: it uses torch's RNG, as training does, or
-            draws an order that has to be the same on all workers.
+            its order has to be the same on all workers.
         draws: Whether it draws from any global generator.
         layout: With split batches, where the samples lie in the arrays of a batch.
     """
@@ -102,9 +102,10 @@ async def plan_generator(
         return await _plan_split_generator(transport, job, unsharded, data.worker, checks_balance)
     data.file_names = job.train_files[data.worker :: data.num_workers]
     has_warned = await _begin_first_epoch(transport, job, data)
-    data, starts = await share_object(transport, data)
+    data, starts = await share_object(transport, job, data)
     unread = HeldStates(find_generators({"data": data}).values())
-    unprobed = copy_with_own_list(data)  # to compare with a rank 0 that is no worker, and so makes no probe
+    if not has_warned:  # before the probe, which may shuffle in place, and which rank 0 does not make
+        await _warn_of_rank_shards(transport, job, copy_with_own_list(data))
     is_worker = job.topology.nodes[transport.rank].worker
     probe = await _probe_on_workers(transport, job, data)
     size = count_batch(probe.sample.x, probe.sample.y) if probe.sample else 1
@@ -112,8 +113,6 @@ async def plan_generator(
     in_turn, counts, orders, need_streams, sizes = zip(*(by_rank[lead] for lead in job.topology.leads), strict=True)
     samples = counts[0] if in_turn[0] else sum(counts)
     await _require_samples(transport, data, samples)
-    if not has_warned:
-        await _warn_of_rank_shards(transport, job, unprobed)
     distinct_orders = set(orders) - {None}
     if len(distinct_orders) > 1:
         await _refuse_different_orders(transport, job, data)
@@ -175,7 +174,7 @@ async def _plan_split_generator(
 ) -> TrainingDataPlan:
     """Return the data plan for `split_batches`: each worker runs the whole generator, and keeps its rows of a batch."""
     await _begin_first_epoch(transport, job, data)
-    data, starts = await share_object(transport, data)
+    data, starts = await share_object(transport, job, data)
     unread = HeldStates(find_generators({"data": data}).values())
     if data.shards_itself and not isinstance(data, PyDatasetData):
         await run_on_all(transport, partial(refuse, OWN_SHARDS, fault="the training data have shards_itself = True"))
@@ -286,7 +285,7 @@ async def _begin_first_epoch(transport: Transport, job: Job, data: Data) -> bool
     """Set the dataset to epoch 0. Return True, after a warning, if a Keras `PyDataset` differs between ranks."""
     if isinstance(data, PyDatasetData) and job.seeds_batches:
         data.seed = derive_seed(job.seed, SeedPurpose.SHUFFLE)
-    if hasattr(data, "set_epoch"):
+    if hasattr(data, "set_epoch") and not has_own_generator(data):  # else `share_object` does so, once in a process
         await run_on_all(transport, partial(data.set_epoch, 0))
     if not isinstance(data, PyDatasetData):
         return False
@@ -378,7 +377,8 @@ def _probe_generator(job: Job, data: Data) -> _GeneratorProbe:
         probe.needs_stream = fingerprint_torch_rng() != before
 
     probe.draws = has_random_draws(run)
-    if probe.draws and probe.in_turn:
+    # A probe without a draw proves nothing: the generator may first draw after its pass, or in a later epoch.
+    if probe.in_turn and (probe.draws or data.num_workers > 1 or job.splits_batches):
         probe.needs_stream = True
     return probe
 

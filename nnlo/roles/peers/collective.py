@@ -43,8 +43,8 @@ from nnlo.comm.messages import Flag
 from nnlo.comm.sum_sizes import choose_bucket_bytes
 from nnlo.compress import Codec, Compressor, Reduction
 from nnlo.compress.identity import Identity
+from nnlo.data.datasets.order_digest import OrderComparison
 from nnlo.data.scheduler import BatchSpan
-from nnlo.logs import LOG
 from nnlo.model.backward.gradient_tracker import split_into_runs
 from nnlo.model.metric_sums import update_weight
 from nnlo.model.sync_norm import SyncNorms
@@ -95,7 +95,6 @@ class CollectiveWorker(PeerWorker):
     _stats_end_calls = False
     #: The weight of this round's batches, as the engine has told it.
     _weight = 0.0
-    _has_warned_of_batches = False
 
     def _set_group(self, workers: CollectiveTransport) -> None:
         self._bucket_group = workers.duplicates[0] if workers.duplicates else workers
@@ -264,19 +263,17 @@ class CollectiveWorker(PeerWorker):
         if not any(worker.has_batches for worker in stats):
             self.progress.epoch += 1
             self._partition.begin_epoch()
-            if len({worker.order for worker in stats} - {-1}) > 1:
-                self._warn_of_other_batches()
+            self._compare_orders(stats)
 
-    def _warn_of_other_batches(self) -> None:
-        """Warn once, and go on: batches may rightly differ, if their samples are made anew or augmented."""
-        if self._workers.rank == 0 and not self._has_warned_of_batches:
-            self._has_warned_of_batches = True
-            LOG.warning(
-                "the training data have yielded other batches on each worker in epoch %d, so sharding them loses "
-                "samples, unless these are made anew: shuffle before the first batch, and shuffle a copy of any "
-                "list but file_names; count epochs by set_epoch(epoch); seed your own generator alike on all ranks",
-                self.progress.epoch,
-            )
+    @cached_property
+    def _orders(self) -> OrderComparison:
+        return OrderComparison()
+
+    def _compare_orders(self, stats: list[RoundStats]) -> None:
+        """On the first worker, compare the orders of the epoch that has just ended."""
+        if self._workers.rank == 0:
+            for order in {worker.order for worker in stats} - {-1}:
+                self._orders.add(self.progress.epoch - 1, order)
 
     # One round.
 

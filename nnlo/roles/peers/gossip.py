@@ -241,12 +241,20 @@ class GossipWorker(PeerWorker):
             await self._send_state()
         if not finished:
             self._announce_loads()
-        self._mail.report(RoundReport(self._own_stats.to_row(), has_weights, has_state, waits, finished, summary))
+        row = self._own_stats.to_row()
+        self._mail.report(RoundReport(row, has_weights, has_state, waits, finished, summary, self._digest_last_pass()))
         if self._context.signals.caught:
             self._mail.report_signal()
         if waits:
             return await self._follow_decision()
         return True
+
+    def _digest_last_pass(self) -> tuple[int, int] | None:
+        """The `order` of a `RoundReport`."""
+        data = self._context.train_data
+        last_pass = self._engine.prefetcher.taken[0] - 1
+        digest = data.digest_order(last_pass) if data.generated_batches else None
+        return None if digest is None else (last_pass, digest)
 
     def _is_checkpoint_due(self, closed_before: int) -> bool:
         options = self._job.config.checkpoints

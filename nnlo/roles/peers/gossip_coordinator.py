@@ -14,6 +14,7 @@ from torch.nn.functional import normalize
 from nnlo.comm import tags
 from nnlo.comm.base import Transport
 from nnlo.comm.messages import Flag
+from nnlo.data.datasets.order_digest import OrderComparison
 from nnlo.data.scheduler import UNBOUNDED
 from nnlo.errors import PeerLost
 from nnlo.roles.context import RankContext
@@ -106,6 +107,7 @@ class GossipCoordinator(PeerCoordinator):
         )
         self._is_stopping = False
         self._sent_control = 0
+        self._orders = OrderComparison()
         self._own_batches = _count_own_batches(self._pools, self._workers)
         self._nodes = NodeEvaluator(context, job.gossip.graph.pairwise)
         self.validation.validator.extra_models = self._nodes
@@ -187,6 +189,8 @@ class GossipCoordinator(PeerCoordinator):
 
     async def _follow_round(self, report: RoundReport) -> None:
         """Count a round that all nodes have completed, and do what is due after it; `report` is the first node's."""
+        for epoch, digest in self._mail.peek_orders():
+            self._orders.add(epoch, digest)
         stats = self._mail.pop_round()
         arenas = {}
         if report.has_weights:

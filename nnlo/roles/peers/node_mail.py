@@ -47,7 +47,7 @@ class Load(NamedTuple):
 
 
 class RoundReport(NamedTuple):
-    """A round that a node has completed. All but `row` and `summary` are the same on all nodes.
+    """A round that a node has completed. All but `row`, `summary` and `order` are the same on all nodes.
 
     Attributes:
         row: Its `RoundStats`.
@@ -56,6 +56,7 @@ class RoundReport(NamedTuple):
         waits: It waits for a `NodeDecision`.
         finished: This was the last round.
         summary: The algorithm's report, if an epoch has ended.
+        order: The number of the node's last whole pass over a stream, and the digest of its order; else None.
     """
 
     row: list[float]
@@ -64,6 +65,7 @@ class RoundReport(NamedTuple):
     waits: bool
     finished: bool
     summary: dict[str, Any]
+    order: tuple[int, int] | None
 
 
 class NodeDecision(NamedTuple):
@@ -256,6 +258,10 @@ class CoordinatorMail:
         if self._channels and all(self._reports[peer] for peer in self._channels):
             return self._reports[next(iter(self._channels))][0]
         return None
+
+    def peek_orders(self) -> list[tuple[int, int]]:
+        """The `order` of each node that has one in the round of `peek_round`."""
+        return [order for reports in self._reports.values() if reports and (order := reports[0].order)]
 
     def pop_round(self) -> list[RoundStats]:
         """Take the next round's statistics of each node. Samples that a lost node had announced count as unread."""

@@ -9,6 +9,7 @@ from typing import Any
 from nnlo.comm.base import Transport, Waitable
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.comm.trace import Mark
+from nnlo.data.datasets.order_digest import OrderComparison
 from nnlo.data.scheduler import BatchSpan
 from nnlo.data.share_scheduler import ShareScheduler
 from nnlo.errors import PeerLost, Preempted, ProtocolError, RanksLost, TrainingError
@@ -100,6 +101,7 @@ class Master(Coordinator):
             least=self._min_span,
             count_batches=context.train_data.locator.count_batches,
         )
+        self._orders = OrderComparison()
         self._counts_batches = job.counts_batches
         self._applied_batches = 0  # counted only with `_counts_batches`
         self._pacer = self._make_pacer()
@@ -298,6 +300,7 @@ class Master(Coordinator):
             self._scheduler.mark_done(peer, BatchSpan(header.epoch, header.first, header.count))
         if header.flags & Flag.EXHAUSTED:
             self._scheduler.mark_exhausted(peer, header.epoch)
+            self._orders.add(header.epoch, header.share)
         self._pending[peer] = header
         if self.plan.is_synchronous and header.has_payload:
             self._store.decode_ahead(peer, self._links[peer].arena(peer))

@@ -11,7 +11,7 @@ from torch import Tensor
 
 from nnlo.comm import tags
 from nnlo.comm.base import Channel, SendRequest, Transport
-from nnlo.comm.messages import Flag, Header, Kind
+from nnlo.comm.messages import SHARE_MASK, Flag, Header, Kind
 from nnlo.comm.trace import Mark
 from nnlo.compress import Compressor
 from nnlo.data.scheduler import BatchSpan
@@ -73,6 +73,7 @@ class Worker:
         self._idle_wait = partial(context.idle_wait, transport)
         self._resuming = context.resuming
         self._epoch_samples = context.train_data.samples
+        self._digest_order = context.train_data.digest_order
         self._root = transport.peers[tags.MASTER]
 
         tree = job.topology.exchange_group
@@ -255,6 +256,8 @@ class Worker:
             count=result.count,
             busy_us=round(1e6 * result.busy),
         )
+        if result.exhausted:
+            header = replace(header, share=(self._digest_order(result.epoch) or 0) & SHARE_MASK)
         if result.samples and not self._plan.pulls_first:
             return self._finalize_update(header)
         return header
