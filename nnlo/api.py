@@ -73,6 +73,7 @@ PREDICTION_OPTIONS = (
     "feature_columns",
     "label_columns",
     "sample_axis",
+    "read_threads",
 )
 
 
@@ -283,7 +284,8 @@ def predict(
         verbose: Shows progress.
         comm: As for `fit`.
         **options: `batch`, `micro_batch`, `device`, `max_gpus`, `deterministic`, `features_name`, `labels_name`,
-            `feature_columns`, `label_columns` and `sample_axis`, as for `fit`. Labels that are named may be missing.
+            `feature_columns`, `label_columns`, `sample_axis` and `read_threads`, as for `fit`. Labels that are named
+            may be missing.
 
     Returns:
         On every rank, a tensor on the CPU with the rows in the order of the data. If the output is not one tensor, a
@@ -358,7 +360,11 @@ def _make_predictor(
     sources: Sequence[FileInputs | DatasetInputs]
     if names_files(data):
         reader = H5Data(
-            batch, settings.features_name, feature_columns=reading.feature_columns, sample_axis=reading.sample_axis
+            batch,
+            settings.features_name,
+            feature_columns=reading.feature_columns,
+            sample_axis=reading.sample_axis,
+            read_threads=reading.read_threads,
         )
         sources = open_inputs(data, reader)
     else:

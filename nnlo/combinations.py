@@ -357,7 +357,7 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              message="{subject} is for HDF5 files, and no such paths are given: drop it, or give it to H5Data"),
         _unread("--features-name | --labels-name", "on a nnlo.Data that reads files",
                 without=f"{FILES} | {DATASET} | {GENERATOR}"),
-        _unread("--preload-data | --cache-data | --copy-command",
+        _unread("--preload-data | --read-threads | --cache-data | --copy-command",
                 "unless the data are given as paths of files", without=FILES),
         _unread("--shuffle-buffer | --shuffle-shards", "on the batches of a generator", beside=GENERATOR),
         _unread("--pairwise", "without validation data", without=VALIDATION),

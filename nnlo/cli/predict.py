@@ -39,7 +39,15 @@ from nnlo.training.config.weights import WeightsArguments
 from nnlo.training.seeds import seed_construction
 
 #: The options by which a prediction reads its files.
-_READING_OPTIONS = ("batch", "features_name", "labels_name", "feature_columns", "label_columns", "sample_axis")
+_READING_OPTIONS = (
+    "batch",
+    "features_name",
+    "labels_name",
+    "feature_columns",
+    "label_columns",
+    "sample_axis",
+    "read_threads",
+)
 
 
 def write_predictions(command_line: Command, user_options: Values, comm: Any) -> list[Path] | None:
@@ -133,7 +141,13 @@ def _choose_reader(
     data = build_options(DataArguments, *layers)
     reading = build_options(DataLoadingArguments, options)
     features = choose_dataset("features", data.features_name, source.features, options, rank == 0)
-    return H5Data(data.batch, features, feature_columns=reading.feature_columns, sample_axis=reading.sample_axis)
+    return H5Data(
+        data.batch,
+        features,
+        feature_columns=reading.feature_columns,
+        sample_axis=reading.sample_axis,
+        read_threads=reading.read_threads,
+    )
 
 
 def _spell_path(path: str | Path) -> str:

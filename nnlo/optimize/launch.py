@@ -28,7 +28,7 @@ from nnlo.runtime.alarm import alarm_scope
 from nnlo.runtime.reservation import LOCK_FILE, Reservation
 from nnlo.runtime.status import supervised_status
 from nnlo.runtime.supervision import watch_supervisor
-from nnlo.runtime.threads import own_placement, set_threads
+from nnlo.runtime.threads import limit_read_threads, own_placement, set_threads, share_read_threads
 from nnlo.topology import Blocks
 from nnlo.training.config.devices import CPU, DeviceArguments
 from nnlo.training.signals import SignalCatcher
@@ -96,13 +96,20 @@ def launch_search(
     trainer: TrialTrainer = ManagerTrainer(runner, plan.objective, checkpoints, only_pt)
     if plan.folds > 1:
         trainer = FoldTrainer(runner, own_folds, plan.folds, plan.objective, checkpoints, only_pt)
+
+    async def search(transport: Transport) -> Search | None:
+        # A training knows only the ranks of its own block, and the other blocks of its host need cores too.
+        places = await all_gather_object(transport, own_placement())
+        with limit_read_threads(share_read_threads(transport.rank, places, masters=[DISPATCHER])):
+            return await run_search(transport, blocks, plan.create_search, trainer, signals)
+
     with (
         signals if catches_signals else nullcontext(),
         alarm_scope(),  # the trials share an alarm process
         log_as_coordinator() if is_block_head else nullcontext(),
     ):
         world = search_world(comm)
-        return world.run(lambda transport: run_search(transport, blocks, plan.create_search, trainer, signals))
+        return world.run(search)
 
 
 async def _share_cores(transport: Transport) -> None:

@@ -315,10 +315,10 @@ class SearchPlan:
 
 
 def _drop_free_options(current: dict[str, Any], previous: dict[str, Any]) -> None:
-    """Take the options that may change out of both settings: where the files lie, and the way past a damaged one."""
+    """Take the options that may change out of both settings: how files are read, and the way past a damaged one."""
     if "training" not in current or "training" not in previous:
         return
-    free = {"cache_data"}
+    free = {"cache_data", "read_threads"}
     if current["training"].get("on_bad_file") == "skip":
         free.add("on_bad_file")
     for flag, name in (("--train-data", "train_data"), ("--val-data", "val_data")):

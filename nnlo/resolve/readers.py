@@ -45,7 +45,7 @@ NAME_OPTIONS = ("features_name", "labels_name", "sample_weights_name")
 #: The options that name a dataset of the validation data, each with its option for the training data.
 VAL_NAME_OPTIONS = {f"val_{name}": name for name in NAME_OPTIONS}
 #: The options that say where the samples are in an HDF5 file.
-HDF5_OPTIONS = (*NAME_OPTIONS, "feature_columns", "label_columns", "sample_axis")
+HDF5_OPTIONS = (*NAME_OPTIONS, "feature_columns", "label_columns", "sample_axis", "read_threads")
 #: The suffixes of text files that hold samples, and so are no lists of files.
 _TEXT_DATA_SUFFIXES = (".csv", ".tsv", ".json", ".jsonl")
 

@@ -472,6 +472,7 @@ def make_data(
         label_columns=reading.label_columns,
         sample_axis=reading.sample_axis,
         sample_weights_name=reading.sample_weights_name,
+        read_threads=reading.read_threads,
     )
 
 

@@ -139,6 +139,7 @@ class SearchSignature(Protocol):
         classes: Text = None,
         digits: Integer = None,
         preload_data: Integer = None,
+        read_threads: Integer = None,
         cache_data: PathName = None,
         copy_command: Text = None,
         epochs: Integer = None,

@@ -55,6 +55,7 @@ class FitKeywords(TypedDict, total=False):
     classes: Text
     digits: Integer
     preload_data: Integer
+    read_threads: Integer
     cache_data: PathName
     copy_command: Text
     epochs: Integer
@@ -349,6 +350,7 @@ class EvaluateKeywords(TypedDict, total=False):
     max_gpus: Integer
     deterministic: Switch
     val_batch: Integer
+    read_threads: Integer
     batch_size: Integer
     class_weight: ClassWeights
     sample_weight: Any
@@ -367,3 +369,4 @@ class PredictKeywords(TypedDict, total=False):
     feature_columns: Words
     label_columns: Words
     sample_axis: Name
+    read_threads: Integer

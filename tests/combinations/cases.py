@@ -118,6 +118,7 @@ CHANGING = {
 NEUTRAL = {
     "metrics": [["acc", "f1"]],
     "preload_data": [1],
+    "read_threads": [0, 2],
     "cache_data": ["@/cache"],
     "validate_every": [2, 5],
     "validation_freq": [2],
@@ -169,6 +170,7 @@ WHOLE_BATCH = ("gather_loss", "sync_batchnorm", "collate_whole", "fixed_micro_ba
 COMPANIONS = {
     **{name: {"source": "files"} for name in ("sample_weights_name", "features_name", "labels_name", "cache_data")},
     **{name: {"source": "files"} for name in ("shuffle", "shuffle_buffer", "drop_last", "preload_data")},
+    "read_threads": {"source": "files"},
     **{name: {"graph": "random"} for name in ("graph_p", "graph_seed", "graph_count")},
     **{name: {"output": "@/output"} for name in ("timeline", "csv", "jsonl", "save_best", "snapshots_per_epoch")},
     "train_split": {"validates": False},

@@ -65,6 +65,13 @@ class DataLoadingArguments(Options):
         metavar="N",
         at_least=0,
     )
+    read_threads: int | None = option(
+        None,
+        help="number of threads with which each rank decodes gzipped HDF5 files; with 0, HDF5 decodes them (default "
+        "the rank's share of its cores)",
+        metavar="N",
+        at_least=0,
+    )
     cache_data: Path | None = option(
         None,
         help="copy the listed files to this folder before training, once per host, and delete the copies at the "
@@ -89,6 +96,7 @@ class DataLoadingArguments(Options):
         """The options for the history, without `check_data`: a run with that trains nothing."""
         recorded = super().recorded()
         del recorded["check_data"]
-        if self.val_sample_weights_name is None:
-            del recorded["val_sample_weights_name"]
+        for name in ("val_sample_weights_name", "read_threads"):
+            if getattr(self, name) is None:
+                del recorded[name]
         return recorded
