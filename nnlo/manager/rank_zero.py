@@ -28,10 +28,11 @@ from nnlo.manager.setup.old_scores import review_old_scores, warn_of_fresh_start
 from nnlo.manager.setup.own_model import collect_local_state
 from nnlo.model.local_state import LocalState
 from nnlo.reporting.advice import announce_server_wait
+from nnlo.reporting.data_advice import advise_on_reading
 from nnlo.reporting.files import OutputFiles
 from nnlo.reporting.loggers.run_log import RunLogger
 from nnlo.reporting.profiling.session import ProfilingSession
-from nnlo.reporting.profiling.time_spent import describe_time, is_validation_long
+from nnlo.reporting.profiling.time_spent import describe_time, is_reading_long, is_validation_long
 from nnlo.reporting.tracking.callback import TrackingCallback
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Coordinator, Observers
@@ -203,6 +204,8 @@ async def _train(
     if coordinator.failure is None and not job.config.is_trial:
         spent = history["time_spent"]
         parts = [describe_time(spent, job.has_server), coordinator.validation.ranks.describe(is_validation_long(spent))]
+        if is_reading_long(spent):
+            parts.append(advise_on_reading(job, context.train_data))
         announce("; ".join(filter(None, parts)), job.config.verbose)
     log.log_written(files.written if files else ())
     await raise_on_all(transport, coordinator.failure or write_error)

@@ -33,6 +33,9 @@ _WORKER_SPANS = {
 _RANK_ZERO_SPANS = {"validation": "validation wait", "checkpoints": "saving", "other": "callbacks"}
 #: From this share of a job's time on, a faster validation is worth advice.
 _LONG_VALIDATION = 0.1
+#: From this share of a job's time on, and these seconds, faster reading is worth advice.
+_LONG_READING = 0.2
+_LONG_READING_SECONDS = 2.0
 
 SpanSeconds = Mapping[str, float]
 
@@ -68,6 +71,11 @@ def _take(parts: dict[str, float], part: str, most: float) -> float:
 def is_validation_long(parts: Mapping[str, float]) -> bool:
     """Whether validation has a large share in a result of `split_time`."""
     return parts["validation"] > _LONG_VALIDATION * sum(parts.values())
+
+
+def is_reading_long(parts: Mapping[str, float]) -> bool:
+    """Whether waiting for data has a large share in a result of `split_time`."""
+    return parts["data"] > max(_LONG_READING * sum(parts.values()), _LONG_READING_SECONDS)
 
 
 def describe_time(parts: Mapping[str, float], has_server: bool) -> str:
