@@ -79,6 +79,7 @@ class SharedEvaluation:
     ) -> None:
         self._scorer = scorer
         self._loader = loader
+        loader.pin_for(scorer.device)
         self._batches = batches
         self._epoch = epoch
         self._done = 0
@@ -192,7 +193,9 @@ def _answer_request(message: bytes, scorer: Scorer, open_loader: Callable[[], Ba
     try:
         run, batches = unpack(message, scorer.device)
         if batches is None:
-            batches = open_loader().iter_batches(1, run.start, run.stop)
+            loader = open_loader()
+            loader.pin_for(scorer.device)
+            batches = loader.iter_batches(1, run.start, run.stop)
         if scorer.tracker:
             scorer.tracker.reset()
         _score_run(scorer, run, batches, lambda score: scores.append(trim_score(score, scorer.metrics)))

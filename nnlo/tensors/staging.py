@@ -3,6 +3,8 @@
 A device transfers data by itself, and at full speed, only to and from pinned host memory. The memory that ranks
 exchange updates through is not pinned, so vectors go through pinned pieces: while one is being transferred, the host
 copies the next. torch's allocator reuses a pinned piece only once its transfer has ended.
+
+A batch that a loader has assembled in a pinned `HostBlock` is uploaded from there, without a copy on the host.
 """
 
 from __future__ import annotations
@@ -10,11 +12,12 @@ from __future__ import annotations
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple
+from weakref import WeakValueDictionary
 
 import torch
 from torch import Tensor
 
-from nnlo.runtime.accelerator import has_streams
+from nnlo.runtime.accelerator import has_streams, use_device
 from nnlo.tensors.placement import remember_host_values, supported_dtype
 from nnlo.tensors.structure import map_movable, to_device
 
@@ -33,6 +36,39 @@ class _Download(NamedTuple):
     source: Tensor
     pinned: Any = None
     arrival: Any = None
+
+
+class HostBlock:
+    """Memory for a tensor of a batch that goes to `device`; pinned if that has streams.
+
+    Whoever fills the block must not write to it again while it `is_being_uploaded`.
+
+    Attributes:
+        memory: The bytes.
+        arrivals: The events that follow its uploads.
+    """
+
+    def __init__(self, nbytes: int, device: torch.device) -> None:
+        self.memory = torch.empty(nbytes, dtype=torch.uint8, device="cpu")
+        self.arrivals: list[Any] = []
+        if has_streams(device):
+            use_device(device)  # on a thread of its own, pinning would make a context on the first GPU
+            self.memory = self.memory.pin_memory()
+            _PINNED_BLOCKS[self.memory.data_ptr()] = self
+
+    def is_being_uploaded(self) -> bool:
+        """Whether the device may still read the block. This never waits."""
+        self.arrivals = [arrival for arrival in self.arrivals if not arrival.query()]
+        return bool(self.arrivals)
+
+    def view_like(self, tensor: Tensor) -> Tensor:
+        """A tensor in this block, as a view of `memory`, by which torch's allocator knows what an upload reads."""
+        storage = self.memory.untyped_storage()
+        return tensor.new_empty(0).set_(storage, tensor.storage_offset(), tensor.shape, tensor.stride())
+
+
+#: The pinned blocks by their addresses, by which the block of any view is found.
+_PINNED_BLOCKS = WeakValueDictionary[int, HostBlock]()
 
 
 class StagedBatch(NamedTuple):
@@ -172,22 +208,32 @@ class Staging:
         """Begin to copy the tensors of a batch, beside the kernels that are queued.
 
         With `remembers`, `host_values` finds the original of each copy. If the batch `may_change` after the call, as
-        in a buffer that a dataset reuses, even its pinned tensors are first copied on the host.
+        in a buffer that a dataset reuses, even its pinned tensors are first copied on the host, unless they are in a
+        `HostBlock`.
         """
         tensors: list[Tensor] = []
+        blocks: list[HostBlock] = []
 
         def start(part: Any) -> Any:
             if type(part) is not Tensor or not part.is_cpu or part.layout is not torch.strided or part.requires_grad:
                 return part
             moved = torch.empty_like(part, dtype=supported_dtype(part.dtype, self.device), device=self.device)
-            self._start_upload(moved, part if part.stride() == moved.stride() else part.contiguous(), may_change)
+            source = part if part.stride() == moved.stride() else part.contiguous()
+            if block := _PINNED_BLOCKS.get(source.untyped_storage().data_ptr()):
+                blocks.append(block)
+                self._start_upload(moved, block.view_like(source), may_change=False)
+            else:
+                self._start_upload(moved, source, may_change)
             tensors.append(remember_host_values(moved, part) if remembers else moved)
             return moved
 
         if not self.has_streams:
             return StagedBatch(map_movable(batch, start), tensors, None)
         with self._module.stream(self._batch_stream):
-            return StagedBatch(map_movable(batch, start), tensors, self._batch_stream.record_event())
+            staged = StagedBatch(map_movable(batch, start), tensors, self._batch_stream.record_event())
+        for block in blocks:
+            block.arrivals.append(staged.arrival)
+        return staged
 
     def finish_batch(self, staged: StagedBatch) -> Any:
         """The batch on the device, for the kernels that are queued from now on. Objects with `.to()` move only now."""

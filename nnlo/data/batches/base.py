@@ -7,14 +7,12 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import Any, TypeAlias
+from typing import Any, Protocol
 
 import torch
 from torch import Tensor
 
-from nnlo.data.base import (
-    are_empty_labels,
-)
+from nnlo.data.base import are_empty_labels
 from nnlo.data.buffer import Tensors
 from nnlo.data.cut import ALL_ROWS, BatchCut
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator, BatchSpan
@@ -45,8 +43,11 @@ class Batch:
 EMPTY_PART = Batch([], [], 0)
 
 
-#: Runs functions on a background thread, one after another; returns for each a task with `ready` and `result()`.
-Submit: TypeAlias = "Callable[[Callable[[], Any]], Any]"
+class Submit(Protocol):
+    """Runs functions in the background, one after another on the thread of each name."""
+
+    def __call__(self, work: Callable[[], Any], *, name: str = "reading") -> Any:
+        """Queue `work`; returns a task with `ready` and `result()`."""
 
 
 class PendingBatch:
@@ -81,7 +82,7 @@ class BatchLoader(ABC):
 
     @abstractmethod
     def read(self, epoch: int, k: int) -> Batch | None:
-        """Batch k of an epoch, in newly allocated memory; None past the epoch's end."""
+        """Batch k of an epoch, in memory that nothing else uses; None past the epoch's end."""
 
     def read_ahead(self, epoch: int, k: int, upcoming: Sequence[BatchSpan], submit: Submit) -> PendingBatch | None:
         """Start reading batch k of an epoch in the background, by `submit`; `upcoming` are the spans that follow it.
@@ -111,6 +112,9 @@ class BatchLoader(ABC):
     def make_placeholder(self, epoch: int, k: int, fault: str) -> Batch | None:
         """A placeholder for batch k, which could not be read; None if its number of samples is not known."""
         return None
+
+    def pin_for(self, device: torch.device) -> None:  # noqa: B027
+        """The batches will be uploaded to `device`; a loader may then put them into pinned memory."""
 
     def cancel_read_ahead(self) -> None:  # noqa: B027
         """The batches that were requested ahead will not be taken."""

@@ -1,21 +1,23 @@
-"""Batches of files by their numbers, assembled from the windows of the shuffle buffer."""
+"""Batches of files by their numbers, assembled from the windows of the shuffle buffer.
+
+Windows are read by one background thread. Large batches are assembled by a second one, so that they do not wait behind
+the read of the next window. Small batches are assembled by the thread that takes them: handing them over would cost
+half as much processor time again, and ranks have time for them while they wait for a reply.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache, partial
 from itertools import chain
-from typing import Any
+from typing import Any, TypeAlias
 
 import numpy as np
 import torch
 from torch import Tensor
 
 from nnlo.data.arrays.named_inputs import name_inputs
-from nnlo.data.base import (
-    Data,
-    list_input_keys,
-)
+from nnlo.data.base import Data, list_input_keys
 from nnlo.data.batches.base import (
     EMPTY_PART,
     Batch,
@@ -26,19 +28,39 @@ from nnlo.data.batches.base import (
     labels_dtype,
     pair_batch,
 )
-from nnlo.data.buffer import ShuffleBuffer, Tensors, map_arrays
+from nnlo.data.batches.memory import BatchMemory
+from nnlo.data.batches.windows_ahead import WindowsAhead
+from nnlo.data.buffer import PendingWindow, ShuffleBuffer, Tensors, map_arrays
 from nnlo.data.cut import ALL_ROWS
 from nnlo.data.index import SampleIndex, SpanTable
 from nnlo.data.order.shuffle import SampleOrder, WindowSlice, pick_rows
 from nnlo.data.scheduler import BatchSpan
 
+#: From this size on, a worker's batch is large: it is assembled in the background, into memory that is reused.
+LARGE_BYTES = 2 << 20
+#: The large batches that are assembled ahead take at most this many bytes, unless a single one is larger.
+MOST_BYTES_AHEAD = 256 << 20
+
+#: The epoch and the number of a batch.
+_Place: TypeAlias = tuple[int, int]
+
+
+class _Assembly:
+    """Makes a batch in the background. The task's result is not the batch, since a transport may keep tasks long."""
+
+    def __init__(self, assemble: Callable[[], Batch | None], submit: Submit) -> None:
+        made: list[Batch | None] = []
+        self._made = made
+        self.task = submit(lambda: made.append(assemble()), name="assembling")
+
+    def take(self) -> Batch | None:
+        """Return the batch, once; raises what the task has raised."""
+        self.task.result()
+        return self._made.pop()
+
 
 class IndexedLoader(BatchLoader):
-    """Any batch by its number, read window by window; floats are cast to `dtype`, integers keep their type.
-
-    Only windows are read in the background. Batches are assembled from them on the caller's thread: a background thread
-    would need half as much CPU time again, and ranks have time for it while they wait for a reply.
-    """
+    """Any batch by its number, read window by window; floats are cast to `dtype`, integers keep their type."""
 
     def __init__(
         self, data: Data, index: SampleIndex, order: SampleOrder, dtype: torch.dtype, rows_per_read: int | None = None
@@ -46,10 +68,18 @@ class IndexedLoader(BatchLoader):
         self._order = order
         self._dtype = dtype
         self._buffer = ShuffleBuffer(data, index, order, dtype, rows_per_read)
+        self._windows_ahead = WindowsAhead(self._buffer, order, 1 + data.preloading)
+        self._memory = BatchMemory()
         self._preloads = data.preloading > 0
         self._input_keys = list_input_keys(data)
-        self._pending_windows: dict[tuple[int, int], list[int]] = {}
+        self._pending_windows: dict[_Place, list[int]] = {}
+        self._assemblies: dict[_Place, _Assembly] = {}  # of those pending batches that are large
+        self._sample_bytes = 0  # known from the first batch on
+        self._usual_rows: slice | None = None  # the rows of a full batch whose windows this worker reads
         self._span_table = lru_cache(maxsize=4 * order.streams)(lambda window: SpanTable(order.spans(window)))
+
+    def pin_for(self, device: torch.device) -> None:
+        self._memory.device = device
 
     def read(self, epoch: int, k: int) -> Batch | None:
         return self._assemble(*self._locate(epoch, k)) if k < self._order.batches else None
@@ -57,9 +87,13 @@ class IndexedLoader(BatchLoader):
     def _locate(self, epoch: int, k: int) -> tuple[list[WindowSlice], int]:
         """Where the windows have this worker's rows of a batch, and the first of these rows."""
         if self.cut is None or self.cut.sizes is None:
-            rows = self._own_rows(epoch, k, self.batch_size(k))
+            samples = self.batch_size(k)
+            rows = self._own_rows(epoch, k, samples)
+            if samples == self._order.batch:
+                self._usual_rows = rows
             self._buffer.reserve_streams(self._order.count_streams(rows))
             return self._order.batch_pieces(epoch, k, rows), rows.start
+        self._usual_rows = ALL_ROWS
         self._buffer.reserve_streams(self._order.streams)
         keys = self.list_keys(epoch, k)
         rows = self._own_rows(epoch, k, len(keys), keys)
@@ -70,34 +104,44 @@ class IndexedLoader(BatchLoader):
         pieces = self._order.batch_pieces(epoch, k)
         return np.concatenate([self._span_table(piece.window).rows_at(piece.rows) for piece in pieces])
 
-    def _assemble(self, pieces: Sequence[WindowSlice], first_row: int) -> Batch:
-        if not pieces:
-            return EMPTY_PART
-        samples = sum(piece.stop - piece.start for piece in pieces)
-        x, y = self._gather(pieces, samples)
-        x = map_arrays(x, partial(cast_floats, dtype=self._dtype))
-        y = map_arrays(y, partial(cast_floats, dtype=labels_dtype(self._dtype)))
-        return pair_batch(name_inputs(x, self._input_keys), y, samples, first_row)
-
     def read_ahead(self, epoch: int, k: int, upcoming: Sequence[BatchSpan], submit: Submit) -> PendingBatch | None:
         # A batch may span more windows than there is room for.
         if self._order.shortest_window * self._order.streams < self._order.batch:
             return super().read_ahead(epoch, k, upcoming, submit)
         self._buffer.submit = submit
         pieces, first_row = self._locate(epoch, k)
+        nbytes = _count_samples(pieces) * self._sample_bytes
+        if self._assemblies and (len(self._assemblies) + 1) * nbytes > MOST_BYTES_AHEAD:
+            return None
         windows = [piece.window for piece in pieces]
         self._buffer.reserve_windows(len(set(windows)))
         keep = {*windows, *chain.from_iterable(self._pending_windows.values())}
-        reads = [self._buffer.start_reading(window, keep) for window in windows]
-        if None in reads:
+        reads = self._windows_ahead.start_batch(windows, keep, is_next=not self._pending_windows)
+        if reads is None:
             return None
         self._pending_windows[epoch, k] = windows
-        self.preload(upcoming, keep)
-        return PendingBatch(reads, partial(self._take, (epoch, k), pieces, first_row))
+        sources: Sequence[Any] = reads
+        if nbytes >= LARGE_BYTES:
+            assemble = partial(self._assemble_in_background, pieces, reads, first_row)
+            self._assemblies[epoch, k] = _Assembly(assemble, submit)
+            sources = [*reads, self._assemblies[epoch, k].task]
+        if self._usual_rows is not None:
+            self._windows_ahead.start_following(upcoming, self._usual_rows, keep)
+        return PendingBatch(sources, partial(self._take, (epoch, k), pieces, reads, first_row))
 
-    def _take(self, key: tuple[int, int], pieces: Sequence[WindowSlice], first_row: int) -> Batch:
-        self._pending_windows.pop(key, None)
+    def _take(
+        self, place: _Place, pieces: Sequence[WindowSlice], reads: Sequence[PendingWindow], first_row: int
+    ) -> Batch:
+        self._pending_windows.pop(place, None)
+        assembly = self._assemblies.pop(place, None)
+        # After a failure, `_assemble` reads a window again in place of any other, perhaps while that was being copied.
+        if assembly and all(map(self._is_in_buffer, pieces, reads)) and (batch := assembly.take()):
+            return batch
         return self._assemble(pieces, first_row)
+
+    def _is_in_buffer(self, piece: WindowSlice, read: PendingWindow) -> bool:
+        """Whether the buffer has had the window of a piece ever since `read`; else it starts to read the window."""
+        return self._buffer.start_reading(piece.window, ()) is read
 
     def batch_size(self, k: int) -> int:
         start, stop = self._order.batch_span(k)
@@ -108,23 +152,28 @@ class IndexedLoader(BatchLoader):
 
     def cancel_read_ahead(self) -> None:
         self._pending_windows.clear()
+        self._assemblies.clear()
+        self._windows_ahead.forget()
 
-    def preload(self, upcoming: Sequence[BatchSpan], keep: Collection[int] = ()) -> None:
+    def preload(self, upcoming: Sequence[BatchSpan]) -> None:
         if self._preloads:
-            self._buffer.preload((window for span in upcoming for window in self._windows_of(span)), keep)
+            self._buffer.preload(window for span in upcoming for window in self._windows_of(span))
 
     def close(self) -> None:
-        """Free the shuffle buffer, which would else wait for the garbage collector beside that of the next run."""
+        """Free the memory, which would else wait for the garbage collector beside that of the next run."""
+        self.cancel_read_ahead()
         self._buffer.clear()
+        self._memory.clear()
 
     def _windows_of(self, span: BatchSpan) -> Iterable[int]:
         rows = ALL_ROWS if self.cut and self.cut.sizes else self._own_rows(span.epoch, span.first, self._order.batch)
         return self._order.windows_of(span, rows)
 
-    def _gather(self, pieces: Sequence[WindowSlice], samples: int) -> tuple[Tensors, Tensors]:
-        """Copy the rows of each piece straight to their place in the batch."""
-        first = self._buffer[pieces[0].window]
-        x, y = (map_arrays(side, lambda stored: stored.new_empty((samples, *stored.shape[1:]))) for side in first)
+    def _assemble(self, pieces: Sequence[WindowSlice], first_row: int) -> Batch:
+        """Make a batch on this thread, and read its windows unless the buffer has them."""
+        if not pieces:
+            return EMPTY_PART
+        x, y = self._allocate(self._buffer[pieces[0].window], _count_samples(pieces))
         targets = _list_tensors(x, y)
         start = 0
         for piece in pieces:  # one at a time, since a window may take over the memory of an earlier one
@@ -134,7 +183,60 @@ class IndexedLoader(BatchLoader):
             for source, target in zip(sources, targets, strict=True):
                 torch.index_select(source, 0, index, out=target[start:stop])
             start = stop
-        return x, y
+        return self._finish(x, y, start, first_row)
+
+    def _assemble_in_background(
+        self, pieces: Sequence[WindowSlice], reads: Sequence[PendingWindow], first_row: int
+    ) -> Batch | None:
+        """Make a batch without the buffer, which belongs to the thread that trains.
+
+        Returns None if a window has samples that could not be read. `_assemble` then raises the error, or skips them.
+        """
+        try:
+            windows = [read.result() for read in reads]
+        except Exception:
+            return None
+        if any(window.unreadable is not None for window in windows):
+            return None
+        x, y = self._allocate(windows[0].tensors, _count_samples(pieces))
+        targets = [tensor.numpy() for tensor in _list_tensors(x, y)]
+        start = 0
+        for piece, window in zip(pieces, windows, strict=True):
+            stop = start + piece.stop - piece.start
+            for source, target in zip(_list_tensors(*window.tensors), targets, strict=True):
+                # On one thread, this takes two thirds of the time of `index_select`. The default mode copies twice.
+                np.take(source.numpy(), piece.rows, axis=0, out=target[start:stop], mode="clip")
+            start = stop
+        return self._finish(x, y, start, first_row)
+
+    def _allocate(self, window: tuple[Tensors, Tensors], samples: int) -> tuple[Tensors, Tensors]:
+        """Memory for so many samples, in the form in which a window stores them."""
+        if not self._sample_bytes:
+            self._sample_bytes = sum(stored[0].nbytes for stored in _list_tensors(*window))
+        is_large = samples * self._sample_bytes >= LARGE_BYTES
+
+        def allocate(stored: Tensor) -> Tensor:
+            shape = (samples, *stored.shape[1:])
+            return self._memory.allocate(shape, stored.dtype) if is_large else stored.new_empty(shape)
+
+        return map_arrays(window[0], allocate), map_arrays(window[1], allocate)
+
+    def _finish(self, x: Tensors, y: Tensors, samples: int, first_row: int) -> Batch:
+        """The batch of these stored samples, with the model's types."""
+        cast = self._cast_large if samples * self._sample_bytes >= LARGE_BYTES else cast_floats
+        x = map_arrays(x, partial(cast, dtype=self._dtype))
+        y = map_arrays(y, partial(cast, dtype=labels_dtype(self._dtype)))
+        return pair_batch(name_inputs(x, self._input_keys), y, samples, first_row)
+
+    def _cast_large(self, tensor: Tensor, dtype: torch.dtype) -> Tensor:
+        """Like `cast_floats`, into memory that is reused."""
+        if tensor.dtype is dtype or not tensor.is_floating_point():
+            return tensor
+        return self._memory.allocate(tensor.shape, dtype).copy_(tensor)
+
+
+def _count_samples(pieces: Sequence[WindowSlice]) -> int:
+    return sum(piece.stop - piece.start for piece in pieces)
 
 
 def _list_tensors(*sides: Tensors) -> list[Tensor]:

@@ -179,6 +179,7 @@ class GradientEngine:
         self._loss: Tensor | float = 0.0  # that of the last batch, as it was differentiated
         loader = context.train_data.make_loader(context.layout.input_dtype)
         loader.cut = context.train_data.cut
+        loader.pin_for(context.device)
         self.prefetcher = Prefetcher(transport, loader, self._skips_bad_batches)
         prefetcher = self.prefetcher  # a cycle would hold the engine's memory
         numbers = SameNumbers(lambda: (job.seed, prefetcher.taken), lambda: True)

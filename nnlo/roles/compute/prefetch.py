@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from bisect import insort
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from functools import partial
-from typing import Any
 
-from nnlo.comm.base import Task, Transport
-from nnlo.data.loader import Batch, BatchLoader, PendingBatch
+from nnlo.comm.base import Transport
+from nnlo.data.loader import Batch, BatchLoader, PendingBatch, Submit
 from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import DataError, LoaderKilled
 from nnlo.io_errors import raise_if_io_error
@@ -36,7 +35,7 @@ class Prefetcher:
         self._transport = transport
         self.loader = loader
         self._skips_bad_batches = skips_bad_batches
-        self._offload: Callable[[Callable[[], Any]], Task[Any]] = partial(transport.offload, name="reading")
+        self._offload: Submit = partial(transport.offload, name="reading")
         self._pending: dict[tuple[int, int], PendingBatch] = {}  # by epoch and index
         self._skipped = 0
         self.spans: list[BatchSpan] = []

@@ -191,6 +191,7 @@ class Validator:
         wanted = takewhile(lambda _: not self.cancelled, loader.iter_batches(self._passes))
         randomness = isolated_rng(self._seed) if self._draws else nullcontext()
         scorer = Scorer(module, self._loss, self._metrics, self._seed if self._draws else None)
+        loader.pin_for(scorer.device)
         with randomness, WorkerContext(self.locate), eval_without_grad(module):
             return scorer.finish(wanted)
 
