@@ -1,5 +1,6 @@
 """The calls behind the files in v0_11_0/, which version 0.11.0 wrote. Most train on files like those of v0_8_0.py."""
 
+import json
 from pathlib import Path
 from unittest.mock import patch
 
@@ -10,7 +11,8 @@ from torch import nn
 
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
-from tests.released import v0_1_0_third, v0_8_0, v0_9_0, v0_10_0
+from nnlo.models import gan
+from tests.released import commands, v0_1_0_third, v0_8_0, v0_9_0, v0_10_0
 from tests.released.trainings import FORMAT1, MOMENTUM, EpochCounter
 from tests.released.v0_8_0 import BATCH, CLASSES, SPLIT
 from tests.released.v0_9_0 import CHECKPOINT
@@ -67,6 +69,57 @@ LARGE_FILES = {"large0.h5": 150, "large1.h5": 138}
 #: Options of `fit`.
 LARGE_FITS = {"batch_norm_split": {**SPLIT, "sync_batchnorm": False}}
 
+LOCAL = {"mode": "local", "sync_every": 3, "optimizer": None, "lr": None, "momentum": None}
+#: Four classes for three workers, and random shares of each class. Either way, a worker runs out before the others.
+BY_LABEL = {"data_split": "label", "buffer_batches": 16}
+DIRICHLET = {"data_split": "dirichlet:alpha=0.3", "buffer_batches": 16}
+#: Options of `train_on_files`.
+UNEQUAL_SHARDS = {
+    "allreduce_label": {**UNSPLIT, **BY_LABEL},
+    "allreduce_dirichlet_buffered": {**UNSPLIT, **DIRICHLET, **ONE_BATCH},
+    "local_label": {**LOCAL, **BY_LABEL},
+    "local_dirichlet": {**LOCAL, **DIRICHLET},
+}
+
+#: The number of workers, and options of `fit`. Without workers, one process trains.
+GANS = {"single_process": (0, {}), "allreduce": (3, {"mode": "allreduce"}), "split": (2, SPLIT)}
+
+#: The number of ranks, and options of `init`. Asynchronous updates of real ranks are repeatable with one worker only.
+LOOPS = {
+    "gossip": (3, {"mode": "dinno"}),
+    "allreduce": (2, {"mode": "allreduce"}),
+    "local": (2, {"mode": "local", "sync_every": 3}),
+    "downpour": (2, {"mode": "downpour"}),
+}
+
+#: Its initial weights depend on the seed. The stored experiments hold a hash of this text, so it must not change.
+EXPERIMENT_MODEL = """from torch import nn
+
+
+def get_model():
+    return nn.Sequential(nn.Linear(6, 3), nn.Tanh(), nn.Linear(3, 1))
+"""
+#: Trains on format1/inputs. The data fit into one shuffle buffer, where new runs have the same order in all versions.
+EXPERIMENT = {
+    "experiment": {
+        "workers": 3,
+        "model": "network.py",
+        "train_data": "train.list",
+        "val_data": "val.list",
+        "loss": "mse",
+        "batch": 16,
+        "epochs": 2,
+    },
+    "runs": [
+        {"name": "synchronous", "mode": "allreduce", "optimizer": "sgd", "lr": 0.02, "seed": [1, 2]},
+        {"name": "local", "mode": "local", "sync_every": 3, "data_split": "even", "seed": [1, 2]},
+        {"name": "gossip", "mode": "dsgd", "lr": 0.02, "seed": [1, 2]},
+    ],
+}
+EXPERIMENT_RUNS = 6
+#: The number of complete runs in each stored folder. The interruption comes between two seeds of a setting.
+EXPERIMENTS = {"finished": EXPERIMENT_RUNS, "interrupted": 3}
+
 
 def train_on_files(buffer_batches=4, files=FILES, **options):
     """Train with limits of memory at which the default buffer of version 0.11.0 holds `buffer_batches` batches."""
@@ -116,3 +169,47 @@ def fit_large_samples(name, interrupt_at=0):
     )
     restored_at = [entry["samples"] for entry in history["restored"]]
     return {"weights": v0_1_0_third.list_weights(model), "restored_at": restored_at}
+
+
+def fit_unequal_shards(name, interrupt_at=0):
+    """Start or resume a training in the folder `stored`, in which each worker has samples of its own."""
+    return train_on_files(callbacks=[EpochCounter(interrupt_at)], **CHECKPOINT, **UNEQUAL_SHARDS[name])
+
+
+def fit_gan(name, interrupt_at=0):
+    """Start or resume a training of the included GAN in the folder `stored`. Each of its steps draws noise."""
+    workers, options = GANS[name]
+    torch.manual_seed(5)
+    model = gan.get_model(latent_size=2, generator_hidden=4, discriminator_hidden=4)
+    history = nnlo.fit(
+        model,
+        gan.sample_ring(SAMPLES, seed=0),
+        gan.sample_ring(BATCH, seed=1),
+        step=gan.training_step,
+        validation_step=gan.validation_step,
+        optimizer=gan.get_optimizer,
+        batch=BATCH,
+        epochs=2,
+        metrics=[],
+        callbacks=[EpochCounter(interrupt_at)],
+        comm=v0_10_0.build_world(workers),
+        device="cpu",
+        verbose=False,
+        **CHECKPOINT,
+        **options,
+    )
+    return {"weights": v0_1_0_third.list_weights(model), **v0_1_0_third.summarize(history)}
+
+
+def launch_loop(name, interrupt_at=0, forks=True):
+    """Start or resume v0_1_0_third_loop.py in the folder `stored`; returns how the job has ended."""
+    with patch.object(v0_1_0_third, "LOOPS", LOOPS):
+        return v0_1_0_third.launch_loop(name, interrupt_at, forks)
+
+
+def run_experiment():
+    """Start or continue the experiment in the folder `experiments`; returns the learning curves of its runs."""
+    Path("network.py").write_text(EXPERIMENT_MODEL)
+    Path("experiment.yaml").write_text(json.dumps(EXPERIMENT))
+    commands.call("ExperimentDriver", commands.EXPERIMENT)
+    return commands.experiment_result()
