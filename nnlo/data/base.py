@@ -137,7 +137,6 @@ class Data:
         # Whether a generator has used `file_names` or `worker`, which decides how its batches are sharded.
         self.reads_files = False
         self.reads_worker = False
-        self.has_unread_names = False
 
     @property
     def requested_batch(self) -> BatchSize:

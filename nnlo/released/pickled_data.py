@@ -9,8 +9,8 @@ from typing import Any
 def list_pickled_names(attributes: Mapping[str, Any]) -> list[str]:
     """The file names among the attributes of such a `Data`; empty for any other.
 
-    Private names now belong to the user's subclass. `Data.__init__` sets `has_unread_names`, which old objects lack.
+    Private names now belong to the user's subclass. So only the pair that those releases always set counts.
     """
-    is_old = "_worker" in attributes and "has_unread_names" not in attributes
+    is_old = isinstance(attributes.get("_worker"), int)
     names = attributes.get("_file_names")
     return list(names) if is_old and isinstance(names, list) else []

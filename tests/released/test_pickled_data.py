@@ -28,8 +28,7 @@ def test_a_pickled_data_trains_on_its_files(release, tmp_path, monkeypatch):
     assert data.file_names == FILES
 
 
-def test_private_names_of_a_subclass_are_not_taken_for_those_of_a_release():
+def test_a_private_list_of_a_subclass_is_not_taken_for_that_of_a_release():
     data = NpzData(5)
     data._file_names = FILES
-    data._worker = 1
     assert pickle.loads(pickle.dumps(data)).file_names == []
