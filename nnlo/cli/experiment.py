@@ -152,9 +152,12 @@ def _load_planner_once(arguments: ExperimentArguments) -> ExperimentPlanner:
     return load_planner(arguments, warns=False)
 
 
-def train_run_by_name(arguments: ExperimentArguments, enlarges_val_batches: bool, name: str) -> RunOutput:
+def train_run_by_name(
+    arguments: ExperimentArguments, enlarges_val_batches: bool, name: str, grows_buffer: bool = True
+) -> RunOutput:
     """Train the run of that name in a process of its own, on the virtual clock."""
     planner = _load_planner_once(arguments)
-    output = train_run(planner, next(run for run in planner.runs if run.name == name), enlarges_val_batches)
+    run = next(run for run in planner.runs if run.name == name)
+    output = train_run(planner, run, enlarges_val_batches, grows_buffer)
     assert output is not None
     return output

@@ -36,6 +36,7 @@ from nnlo.storage.io.atomic import atomic_write
 from nnlo.text.redaction import equal_but_for_secrets, redact
 from nnlo.text.yaml_reader import format_yaml
 from nnlo.topology.mixing import Mixing
+from nnlo.training.checkpoint_contents import GROWING_BUFFER
 from nnlo.training.config.core import ModelArguments
 from nnlo.version import __version__
 
@@ -111,15 +112,17 @@ class ExperimentFiles:
         suffixes = itertools.chain([""], (f"_{number}" for number in itertools.count(2)))
         paths = (folder / f"{day}_{name}{suffix}" for suffix in suffixes)
         self.path = max(earlier) if earlier else next(path for path in paths if self._read_description(path) is None)
+        versions = self._read_versions() if earlier else {_FIRST_VERSION: __version__, GROWING_BUFFER: True}
         #: The version of nnlo that began the folder; empty if that was 0.9.0 or earlier.
-        self.first_version = self._read_first_version() if earlier else __version__
+        self.first_version = str(versions.get(_FIRST_VERSION, ""))
+        #: The `Job.grows_buffer` of the folder's runs.
+        self.grows_buffer = GROWING_BUFFER in versions
 
-    def _read_first_version(self) -> str:
+    def _read_versions(self) -> dict[str, Any]:
         try:
-            versions = dict(json.loads((self.path / VERSIONS).read_text(encoding="utf-8")))
+            return dict(json.loads((self.path / VERSIONS).read_text(encoding="utf-8")))
         except (OSError, TypeError, ValueError):
-            return ""
-        return str(versions.get(_FIRST_VERSION, ""))
+            return {}
 
     def _is_same_experiment(self, path: Path) -> bool:
         """Whether `path` is the folder of this experiment, with the same models and data."""
@@ -138,10 +141,12 @@ class ExperimentFiles:
         except (OSError, yaml.YAMLError, UnicodeDecodeError):
             return None
 
-    def create(self, versions: Mapping[str, str], graphs: Mapping[str, Mixing]) -> None:
+    def create(self, versions: Mapping[str, object], graphs: Mapping[str, Mixing]) -> None:
         """Create the folder, and write the description, versions and graphs. Raises OptionsError if that fails."""
         if self.first_version:
             versions = {**versions, _FIRST_VERSION: self.first_version}
+        if self.grows_buffer:
+            versions = {**versions, GROWING_BUFFER: True}
         try:
             (self.path / "runs").mkdir(parents=True, exist_ok=True)
             self._write("experiment.yaml", format_yaml(self._description))

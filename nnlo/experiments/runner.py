@@ -65,6 +65,10 @@ class _ResultRecorder:
         """Whether the folder was begun with larger validation batches, which keep its runs comparable."""
         return self.files is not None and not self.files.first_version
 
+    def grows_buffer(self) -> bool:
+        """Whether the shuffle buffer of a run may grow, as it does unless the folder was begun without that."""
+        return self.files is None or self.files.grows_buffer
+
     def _load_result(self, run: RunSpec) -> RunResult | None:
         return self.files.load_result(run) if self.files else None
 
@@ -93,7 +97,7 @@ class _ResultRecorder:
 def train_all_runs(
     planner: ExperimentPlanner,
     on_rank_zero: RankZeroCall,
-    train_by_name: Callable[[bool, str], RunOutput],
+    train_by_name: Callable[..., RunOutput],
     processes: int | None,
 ) -> None:
     """Train the selected runs that are not complete yet.
@@ -101,7 +105,7 @@ def train_all_runs(
     Args:
         planner: The checked experiment.
         on_rank_zero: Calls a function on rank 0 for all ranks.
-        train_by_name: Trains the run of that name in another process, given `enlarges_val_batches` of `train_run`.
+        train_by_name: Trains the run of that name in another process, given the last arguments of `train_run`.
         processes: How many runs train at the same time on the virtual clock; None for one per core.
 
     Raises:
@@ -111,24 +115,27 @@ def train_all_runs(
     recorder = _ResultRecorder(planner)
     complete = set(on_rank_zero(recorder.begin))
     enlarges_val_batches = on_rank_zero(recorder.enlarges_val_batches)
-    train_elsewhere = partial(train_by_name, enlarges_val_batches)
+    grows_buffer = on_rank_zero(recorder.grows_buffer)
+    train_elsewhere = partial(train_by_name, enlarges_val_batches, grows_buffer=grows_buffer)
     pending = deque(run for run in planner.runs if run.name not in complete)
     parallel = (processes or len(allowed_cores())) if planner.virtual else 1
     with RunPool(max(0, min(parallel, len(pending)) - 1), pending, train_elsewhere, recorder.add_result):
         for run in take_runs(pending):
-            if (outcome := train_run(planner, run, enlarges_val_batches)) is not None:
+            if (outcome := train_run(planner, run, enlarges_val_batches, grows_buffer)) is not None:
                 recorder.add_result(run, *outcome)
     # All ranks wait here: one that left early would keep a core busy in MPI_Finalize until the others arrive.
     on_rank_zero(recorder.end)
 
 
-def train_run(planner: ExperimentPlanner, run: RunSpec, enlarges_val_batches: bool = False) -> RunOutput | None:
+def train_run(
+    planner: ExperimentPlanner, run: RunSpec, enlarges_val_batches: bool = False, grows_buffer: bool = True
+) -> RunOutput | None:
     """Train one run on its ranks; None on all but rank 0. A failure, such as divergence, is a result too."""
     world = planner.create_world(run)
     if world is None:
         return None
     manager = planner.build_manager(run, world)
-    manager.job = replace(manager.job, enlarges_val_batches=enlarges_val_batches)
+    manager.job = replace(manager.job, enlarges_val_batches=enlarges_val_batches, grows_buffer=grows_buffer)
     update_log = UpdateLog() if planner.experiment.options.keep_batches else None
     manager.callbacks += [update_log] if update_log else []
     survey = planner.survey

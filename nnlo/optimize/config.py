@@ -68,7 +68,7 @@ from nnlo.runtime.supervision import find_supervisor
 from nnlo.runtime.watchdog import Hung, interrupt_hangs, watched_build
 from nnlo.topology import Blocks
 from nnlo.training.algo import Algo
-from nnlo.training.checkpoint_contents import EXACT_VAL_BATCHES, SEEDED_BATCHES
+from nnlo.training.checkpoint_contents import EXACT_VAL_BATCHES, GROWING_BUFFER, SEEDED_BATCHES
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import (
     ModelArguments,
@@ -372,6 +372,11 @@ class SearchConfig:
         """Whether the search began with a release that validated files in larger batches."""
         return self._resumed_settings is not None and EXACT_VAL_BATCHES not in self._resumed_settings
 
+    @property
+    def _grows_buffer(self) -> bool:
+        """Whether the shuffle buffer of a trial may grow, as it does unless the search began without that."""
+        return self._resumed_settings is None or GROWING_BUFFER in self._resumed_settings
+
     def _takes_seed_of_build(self) -> bool:
         """Whether a trial trains with the seed that the user's function has given torch while it built the model."""
         return False
@@ -381,7 +386,9 @@ class SearchConfig:
         self._shared.begin_trial()
         manager = self._create_manager(comm, parameters, self._manager_arguments(options))
         manager.after_trial.callback(self._shared.restore)
-        manager.job = replace(manager.job, enlarges_val_batches=self._enlarges_val_batches)
+        manager.job = replace(
+            manager.job, enlarges_val_batches=self._enlarges_val_batches, grows_buffer=self._grows_buffer
+        )
         if is_keras(self.resolved.train_set, "PyDataset"):
             manager.job = replace(manager.job, seeds_batches=self._seeds_batches())
         if costs := self._choose_costs():
@@ -496,6 +503,7 @@ class SearchConfig:
                 **({COMPILED_OPTIMIZER: True} if self._selects_compiled else {}),
                 **({SEEDED_BATCHES: True} if self._seeds_batches() else {}),
                 **({} if self._enlarges_val_batches else {EXACT_VAL_BATCHES: True}),
+                **({GROWING_BUFFER: True} if self._grows_buffer else {}),
                 **({SEED_OF_BUILD: True} if self._takes_seed_of_build() else {}),
                 "of the model": to_plain_value(self.source.defaults),
                 **(summarize_data_files(self.resolved) if has_journal else {}),

@@ -34,6 +34,8 @@ ANY = "any"
 SEEDED_BATCHES = "seeded_batches"
 #: In the same places, the key that tells that files are validated in batches of the size that the user has given.
 EXACT_VAL_BATCHES = "exact_val_batches"
+#: In the files of a search or an experiment, the key that tells that its runs have `Job.grows_buffer`.
+GROWING_BUFFER = "growing_buffer"
 #: In a fingerprint, the key of the settings of the sample order (see `nnlo.manager.order.stored_order`).
 ORDER_SETTINGS = "order_settings"
 

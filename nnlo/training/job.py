@@ -77,6 +77,8 @@ class Job:
         earlier_digest: The `Layout.digest` of the run that the job continues or repeats, if any.
         seeds_batches: Whether a `PyDataset` is shuffled by the seed; False if the run began with 0.4.0 or earlier.
         enlarges_val_batches: Whether the run began with 0.9.0 or earlier, which validated files in larger batches.
+        grows_buffer: Whether the default shuffle buffer may grow for long stretches. False in a search or an experiment
+            that began with 0.11.0 or earlier, so that its remaining runs get the order that they would have had.
         takes_val_batch: Whether the user can give --val-batch. An experiment's `val_batch` is an older setting.
         built_modules: What the builder has returned for each rank of this process.
     """
@@ -116,6 +118,7 @@ class Job:
     earlier_digest: str | None = None
     seeds_batches: bool = True
     enlarges_val_batches: bool = False
+    grows_buffer: bool = True
     takes_val_batch: bool = True
     built_modules: WeakValueDictionary[int, nn.Module] = field(default_factory=WeakValueDictionary, compare=False)
 

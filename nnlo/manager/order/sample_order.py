@@ -20,7 +20,7 @@ from nnlo.logs import LOG
 from nnlo.manager.data_setup import DATASET_ORDER, count_least_window, is_classification
 from nnlo.manager.order.epoch_shares import plan_shares
 from nnlo.manager.order.label_probe import probe_skew
-from nnlo.manager.order.long_stretches import lengthen_stretches
+from nnlo.manager.order.long_stretches import enlarge_windows, lengthen_stretches
 from nnlo.manager.order.order_choices import OrderChoice, OrderChoices
 from nnlo.manager.order.read_factor import (
     describe_large_shards,
@@ -186,14 +186,24 @@ async def _try_longer_stretches(
     transport: Transport, job: Job, context: RankContext, choices: OrderChoices, usual: OrderChoice
 ) -> OrderChoice | None:
     """Return the `usual` order with longer stretches, unless the samples may be sorted in a way that would harm."""
-    # A worker would get the samples of very few files, whose features may differ although their labels are alike.
-    if _has_batch_statistics(context):
-        return None
-    longer = lengthen_stretches(choices, usual, has_simple_labels(choices.source.sample.y))
-    if longer is None:
-        return None
-    skew = await _measure_skew(transport, job, context, choices.build(longer), longer.level.stretches)
-    return longer if skew <= longer.level.tolerance else None
+    for longer in _list_longer_stretches(job, context, choices, usual):
+        skew = await _measure_skew(transport, job, context, choices.build(longer), longer.level.stretches)
+        if skew <= longer.level.tolerance:
+            return longer
+    return None
+
+
+def _list_longer_stretches(
+    job: Job, context: RankContext, choices: OrderChoices, usual: OrderChoice
+) -> list[OrderChoice]:
+    """Return the ways to lengthen the stretches of `usual`, from the one that needs the least memory."""
+    ways = []
+    # With fewer stretches, BatchNorm would see very few files, whose features may differ though their labels are alike.
+    if not _has_batch_statistics(context):
+        ways.append(lengthen_stretches(choices, usual, has_simple_labels(choices.source.sample.y)))
+    if job.grows_buffer and job.config.data.shuffle_buffer is None:
+        ways.append(enlarge_windows(choices, usual))
+    return [way for way in ways if way is not None]
 
 
 async def _count_rows_in_order(transport: Transport, source: FileSource, usual: int) -> int:

@@ -138,7 +138,7 @@ def test_stretches_are_shorter_if_the_labels_cannot_be_judged(has_norm, tmp_path
     assert counts["rows"] / counts["reads"] == pytest.approx(WINDOW / stretches, rel=0.3)
 
 
-def test_batchnorm_keeps_short_stretches_since_files_may_differ_in_their_features(tmp_path, counts):
+def test_batchnorm_keeps_all_stretches_since_files_may_differ_in_their_features(tmp_path, counts):
     train(write_files(tmp_path, [WINDOW] * 60), model=make_model(has_norm=True))
     assert counts["rows"] / counts["reads"] == pytest.approx(WINDOW / 16, rel=0.3)
 
