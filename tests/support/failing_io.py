@@ -37,6 +37,9 @@ def write_files():
     with h5py.File("packed.h5", "w") as file:
         file.create_dataset("features", data=2 * X, chunks=(4, 8000)).attrs["scale_factor"] = 0.5
         file["labels"] = Y
+    with h5py.File("gzipped.h5", "w") as file:
+        file.create_dataset("features", data=X, chunks=(4, 8000), compression=1)
+        file["labels"] = Y
     with h5py.File("link.h5", "w") as file:
         file.update(features=h5py.ExternalLink("plain.h5", "features"), labels=Y)
     with h5py.File("virtual.h5", "w") as file:
@@ -83,7 +86,7 @@ class Loaded(nnlo.Data):
         return np.stack(list(self.features)), Y
 
 
-PATHS = ("plain", "packed", "link", "virtual", "pattern")
+PATHS = ("plain", "packed", "gzipped", "link", "virtual", "pattern")
 #: For data in a file that the script has open: that file, and a function from its features to the data.
 OPEN = {
     "arrays": ("plain.h5", lambda features: (features, Y)),
