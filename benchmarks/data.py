@@ -12,7 +12,8 @@ for one epoch on lists that name the same files 1, 10 and 50 times.
 
 `--reading` counts instead what one epoch with split batches reads, with its set-up (`helpers/file_reads.py`): for
 images, volumes, jets and a table, in each way of storing them with h5py's automatic chunks, and for a `load_data`.
-`--long-lists` compares an epoch over 20 to 6,000 files with a plain h5py loop (`helpers/long_lists.py`).
+`--long-lists` compares an epoch over 20 to 6,000 files with a plain h5py loop, also with BatchNorm
+(`helpers/long_lists.py`).
 `--shards` counts the passes of 128 workers over 20 GB from the order alone (`helpers/shard_reads.py`).
 `--lookups 10000 --ranks 9` counts the opens and stats of that many files up to the first step.
 """
@@ -157,6 +158,7 @@ def main() -> None:
     parser.add_argument("--only", default="", help="for these, a part of the names of their rows, such as gzip")
     parser.add_argument("--shards", action="store_true", help="only count the passes of many workers")
     parser.add_argument("--rank", help=argparse.SUPPRESS)
+    parser.add_argument("--batchnorm", action="store_true", help=argparse.SUPPRESS)
     arguments = parse_with_quick(parser, rounds=1, seconds=0.2, megabytes=4, ranks=2)
     if arguments.rank and arguments.asynchronous:
         count_passes_on_ranks(Path(arguments.rank))
@@ -168,7 +170,7 @@ def main() -> None:
         count_on_ranks(Path(arguments.rank))
         return
     if arguments.rank and arguments.long_lists:
-        measure_on_ranks(Path(arguments.rank))
+        measure_on_ranks(Path(arguments.rank), arguments.batchnorm)
         return
     if arguments.rank:
         rank(arguments.rank)

@@ -7,7 +7,7 @@ import tempfile
 import time
 from collections import Counter
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from unittest.mock import patch
 
 import h5py
@@ -26,12 +26,22 @@ from nnlo.training.job import BUFFER_BYTES
 FEATURES = 1024
 CLASSES = 10
 BATCH = 500
-#: The number of files, and how the features are stored, by the name of a row.
-LISTS: dict[str, tuple[int, dict[str, Any]]] = {
-    "20 files": (20, {}),
-    "600 files": (600, {}),
-    "6,000 files": (6000, {}),
-    "600 files, lzf": (600, {"compression": "lzf"}),
+
+
+class FileList(NamedTuple):
+    """A row of the table: the number of files, how the features are stored, and whether the model has BatchNorm."""
+
+    files: int
+    compression: str | None = None
+    has_norm: bool = False
+
+
+LISTS = {
+    "20 files": FileList(20),
+    "600 files": FileList(600),
+    "6,000 files": FileList(6000),
+    "600 files, lzf": FileList(600, compression="lzf"),
+    "600 files, BatchNorm": FileList(600, has_norm=True),
 }
 _HEADINGS = (
     "the loop, seconds",
@@ -43,7 +53,7 @@ _HEADINGS = (
 )
 
 
-def write_files(folder: Path, megabytes: int, files: int, storage: dict[str, Any]) -> None:
+def write_files(folder: Path, megabytes: int, files: int, compression: str | None) -> None:
     """Write sparse samples with unsorted labels."""
     samples = max(BATCH, megabytes * 250)
     files = min(files, samples // 50)
@@ -52,13 +62,18 @@ def write_files(folder: Path, megabytes: int, files: int, storage: dict[str, Any
     features = (rng.integers(30, size=(rows, FEATURES), dtype="u1") == 0).astype("f4")
     for number in range(files):
         with h5py.File(folder / f"{number:04}.h5", "w") as file:
-            file.create_dataset("features", data=features, **storage)
+            file.create_dataset("features", data=features, compression=compression)
             file["labels"] = rng.integers(CLASSES, size=rows)
 
 
-def time_loop(files: list[Path], rows: int) -> float:
+def add_norm(linear: nn.Linear, has_norm: bool) -> nn.Module:
+    """The model: the linear layer, and with `has_norm` BatchNorm after it."""
+    return nn.Sequential(linear, nn.BatchNorm1d(CLASSES)) if has_norm else linear
+
+
+def time_loop(files: list[Path], rows: int, has_norm: bool) -> float:
     """The processor time of a plain loop's second epoch. It shuffles as many whole files as fill nnlo's buffer."""
-    model = nn.Linear(FEATURES, CLASSES)
+    model = add_norm(nn.Linear(FEATURES, CLASSES), has_norm)
     optimizer = torch.optim.Adam(model.parameters())
     at_once = -(-BUFFER_BYTES // (rows * FEATURES * 4))
     for _ in range(2):
@@ -77,7 +92,7 @@ def time_loop(files: list[Path], rows: int) -> float:
     return time.process_time() - began
 
 
-def measure_fit(files: list[Path], rows: int, **options: Any) -> dict[str, float]:
+def measure_fit(files: list[Path], rows: int, has_norm: bool, **options: Any) -> dict[str, float]:
     """What all ranks together spend on the second epoch: processor `time`, that of `reading`, and `opens` of a file."""
     totals = Counter[str]()
     reading = [0.0]
@@ -101,22 +116,23 @@ def measure_fit(files: list[Path], rows: int, **options: Any) -> dict[str, float
                 at_start[info.epoch] = np.array([time.process_time(), reading[0], totals["opens"] / len(files)])
             return super().forward(x)
 
+    model = add_norm(Watched(FEATURES, CLASSES), has_norm)
     rounds = 2 * -(-len(files) * rows // BATCH) + 1  # up to the first step of the third epoch
     with patch.object(ShuffleBuffer, "_read", read_timed), patch("nnlo.data.hdf5.files.open_file", open_counted):
-        nnlo.fit(Watched(FEATURES, CLASSES), files, batch=BATCH, rounds=rounds, verbose=False, **options)
+        nnlo.fit(model, files, batch=BATCH, rounds=rounds, verbose=False, **options)
     spent = world_comm().allreduce(at_start[2] - at_start[1])
     return dict(zip(("time", "reading", "opens"), spent.tolist(), strict=True))
 
 
-def measure_on_ranks(folder: Path) -> None:
+def measure_on_ranks(folder: Path, has_norm: bool) -> None:
     """Runs on each rank of a launch. Rank 0 prints the results."""
     files = sorted(folder.glob("*.h5"))
     with h5py.File(files[0]) as file:
         rows = len(file["labels"])
-    results: dict[str, Any] = {"split": measure_fit(files, rows, split_batches=True)}
+    results: dict[str, Any] = {"split": measure_fit(files, rows, has_norm, split_batches=True)}
     if world_comm().size == 1:
-        results["unsplit"] = measure_fit(files, rows)
-        results["loop"] = time_loop(files, rows)
+        results["unsplit"] = measure_fit(files, rows, has_norm)
+        results["loop"] = time_loop(files, rows, has_norm)
     if world_comm().rank == 0:
         print(json.dumps(results), flush=True)
 
@@ -126,9 +142,11 @@ def print_long_lists(script: str, megabytes: int, ranks: int, only: str) -> None
     print(f"| | {' | '.join(_HEADINGS)} |")
     print("| --- " * (len(_HEADINGS) + 1) + "|")
     for name in (name for name in LISTS if only in name):
+        listed = LISTS[name]
+        flags = ["--long-lists", "--batchnorm"] if listed.has_norm else ["--long-lists"]
         with tempfile.TemporaryDirectory() as folder:
-            write_files(Path(folder), megabytes, *LISTS[name])
-            alone, together = (ranks_of(script, count, folder, "--long-lists") for count in (1, ranks))
+            write_files(Path(folder), megabytes, listed.files, listed.compression)
+            alone, together = (ranks_of(script, count, folder, *flags) for count in (1, ranks))
         loop = alone["loop"]
         cells = [loop, alone["unsplit"]["time"] / loop, alone["split"]["time"] / loop, alone["split"]["opens"]]
         cells += [together["split"]["reading"] / loop, together["split"]["opens"]]

@@ -130,7 +130,8 @@ class DataArguments(SectionWithNewerOptions):
     shuffle_buffer: int | None = option(
         None,
         help="number of samples to shuffle together (default all if they fit into 256 MiB, else 32 MiB of them, or up "
-        "to 512 MiB if chunks or files are large); a worker holds up to twice as many",
+        "to 512 MiB for large chunks or files, or for long reads with --split-batches); a worker holds up to twice "
+        "as many",
         metavar="N",
         at_least=1,
     )
