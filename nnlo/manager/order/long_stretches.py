@@ -84,7 +84,7 @@ def _estimate_rereading(choices: OrderChoices, window: int, streams: int) -> flo
     full_batches, rest = divmod(choices.index.samples, batch)
     later_streams = divide_streams(batch, streams)[1:]
     # Two streams share the window at their border, and all workers need the window of a short last batch.
-    windows = sum(rows.start * full_batches % window > 0 for rows in later_streams)
+    windows: int = sum(rows.start * full_batches % window > 0 for rows in later_streams)
     if rest and not choices.source.order.drop_last:
         windows += len(later_streams)
     return windows * window / choices.index.samples
