@@ -8,7 +8,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from multiprocessing.connection import Connection
 from types import TracebackType
 from typing import TypeAlias
@@ -19,6 +19,7 @@ from nnlo.errors import TrainingError
 from nnlo.experiments.batches import UpdateLog
 from nnlo.experiments.results import RunResult, failure_result
 from nnlo.experiments.runs import RunSpec
+from nnlo.runtime.threads import count_read_threads, limit_read_threads
 
 RunOutput: TypeAlias = "tuple[RunResult, UpdateLog | None]"
 
@@ -65,9 +66,12 @@ class RunPool:
         self._futures: list[Future[None]] = []
         self._aborted = False
         self._torch_threads = torch.get_num_threads()
+        self._read_threads = max(1, count_read_threads() // (1 + count))
+        self._limits = ExitStack()
 
     def __enter__(self) -> None:
         torch.set_num_threads(max(1, self._torch_threads // (1 + self._count)))
+        self._limits.enter_context(limit_read_threads(self._read_threads))
         self._futures = [self._threads.submit(self._supervise_process) for _ in range(self._count)]
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
@@ -83,6 +87,7 @@ class RunPool:
                 process.terminate()
             self._threads.shutdown()
             torch.set_num_threads(self._torch_threads)
+            self._limits.close()
 
     def _supervise_process(self) -> None:
         """Start a process and give it runs, one after another."""
@@ -90,7 +95,9 @@ class RunPool:
             return
         connection, child_connection = SPAWN_CONTEXT.Pipe()
         process = SPAWN_CONTEXT.Process(
-            target=_serve_runs, args=(child_connection, self._train, torch.get_num_threads()), daemon=True
+            target=_serve_runs,
+            args=(child_connection, self._train, torch.get_num_threads(), self._read_threads),
+            daemon=True,
         )
         process.start()
         self._processes.append(process)
@@ -118,11 +125,11 @@ class RunPool:
         connection.send(None)
 
 
-def _serve_runs(connection: Connection, train: Callable[[str], RunOutput], threads: int) -> None:
+def _serve_runs(connection: Connection, train: Callable[[str], RunOutput], threads: int, read_threads: int) -> None:
     """Train the runs whose names come, until None does."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the process at the other end gets it too, and ends this one
     torch.set_num_threads(threads)
-    with suppress(EOFError, BrokenPipeError):
+    with suppress(EOFError, BrokenPipeError), limit_read_threads(read_threads):
         connection.send(None)
         while (name := connection.recv()) is not None:
             connection.send(train(name))

@@ -7,17 +7,19 @@ import math
 import os
 import socket
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from functools import cache
 from pathlib import Path
 
 from nnlo.logs import warn_once
 from nnlo.runtime.launcher import count_local_ranks, detect_launcher, is_size_unknown, launched_size
-from nnlo.runtime.quota import count_quota_cores
 
 #: A host's name and the cores that a rank may use there.
 Placement = tuple[str, Sequence[int]]
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 _CPUS = Path("/sys/devices/system/cpu")
+_OWN_CGROUPS = Path("/proc/self/cgroup")
+_CGROUPS = Path("/sys/fs/cgroup")
 
 #: This rank's `share_read_threads` in its latest training, evaluation or prediction on several ranks.
 _read_share: int | None = None
@@ -65,6 +67,32 @@ def count_hyperthreads(cores: Collection[int]) -> float:
     except OSError:
         return 1.0
     return len(cores) / len(physical)
+
+
+@cache
+def count_quota_cores() -> float:
+    """The lowest quota of this process's cgroups and their parents, in cores; infinite if there is none.
+
+    A container's list of cores does not show how much processor time the container may use.
+    """
+    quotas = [math.inf]
+    with suppress(OSError, ValueError):  # a system without cgroups
+        for line in _OWN_CGROUPS.read_text().splitlines():
+            _, controllers, name = line.split(":", 2)
+            if not controllers or "cpu" in controllers.split(","):
+                group = Path(name.lstrip("/"))
+                quotas += [_read_quota(_CGROUPS / controllers / each) for each in (group, *group.parents)]
+    return min(quotas)
+
+
+def _read_quota(group: Path) -> float:
+    """The quota in the folder of a cgroup. Version 2 writes "max" for none, and version 1 writes -1."""
+    for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
+        with suppress(OSError, ValueError):
+            quota, period = (int(word) for name in names for word in (group / name).read_text().split())
+            if quota > 0:
+                return quota / period
+    return math.inf
 
 
 def threads_per_rank(

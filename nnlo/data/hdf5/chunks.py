@@ -124,11 +124,12 @@ class ChunkDecoder:
         self._threads = threads
         self._dtype: np.dtype[Any] = dataset.dtype
         self._chunk_shape: tuple[int, ...] = dataset.chunks
-        self._chunk_bytes = math.prod(self._chunk_shape) * self._dtype.itemsize
-        self._length, *self._sample_shape = (int(dataset.shape[axis]) for axis in order)
+        self._chunk_bytes: int = math.prod(self._chunk_shape) * self._dtype.itemsize
+        self._length: int = dataset.shape[order[0]]
+        self._sample_shape: list[int] = [dataset.shape[axis] for axis in order[1:]]
         self._band_rows = self._chunk_shape[order[0]]
         band_bytes = min(self._band_rows, self._length) * math.prod(self._sample_shape) * self._dtype.itemsize
-        self._most_kept = DATASET_CACHE_BYTES // max(1, band_bytes)
+        self._most_kept: int = DATASET_CACHE_BYTES // max(1, band_bytes)
         self._kept: OrderedDict[int, Array] = OrderedDict()  # decoded bands, from the least recently read on
 
     def count_threads(self) -> int:

@@ -8,8 +8,14 @@ import os
 import pytest
 from torch.utils.data import DataLoader
 
-from nnlo.runtime import quota, threads
-from nnlo.runtime.threads import count_read_threads, limit_read_threads, set_threads, share_read_threads
+from nnlo.runtime import threads
+from nnlo.runtime.threads import (
+    count_quota_cores,
+    count_read_threads,
+    limit_read_threads,
+    set_threads,
+    share_read_threads,
+)
 
 ALL = list(range(16))
 
@@ -65,6 +71,6 @@ def test_the_quota_is_read_from_the_cgroups(tmp_path, monkeypatch, groups, files
     for name, text in (files | {"own": groups}).items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
-    monkeypatch.setattr(quota, "_ROOT", tmp_path)
-    monkeypatch.setattr(quota, "_OWN_GROUPS", tmp_path / "own")
-    assert quota.count_quota_cores.__wrapped__() == expected
+    monkeypatch.setattr(threads, "_CGROUPS", tmp_path)
+    monkeypatch.setattr(threads, "_OWN_CGROUPS", tmp_path / "own")
+    assert count_quota_cores.__wrapped__() == expected
