@@ -35,8 +35,9 @@ def _describe(loss: Any, ignored: str = "") -> tuple[Any, dict[str, Any]]:
     A loss of the user's stands for itself.
     """
     losses = import_keras().losses
-    if getattr(losses, getattr(loss, "__name__", ""), None) is loss:
-        return loss.__name__.replace("_", ""), {}
+    name = getattr(loss, "__name__", "")
+    if name and getattr(losses, name, None) is loss:
+        return name.replace("_", ""), {}
     if getattr(losses, type(loss).__name__, None) is not type(loss):
         return loss, {}
     defaults = type(loss)().get_config()
