@@ -127,7 +127,7 @@ class ChunkDecoder:
         self._chunk_bytes: int = math.prod(self._chunk_shape) * self._dtype.itemsize
         self._length: int = dataset.shape[order[0]]
         self._sample_shape: list[int] = [dataset.shape[axis] for axis in order[1:]]
-        self._band_rows = self._chunk_shape[order[0]]
+        self._band_rows: int = self._chunk_shape[order[0]]
         band_bytes = min(self._band_rows, self._length) * math.prod(self._sample_shape) * self._dtype.itemsize
         self._most_kept: int = DATASET_CACHE_BYTES // max(1, band_bytes)
         self._kept: OrderedDict[int, Array] = OrderedDict()  # decoded bands, from the least recently read on
