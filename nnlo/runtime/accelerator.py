@@ -33,6 +33,22 @@ def visibility_mask() -> str:
     return ";".join(os.environ[name] for name in _MASKS if name in os.environ)
 
 
+def explain_missing_gpus() -> str:
+    """Say what torch was built for, and why such a build may see none of the GPUs that its host has."""
+    name = f"torch {torch.__version__}"
+    container = "a container may lack the GPUs"
+    if torch.version.hip:
+        causes = "the GPUs may not be AMD's, the driver may not fit (see rocm-smi), /dev/kfd may not be readable"
+        return f"{name} is built for ROCm {torch.version.hip}: {causes}, or {container} (apptainer --rocm)"
+    if torch.version.cuda:
+        causes = "the driver may be too old for that (see nvidia-smi), the GPUs may not be NVIDIA's"
+        return f"{name} is built for CUDA {torch.version.cuda}: {causes}, or {container} (apptainer --nv)"
+    if accelerator := torch.accelerator.current_accelerator():
+        causes = "the GPUs may be of another type, their driver may not fit"
+        return f"{name} is built for {accelerator.type}: {causes}, or {container}"
+    return f"{name} is built for the CPU only: install a build for CUDA, ROCm or XPU that fits the GPUs' driver"
+
+
 def use_device(device: str | torch.device) -> None:
     """Make `device` the current one of this thread, so that nothing is allocated on the host's first device."""
     device = torch.device(device)
