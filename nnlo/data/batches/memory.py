@@ -44,8 +44,8 @@ class BatchMemory:
         block = _take_block(spares, nbytes) or HostBlock(nbytes, self.device)
         loan = block.memory.numpy()[:nbytes]
         weakref.finalize(loan, _return_block, weakref.ref(spares), block)
-        storage = torch.from_numpy(loan).untyped_storage()
-        return torch.empty(0, dtype=dtype, device=HOST).set_(storage, 0, shape)  # a view would refuse `detach_()`
+        view = torch.from_numpy(loan).view(dtype).view(shape)
+        return view.new_empty(0).set_(view.untyped_storage(), 0, shape, view.stride())  # a view refuses `detach_()`
 
     def clear(self) -> None:
         """Free the spare blocks now, and those on loan when they return."""
