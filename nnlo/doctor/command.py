@@ -5,6 +5,8 @@ from __future__ import annotations
 import glob
 import json
 import os
+import tempfile
+import uuid
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -34,7 +36,14 @@ class DoctorOptions(Options):
     )
     output: Path = option(Path("."), help="the folder for the output of runs", metavar="DIR")
     split_batches: bool = option(False, help="check for a training with this flag, in which rank 0 trains too")
-    timeout: float = option(60.0, help="seconds to wait for MPI to start and for ranks to answer", metavar="S", above=0)
+    train: bool = option(
+        False,
+        help="also train a small CNN with split batches and with DDP, and compare their weights and speeds; takes "
+        "about a minute, and implies --split-batches",
+    )
+    timeout: float = option(
+        60.0, help="seconds to wait for MPI to start, for ranks to answer and for each training", metavar="S", above=0
+    )
     json: bool = option(False, help="print a JSON document instead of lines of text")
 
     def check(self) -> None:
@@ -56,6 +65,15 @@ def _format_report(checks: CheckRunner, as_json: bool) -> str:
     )
 
 
+def _name_temporary_folder() -> Path:
+    """A folder for the data of --train, which is not created yet. Each rank names its own: hosts may share no disk."""
+    try:
+        parent = Path(tempfile.gettempdir())
+    except FileNotFoundError:  # no folder is writable, which the training then reports on all ranks
+        parent = Path.cwd()
+    return parent / f"nnlo-doctor-{uuid.uuid4().hex}"
+
+
 def run_doctor(argv: Sequence[str] | None) -> int:
     """Run the checks and return the exit code.
 
@@ -63,9 +81,10 @@ def run_doctor(argv: Sequence[str] | None) -> int:
     launchers end a job as soon as one of its processes exits with another code.
     """
     options = build_options(DoctorOptions, command().parse(argv))
-    checks = CheckRunner(options.data, options.output, options.split_batches)
+    folder = _name_temporary_folder() if options.train else None
+    checks = CheckRunner(options.data, options.output, options.split_batches or options.train, folder, options.timeout)
     is_first = launched_rank() == 0
-    with CrashGuard(options.timeout, prints=is_first) as guard:
+    with CrashGuard(options.timeout, prints=is_first, folder=folder) as guard:
         checks.run(lambda: guard.set_message(_format_report(checks, options.json) + "\n"))
     if not is_first:
         return 0

@@ -1,6 +1,7 @@
 """Prints the findings even if MPI ends this process or hangs.
 
 MPI may do either while it starts, in C code, where Python cannot intervene. A second process does the printing then.
+That process also removes the temporary files, however this one has ended.
 """
 
 from __future__ import annotations
@@ -8,6 +9,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from pathlib import Path
 from types import TracebackType
 
 #: A hanging process that does not print is killed this many seconds later, so that the one that prints can do so first.
@@ -16,7 +18,7 @@ TIME_TO_PRINT = 5.0
 #: The second process. Each message follows its length, in 8 bytes, and replaces the one before; the end of the input
 #: means that the sender has ended.
 PROGRAM = """
-import os, select, signal, sys
+import os, select, shutil, signal, sys
 parent = int(sys.argv[1])
 message = b""
 pipe = sys.stdin.fileno()
@@ -29,6 +31,8 @@ while True:
     message = b""
     while len(message) < left:
         message += os.read(pipe, left - len(message))
+for folder in sys.argv[4:]:
+    shutil.rmtree(folder, ignore_errors=True)
 if sys.argv[3] == "prints":
     os.write(1, message)
 if hung:
@@ -42,15 +46,17 @@ class CrashGuard:
     Args:
         timeout: Seconds after a message until the process counts as hanging and is killed.
         prints: Whether to print the message. If not, the process is killed TIME_TO_PRINT later.
+        folder: A temporary folder to remove in the end, if it exists by then.
     """
 
-    def __init__(self, timeout: float, prints: bool = True) -> None:
+    def __init__(self, timeout: float, prints: bool = True, folder: Path | None = None) -> None:
         self._timeout = timeout if prints else timeout + TIME_TO_PRINT
         self._prints = prints
+        self._folders = [str(folder)] if folder else []
 
     def __enter__(self) -> CrashGuard:
         arguments = (str(os.getpid()), str(self._timeout), "prints" if self._prints else "silent")
-        command = [sys.executable, "-I", "-S", "-c", PROGRAM, *arguments]
+        command = [sys.executable, "-I", "-S", "-c", PROGRAM, *arguments, *self._folders]
         # In a session of its own, or the launcher would end it together with this process.
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, bufsize=0, start_new_session=True)
         return self

@@ -7,8 +7,8 @@ import sys
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
-from pathlib import Path
 
+from nnlo.doctor.drivers import find_drivers
 from nnlo.doctor.verdict import OK, WARN, Verdict, format_ranks
 from nnlo.errors import OptionsError
 from nnlo.runtime.threads import Placement, binding_warning, count_hyperthreads, own_placement, threads_per_rank
@@ -17,7 +17,6 @@ from nnlo.training.config.devices import CPU, DeviceArguments
 UNBIND_FIX = (
     "start without binding: mpirun --bind-to none (Open MPI), mpirun -bind-to none (MPICH), srun --cpu-bind=none"
 )
-DRIVER = Path("/proc/driver/nvidia/version")
 
 
 @dataclass(frozen=True)
@@ -31,7 +30,7 @@ class RankInfo:
         threads: OMP_NUM_THREADS; 0 if it is not set.
         gpus: The names of the GPUs that torch sees.
         visible: What tells these GPUs from those that other ranks see.
-        driver: Whether the host has the NVIDIA driver.
+        vendor: Whose GPU driver the host has, such as "AMD"; empty if it has none.
         kind: The device type of the GPUs.
         hyperthreads: How many of `cores` there are for each physical core.
     """
@@ -42,7 +41,7 @@ class RankInfo:
     threads: int
     gpus: list[str]
     visible: str = ""
-    driver: bool = False
+    vendor: str = ""
     kind: str = "cuda"
     hyperthreads: float = 1.0
 
@@ -60,7 +59,7 @@ class RankInfo:
             thread_count,
             gpus,
             visible,
-            DRIVER.exists(),
+            next(iter(find_drivers()), ""),
             kind,
             count_hyperthreads(cores),
         )
@@ -177,9 +176,13 @@ def check_gpus(job: Sequence[RankInfo], split_batches: bool = False) -> Verdict:
 
 
 def _check_without_gpus(job: Sequence[RankInfo]) -> Verdict:
-    """The verdict if torch sees no GPU: a warning if a host has the NVIDIA driver nevertheless."""
-    driver = next((info.host for info in job if info.driver), None)
-    if driver is None:
+    """The verdict if torch sees no GPU: a warning if a host has a GPU driver nevertheless."""
+    with_driver = next((info for info in job if info.vendor), None)
+    if with_driver is None:
         return Verdict("GPUs", OK, "none: ranks compute on the CPU")
-    fix = "install torch with CUDA (https://pytorch.org), or ask the batch system for GPUs"
-    return Verdict("GPUs", WARN, f"{driver} has NVIDIA's driver, and torch sees no GPU", fix)
+    finding = f"{with_driver.host} has {with_driver.vendor}'s driver, and torch sees no GPU"
+    if sys.modules.get("torch") is None:
+        return Verdict("GPUs", WARN, finding, "install a torch that can be imported")
+    from nnlo.runtime.accelerator import explain_missing_gpus
+
+    return Verdict("GPUs", WARN, finding, f"{explain_missing_gpus()}; in a batch job, also ask for GPUs")

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import math
+import sys
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-from nnlo.doctor import fabric, files, memory, network, software, sums
+from nnlo.doctor import drivers, fabric, files, memory, network, software, sums
 from nnlo.doctor.hosts import RankInfo, check_cores, check_gpus, check_hosts, list_workers, ranks_by_host
-from nnlo.doctor.verdict import FAIL, Verdict, merge_verdicts
+from nnlo.doctor.verdict import FAIL, WARN, Verdict, merge_verdicts
 from nnlo.errors import NnloError, OptionsError, describe_error
 from nnlo.runtime.launcher import detect_launcher, launched_rank
 
@@ -26,6 +28,8 @@ class CheckRunner:
         data: The training data to check.
         output: The output folder to check.
         split_batches: Whether the training will have that option, with which rank 0 is a worker too.
+        training_folder: Where the comparison with DDP may write its data; None to leave that comparison out.
+        timeout: The seconds that DDP may take to start.
         verdicts: The verdicts so far: at first those of this process, in the end those of the whole job.
         ranks: The number of ranks of the job.
         hosts: The names of its hosts.
@@ -35,6 +39,8 @@ class CheckRunner:
     data: Path
     output: Path
     split_batches: bool = False
+    training_folder: Path | None = None
+    timeout: float = math.inf
     verdicts: list[Verdict] = field(default_factory=list)
     ranks: int = 1
     hosts: list[str] = field(default_factory=list)
@@ -66,11 +72,15 @@ class CheckRunner:
             self._check_without_mpi(verdict)
             return
         self.verdicts += [verdict, *software.check_gpu_support(has_started=True)]
+        if self.training_folder:
+            self.verdicts.append(run_check("libraries", drivers.check_libraries, loaded_library()))
         self.verdicts.append(run_check("thread level", fabric.check_thread_level, query_thread_level()))
         self._announce_risk(before_mpi, _network_failure())
         MpiWorld(MPI.COMM_WORLD).run(self._check_with_mpi)
         if self.gpu_workers:
             self._check_gpu_sums(MPI.COMM_WORLD, before_mpi)
+        if self.training_folder:
+            self._check_training(MPI.COMM_WORLD, self.training_folder, before_mpi)
 
     def _check_gpu_sums(self, comm: Any, before_mpi: Callable[[], None]) -> None:
         """The path through the host comes first: it is the cure for the other, which may end this process."""
@@ -79,6 +89,18 @@ class CheckRunner:
         for path in (THROUGH_HOST, AMONG_GPUS) if self.gpu_workers > 1 else (THROUGH_HOST,):
             self._announce_risk(before_mpi, path.fail("a rank has failed in them, or they did not end in --timeout"))
             self.verdicts.append(check_path(path, comm, self.gpu_workers, self.split_batches))
+
+    def _check_training(self, comm: Any, folder: Path, before_mpi: Callable[[], None]) -> None:
+        from nnlo.doctor.training import TrainingCheck
+
+        def announce(stage: str) -> None:
+            finding = f"a rank has failed in {stage}, or that did not end in {self.timeout:g} s"
+            fix = "see the error above, if there is one, or allow more time with --timeout"
+            self._announce_risk(before_mpi, Verdict("training", FAIL, finding, fix))
+            if comm.rank == 0:  # a launcher that ends the job for the error of one rank lets nobody print the verdicts
+                print(f"trying {stage}", file=sys.stderr, flush=True)
+
+        self.verdicts += TrainingCheck(comm, folder, self.timeout, announce).run()
 
     def _announce_risk(self, before_mpi: Callable[[], None], *verdicts: Verdict) -> None:
         self.verdicts += verdicts
@@ -91,6 +113,8 @@ class CheckRunner:
         if launched_rank() == 0:
             self.verdicts += self._check_rank(first_on_host=True, is_rank_zero=True)
             self._check_job([RankInfo.of_this_process()])
+        if self.training_folder:
+            self.verdicts.append(Verdict("training", WARN, "not tried, since it needs MPI"))
 
     async def _check_with_mpi(self, transport: Transport) -> None:
         from nnlo.comm.agreement import all_gather_object

@@ -184,7 +184,7 @@ def test_who_gets_which_gpu_with_split_batches() -> None:
 def test_gpus_that_are_not_for_all() -> None:
     told = hosts.check_gpus([facts("a", [0], 1), facts("a", [1], 1), facts("b", [1])])
     assert told.status == WARN and told.found == "rank 2 on b sees no GPU, and rank 1 does"
-    told = hosts.check_gpus([dataclasses.replace(facts("a", [0]), driver=True)])
+    told = hosts.check_gpus([dataclasses.replace(facts("a", [0]), vendor="NVIDIA")])
     assert told.status == WARN and told.found == "a has NVIDIA's driver, and torch sees no GPU"
 
 
