@@ -6,6 +6,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import NoReturn
 
+from nnlo.cli import pmi
 from nnlo.cli.command import run
 from nnlo.doctor import command as doctor
 from nnlo.errors import OptionsError
@@ -35,6 +36,10 @@ def _run_landscape(words: Sequence[str]) -> NoReturn:
     landscape.main(words)
 
 
+def _run_pmi(words: Sequence[str]) -> NoReturn:
+    run(f"{PROG} pmi", lambda: pmi.print_pmi(words))
+
+
 def _run_send(words: Sequence[str]) -> NoReturn:
     from nnlo.cli.send import send_rest
 
@@ -48,6 +53,7 @@ COMMANDS: dict[str, Callable[[Sequence[str]], NoReturn]] = {
     "landscape": _run_landscape,
     "supervise": supervisor.main,
     "send": _run_send,
+    "pmi": _run_pmi,
 }
 USAGE = f"""usage: {PROG} COMMAND [options]
 
@@ -56,6 +62,7 @@ USAGE = f"""usage: {PROG} COMMAND [options]
   landscape  Measure the shape of a minimum: the spectrum of the Hessian, sharpness, slices and trajectories.
   supervise  {supervisor.DESCRIPTION}
   send       Send a tracker what a job has left unsent.
+  pmi        {pmi.DESCRIPTION}
 
 These commands are typed without "{PROG}":
 

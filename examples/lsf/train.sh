@@ -23,6 +23,7 @@ OUTPUT=${OUTPUT:-results}      # what the run leaves, on a disk that all nodes s
 CHECKPOINT=${CHECKPOINT:-checkpoints/$LSB_JOBID}  # the job keeps its number
 NODES=${NODES:-2}              # as many as -nnodes
 RANKS=${RANKS:-6}              # of each node, one for each GPU, or on CPUs for each socket or NUMA domain
+DEVICE=${DEVICE:-cuda}         # so that the job fails if torch sees no GPU; cpu on nodes without GPUs
 TRAIN=${TRAIN:---model mnist --split-batches}  # what is trained: options of TrainingDriver
 
 source "$VENV/bin/activate"    # load the site's MPI (Spectrum MPI) and Python modules before it
@@ -31,5 +32,5 @@ source "$VENV/bin/activate"    # load the site's MPI (Spectrum MPI) and Python m
 # jsrun sets OMP_NUM_THREADS, which nnlo would take for your choice. Without it, nnlo divides the cores among the ranks.
 exec jsrun --nrs "$NODES" --rs_per_host 1 --tasks_per_rs "$RANKS" \
     --cpu_per_rs ALL_CPUS --gpu_per_rs ALL_GPUS --bind none --smpiargs="-disable_gpu_hooks" \
-    env -u OMP_NUM_THREADS TrainingDriver --trial-name "$LSB_JOBID" --output "$OUTPUT" \
+    env -u OMP_NUM_THREADS TrainingDriver --trial-name "$LSB_JOBID" --output "$OUTPUT" --device "$DEVICE" \
     --checkpoint "$CHECKPOINT" --checkpoint-every 30m --restore auto $TRAIN

@@ -14,10 +14,13 @@ VENV=${VENV:-.venv}            # where nnlo is installed
 OUTPUT=${OUTPUT:-results}      # what the run leaves, on a disk that all nodes see
 CHECKPOINT=${CHECKPOINT:-checkpoints/$SLURM_JOB_ID}  # the job keeps its number
 EVERY=${EVERY:-30m}            # what a node's failure may cost
-LAUNCH=${LAUNCH:-srun --mpi=pmi2}  # Open MPI: srun --mpi=pmix; or mpirun -np 4, with Open MPI --bind-to none too
+PMI=${PMI:-}                   # one of `srun --mpi=list`; if empty, `nnlo pmi` names the one that fits your MPI
+LAUNCH=${LAUNCH:-}             # in the place of srun, such as mpirun -np 4, with Open MPI --bind-to none too
 
 source "$VENV/bin/activate"    # load the site's MPI and Python modules before it
 export SRUN_CPUS_PER_TASK=${SLURM_CPUS_PER_TASK:-1}  # some versions of srun do not inherit --cpus-per-task
+# Without --kill-on-bad-exit, the other ranks would wait until the time limit for a rank that was killed.
+[ "$LAUNCH" ] || LAUNCH="srun --mpi=${PMI:-$(nnlo pmi)} --kill-on-bad-exit"
 $LAUNCH TrainingDriver --trial-name "$SLURM_JOB_ID" --output "$OUTPUT" \
     --checkpoint "$CHECKPOINT" --checkpoint-every "$EVERY" --restore auto "$@" &
 ranks=$!

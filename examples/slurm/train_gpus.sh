@@ -7,13 +7,15 @@
 #SBATCH --gpus-per-node=4      # not --gpus-per-task: NCCL fails if a rank cannot see the other GPUs of its node
 #SBATCH --cpus-per-task=8      # cores for each rank, and for its loader processes
 #SBATCH --time=01:00:00        # no longer than this
+#SBATCH --open-mode=append     # a job that Slurm queues again keeps its log
 #SBATCH --output=%x-%j.log     # %x is the job's name, %j its number
 set -eu
 VENV=${VENV:-.venv}            # where nnlo is installed
 OUTPUT=${OUTPUT:-results}      # what the run leaves, on a disk that all nodes see
-PMI=${PMI:-pmi2}               # pmi2 for MPICH, pmix for Open MPI; `srun --mpi=list` shows what this Slurm has
+PMI=${PMI:-}                   # one of `srun --mpi=list`; if empty, `nnlo pmi` names the one that fits your MPI
 
 source "$VENV/bin/activate"    # load the site's MPI, CUDA and Python modules before it
 # For a script with nnlo.init(), put `python train.py "$@"` in the place of the last line.
-exec srun --mpi="$PMI" --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}" \
-    TrainingDriver --mode allreduce --master-trains --trial-name "$SLURM_JOB_ID" --output "$OUTPUT" "$@"
+# Without --kill-on-bad-exit, the other ranks would wait until the time limit for a rank that was killed.
+exec srun --mpi="${PMI:-$(nnlo pmi)}" --kill-on-bad-exit --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}" \
+    TrainingDriver --device cuda --mode allreduce --master-trains --trial-name "$SLURM_JOB_ID" --output "$OUTPUT" "$@"

@@ -13,6 +13,7 @@ import functools
 import gc
 import re
 import sys
+import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NoReturn
@@ -33,11 +34,13 @@ from nnlo.options import (
 )
 from nnlo.released.option_names import NEWER_OPTIONS
 from nnlo.resolve.option_set import OptionSet
-from nnlo.runtime.launcher import is_size_unknown, launched_rank
+from nnlo.runtime.launcher import is_size_unknown, is_started_by_srun, launched_rank
 from nnlo.runtime.status import report_error, report_success
 from nnlo.text.decoding import TextError, expand_path
 from nnlo.text.yaml_reader import read_yaml
 
+#: Seconds for unconnected ranks to exit before the first. srun would kill them, and report 143 as the exit code.
+_LATE_RANKS_SECONDS = 3.0
 _EPILOG = (
     "Names can be written with - or _, and shortened if they remain unambiguous. --no-NAME turns a switch off. If an "
     "option is given twice, the last one counts."
@@ -309,6 +312,8 @@ def run(prog: str, main: Callable[[], int | None]) -> NoReturn:
             log_fatal_error(str(error))
             LOG.debug("the error that ends this job", exc_info=error)
             print(f"{prog}: {' '.join(str(error).splitlines())}", file=sys.stderr, flush=True)
+            if isinstance(error, MpiFault) and is_started_by_srun():
+                time.sleep(_LATE_RANKS_SECONDS)
         sys.exit(0 if isinstance(error, MpiFault) and not reports else error.exit_code)
     except KeyboardInterrupt:
         print(f"{prog}: interrupted: weights that were not saved are lost", file=sys.stderr, flush=True)

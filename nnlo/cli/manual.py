@@ -29,6 +29,7 @@ _COMMANDS = {
     "landscape": "nnlo.cli.landscape",
     "supervise": "nnlo.supervisor.command",
     "send": "nnlo.cli.send",
+    "pmi": "nnlo.cli.pmi",
 }
 _MARKED = re.compile(r"(<!-- options (\w+)(?: (\w+))? -->\n).*?(<!-- /options -->)", re.DOTALL)
 #: The flags, the default and the description of an option.

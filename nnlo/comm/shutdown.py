@@ -1,4 +1,7 @@
-"""Ends a process without finalising MPI, which would wait for dead ranks; for jobs that survive the loss of ranks.
+"""What a rank does last, after the script's own exit handlers.
+
+In a job that survives the loss of ranks, it ends without finalising MPI, which would wait for dead ranks.
+Under srun, it keeps its exit code although another rank has ended first.
 
 `sys.exit` has to remember the exit code from the import of nnlo on: in `sys.exit(main())`, the function is looked up
 before `main` runs.
@@ -10,17 +13,20 @@ import atexit
 import gc
 import io
 import os
+import signal
 import sys
 from collections.abc import Callable
 from contextlib import suppress
 
-from nnlo.runtime.forks import find_exit_code, record_exits
+from nnlo.runtime.forks import find_exit_code, record_exits, reset_in_children
 
 #: Set by Open MPI's `mpirun --with-ft ulfm`.
 ULFM_VARIABLE = "OMPI_MCA_mpi_ft_enable"
 
 _skips_finalize = False
 _before_exit: list[Callable[[int], object]] = []
+_wait_for_ranks: Callable[[], object] | None = None
+_is_preempted = False
 
 
 def exit_without_finalize(before_exit: Callable[[int], object] | None = None) -> None:
@@ -33,6 +39,33 @@ def exit_without_finalize(before_exit: Callable[[int], object] | None = None) ->
     _skips_finalize = True
     if before_exit is not None:
         _before_exit[:] = [before_exit]
+
+
+def outlast_first_exit(wait_for_ranks: Callable[[], object]) -> None:
+    """Arrange that `srun --kill-on-bad-exit` does not cut short the orderly end of this rank.
+
+    Once a rank has exited with 85, 1 or 2, srun sends SIGTERM to the others, and would report 143. So a rank that is
+    exiting ignores SIGTERM. After a preemption, it also waits for the others, which may have more to write.
+
+    Args:
+        wait_for_ranks: Returns when all ranks are about to exit.
+    """
+    global _wait_for_ranks
+    _wait_for_ranks = wait_for_ranks
+
+
+def note_preemption() -> None:
+    """Note that a preemption has ended a job, as it does on all of the job's ranks."""
+    global _is_preempted
+    _is_preempted = True
+
+
+def _forget_ranks() -> None:
+    global _wait_for_ranks
+    _wait_for_ranks = None
+
+
+reset_in_children(_forget_ranks)
 
 
 def record_exit_codes() -> None:
@@ -57,3 +90,7 @@ def _exit_now() -> None:
         for before_exit in _before_exit:
             before_exit(code)
         os._exit(code)
+    if _wait_for_ranks is not None:
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        if _is_preempted:
+            _wait_for_ranks()

@@ -74,6 +74,12 @@ def detect_launcher() -> Launcher | None:
     return None if is_child_of_rank or current.rank_variable not in os.environ else current
 
 
+def is_started_by_srun() -> bool:
+    """Whether this process is a task of srun itself, and not of an mpirun within Slurm's job."""
+    current = detect_launcher()
+    return current is not None and current.name == "srun"
+
+
 def _innermost_launcher() -> Launcher | None:
     return next((known for known in LAUNCHERS if known.mark in os.environ), None)
 

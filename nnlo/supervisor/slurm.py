@@ -1,4 +1,4 @@
-"""Asks Slurm about the allocation in which the supervisor runs, and requeues its job."""
+"""Asks Slurm about its settings and the allocation in which the supervisor runs, and requeues its job."""
 
 from __future__ import annotations
 
@@ -45,6 +45,26 @@ def find_removed_nodes(names: list[str]) -> set[str]:
     except TrainingError:
         return set()
     return set(names).difference(current)
+
+
+def list_steps() -> set[str] | None:
+    """The ids of the steps that srun has started in this job, and that have not ended; None if Slurm does not say."""
+    try:
+        steps = _ask("squeue", "--noheader", "--steps", f"--jobs={_job_id()}", "--format=%i").split()
+    except TrainingError:
+        return None
+    return {step for step in steps if step.rpartition(".")[2].isdigit()}  # not 7.batch, nor 7.TBD, which waits
+
+
+def find_default_pmi() -> str:
+    """The plugin that srun uses without `--mpi`; "none" if there is none, or if Slurm cannot be asked."""
+    if chosen := os.environ.get("SLURM_MPI_TYPE"):
+        return chosen
+    try:
+        found = re.search(r"^MpiDefault\s*= (\w+)", _ask("scontrol", "show", "config"), re.MULTILINE)
+    except TrainingError:
+        return "none"
+    return found[1] if found else "none"
 
 
 def is_suspended() -> bool:

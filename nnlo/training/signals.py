@@ -17,6 +17,7 @@ import time
 from types import FrameType, TracebackType
 from typing import Any
 
+from nnlo.comm.shutdown import note_preemption
 from nnlo.errors import Preempted
 from nnlo.runtime.forks import ParentOnly, reset_in_children
 from nnlo.runtime.launcher import is_launched
@@ -120,7 +121,9 @@ class SignalCatcher:
 
     def note_ending(self, error: BaseException | None) -> None:
         """Note what ends the job. If another rank's signal has preempted it, this rank's may still be on its way."""
-        self._is_preempted |= isinstance(error, Preempted)
+        if isinstance(error, Preempted):
+            self._is_preempted = True
+            note_preemption()
 
     def _leave(self, expects_copies: bool) -> None:
         self._is_entered = False

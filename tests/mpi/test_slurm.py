@@ -89,7 +89,8 @@ def test_every_rank_of_the_script_for_gpus_trains(slurm: Slurm, variables: dict[
     script = tmp_path / "train.sh"  # this node has no GPUs to ask for
     script.write_text(re.sub("#SBATCH --gpus-per-node.*\n", "", (SCRIPTS / "train_gpus.sh").read_text()))
     size = ["--nodes=1", "--ntasks-per-node=2", "--cpus-per-task=1"]
-    job = slurm.submit(script, *size, arguments=["--model", "mlp", "--epochs", "1"], variables=variables, cwd=tmp_path)
+    train = ["--model", "mlp", "--epochs", "1", "--device", "cpu"]
+    job = slurm.submit(script, *size, arguments=train, variables=variables, cwd=tmp_path)
     assert slurm.ended(job, SECONDS) == DONE, told(tmp_path)
     assert set(history(tmp_path, job)["epochs"][-1]["ranks"]) == {"1", "2"}
 

@@ -15,16 +15,17 @@ from functools import cache
 from typing import NoReturn
 
 from nnlo.comm.fabrics import find_fabrics
-from nnlo.comm.shutdown import ULFM_VARIABLE
+from nnlo.comm.shutdown import ULFM_VARIABLE, outlast_first_exit
 from nnlo.errors import MpiFault
 from nnlo.runtime.alarm import alarm_scope, set_alarm
 from nnlo.runtime.forks import ParentOnly
-from nnlo.runtime.launcher import RANK_PROCESS_VARIABLE, detach_from_srun_shell, is_launched
+from nnlo.runtime.launcher import RANK_PROCESS_VARIABLE, detach_from_srun_shell, is_launched, is_started_by_srun
 from nnlo.runtime.mpi_library import (
     THREAD_LEVELS,
     MpiLibrary,
     check_before_init,
     check_launched_alone,
+    choose_network_layer,
     describe_missing_library,
     thread_level,
 )
@@ -47,6 +48,10 @@ PROBES = 8
 OUTPUT_DELAY = 0.2
 #: Seconds for the launcher to end this rank: MPICH's Abort returns before that.
 KILL_DELAY = 1.0
+#: Seconds that a preempted rank waits for the others to exit, of which some may belong to another training.
+EXIT_TIMEOUT = 120.0
+#: Seconds between two looks whether the other ranks are about to exit.
+_EXIT_POLL_SECONDS = 0.01
 
 
 @cache
@@ -86,10 +91,21 @@ def _init_mpi() -> None:
     """Initialise MPI. With ULFM, an alarm ends this process if that takes too long, since nothing else would."""
     level = getattr(MPI, f"THREAD_{_THREAD_LEVEL.upper()}")
     detach_from_srun_shell()
+    choose_network_layer(loaded_library())
     with alarm_scope(), _default_sigint():
         if has_ulfm():
             set_alarm(START_TIMEOUT)
         MPI.Init_thread(level)
+
+
+def _wait_for_ranks() -> None:
+    """Wait until all ranks are about to exit. Under srun, MPI_Finalize does not always wait for other nodes."""
+    if MPI.Is_finalized():
+        return
+    request = MPI.COMM_WORLD.Ibarrier()
+    deadline = time.monotonic() + EXIT_TIMEOUT
+    while not request.Test() and time.monotonic() < deadline:
+        time.sleep(_EXIT_POLL_SECONDS)
 
 
 if not MPI.Is_initialized():
@@ -100,6 +116,8 @@ if not MPI.Is_initialized():
 ParentOnly()  # MPI itself, which a forked child must not finalise
 if is_launched():
     os.environ[RANK_PROCESS_VARIABLE] = str(os.getpid())
+if is_started_by_srun():
+    outlast_first_exit(_wait_for_ranks)
 
 
 def check_world_size() -> None:

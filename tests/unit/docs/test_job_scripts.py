@@ -54,7 +54,33 @@ def test_the_line_for_jsrun(tmp_path: Path) -> None:
     said = subprocess.run([EXAMPLES / "lsf" / "train.sh"], env=given, capture_output=True, text=True, check=True).stdout
     assert said.startswith("--nrs 4 --rs_per_host 1 --tasks_per_rs 6 --cpu_per_rs ALL_CPUS --gpu_per_rs ALL_GPUS ")
     assert " --smpiargs=-disable_gpu_hooks env -u OMP_NUM_THREADS TrainingDriver --trial-name 77 " in said
+    assert " --device cuda " in said
     assert said.endswith("checkpoints/77 --checkpoint-every 30m --restore auto --model mnist --split-batches\n")
+
+
+SLURM_SCRIPTS = [path for path in SCRIPTS if path.parent.name == "slurm"]
+
+
+def test_a_requeued_job_keeps_its_log() -> None:
+    assert [path.name for path in SLURM_SCRIPTS if "\n#SBATCH --open-mode=append " not in path.read_text()] == []
+
+
+@pytest.mark.parametrize(("chosen", "plugin"), [({}, "cray_shasta"), ({"PMI": "pspmix"}, "pspmix")])
+@pytest.mark.parametrize(
+    "script", [path for path in SLURM_SCRIPTS if "mpirun" not in path.name], ids=lambda path: path.name
+)
+def test_the_line_for_srun(script: Path, chosen: dict[str, str], plugin: str, tmp_path: Path) -> None:
+    """With an srun that tells what it was called with, at a site with Cray's MPI."""
+    (tmp_path / "bin").mkdir()
+    (tmp_path / "bin" / "activate").write_text(f"PATH={tmp_path}/bin:$PATH\n")
+    for name, program in {"srun": 'echo "$@"', "nnlo": '[ "$*" = pmi ] && echo cray_shasta'}.items():
+        (tmp_path / "bin" / name).write_text(f"#!/bin/bash\n{program}\n")
+        (tmp_path / "bin" / name).chmod(0o755)
+    given = {"VENV": str(tmp_path), "PATH": "/usr/bin:/bin", "SLURM_JOB_ID": "7"}
+    given |= {"SLURM_JOB_NUM_NODES": "2", "SLURM_NTASKS_PER_NODE": "5"}
+    said = subprocess.run([script], env=given | chosen, capture_output=True, text=True, check=True).stdout
+    assert said.startswith(f"--mpi={plugin} --kill-on-bad-exit ")
+    assert (" --device cuda " in said) == ("#SBATCH --gpus" in script.read_text())
 
 
 @pytest.mark.parametrize(("nodes", "ranks"), [(3, 13), (1, 5)])

@@ -58,6 +58,8 @@ LAUNCHERS = {
     "--no-kill",
     "--export",
     "--overlap",
+    "--kill-on-bad-exit",
+    "--open-mode",
     "--oversubscribe",
     "--pty",
     "--shm-size",

@@ -109,7 +109,7 @@ def test_json_is_one_document() -> None:
 @pytest.mark.parametrize(
     ("words", "code", "told"),
     [
-        ([], 2, "nnlo: give one of check, doctor, landscape, supervise, send (nnlo --help)"),
+        ([], 2, "nnlo: give one of check, doctor, landscape, supervise, send, pmi (nnlo --help)"),
         (["docter"], 2, "nnlo: unknown command 'docter': give one of check, doctor"),
         (["doctor", "--datum", "x"], 2, "nnlo doctor: unknown option --datum: did you mean --data?"),
         (["doctor", "--data", "nowhere"], 2, "nnlo doctor: --data nowhere: no such file: name an HDF5 file"),

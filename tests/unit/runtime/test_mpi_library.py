@@ -30,6 +30,8 @@ from nnlo.runtime.mpi_library import (
     MpiLibrary,
     check_before_init,
     check_launched_alone,
+    choose_network_layer,
+    choose_pmi,
     describe_missing_library,
     find_mpirun,
     installed_wheels,
@@ -39,6 +41,8 @@ from nnlo.runtime.mpi_library import (
 MPICH = "MPICH Version:      5.0.2\nMPICH Release date: some day\nMPICH configure:    --with-pm=hydra\n"
 OPEN_MPI = "Open MPI v5.0.11, package: Open MPI, ident: 5.0.11\0"
 OLD_OPEN_MPI = "Open MPI v4.1.4, package: Debian\0"
+WHEEL = f"{MPICH}MPICH Custom Information:\thttps://example.org/p/mpich/5.0.2/\n"
+CRAY = "MPI VERSION    : CRAY MPICH version 8.1.28.2 (ANL base 3.4a2)\nMPI BUILD INFO : some day\n"
 BY_HYDRA = {"PMI_SIZE": "3", "PMI_RANK": "0", "MPI_LOCALNRANKS": "3", "PMI_FD": "9"}
 BY_OPEN_MPI = {"OMPI_COMM_WORLD_SIZE": "3", "PMIX_NAMESPACE": "prterun-1@1", "PMIX_RANK": "0"}
 BY_SRUN = {"SLURM_STEP_NUM_TASKS": "4", "SLURM_PROCID": "0"}
@@ -163,6 +167,7 @@ def test_without_a_size_rank_1_reports_that_mpi_fails(started, capsys, rank, cod
     [
         (BY_SRUN, MPICH, "4 processes were started by srun and MPI sees one, .* MPICH 5.0.2.*: .* srun --mpi=pmi2"),
         (BY_SRUN, OPEN_MPI, "started by srun .* Open MPI v5.0.11.*: .* srun --mpi=pmix"),
+        (BY_SRUN, CRAY, "is CRAY MPICH version 8.1.28.2 .* srun --mpi=cray_shasta, or without --mpi for the site's"),
         (BY_HYDRA, OPEN_MPI, "3 .* by MPICH's mpirun and .*: start them with the mpirun of Open MPI v5.0.11"),
         (BY_OPEN_MPI, MPICH, "3 .* by Open MPI's mpirun and .*: start them with the mpirun of MPICH 5.0.2"),
         ({"JSM_NAMESPACE_SIZE": "6"}, MPICH, "6 .* jsrun .*: use the MPI library that jsrun is for: .*MPI4PY_LIBMPI="),
@@ -206,6 +211,42 @@ def test_mpi_is_not_started_where_it_cannot_work(started, variables, text, refus
         return
     with pytest.raises(MpiFault, match=r"processes were started by .*: start them with "):
         check_before_init(MpiLibrary(text))
+
+
+@pytest.mark.parametrize(
+    ("text", "default", "plugin"),
+    [
+        pytest.param(CRAY, "cray_shasta", "cray_shasta", id="Cray"),
+        pytest.param(CRAY, "none", "cray_shasta", id="Cray without a default"),
+        pytest.param(WHEEL, "cray_shasta", "pmi2", id="the wheel on a Cray"),
+        pytest.param(WHEEL, "pspmi", "pmi2", id="the wheel with a vendor's plugin"),
+        pytest.param(MPICH, "none", "pmi2", id="MPICH without a default"),
+        pytest.param(MPICH, "pmix_v4", "pmi2", id="MPICH without PMIx"),
+        pytest.param(f"{MPICH} --with-pmix=/usr", "pspmix", "pspmix", id="MPICH with PMIx"),
+        pytest.param(OPEN_MPI, "pspmix", "pspmix", id="Open MPI with a vendor's plugin"),
+        pytest.param(OPEN_MPI, "pmi2", "pmix", id="Open MPI 5"),
+        pytest.param(OLD_OPEN_MPI, "pmi2", "pmi2", id="Open MPI 4"),
+    ],
+)
+def test_the_default_plugin_of_srun_is_kept_if_it_fits(text: str, default: str, plugin: str) -> None:
+    assert choose_pmi(MpiLibrary(text), default) == plugin
+
+
+@pytest.mark.parametrize(
+    ("variables", "text", "layer"),
+    [
+        pytest.param({}, WHEEL, "ofi", id="the wheel"),
+        pytest.param({}, MPICH, None, id="a site's library"),
+        pytest.param({"SLURM_STEP_NUM_NODES": "1"}, WHEEL, None, id="one node"),
+        pytest.param(BY_HYDRA, WHEEL, None, id="mpirun"),
+        pytest.param({"MPIR_CVAR_CH4_NETMOD": "ucx"}, WHEEL, "ucx", id="the user's choice"),
+        pytest.param({"MPICH_CH4_NETMOD": "ucx"}, WHEEL, None, id="the user's choice by another name"),
+    ],
+)
+def test_the_wheel_avoids_ucx_between_the_nodes_of_srun(variables, text, layer, monkeypatch) -> None:
+    monkeypatch.setattr(os, "environ", BY_SRUN | {"SLURM_STEP_NUM_NODES": "2"} | variables)
+    choose_network_layer(MpiLibrary(text))
+    assert os.environ.get("MPIR_CVAR_CH4_NETMOD") == layer
 
 
 def test_the_mpirun_beside_the_library_is_named(started, tmp_path: Path) -> None:
