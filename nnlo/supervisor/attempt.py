@@ -35,6 +35,9 @@ _SUSPENSION_CHECK_SECONDS = 5.0
 _STANDSTILL_FACTOR = 10
 #: Seconds from a host's death to the first failed ping, after which the hosts' heartbeats are read.
 _NOTICE_SECONDS = 1.0
+#: Seconds that srun may wait for Slurm to create its step, and between two checks of that.
+STEP_SECONDS = 120.0
+_STEP_CHECK_SECONDS = 20.0
 _PR_SET_PDEATHSIG = 1
 
 
@@ -42,12 +45,13 @@ class Attempt:
     """Starts `command` as the attempt named `job` of the training in `folder`.
 
     All its processes, on every host, have that name in their environment, unless a wrapper clears it.
+    With `is_restart`, srun may use the cores of an earlier step: Slurm keeps a step until it gives up a lost node.
 
     Raises:
         OptionsError: If the command cannot be started.
     """
 
-    def __init__(self, command: Sequence[str], job: str, folder: Path) -> None:
+    def __init__(self, command: Sequence[str], job: str, folder: Path, is_restart: bool = False) -> None:
         self._job = job
         self._folder = folder
         self._mark = f"{job}:{folder.absolute()}"
@@ -58,9 +62,14 @@ class Attempt:
         self._suspension_checked = 0.0
         self._host_beats: dict[str, bytes] = {}
         self._hosts_heard: dict[str, float] = {}
+        self._earlier_steps = slurm.list_steps() if slurm.is_in_allocation() else None
+        self._steps_checked = running_time()
+        self._last_without_wait = running_time()
         with suppress(OSError):  # the job reports a full disk
             (folder / HEARTBEATS_FOLDER / job).mkdir(parents=True)
         environment = {"SLURM_KILL_BAD_EXIT": "1", **os.environ, **dict.fromkeys(ATTEMPT_VARIABLES, self._mark)}
+        if is_restart and slurm.is_in_allocation():
+            environment.setdefault("SLURM_OVERLAP", "1")
         follow_parent = None
         if sys.platform == "linux":  # so that the job ends if the supervisor is killed
             follow_parent = partial(ctypes.CDLL(None).prctl, _PR_SET_PDEATHSIG, int(signal.SIGTERM))
@@ -114,6 +123,26 @@ class Attempt:
         """Whether rank 0 holds the folder, and has been silent for too long; never if `stall_timeout` is 0."""
         is_silent = stall_timeout > 0 and not self.is_beating(max(stall_timeout, _MIN_STALL_SECONDS))
         return self.holds_folder() and is_silent
+
+    def waits_for_step(self) -> bool:
+        """Whether srun has waited STEP_SECONDS for a step of the allocation; call this throughout the job's start.
+
+        Only that wait has a limit. A command may take any time before it calls srun, and so may the ranks to start.
+        """
+        if self._earlier_steps is None or running_time() - self._steps_checked < _STEP_CHECK_SECONDS:
+            return False
+        self._steps_checked = running_time()
+        steps = slurm.list_steps() if self._runs_srun() else None
+        if steps is None or steps - self._earlier_steps:
+            self._last_without_wait = running_time()
+        return running_time() - self._last_without_wait >= STEP_SECONDS
+
+    def _runs_srun(self) -> bool:
+        for process in self._find_processes():
+            with suppress(psutil.Error):
+                if process.name() == "srun":
+                    return True
+        return False
 
     def read_host_heartbeats(self) -> None:
         """Note on which hosts ranks are alive; `stands_still` needs calls of this throughout its timeout."""

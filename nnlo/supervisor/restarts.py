@@ -26,7 +26,7 @@ from nnlo.runtime.reservation import LEASE_SECONDS, LOCK_FILE, Reservation
 from nnlo.runtime.status import ATTEMPTS_FILE, COMPLETE, StatusFile, has_begun, read_attempts, read_status
 from nnlo.runtime.supervision import SUPERVISOR_FILE
 from nnlo.supervisor import slurm
-from nnlo.supervisor.attempt import Attempt, cleanup_command
+from nnlo.supervisor.attempt import STEP_SECONDS, Attempt, cleanup_command
 from nnlo.supervisor.cores import count_cores
 from nnlo.supervisor.hostfile import (
     HostList,
@@ -214,7 +214,7 @@ class Supervisor:
         started = datetime.now(UTC).isoformat(timespec="seconds")
         _say(f"attempt {number}: {redact_command(command)}")
         self._used_hosts = set(hosts)
-        attempt = Attempt(command, job, self._folder)
+        attempt = Attempt(command, job, self._folder, is_restart=self._attempts > 1)
         try:
             observed, code = self._watch(attempt, hosts)
             status = attempt.read_status()  # before ranks report how they are being ended
@@ -248,6 +248,8 @@ class Supervisor:
                 return Ending(Cause.INTERRUPTED, "a second Ctrl-C has ended it at once"), None
             if silent := self._find_lost_hosts(attempt, hosts):
                 return Ending(HOST_LOST, f"no answer from {', '.join(silent)}"), None
+            if status.get("state") == "starting" and attempt.waits_for_step():
+                return Ending(NOT_LAUNCHED, f"Slurm has not started srun's step within {STEP_SECONDS:g} s"), None
             if attempt.has_stalled(status.get("stall_timeout", 0.0)):
                 return Ending(Cause.STALL, "rank 0 has stopped its heartbeat (--stall-timeout)"), None
             if status.get("cause") in (Cause.LOST, Cause.STALL):

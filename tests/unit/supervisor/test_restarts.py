@@ -167,6 +167,47 @@ def test_a_node_that_slurm_has_taken_stays_out(monkeypatch: pytest.MonkeyPatch) 
     assert Path("seen").read_text() == "a,c\n"
 
 
+@pytest.fixture
+def allocation(monkeypatch: pytest.MonkeyPatch) -> None:
+    """In a Slurm job whose steps are the lines of the file `steps`, and in which `./srun SECONDS` only waits."""
+
+    def ask(*command: str) -> str:
+        if "--steps" in command:
+            return Path("steps").read_text()
+        return {"scontrol": "a", "squeue": "a", "sinfo": "a alloc"}[command[0]]
+
+    Path("steps").write_text("7.batch\n7.0\n")
+    Path("srun").write_text("#!/bin/bash\nsleep $1 & wait\n")
+    Path("srun").chmod(0o755)
+    monkeypatch.setattr(restarts.slurm, "_ask", ask)
+    monkeypatch.setattr(probes, "_PING_SECONDS", 0.02)
+    monkeypatch.setattr(attempt, "STEP_SECONDS", 0.2)
+    monkeypatch.setattr(attempt, "_STEP_CHECK_SECONDS", 0.02)
+    monkeypatch.setenv("SLURM_JOB_ID", "7")
+    monkeypatch.setenv("SLURM_JOB_NODELIST", "a")
+    monkeypatch.delenv("SLURM_OVERLAP", raising=False)
+
+
+@pytest.mark.usefixtures("allocation")
+def test_a_restart_may_use_the_cores_of_the_lost_step() -> None:
+    assert run("echo ${SLURM_OVERLAP:-no} >> seen; say running; [ $n = 1 ] || say done") == 0
+    assert Path("seen").read_text().split() == ["no", "1"]
+
+
+@pytest.mark.usefixtures("allocation")
+def test_a_step_that_never_starts_counts_as_failed() -> None:
+    assert run("echo 7.TBD >> steps; ./srun 60; say done", "--max-restarts", "1") == 1
+    assert causes() == ["not launched"] * 2
+    assert "Slurm has not started srun's step" in read_status(Path("cp"))["error"]
+
+
+@pytest.mark.usefixtures("allocation")
+@pytest.mark.parametrize("start", ["echo 7.1 >> steps; ./srun 0.6", "sleep 0.6"], ids=["in the step", "before srun"])
+def test_a_slow_start_has_no_limit(start: str) -> None:
+    assert run(f"{start}; say done") == 0
+    assert causes() == ["done"]
+
+
 @pytest.mark.slow
 def test_it_follows_the_hosts() -> None:
     Path("hosts").write_text("a 2\nb 1\nrefusing 1\n")
