@@ -42,7 +42,7 @@ class DoctorTask(NamedTuple):
 
     @property
     def files(self) -> list[str]:
-        return [str(self.folder / f"{self.steps}-steps-{number}.h5") for number in range(FILES)]
+        return [str(self.folder / f"{self.precision}-{number}.h5") for number in range(FILES)]
 
     def write_files(self) -> None:
         """Write noisy images of a pattern for each class. The seed gives all hosts the same samples."""
