@@ -58,3 +58,25 @@ def test_a_path_that_hangs_is_named():
     assert code != 0
     assert (verdicts[BY_MPI]["status"], verdicts[BY_TORCH]["status"]) == ("ok", "fail")
     assert verdicts[BY_TORCH]["fix"] == "give --collective-backend mpi"
+
+
+def test_a_training_on_devices_agrees_with_ddp():
+    code, verdicts = run_doctor(2, "none", "--train")
+    assert code == 0, verdicts
+    assert all(verdicts[name]["found"].startswith("agree") for name in ("float32 weights", "float64 weights"))
+    assert "2 ranks on standin, batches of 64, DDP over standin_ccl" in verdicts["speed"]["found"]
+
+
+@pytest.mark.sweep
+def test_ranks_that_share_a_device_are_compared_with_ddp_on_the_cpu():
+    code, verdicts = run_doctor(2, "shares", "--train")
+    assert code == 0, verdicts
+    assert verdicts["float64 weights"]["found"].startswith("agree")
+    assert verdicts["speed"]["found"].endswith("no ratio, since DDP could train only on the CPU")
+
+
+@pytest.mark.sweep
+def test_wrong_sums_on_devices_make_the_weights_disagree():
+    code, verdicts = run_doctor(2, "miscounts", "--train")
+    assert code == 1
+    assert all(verdicts[name]["found"].startswith("disagree") for name in ("float32 weights", "float64 weights"))

@@ -6,6 +6,9 @@ import pytest
 import torch
 from torch import nn
 
+from nnlo.tensors.flat import FlatModel, Layout
+from nnlo.tensors.placement import move_module
+
 pytestmark = pytest.mark.standin
 
 
@@ -43,6 +46,33 @@ def test_gradients_have_the_bits_of_the_cpu(device, make):
         torch.manual_seed(1)
         module(inputs)[0].square().sum().backward()
     assert all(torch.equal(a.grad, b.grad.cpu()) for a, b in zip(model.parameters(), moved.parameters(), strict=True))
+
+
+@pytest.mark.parametrize("keeps_objects", [True, False], ids=["as-cuda", "new-parameters"])
+def test_a_moved_parameter_keeps_its_hooks_and_attributes(device, monkeypatch, keeps_objects):
+    monkeypatch.setattr(torch.__future__, "_overwrite_module_params_on_conversion", not keeps_objects)
+    layer = nn.Linear(2, 1, bias=False)
+    weight = layer.weight
+    weight.label = "kept"
+    weight.grad = torch.ones(1, 2)
+    weight.register_hook(lambda gradient: 2 * gradient)
+    accumulated = []
+    weight.register_post_accumulate_grad_hook(lambda parameter: accumulated.append(parameter.grad.tolist()))
+    move_module(layer, device)(torch.ones(2, device=device)).backward()
+    assert (layer.weight is weight) == keeps_objects
+    assert (layer.weight.device, layer.weight.label, accumulated) == (device, "kept", [[[3, 3]]])
+
+
+def test_views_of_a_flat_model_get_storages_of_their_own(device, streams):
+    model = nn.BatchNorm1d(4).to(device)
+    flat = FlatModel(model, Layout.of(model), torch.zeros(8, device=device), torch.zeros(8, device=device))
+    flat.separate_storages()
+    for tensor, vector in ((model.bias, flat.vector), (model.running_var, flat.buffers)):
+        assert (tensor.data_ptr(), tensor.untyped_storage().nbytes()) == (vector[4:].data_ptr(), 16)
+    streams.synchronize()
+    model.running_var.add_(1)
+    with streams.stream(streams.Stream()), pytest.raises(AssertionError, match="without waiting"):
+        torch.empty(8).pin_memory().copy_(flat.buffers, non_blocking=True)
 
 
 def test_complex_numbers(device):

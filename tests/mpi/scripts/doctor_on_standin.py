@@ -1,14 +1,16 @@
 """`nnlo doctor` on the stand-in. The first argument names a fault of rank 1, and the others are its flags."""
 
+import os
 import sys
 import time
 
 import torch.distributed as dist
 
-import tests.support.standin  # noqa: F401
+from nnlo.doctor import training
 from nnlo.doctor.command import main
 from nnlo.runtime.launcher import launched_rank
 from nnlo.tensors.staging import Staging
+from tests.support.standin.kernels import SHARED
 
 fault, *flags = sys.argv[1:]
 all_reduce = dist.all_reduce
@@ -34,4 +36,7 @@ if launched_rank() == 1 and fault in ("miscounts", "hangs", "raises"):
     dist.all_reduce = faulty_all_reduce
 if launched_rank() == 1 and fault == "downloads":
     Staging.start_download = faulty_download
+if fault == "shares":
+    os.environ[SHARED] = "the only GPU"
+training.TIMED_STEPS = 4
 main(flags)

@@ -5,7 +5,7 @@ random generator, pinned memory, streams and events of its own. `COUNT` has the 
 block. What is queued ends only when it is waited for, and `work` queues a kernel that takes time: see `streams`.
 Its backend of torch.distributed, in `distributed`, stands for NCCL. At the thread level "funneled", a call of MPI from
 another thread than the main one ends the process: see `thread_level`. The device fails a test in which nnlo touches it
-before the rank has chosen it: see `first_use`.
+before the rank has chosen it: see `first_use`. It takes two branches that are CUDA's alone: see `like_cuda`.
 
 Importing this package registers the device with torch for the rest of the process, as the accelerator.
 `python -m tests.support.standin OPTIONS` runs TrainingDriver on it.
@@ -14,6 +14,7 @@ Not modelled: several devices, sparse or resized tensors, the device's memory li
 
 from tests.support.standin.distributed import register_backend
 from tests.support.standin.kernels import DEVICE, register
+from tests.support.standin.like_cuda import take_cuda_branches
 from tests.support.standin.streams import COUNT, MissingWait, work
 from tests.support.standin.thread_level import check_mpi_calls
 
@@ -21,4 +22,5 @@ __all__ = ["COUNT", "DEVICE", "MissingWait", "work"]
 
 register()
 register_backend()
+take_cuda_branches()
 check_mpi_calls()

@@ -17,8 +17,9 @@ BACKEND = "standin_ccl"
 
 
 class _Work(dist.Work):
-    def __init__(self, gloo, work, targets, results):
+    def __init__(self, gloo, work, targets, results, outputs=()):
         super().__init__()
+        self._outputs = list(outputs)
         self._end = streams.current_stream().record_event()
         self._ends_at = torch.tensor([self._end.ends_at], dtype=torch.float64, device="cpu")
         self._works = [work, gloo.allreduce([self._ends_at], dist.ReduceOp.MAX)]
@@ -40,6 +41,13 @@ class _Work(dist.Work):
         for target, result in self._pairs:
             target.copy_(result)
         return True
+
+    def get_future(self):
+        """For DDP, whose all-reduce thus does not overlap with the backward pass here."""
+        self.wait()
+        future = torch.futures.Future()
+        future.set_result(self._outputs)
+        return future
 
 
 def _memory_of(tensors):
@@ -69,7 +77,7 @@ class _Group(dist.ProcessGroup):
     def allreduce(self, tensors, options):
         targets = _memory_of(tensors)
         sums = [target.clone() for target in targets]
-        return _Work(self._gloo, self._gloo.allreduce(sums, options), targets, sums)
+        return _Work(self._gloo, self._gloo.allreduce(sums, options), targets, sums, tensors)
 
     def allgather(self, tables, tensors, options=None):
         targets = _memory_of(tables[0])

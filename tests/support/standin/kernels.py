@@ -29,6 +29,8 @@ _COMPOSITE = ("lstm.input", "lstm.data", "gru.input", "gru.data", "scaled_dot_pr
 _CPU_KEYS = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU)
 _GENERATOR = torch.Generator()
 _PINNED = weakref.WeakValueDictionary()
+#: For the address of each view that DLPack has exported, the storage that holds the view.
+_EXPORTED = weakref.WeakValueDictionary()
 _LIBRARIES = []
 
 
@@ -59,8 +61,14 @@ def on_host(tensor):
     return tensor if tensor.is_cpu else _alias(tensor, "cpu")
 
 
+def note_export(view):
+    """Have the streams count a use of the storage that DLPack makes of `view` as a use of the view's own storage."""
+    _EXPORTED.setdefault(view.data_ptr(), view.untyped_storage())
+
+
 def _address(tensor):
-    return tensor.untyped_storage().data_ptr()
+    storage = tensor.untyped_storage()
+    return _EXPORTED.get(storage.data_ptr(), storage).data_ptr()
 
 
 def _map(function, value):
