@@ -27,7 +27,9 @@ class Net(nn.Module):
     def __init__(self, dropout=0.0):
         super().__init__()
         torch.manual_seed(0)
-        self.layers = nn.Sequential(nn.Linear(8, 5), nn.BatchNorm1d(5), nn.Dropout(dropout), nn.Linear(5, 4))
+        # A bias before BatchNorm has a gradient of mere rounding errors, which Adam and signs turn into whole steps.
+        first = nn.Linear(8, 5, bias=False)
+        self.layers = nn.Sequential(first, nn.BatchNorm1d(5), nn.Dropout(dropout), nn.Linear(5, 4))
         self.unused = nn.Parameter(torch.ones(3))
         self.shift = torch.arange(4.0)
 
@@ -56,6 +58,7 @@ MASTERS = {
     },
     "late": {"optimizer": "momentum", "weight_decay": 0.1, "aggregate": 3, "delay_compensation": 0.1},
     "codecs": {"optimizer": "sgd", "compress": "sign", "compress_down": "topk:ratio=0.3"},
+    "no ties": {"optimizer": "sgd", "compress_down": "topk:ratio=0.3"},
     "easgd": {"mode": "easgd"},
     "gem": {"mode": "gem"},
     "vote": {"mode": "vote"},
@@ -65,6 +68,8 @@ MASTERS = {
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize("options", MASTERS.values(), ids=MASTERS)
 def test_the_master_steps_on_its_device_as_on_the_cpu(device, monkeypatch, options):
+    if options is MASTERS["codecs"] and device.type != "standin":
+        pytest.skip("signs have equal magnitudes, so a device's rounding decides which of them top-k keeps")
     expected = fit(**options)
     places = set()
     merge = MasterStore._merge
