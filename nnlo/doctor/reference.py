@@ -75,7 +75,7 @@ class DoctorTask(NamedTuple):
         return nn.Sequential(*layers, nn.Flatten(), nn.Linear(64 * 2 * 2, CLASSES)).to(self.dtype)
 
 
-class TrainedModel(NamedTuple):
+class TimedWeights(NamedTuple):
     """The weights and buffers after a training, on the CPU, and the seconds of its median step."""
 
     state: dict[str, Tensor]
@@ -91,11 +91,11 @@ class StepTimer:
         model.register_forward_pre_hook(lambda *_: starts.append(time.perf_counter()))
         self._starts = starts
 
-    def finish(self, steps: int) -> TrainedModel:
+    def finish(self, steps: int) -> TimedWeights:
         """The result of the training. The first quarter of its `steps` loads kernels, and is not timed."""
         timed = self._starts[steps // 4 - steps :]
         state = {name: tensor.cpu() for name, tensor in self._model.state_dict().items()}
-        return TrainedModel(state, median(end - start for start, end in pairwise(timed)))
+        return TimedWeights(state, median(end - start for start, end in pairwise(timed)))
 
 
 class _SumOverRanks(torch.autograd.Function):
@@ -132,7 +132,7 @@ class _PortableSyncBatchNorm(nn.BatchNorm2d):
         return torch.addcmul(shift[:, None, None], input, scale[:, None, None])
 
 
-def train_with_ddp(task: DoctorTask, device: torch.device) -> TrainedModel:
+def train_with_ddp(task: DoctorTask, device: torch.device) -> TimedWeights:
     """Train on all ranks of torch's default process group, with BatchNorm over the global batch."""
     model = task.build_model()
     ranks = dist.get_world_size()

@@ -29,7 +29,7 @@ from nnlo.doctor.reference import (
     SYNC_NORM_DEVICES,
     DoctorTask,
     StepTimer,
-    TrainedModel,
+    TimedWeights,
     train_alone,
     train_with_ddp,
 )
@@ -127,7 +127,7 @@ class TrainingCheck:
         if first := next(filter(None, self._comm.allgather(fault)), None):
             raise DataError(f"{first}: set TMPDIR to a folder with room")
 
-    def _train_with_nnlo(self, task: DoctorTask) -> TrainedModel:
+    def _train_with_nnlo(self, task: DoctorTask) -> TimedWeights:
         """Train with split batches, and keep the device and the threads that nnlo has chosen, for DDP."""
         self._announce(f"the {task.precision} training with nnlo")
         model = task.build_model()
@@ -174,7 +174,7 @@ class TrainingCheck:
         failure.agreed = True
         raise failure
 
-    def _compare_weights(self, task: DoctorTask, by_nnlo: TrainedModel, by_ddp: TrainedModel) -> Verdict:
+    def _compare_weights(self, task: DoctorTask, by_nnlo: TimedWeights, by_ddp: TimedWeights) -> Verdict:
         """Compare the weights and BatchNorm's statistics on every rank, and report the largest difference."""
         initial = task.build_model().state_dict()
         references: dict[str, State] = {"DDP": by_ddp.state}
@@ -191,7 +191,7 @@ class TrainingCheck:
         return Verdict(f"{task.precision} weights", FAIL, f"disagree {details}", REPORT_FIX)
 
     def _compare_speeds(
-        self, task: DoctorTask, by_nnlo: TrainedModel, by_ddp: TrainedModel, backend: str, ddp_device: torch.device
+        self, task: DoctorTask, by_nnlo: TimedWeights, by_ddp: TimedWeights, backend: str, ddp_device: torch.device
     ) -> Verdict:
         nnlo_speed = task.batch / max(self._comm.allgather(by_nnlo.step_seconds))
         ddp_speed = task.batch / max(self._comm.allgather(by_ddp.step_seconds))
