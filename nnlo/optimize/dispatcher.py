@@ -12,7 +12,7 @@ from typing import Any
 from nnlo.comm.base import Task, Transport
 from nnlo.errors import PeerLost, TrainingError
 from nnlo.logs import EACH_TIME, LOG
-from nnlo.optimize.failures import FailingBlocks
+from nnlo.optimize.failures import DEVICE_ERRORS, FailingBlocks
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, PackedWeights, TrialAssignment, TrialOutcome
 from nnlo.optimize.search import Search
 from nnlo.optimize.trial import Parameters, Status, Trial
@@ -55,6 +55,7 @@ class TrialDispatcher:
     Attributes:
         halt_decision: How all running trials were told to end; None before that.
         signal_name: The signal or the I/O error that ends the job, whether this rank or another one caught it.
+        lacks_blocks: Whether work is left, and all blocks are retired or lost.
     """
 
     def __init__(
@@ -74,6 +75,7 @@ class TrialDispatcher:
         self._proposal_for = (0, 0)  # the trial's number, and how many results the searcher was given
         self.halt_decision: EpochDecision | None = None
         self.signal_name: str | None = None
+        self.lacks_blocks = False
 
     async def run(self) -> None:
         """Search until there is nothing left to do. Raises TrainingError if all blocks are lost."""
@@ -87,6 +89,9 @@ class TrialDispatcher:
             await self._halt_if_due()
             self.search.mark_overdue()
             self._observer.on_progress()
+        if self.halt_decision is None and not self._idle_blocks and self.search.has_work_left:
+            self.lacks_blocks = True
+            self.halt_decision = EpochDecision.INTERRUPT
         if self.halt_decision is not EpochDecision.INTERRUPT:
             self.search.finish()
         self._observer.on_search_end()
@@ -116,7 +121,7 @@ class TrialDispatcher:
         for block in self._idle_blocks:
             if not self._failing_blocks.is_held(block, begun):
                 return block
-        return None if self._assignments else self._idle_blocks[0]
+        return None if self._assignments else next(iter(self._idle_blocks), None)
 
     def _request_proposal(self) -> None:
         """Let the searcher choose the next trial in the background, unless one is waiting for a block already."""
@@ -175,6 +180,19 @@ class TrialDispatcher:
         else:
             self._failing_blocks.record_success(block)
         self._observer.on_trial_end(trial)
+        if block in self.search.devices.retired and block in self._idle_blocks:
+            self._retire_block(block)
+
+    def _retire_block(self, block: int) -> None:
+        """Give a block no more trials. Its ranks wait for the end of the search."""
+        self._idle_blocks.remove(block)
+        LOG.warning(
+            "block %d gets no more trials, since its device is broken: %d trials in a row have failed with an "
+            "AcceleratorError, which lasts until the job is started again",
+            block,
+            DEVICE_ERRORS,
+            extra=EACH_TIME,
+        )
 
     async def _fetch_weights(self, block: int, is_needed: bool) -> PackedWeights | None:
         """Tell a block whether to send its weights, and return them; None if not needed, or if the block is lost."""
@@ -194,7 +212,7 @@ class TrialDispatcher:
         LOG.warning("block %d is lost: %s", block, cause, extra=EACH_TIME)
         if assignment := self._assignments.pop(block, None):
             self.search.left(assignment.number, None)
-        else:
+        elif block in self._idle_blocks:
             self._idle_blocks.remove(block)
         if not self._channels:
             raise TrainingError(f"no block is left: {cause}")

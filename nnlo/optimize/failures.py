@@ -4,16 +4,22 @@ Failures are often quick, so on several blocks they arrive together while the go
 are therefore counted in the order in which the trials began, which is that of their numbers, as in one process.
 A search ends only if too many have also ended in a row, since a good trial among them shows that it can work.
 
-A block with a broken GPU fails trial after trial, and would take more than its share of them. But its points may be
+A block on a faulty host fails trial after trial, and would take more than its share of them. But its points may be
 just as much to blame, so it is only held back, for twice as long after each further failure, and one success clears it.
+Only errors of the device itself retire a block.
 """
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 
 #: A block is held back after so many failures in a row, also if the search tolerates more.
 _MOST_FAILURES_OF_BLOCK = 5
+#: A block is retired after so many errors of its device in a row. The first may have left the device sound.
+DEVICE_ERRORS = 2
+#: How the reason of a trial names torch's class. CUDA raises that class too if it lacks memory outside the allocator.
+_DEVICE_ERROR = re.compile(r"\bAcceleratorError\b(?![^;]*out of memory)")
 
 
 class FailureRows:
@@ -47,6 +53,30 @@ class FailureRows:
     def find_failed_blocks(self) -> set[int]:
         """The blocks on which any trial has failed."""
         return set(self._failed.values())
+
+
+class BrokenDevices:
+    """The blocks that get no more trials in this job, since a device of theirs is broken.
+
+    An error such as a device-side assert spoils the CUDA context of its process, and only a new process mends that.
+
+    Attributes:
+        retired: For each such block, the reason of its last trial.
+    """
+
+    def __init__(self) -> None:
+        self._errors: Counter[int] = Counter()  # by block: the errors of its device in a row
+        self.retired: dict[int, str] = {}
+
+    def record(self, block: int, failure: str | None) -> bool:
+        """Record the end of a trial, with the reason of any `failure`. Returns whether `block` is retired."""
+        if failure is None or not _DEVICE_ERROR.search(failure):
+            self._errors.pop(block, None)
+            return False
+        self._errors[block] += 1
+        if self._errors[block] >= DEVICE_ERRORS:
+            self.retired[block] = failure
+        return block in self.retired
 
 
 class FailingBlocks:

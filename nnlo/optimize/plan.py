@@ -20,6 +20,7 @@ from nnlo.errors import (
     OptionsError,
     Preempted,
     PreemptedWithoutCheckpoint,
+    RanksLost,
     TrainingError,
 )
 from nnlo.io_errors import find_io_error
@@ -72,6 +73,7 @@ async def run_search(
 
     Raises:
         TrainingError: If too many trials failed, or none succeeded.
+        RanksLost: If the devices of all blocks are broken.
         Preempted: If a signal ended the job.
     """
     UNSAVED_FOLDERS.clear()
@@ -114,6 +116,10 @@ def _final_error(dispatcher: TrialDispatcher | SerialDispatcher, unsaved: Sequen
         return TrainingError(search.gave_up)
     if find_io_error(dispatcher.signal_name):
         return FileSystemError(dispatcher.signal_name)
+    if dispatcher.lacks_blocks:  # a supervisor restarts a job that has lost its ranks
+        reason = list(search.devices.retired.values())[-1]
+        fix = "start the job again; --opt-restore goes on from there" if search.has_journal else "start the job again"
+        return RanksLost(f"no block with a working device is left ({reason}): {fix}")
     if dispatcher.halt_decision is EpochDecision.INTERRUPT:
         stopped = f"stopped by {dispatcher.signal_name}"
         if search.unwritten:

@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from nnlo.logs import LOG
-from nnlo.optimize.failures import FailureRows
+from nnlo.optimize.failures import BrokenDevices, FailureRows
 from nnlo.optimize.journal import TrialJournal
 from nnlo.optimize.objective import SECONDS, FigureOfMerit, Values
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment, TrialOutcome
@@ -73,6 +73,7 @@ class Search:
         halts: Whether the running trials are to end too.
         gave_up: The error message, if too many trials failed.
         failures: How many trials have failed since the last one that has ended well or paused.
+        devices: Knows the blocks that are to get no more work.
     """
 
     def __init__(
@@ -100,6 +101,7 @@ class Search:
         self.halts = False
         self.gave_up: str | None = None
         self.failures = 0
+        self.devices = BrokenDevices()
         self._rows = FailureRows()
         self._used_blocks: set[int] = set()
         self._assigned: dict[int, tuple[int, float]] = {}  # by trial: the block that trains it, and since when
@@ -204,8 +206,14 @@ class Search:
         self._store(trial)
         return TrialAssignment(trial.number, trial.parameters, self.pruner.first_leg(trial.number).until)
 
-    def _start_finalist(self) -> TrialAssignment | None:
-        """Once all other work is over, also by the time limit, have a trial that may win trained to its end."""
+    @property
+    def has_work_left(self) -> bool:
+        """Whether another block could have something to do, when no trial is running."""
+        is_unfinished = len(self.trials) < self.searcher.trials or bool(self._interrupted or self._paused)
+        return (is_unfinished and not self.closed) or self._find_finalist() is not None
+
+    def _find_finalist(self) -> Trial | None:
+        """Once all other work is over, also by the time limit, a trial that may win if it is trained to its end."""
         is_over = self.closed or len(self.trials) >= self.searcher.trials
         companions = self._finalists if self.figure.others else set()  # the trials of a front finish side by side
         if self.halts or self._assigned.keys() - companions or not is_over:
@@ -213,7 +221,10 @@ class Search:
         trials = list(self.trials.values())
         if type(self.pruner) is Pruner:  # which prunes nothing: such trials have ended themselves, and would again
             trials = [trial for trial in trials if trial.status is not Status.PRUNED]
-        trial = choose_finalist(trials, self._finalists, self.figure, self._assigned, self.closed)
+        return choose_finalist(trials, self._finalists, self.figure, self._assigned, self.closed)
+
+    def _start_finalist(self) -> TrialAssignment | None:
+        trial = self._find_finalist()
         if trial is None:
             return None
         number = trial.number
@@ -360,6 +371,9 @@ class Search:
     def _count_failures(self, trial: Trial, block: int) -> None:
         """Give up if too many trials have failed in a row, both by their numbers and in the order of their ends."""
         has_failed = trial.status is Status.FAILED
+        if self.devices.record(block, trial.reason if has_failed else None):
+            self._rows.end(trial.number, block, has_failed=False)  # the device is to blame, and not the point
+            return
         row = self._rows.end(trial.number, block, has_failed)
         self.failures = self.failures + 1 if has_failed else 0
         if min(len(row), self.failures) > self.limits.failures and self.gave_up is None:
@@ -370,7 +384,7 @@ class Search:
     def _advise_after_failures(self, row: Sequence[int]) -> str:
         """How to go on after too many failures; `row` has the block of each."""
         advice = f"to go on past such trials, allow more than --max-failures {self.limits.failures}"
-        if self._journal is not None:
+        if self.has_journal:
             advice += ", and give --opt-restore to keep the trials so far"
         blocks = set(row)
         # If no block has failed twice, the others may only be slower to fail.
@@ -404,6 +418,11 @@ class Search:
             del self._assigned[number]
             self._store(replace(trial, reason=redact_message(reason or "its ranks died")))
             self._interrupted.append(number)
+
+    @property
+    def has_journal(self) -> bool:
+        """Whether a later job can resume the search."""
+        return self._journal is not None
 
     @property
     def unwritten(self) -> WriteError | None:

@@ -27,6 +27,7 @@ class SerialDispatcher(DispatcherLink):
     Attributes:
         halt_decision: INTERRUPT if the search is to be resumed; None otherwise.
         signal_name: The signal that ends the job.
+        lacks_blocks: Whether work is left, and the device of this process is broken.
     """
 
     transport: Transport
@@ -39,11 +40,12 @@ class SerialDispatcher(DispatcherLink):
         self._lock = threading.Lock()  # for `search`, which a timer's thread uses too while a trial runs
         self.halt_decision: EpochDecision | None = None
         self.signal_name: str | None = None
+        self.lacks_blocks = False
 
     async def run(self) -> None:
         """Search until there is nothing left to do."""
         search = self.search
-        while not (search.halts or self.signals.caught or self.signal_name):
+        while not (search.halts or self.signals.caught or self.signal_name or search.devices.retired):
             if assignment := search.next_work(BLOCK):
                 with self.trainer.free_afterwards():
                     await self._run_trial(assignment)
@@ -53,7 +55,8 @@ class SerialDispatcher(DispatcherLink):
             else:
                 break
         self.signal_name = self.signals.caught or self.signal_name
-        if self.signal_name or search.gave_up:
+        self.lacks_blocks = bool(search.devices.retired) and not self.signal_name and search.has_work_left
+        if self.signal_name or search.gave_up or self.lacks_blocks:
             self.halt_decision = EpochDecision.INTERRUPT
         else:
             search.finish()

@@ -12,7 +12,7 @@ import pytest
 from nnlo.comm.base import Transport
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.errors import PeerLost, Preempted, TrainingError
+from nnlo.errors import PeerLost, Preempted, RanksLost, TrainingError
 from nnlo.optimize.dispatcher import SearchObserver
 from nnlo.optimize.objective import FigureOfMerit
 from nnlo.optimize.plan import run_search
@@ -514,3 +514,57 @@ def test_a_search_resumes_as_if_it_had_not_stopped(searcher: str) -> None:
     assert [one.parameters for one in again.trials.values()] == [one.parameters for one in whole.trials.values()]
     assert again.ended == whole.ended
     assert {number for number, _ in trainer.trained} == set(range(8, 14))
+
+
+ASSERT = "rank 2 failed: AcceleratorError: CUDA error: device-side assert triggered in net.py, line 9"
+
+
+class FailingDevices(Curves):
+    """Trials that fail with the reason that `find_reason` gives for the block and its count of trials, if any."""
+
+    def __init__(self, find_reason):
+        super().__init__(epochs=2)
+        self.find_reason = find_reason
+        self.blocks = []
+
+    async def train(self, group, assignment, link):
+        block = (group.peers[0] + 1) // 2
+        if link is not None:
+            self.blocks.append(block)
+            if reason := self.find_reason(block, self.blocks.count(block)):
+                return TrialOutcome(Status.FAILED, reason=reason), None
+        return await super().train(group, assignment, link)
+
+
+def test_two_errors_of_a_device_in_a_row_retire_its_block():
+    trainer = FailingDevices(lambda block, count: block == 1 and count > 1 and ASSERT)
+    search = search_here(2, 12, trainer)
+    assert trainer.blocks.count(1) == 3
+    assert sum(trial.status is Status.DONE for trial in search.trials.values()) == 10
+
+
+@pytest.mark.parametrize(
+    "reasons",
+    [
+        ["OutOfMemoryError: CUDA out of memory"] * 3,
+        ["AcceleratorError: CUDA error: out of memory"] * 3,
+        [ASSERT, None, ASSERT],
+        [ASSERT, "ValueError: no such layer", ASSERT],
+    ],
+)
+def test_other_failures_retire_no_block(reasons):
+    trainer = FailingDevices(lambda block, count: count <= 3 and reasons[count - 1])
+    assert search_here(1, 5, trainer).trials[4].status is Status.DONE
+
+
+@pytest.mark.parametrize("blocks", [1, 4])
+def test_without_a_working_device_the_search_ends_as_after_lost_ranks(blocks):
+    trainer = FailingDevices(lambda block, count: ASSERT)
+    with pytest.raises(RanksLost, match=r"no block with a working device is left .*device-side assert"):
+        search_here(blocks, 20, trainer)
+    assert len(trainer.blocks) == 2 * blocks
+
+
+def test_a_device_that_breaks_in_the_last_trials_needs_no_restart():
+    search = search_here(1, 4, FailingDevices(lambda block, count: count > 2 and ASSERT))
+    assert search.best.number in (0, 1)
