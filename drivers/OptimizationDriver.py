@@ -16,7 +16,7 @@ from nnlo.comm.agreement import all_gather_sync, broadcast_result, run_on_all_sy
 from nnlo.logs import LOG, SearchWarnings
 from nnlo.optimize.arguments import ExampleArguments, SearchArguments
 from nnlo.optimize.config import SINGLE_TRAINING_OPTIONS, SearchConfig
-from nnlo.optimize.launch import assign_device, launch_search, report_to_supervisor
+from nnlo.optimize.launch import announce_device_alone, assign_device, launch_search, report_to_supervisor
 from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import space_from_json
 from nnlo.optimize.training.first_model import list_probe_points
@@ -92,13 +92,15 @@ def _search(argv: Sequence[str] | None) -> None:
         return
     if config.blocks is None:
         LOG.info("%s", describe_one_process(config, plan))
+        announce_device_alone(config.devices, verbose=False)
     checkpoints = plan.checkpoint_folder(config.checkpoints.checkpoint is not None)
     stall_timeout = user_options.get("stall_timeout", FaultToleranceArguments.stall_timeout)
     with report_to_supervisor(comm.rank, stall_timeout):
         result = launch_search(comm, config.blocks, plan, config.build_manager, checkpoints)
         if has_test_data and plan.files is not None:
+            workers = max(config.roles.count_workers(config.blocks.size)) if config.blocks else 1
             score_best_trial(
-                comm, result, space, plan.files, lambda best: HeldOutFiles(parser, *config.resolve_trial(best))
+                comm, result, space, plan.files, lambda best: HeldOutFiles(parser, *config.resolve_trial(best), workers)
             )
         elif result is not None and plan.files is not None:
             print_summary(result, plan.files)

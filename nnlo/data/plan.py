@@ -184,6 +184,7 @@ class ValidationDataPlan:
         batches: The number of batches, if every rank can read any of them; else 0.
         make_piece_loader: Builds a loader of the same batches that reads less at a time, if there is one.
         source: What the loaders read; None if this rank cannot read it.
+        in_batches_of: Plans the same data in smaller batches, without other ranks; None if nnlo cannot cut them.
     """
 
     samples: int | None
@@ -192,6 +193,7 @@ class ValidationDataPlan:
     batches: int = 0
     make_piece_loader: LoaderFactory | None = None
     source: ValidationSource | None = None
+    in_batches_of: Callable[[int], ValidationDataPlan] | None = None
 
     def open_loader(self, dtype: torch.dtype, is_shared: bool) -> BatchLoader:
         """A loader for a model of this type; `is_shared` if this rank reads only some of the batches."""

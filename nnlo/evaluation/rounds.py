@@ -8,6 +8,9 @@ A helper answers each request with a BLOB of scores, or with a STOPPED that says
 state between batches, outputs cannot be pickled, or a batch has failed. Rank 0 then drops the answers of that round,
 and goes on alone from the end of its own run. So it raises any error of the data or the model itself.
 If a helper is lost, rank 0 scores that helper's run too.
+
+If any rank runs out of device memory, rank 0 alone decides to begin again in smaller batches. Each request has their
+size, so a helper needs no other message.
 """
 
 from __future__ import annotations
@@ -21,8 +24,9 @@ from typing import NamedTuple
 import torch
 
 from nnlo.comm.messages import Kind
-from nnlo.data.loader import Batch, BatchLoader
+from nnlo.data.loader import Batch
 from nnlo.errors import PeerLost, describe_error
+from nnlo.evaluation.fallback import BatchFallback, find_out_of_memory
 from nnlo.evaluation.messages import (
     CannotShare,
     copy_tensors,
@@ -48,14 +52,16 @@ SENT_RUN = 4
 
 STATEFUL = "the model keeps a state between batches: store nothing in eval mode, and give metric objects as metrics="
 STATEFUL_LOSS = "the loss keeps a state between batches: store nothing in it under torch.no_grad()"
+OUT_OF_MEMORY = "another rank has run out of device memory: give a smaller --val-batch (val_batch)"
 NOT_ADDITIVE = "the state of a Keras metric is no sum: keep only totals in its variables"
 
 
 class RunRequest(NamedTuple):
-    """Asks a helper for the scores of a run. `batches` is None if the helper reads them itself."""
+    """Asks a helper for the scores of a run. `batches` is None if the helper reads them itself, by `batch_size`."""
 
     numbers: range
     batches: list[Batch] | None
+    batch_size: int | None = None
 
 
 class SharedEvaluation:
@@ -63,8 +69,7 @@ class SharedEvaluation:
 
     Args:
         scorer: Scores rank 0's batches, and adds up all scores.
-        loader: Reads the batches.
-        batches: Their number if every rank can read any of them; else 0.
+        data: Reads the batches.
         helpers: A channel to each other rank that computes.
         epoch: The loader's epoch. A generator starts over only for a new one.
 
@@ -74,17 +79,16 @@ class SharedEvaluation:
         ranks: The most ranks whose scores were used in one round.
     """
 
-    def __init__(
-        self, scorer: Scorer, loader: BatchLoader, batches: int, helpers: Sequence[BlobChannel], epoch: int = 1
-    ) -> None:
+    def __init__(self, scorer: Scorer, data: BatchFallback, helpers: Sequence[BlobChannel], epoch: int = 1) -> None:
         self._scorer = scorer
-        self._loader = loader
-        loader.pin_for(scorer.device)
-        self._batches = batches
+        self._data = data
+        self._loader = data.open_loader()
+        self._loader.pin_for(scorer.device)
+        self._batches = data.plan.batches  # 0 unless every rank can read any batch
         self._epoch = epoch
         self._done = 0
         self._read_ahead: list[Batch] = []  # the batches from number `_done` on, if rank 0 sends them
-        self._run_length = SHORT_RUN if needs_outputs(scorer.metrics) else batches
+        self._run_length = SHORT_RUN if needs_outputs(scorer.metrics) else self._batches
         self.helpers = list(helpers)
         self.ranks = 1
         self.obstacle = ""
@@ -92,12 +96,17 @@ class SharedEvaluation:
             self.obstacle = NOT_ADDITIVE
 
     async def run(self, first: int = 0) -> dict[str, float]:
-        """Score the batches from number `first` on; returns the loss and the metrics by name."""
+        """Score the batches from number `first` on; returns the loss and the metrics by name.
+
+        After an exception, the helpers wait for the next request, so another pass may follow.
+        """
         self._done = first
         try:
             while self.helpers and not self.obstacle and (count := self._begin_round()):
                 await self._run_round(count)
         except CannotShare as reason:
+            if str(reason) == OUT_OF_MEMORY and self._data.can_shrink:
+                raise torch.OutOfMemoryError(OUT_OF_MEMORY) from None
             self.obstacle = str(reason)
         unread = self._loader.iter_batches(self._epoch, self._done + len(self._read_ahead))
         return self._scorer.finish(chain(self._read_ahead, unread), self._done)
@@ -133,7 +142,7 @@ class SharedEvaluation:
 
     def _make_request(self, run: range) -> RunRequest:
         if self._batches:
-            return RunRequest(run, None)
+            return RunRequest(run, None, self._data.size)
         return RunRequest(run, self._read_ahead[run.start - self._done : run.stop - self._done])
 
     def _add_own(self, run: range) -> None:
@@ -179,21 +188,21 @@ async def dismiss_helpers(helpers: Iterable[BlobChannel]) -> None:
             await channel.send(b"", Kind.STOP)
 
 
-async def serve_requests(channel: BlobChannel, scorer: Scorer, open_loader: Callable[[], BatchLoader]) -> None:
+async def serve_requests(channel: BlobChannel, scorer: Scorer, data: BatchFallback) -> None:
     """A helper's part in a pass. The caller sets eval mode, and restores the random generators."""
     while request := await channel.receive_all():
         with torch.no_grad():
-            answer, kind = _answer_request(request, scorer, open_loader)
+            answer, kind = _answer_request(request, scorer, data)
         await channel.send(answer, kind)
 
 
-def _answer_request(message: bytes, scorer: Scorer, open_loader: Callable[[], BatchLoader]) -> tuple[bytes, Kind]:
+def _answer_request(message: bytes, scorer: Scorer, data: BatchFallback) -> tuple[bytes, Kind]:
     """On a helper, score the run that `message` asks for; returns the answer and its kind."""
     scores: list[BatchScore] = []
     try:
-        run, batches = unpack(message, scorer.device)
+        run, batches, batch_size = unpack(message, scorer.device)
         if batches is None:
-            loader = open_loader()
+            loader = data.open_loader(batch_size)
             loader.pin_for(scorer.device)
             batches = loader.iter_batches(1, run.start, run.stop)
         if scorer.tracker:
@@ -204,6 +213,8 @@ def _answer_request(message: bytes, scorer: Scorer, open_loader: Callable[[], Ba
     except CannotShare as reason:
         return str(reason).encode(), Kind.STOPPED
     except Exception as error:
+        if find_out_of_memory(error):
+            return OUT_OF_MEMORY.encode(), Kind.STOPPED
         return f"a batch has failed on another rank ({describe_error(error)})".encode(), Kind.STOPPED
 
 

@@ -14,12 +14,23 @@ from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport, World
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.errors import OptionsError
-from nnlo.logs import LOG, warn_once
-from nnlo.runtime.accelerator import accelerator_type, count_devices, device_identity, use_device, visibility_mask
+from nnlo.logs import LOG, WARNED_ONCE, warn_once
+from nnlo.runtime.accelerator import (
+    accelerator_type,
+    count_devices,
+    device_identity,
+    device_name,
+    explain_missing_gpus,
+    find_gpu_allotter,
+    use_device,
+    visibility_mask,
+)
+from nnlo.text.formatting import pluralize
 from nnlo.training.config.devices import AUTO, CPU, DeviceArguments
 
 #: The GPU that this process has last taken for a training; the CPU if it has taken none.
 _trained_device = CPU
+_UNSEEN = "has given this job GPUs, and torch sees none"
 
 
 class VisibleDevices(NamedTuple):
@@ -37,10 +48,17 @@ class VisibleDevices(NamedTuple):
 
 
 class DeviceAssignment(NamedTuple):
-    """The device of each rank, and the assignment of GPUs as text, empty if no rank uses one."""
+    """What the ranks compute on.
+
+    Attributes:
+        devices: The device of each rank.
+        description: The assignment of GPUs as text; empty if no rank uses one.
+        gpu_models: The model of each GPU that the workers use.
+    """
 
     devices: list[str]
     description: str
+    gpu_models: Sequence[str] = ()
 
 
 def options_for_algorithm(options: DeviceArguments, algorithm: Algorithm, warns: bool) -> DeviceArguments:
@@ -94,16 +112,25 @@ async def _take_devices(
     keeps_trained: bool,
 ) -> DeviceAssignment:
     if isinstance(world, VirtualWorld):
-        visible = VisibleDevices.own()
-        devices = choose_devices(options, [visible], [0], trained=[_trained_device] if keeps_trained else [])
-        assignment = DeviceAssignment(
-            devices * transport.size, describe_devices([visible], devices, transport.job_ranks[:1])
-        )
+        alone = assign_device_alone(options, warns, keeps_trained, transport.job_ranks[:1])
+        assignment = alone._replace(devices=alone.devices * transport.size)
     else:
         assignment = await assign_devices(transport, options, gpu_ranks, validators, warns, keeps_trained)
     if assignment.description:
         await run_on_all(transport, partial(use_device, assignment.devices[transport.rank]))
     return assignment
+
+
+def assign_device_alone(
+    options: DeviceArguments, warns: bool = True, keeps_trained: bool = False, job_ranks: Sequence[int] = ()
+) -> DeviceAssignment:
+    """Like `assign_devices`, for a process that computes alone."""
+    visible = VisibleDevices.own()
+    if warns:
+        _warn_of_unseen_gpus([visible], [_explain_unseen_gpus(options, visible)])
+    devices = choose_devices(options, [visible], [0], trained=[_trained_device] if keeps_trained else [])
+    models = [device_name(device) for device in devices if device != CPU]
+    return DeviceAssignment(devices, describe_devices([visible], devices, job_ranks), models)
 
 
 async def assign_devices(
@@ -116,10 +143,15 @@ async def assign_devices(
 ) -> DeviceAssignment:
     """Choose each rank's device by its own `options`; they may differ between ranks. Raises OptionsError on all.
 
-    With `warns`, rank 0 warns of ranks that share a GPU. For `keeps_trained`, see `take_trained_devices`.
+    With `warns`, rank 0 warns of ranks that share a GPU, and of allotted GPUs that torch does not see. For
+    `keeps_trained`, see `take_trained_devices`.
     """
     visible_by_rank = [VisibleDevices(*fields) for fields in await all_gather_object(transport, VisibleDevices.own())]
-    required = await all_gather_object(transport, options.requires_gpu)
+    computes = transport.rank in gpu_ranks or transport.rank in validators
+    unseen = _explain_unseen_gpus(options, visible_by_rank[transport.rank]) if computes else ""
+    required, explanations = zip(*await all_gather_object(transport, [options.requires_gpu, unseen]), strict=True)
+    if warns and transport.rank == 0:
+        _warn_of_unseen_gpus(visible_by_rank, explanations)
     if not any(required) and not any(visible.gpus for visible in visible_by_rank):
         return DeviceAssignment([CPU] * transport.size, "")
     rank = transport.rank
@@ -131,15 +163,41 @@ async def assign_devices(
     devices = await all_gather_object(transport, own_device)
     # A training has warned of its workers already, and its servers are not meant to have GPUs of their own.
     has_trained = any(device != CPU for device in trained)
+    places = await _gather_gpus(transport, own_device if transport.rank in gpu_ranks else CPU)
     if warns and not has_trained:
-        await _warn_of_shared_gpus(transport, own_device if transport.rank in gpu_ranks else CPU)
-    return DeviceAssignment(devices, describe_devices(visible_by_rank, devices, transport.job_ranks))
+        _warn_of_shared_gpus(transport, places)
+    models = [model for _, _, model in dict.fromkeys(tuple(place) for place in places if place)]
+    return DeviceAssignment(devices, describe_devices(visible_by_rank, devices, transport.job_ranks), models)
 
 
-async def _warn_of_shared_gpus(transport: Transport, device: str) -> None:
-    """Warn if several ranks compute on one GPU; `device` is the one on which this rank does."""
-    place = None if device == CPU else [socket.gethostname(), device_identity(device)]
-    places = await all_gather_object(transport, place)
+def _explain_unseen_gpus(options: DeviceArguments, visible: VisibleDevices) -> str:
+    """The warning, with a gap for the hosts, if this rank was allotted GPUs that torch does not see; else ""."""
+    allotter = None if options.device == CPU or visible.gpus else find_gpu_allotter()
+    if allotter is None:
+        return ""
+    problem = f"{allotter} {_UNSEEN} on {{hosts}}"
+    return f"{problem}. {explain_missing_gpus()}. To compute on the CPU on purpose, give --device cpu"
+
+
+def _warn_of_unseen_gpus(visible_by_rank: Sequence[VisibleDevices], explanations: Sequence[str]) -> None:
+    """Give one warning for all ranks, from the result of `_explain_unseen_gpus` on each."""
+    unseen = {visible.host: text for visible, text in zip(visible_by_rank, explanations, strict=True) if text}
+    if unseen:
+        host, text = next(iter(unseen.items()))
+        hosts = host if len(unseen) == 1 else f"{host} and {pluralize(len(unseen) - 1, 'other host')}"
+        # A later test or prediction of the job may run on fewer hosts, and is not to warn again in other words.
+        earlier = next((warning for warning in WARNED_ONCE if _UNSEEN in warning), None)
+        warn_once(earlier or text.format(hosts=hosts))
+
+
+async def _gather_gpus(transport: Transport, device: str) -> list[list[str] | None]:
+    """The host, the identity and the model of each rank's `device`; None for the CPU."""
+    place = None if device == CPU else [socket.gethostname(), device_identity(device), device_name(device)]
+    return await all_gather_object(transport, place)
+
+
+def _warn_of_shared_gpus(transport: Transport, places: Sequence[list[str] | None]) -> None:
+    """Warn if several ranks compute on one GPU; `places` is the result of `_gather_gpus`."""
     users = Counter(tuple(place) for place in places if place)
     shared = [list(place) for place, count in users.items() if count > 1]
     if shared and transport.rank == 0:

@@ -48,12 +48,13 @@ from nnlo.manager.setup.measured import record_measured
 from nnlo.manager.setup.own_model import collect_local_state
 from nnlo.optim.scheduler_length import SchedulerLength, find_length
 from nnlo.reporting.advice import describe_default_mode, describe_global_batch
+from nnlo.reporting.devices import describe_carrier, describe_computing
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.checkpointer import keep_best_monitor, measured_names
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.dispatch import run_role
 from nnlo.roles.peers.route import choose_route, describe_missing_overlap
-from nnlo.roles.plan import ExchangePlan
+from nnlo.roles.plan import Backend, ExchangePlan
 from nnlo.roles.replay import open_message_order
 from nnlo.runtime.threads import (
     Placement,
@@ -368,10 +369,25 @@ class Session:
         )
         is_notable = job.scheduler or job.loop or job.counts_batches or batch or fixed or job.loss_rule.summary
         announce(summary, job.config.verbose and bool(is_notable or overlap))
+        if not job.config.is_trial:  # a search says it once for all trials
+            exchange = self._describe_exchange(job, context.plan, bool(assignment.gpu_models))
+            announce(describe_computing(assignment.gpu_models, exchange), job.config.verbose)
         if job.explains_mode and not isinstance(self.world, LocalWorld):
             announce(describe_default_mode(job), job.config.verbose)
         LOG.info("exchange: %s", context.plan)
         log_assignment(self.job.config.devices, assignment)
+
+    def _describe_exchange(self, job: Job, plan: ExchangePlan, uses_gpus: bool) -> str:
+        """What travels between the processes, and how; "" if only one process trains."""
+        has_one_trainer = job.topology.workers == job.topology.processes == 1 and not job.has_server
+        if has_one_trainer or isinstance(self.world, VirtualWorld):
+            return ""
+        if job.loop and job.loop.has_wrappers and not plan.route.startswith("by "):
+            return "gradients by torch.distributed"
+        content = "gradients" if plan.sends_gradient or job.loop else "updates"
+        if plan.backend is not Backend.MESSAGES:
+            return f"{content} through shared memory"
+        return f"{content} {describe_carrier(plan.route, uses_gpus)}"
 
     def _begin_history(
         self,

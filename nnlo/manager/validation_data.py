@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from dataclasses import replace
 from functools import partial
 from typing import NoReturn
@@ -9,13 +10,14 @@ from typing import NoReturn
 from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.base import Data
-from nnlo.data.datasets.loader import DatasetLoader, make_evaluation_order
+from nnlo.data.datasets.loader import BatchOrder, DatasetLoader, RecutOrder, make_evaluation_order
 from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import IndexedLoader
 from nnlo.data.order.shuffle import SequentialOrder
 from nnlo.data.partition import select_classes
 from nnlo.data.plan import ProbeBatch, ValidationDataPlan, ValidationSource
+from nnlo.data.sources import has_own_batches
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import raise_if_io_error, suppress_bad_file
 from nnlo.logs import LOG
@@ -65,8 +67,7 @@ async def plan_validation_data(
     if data.makes_batches:
         if not job.val_files and job.val_data is job.data:
             return None
-        plan = await plan_generator_validation(transport, job, data, epoch_samples)
-        return replace(plan, source=ValidationSource(data, None, data.batch_size))
+        return await plan_generator_validation(transport, job, data, epoch_samples)
     if isinstance(data, DatasetData):
         if job.val_files:
             raise OptionsError(f"{flag} names files, and the data are a dataset: give a dataset to validate on instead")
@@ -102,16 +103,27 @@ def _copy_reader(job: Job) -> Data:
 
 
 def _plan_dataset_validation(job: Job, data: DatasetData, index: SampleIndex) -> ValidationDataPlan:
-    order = make_evaluation_order(data, index, derive_seed(job.split_seed, SeedPurpose.SPLIT))
+    seed = derive_seed(job.split_seed, SeedPurpose.SPLIT)
+    order = make_evaluation_order(data, index, seed)
     require_full_batch(data, order.batches, job.config.scored_set.flag)
     reading = choose_reading(job, data)
     sample = read_first_rows(data, index, reading=reading)
     may_draw = has_random_draws(partial(data.read_batch, order.rows(0, 0)))
     if reading and not (may_draw or data.processes.count):  # a thread reads it, beside the training
         reading = replace(reading, is_seeded=False)
-    make_loader = partial(DatasetLoader, data, order, may_draw=may_draw, reading=reading)
-    source = ValidationSource(data, index, data.batch_size)
-    return ValidationDataPlan(order.samples, make_loader, sample, order.batches, source=source)
+
+    def plan_order(data: DatasetData, order: BatchOrder) -> ValidationDataPlan:
+        make_loader = partial(DatasetLoader, data, order, may_draw=may_draw, reading=reading)
+        source = ValidationSource(data, index, data.batch_size)
+        return ValidationDataPlan(order.samples, make_loader, sample, order.batches, source=source)
+
+    def in_batches_of(batch: int) -> ValidationDataPlan:
+        smaller = copy.copy(data)
+        smaller.batch_size = batch
+        recut = RecutOrder(order, batch, seed) if data.sampler else make_evaluation_order(smaller, index, seed)
+        return plan_order(smaller, recut)
+
+    return replace(plan_order(data, order), in_batches_of=None if has_own_batches(data.loader) else in_batches_of)
 
 
 async def _plan_on_rank_zero(
@@ -133,7 +145,7 @@ async def _plan_on_rank_zero(
     if plan is None:
         return ValidationDataPlan(samples, refuse)
     LOG.info("rank 0 validates alone, since not all ranks can read its files (%s)", error)
-    return ValidationDataPlan(samples, plan.make_loader, source=plan.source)
+    return ValidationDataPlan(samples, plan.make_loader, source=plan.source, in_batches_of=plan.in_batches_of)
 
 
 async def _plan_validation_files(
@@ -152,11 +164,15 @@ async def _plan_validation_files(
     least = await run_on_all(transport, partial(count_least_window, data, index, sample))
     capacity = max(least, count_buffer_capacity(data, index, sample))
     piece_capacity = capacity if data.whole_files else max(least, _PIECE_BYTES // max(1, sample.bytes_per_sample))
-    order = SequentialOrder.of(index.samples, batch, capacity)
-    make_piece_loader = partial(IndexedLoader, data, index, SequentialOrder.of(index.samples, batch, piece_capacity))
-    make_loader = partial(IndexedLoader, data, index, order)
-    source = ValidationSource(data, index, batch, sample.bytes_per_sample)
-    return ValidationDataPlan(index.samples, make_loader, sample, order.batches, make_piece_loader, source)
+
+    def in_batches_of(size: int) -> ValidationDataPlan:
+        order = SequentialOrder.of(index.samples, size, capacity)
+        make_piece_loader = partial(IndexedLoader, data, index, SequentialOrder.of(index.samples, size, piece_capacity))
+        make_loader = partial(IndexedLoader, data, index, order)
+        source = ValidationSource(data, index, size, sample.bytes_per_sample)
+        return ValidationDataPlan(index.samples, make_loader, sample, order.batches, make_piece_loader, source)
+
+    return replace(in_batches_of(batch), in_batches_of=in_batches_of)
 
 
 def _read_validation_sample(data: Data, index: SampleIndex, flag: str) -> ProbeBatch:

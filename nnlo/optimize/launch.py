@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any
 
@@ -14,9 +14,9 @@ from nnlo.comm.base import Transport, World
 from nnlo.comm.virtual.local import LocalWorld
 from nnlo.data.fold import Fold
 from nnlo.errors import OptionsError
-from nnlo.logs import log_as_coordinator
+from nnlo.logs import announce, log_as_coordinator
 from nnlo.manager import MPIManager
-from nnlo.manager.devices import log_assignment, take_devices
+from nnlo.manager.devices import DeviceAssignment, assign_device_alone, log_assignment, take_devices
 from nnlo.optimize.plan import SearchPlan, run_search
 from nnlo.optimize.search import Search
 from nnlo.optimize.space import Space
@@ -24,6 +24,7 @@ from nnlo.optimize.training.allocation import BlockRoles
 from nnlo.optimize.training.block import DISPATCHER, TrialTrainer
 from nnlo.optimize.training.cross_validation import FoldTrainer, TopologyFactory, fold_group_of
 from nnlo.optimize.training.trainer import ManagerFactory, ManagerTrainer, TrainingRunner
+from nnlo.reporting.devices import describe_carrier, describe_computing
 from nnlo.runtime.alarm import alarm_scope
 from nnlo.runtime.reservation import LOCK_FILE, Reservation
 from nnlo.runtime.status import supervised_status
@@ -133,7 +134,25 @@ def report_to_supervisor(rank: int, stall_timeout: float) -> Iterator[None]:
         heartbeat.release()
 
 
-def assign_device(comm: Any, blocks: Blocks, options: DeviceArguments, roles: BlockRoles) -> dict[str, Any]:
+def announce_devices(
+    options: DeviceArguments, assignment: DeviceAssignment, blocks: Blocks | None, verbose: bool
+) -> None:
+    """On rank 0, say what the trials compute on. A block exchanges by MPI, so that it can outlive a failed trial."""
+    carrier = describe_carrier("", bool(assignment.gpu_models))
+    exchange = f"gradients {carrier}" if blocks and blocks.size > 1 else ""
+    announce(describe_computing(assignment.gpu_models, exchange), verbose)
+    log_assignment(options, assignment)
+
+
+def announce_device_alone(options: DeviceArguments, verbose: bool) -> None:
+    """Like `announce_devices`, for a search in one process, whose trials take their device themselves."""
+    with suppress(OptionsError):  # which the trials report
+        announce(describe_computing(assign_device_alone(options).gpu_models), verbose)
+
+
+def assign_device(
+    comm: Any, blocks: Blocks, options: DeviceArguments, roles: BlockRoles, verbose: bool = False
+) -> dict[str, Any]:
     """Make this rank's device the current one, and return it as arguments for its trials' managers.
 
     The workers on a host take its GPUs in turn, whatever their blocks, and then the masters that are no workers. Every
@@ -144,7 +163,7 @@ def assign_device(comm: Any, blocks: Blocks, options: DeviceArguments, roles: Bl
     world = search_world(comm)
     assignment = run_everywhere(world, lambda transport: take_devices(world, transport, options, workers, masters))
     if comm.rank == 0:
-        log_assignment(options, assignment)
+        announce_devices(options, assignment, blocks, verbose)
     device = assignment.devices[comm.rank]
     return {
         "device": device,

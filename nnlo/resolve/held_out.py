@@ -69,11 +69,13 @@ class HeldOutFiles:
         option_set: Declares the options.
         options: The options of the training, with `test_data`.
         resolved: Its model and data.
+        workers: The workers of the training.
     """
 
     option_set: OptionSet
     options: Values
     resolved: ResolvedConfig
+    workers: int = 1
 
     def _build_manager(self, comm: Any, resolved: ResolvedConfig | None = None, **further: Any) -> MPIManager:
         """A manager that scores the test files, by the names in `resolved`; by default, by their own."""
@@ -131,21 +133,31 @@ class HeldOutFiles:
         """Like `score`, for the final weights of a training. Raises Preempted if that catches a signal."""
         model = trained.module if training.model is None else training.model
         obstacle = "a callback may have set something that other ranks lack" if trained.is_set_by_callbacks else ""
-        build = partial(self.build_scoring, model, training.signals)
+        test_files = replace(self, workers=training.job.topology.workers)
+        kept_batch = (training.history or {}).get("kept_val_batch")
+        build = partial(test_files.build_scoring, model, training.signals, kept_batch=kept_batch)
         return score_in_job(comm, build, training.job.shares_validation, obstacle)
 
     def is_shared(self) -> bool:
         """Whether a training with these options shares its validation."""
         return bool(without_names_of_mode(self.options).get("share_validation"))
 
-    def build_scoring(self, weights: nn.Module | Path | None, signals: SignalCatcher, comm: Any) -> MPIManager:
-        """A manager that scores a model or a file of weights. Other ranks than 0 may give None, and get its weights."""
+    def build_scoring(
+        self, weights: nn.Module | Path | None, signals: SignalCatcher, comm: Any, kept_batch: int | None = None
+    ) -> MPIManager:
+        """A manager that scores a model or a file of weights. Other ranks than 0 may give None, and get its weights.
+
+        `kept_batch` is the size on which the validations have fallen back, if they have.
+        """
         further: dict[str, Any] = {"evaluate": weights} if isinstance(weights, Path) else {}
         if comm is not None:
             further |= self._select_options("wait", "transport", "max_gpus") | {"share_validation": True}
         manager = self._build_manager(comm, None, **further)
         manager.close()  # it stays unused if another rank cannot build its own
         manager.signals = SignalCatcher(signals)
+        if self.options.get("split_batches"):
+            rank_batch = manager.job.find_rank_batch(self.workers)
+            manager.job = replace(manager.job, tested_rank_batch=rank_batch, kept_val_batch=kept_batch)
         if not isinstance(weights, Path):
             manager.model = build_model(manager.job) if weights is None else weights
         return manager

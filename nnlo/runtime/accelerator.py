@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import cache
+from pathlib import Path
 from typing import Any, Protocol
 
 import torch
@@ -14,6 +17,11 @@ from nnlo.torch_compat import is_lost_by_fork
 
 #: The variables by which launchers hide some of a host's devices from a process.
 _MASKS = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "ZE_AFFINITY_MASK")
+#: The values of such a variable that hide all devices. Slurm gives the last to a step without GPUs.
+_HIDING_MASKS = ("", "-1", "none", "nodevfiles")
+#: Slurm's variables with the indices of a job's GPUs, and those with their number, as in "4" or "a100:4".
+_SLURM_INDICES = ("SLURM_STEP_GPUS", "SLURM_JOB_GPUS")
+_SLURM_COUNTS = ("SLURM_GPUS", "SLURM_GPUS_PER_NODE", "SLURM_GPUS_PER_TASK")
 
 
 def accelerator_type() -> str | None:
@@ -31,6 +39,39 @@ def count_devices() -> int:
 def visibility_mask() -> str:
     """How the launcher has limited the devices of this process; empty if it has not."""
     return ";".join(os.environ[name] for name in _MASKS if name in os.environ)
+
+
+def find_gpu_allotter() -> str | None:
+    """The batch system whose variables show that this job was given GPUs; None if there is none, or they are hidden.
+
+    A list in CUDA_VISIBLE_DEVICES shows nothing by itself, since many scripts and profiles set one on any host.
+    """
+    variables = os.environ
+    if any(variables[name].strip().lower() in _HIDING_MASKS for name in _MASKS if name in variables):
+        return None
+    if "SLURM_GPUS_ON_NODE" in variables:
+        return "Slurm" if _counts_gpus("SLURM_GPUS_ON_NODE") else None
+    if any(map(variables.get, _SLURM_INDICES)) or any(map(_counts_gpus, _SLURM_COUNTS)):
+        return "Slurm"
+    mask = visibility_mask()
+    if "LSB_JOBID" in variables and variables.get("CUDA_VISIBLE_DEVICES_ORIG"):
+        return "LSF"
+    if "JSM_NAMESPACE_RANK" in variables and mask:  # jsrun sets the mask of each resource set
+        return "LSF"
+    if "PBS_JOBID" in variables and (mask.startswith(("GPU-", "MIG-")) or _counts_gpus("PBS_NGPUS") or _has_gpu_file()):
+        return "PBS"
+    return None
+
+
+def _counts_gpus(variable: str) -> bool:
+    return re.search(r"(^|[:,])[1-9]\d*($|,)", os.environ.get(variable, "")) is not None
+
+
+def _has_gpu_file() -> bool:
+    """Whether Torque lists a GPU for this job. It names the file in jobs without GPUs too."""
+    with suppress(KeyError, OSError):
+        return bool(Path(os.environ["PBS_GPUFILE"]).read_bytes().strip())
+    return False
 
 
 def explain_missing_gpus() -> str:

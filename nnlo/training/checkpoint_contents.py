@@ -183,7 +183,7 @@ class RestoredCheckpoint:
             "seconds": self.master["seconds"],
         }
         entries = {name: earlier[name] for name in ("epochs", "validations", "lost")}
-        entries |= {name: earlier[name] for name in ("steps", "batch_shares") if name in earlier}
+        entries |= {name: earlier[name] for name in ("steps", "batch_shares", "kept_val_batch") if name in earlier}
         return {**entries, "restored": [*earlier.get("restored", []), {**restart, "ranks": earlier["ranks"]}]}
 
     @property

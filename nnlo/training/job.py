@@ -80,6 +80,8 @@ class Job:
         grows_buffer: Whether the default shuffle buffer may grow for long stretches. False in a search or an experiment
             that began with 0.11.0 or earlier, so that its remaining runs get the order that they would have had.
         takes_val_batch: Whether the user can give --val-batch. An experiment's `val_batch` is an older setting.
+        tested_rank_batch: In the test after a training, a rank's part of that training's split batches.
+        kept_val_batch: In such a test, the size on which the validations of that training have fallen back.
         built_modules: What the builder has returned for each rank of this process.
     """
 
@@ -120,6 +122,8 @@ class Job:
     enlarges_val_batches: bool = False
     grows_buffer: bool = True
     takes_val_batch: bool = True
+    tested_rank_batch: int | None = None
+    kept_val_batch: int | None = None
     built_modules: WeakValueDictionary[int, nn.Module] = field(default_factory=WeakValueDictionary, compare=False)
 
     @classmethod
@@ -403,6 +407,15 @@ class Job:
     def batch_parts(self) -> int:
         """The number of ranks that each compute a part of a batch."""
         return self.topology.workers if self.splits_batches else self.topology.processes
+
+    def find_rank_batch(self, workers: int, batch: int = 0) -> int | None:
+        """A worker's part of a split `batch`, by default of the data's: the size for a pass that runs out of memory.
+
+        None if the user has chosen the size of such a pass.
+        """
+        if self.config.data.val_batch or self.data.is_full_batch:
+            return None
+        return math.ceil((batch or self.data.batch_size) / workers)
 
     @property
     def torch_optimizer(self) -> OptimizerSpec | None:

@@ -27,6 +27,7 @@ class OwnLoop(ABC):
         optimizer: Stands for the script's optimizers in an algorithm; None if a copy takes the steps.
         initial_rate: The learning rate of the script's first optimizer, before any scheduler; NaN if it has none.
         has_shards: Whether it has prepared a model that torch shards.
+        has_wrappers: Whether it has prepared a model whose gradients torch exchanges itself, as with DDP.
         lazy_tensors: The tensors that were lazy when it prepared their models.
         has_dataset: Whether the job's data stand for the script's; otherwise they are a placeholder.
         batch_size: The size of the script's batches, as its first loader or the option `batch` states it; else 0.
@@ -39,6 +40,7 @@ class OwnLoop(ABC):
     optimizer: FlatOptimizer | None
     initial_rate: float
     has_shards: bool
+    has_wrappers: bool
     lazy_tensors: Sequence[Tensor]
     has_dataset: bool
     batch_size = 0

@@ -118,6 +118,18 @@ def count_epoch(data: DatasetData, samples: int, trains: bool = True) -> tuple[i
     return -(-samples // data.batch_size), samples
 
 
+class RecutOrder(BatchOrder):
+    """The samples of an evaluation's `order`, in batches of another size."""
+
+    def __init__(self, order: BatchOrder, batch: int, seed: int) -> None:
+        self._keys = [key for k in range(order.batches) for key in order.rows(0, k)]
+        self._batch = batch
+        super().__init__(-(-len(self._keys) // batch), len(self._keys), seed, trains=False)
+
+    def rows(self, epoch: int, k: int) -> Any:
+        return self._keys[k * self._batch : (k + 1) * self._batch]
+
+
 @dataclass(eq=False)
 class DatasetLoader(BatchLoader):
     """Reads any batch by its number: in loader processes if there are any, else on the thread that takes it.

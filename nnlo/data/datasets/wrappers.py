@@ -383,6 +383,21 @@ class IterableData(Data):
         self.processes = LoaderProcesses(self._reader, loader)
         self._epoch: int | None = None
 
+    @property
+    def can_change_batch_size(self) -> bool:
+        """Whether this process makes the batches from single samples."""
+        return self._loader.batch_size is not None and not self.processes.count
+
+    def with_batch_size(self, size: int) -> IterableData:
+        """A copy that makes batches of another size; see `can_change_batch_size`."""
+        loader = self._loader
+        clone = copy.copy(self)
+        clone.batch_size = size
+        clone._loader = DataLoader(
+            loader.dataset, size, collate_fn=self.collate_fn, drop_last=loader.drop_last, generator=loader.generator
+        )
+        return clone
+
     def with_own_generator(self) -> IterableData:
         """A copy whose DataLoader does not draw from torch's global generator at the start of each pass."""
         clone = copy.copy(self)

@@ -121,6 +121,7 @@ class LoopRoles(OwnLoop):
         self.initial_rate = self.optimizers.initial_rate
         self.lazy_tensors = self.state.objects.lazy_tensors
         self.has_shards = self.state.objects.distributed.mesh is not None
+        self.has_wrappers = bool(self.state.objects.distributed.roots)
         self.optimizer = None if self.sends_settings else self.optimizers.stand_in
         further = self.logs_steps * STEP_LOG_SUMS + self.sends_settings * self.optimizers.settings.size
         self.sum_names = (*LOOP_SUMS, *(f"number {index}" for index in range(further)))

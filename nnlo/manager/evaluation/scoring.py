@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import asdict, dataclass, replace
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
 import torch
@@ -17,6 +17,7 @@ from nnlo.comm.base import Transport
 from nnlo.data.loader import Batch, BatchLoader
 from nnlo.data.plan import ProbeBatch, ValidationDataPlan
 from nnlo.errors import DataError, Preempted
+from nnlo.evaluation.fallback import BatchFallback
 from nnlo.evaluation.messages import CannotShare
 from nnlo.evaluation.rounds import SharedEvaluation, dismiss_helpers, serve_requests
 from nnlo.evaluation.scorer import Scorer
@@ -82,7 +83,6 @@ class RankScoring:
         self._computes = self.transport.rank in self.ranks
         self._learns_from_step = self.job.loss.step.function(validates=True) is not None
         self._first: FirstBatch | None = None
-        self._loader: BatchLoader | None = None
         self._shared: SharedEvaluation | None = None
         self.facts = StepFacts()
 
@@ -95,19 +95,19 @@ class RankScoring:
             await self._learn_from(partial(probe_validation, self.job, self.state, self.sample), self.ranks)
             self.state.restore()
 
-    async def run(self, data: ValidationDataPlan) -> dict[str, float] | None:
+    async def run(self, plan: ValidationDataPlan) -> dict[str, float] | None:
         """Returns the loss and the metrics on rank 0; None elsewhere. Raises the same NnloError on all ranks."""
+        data = self._open_data(plan, self.job.kept_val_batch)
         with ExitStack() as modes:
             if self._computes:
                 with self.state.watching():  # `eval()` may merge an adapter into the weights
                     modes.enter_context(eval_mode(self._module))
             if self._learns_from_step:
-                await self._learn_from(partial(self._run_first_batch, data), [0])
+                await self._learn_from(partial(data.run, partial(self._run_first_batch, data)), [0])
             cutter = self.job.loss.step.micro_batching
             if cutter and cutter.needs_whole:  # the first micro-batch cannot be scored without the others
                 self._first = None
-                self._loader = None
-                data = plan_validation_collation(self.job, data)
+                data = self._open_data(plan_validation_collation(self.job, plan), data.size)
             if self.transport.rank == 0:
                 return await self._lead(data)
             if self._computes:
@@ -138,9 +138,8 @@ class RankScoring:
         if self.transport.rank == 0:
             warn_of_metrics(self.job, [], [facts])
 
-    def _run_first_batch(self, data: ValidationDataPlan) -> StepFacts:
-        self._loader = self._open_loader(data)
-        batch = read_first_batch(self.job, self._loader)
+    def _run_first_batch(self, data: BatchFallback) -> StepFacts:
+        batch = read_first_batch(self.job, data.open_loader())
         x, y = self._make_scorer().begin_batch(0, batch)
         with add_data_hint(self.sample.schema):
             self._first = FirstBatch(self.job, self.state, replace(batch, x=x, y=y))
@@ -161,13 +160,17 @@ class RankScoring:
         if cause:
             raise Preempted(f"stopped by {cause} while scoring --test-data: resume the job to get the score")
 
-    def _open_loader(self, data: ValidationDataPlan) -> BatchLoader:
-        return data.open_loader(parameter_dtype(self._module), is_shared=len(self.ranks) > 1)
+    def _open_data(self, plan: ValidationDataPlan, size: int | None) -> BatchFallback:
+        dtype = parameter_dtype(self._module) if self._computes else torch.get_default_dtype()
+        subject = f"scoring {self.job.config.scored_set.flag}"
+        data = BatchFallback(plan, dtype, self.job.tested_rank_batch, len(self.ranks) > 1, subject)
+        data.use_size(size)
+        return data
 
     def _open_channel(self, rank: int) -> BlobChannel:
         return BlobChannel(self.transport, self.transport.peers[rank], tag=tags.EVALUATION)
 
-    async def _lead(self, data: ValidationDataPlan) -> dict[str, float] | None:
+    async def _lead(self, data: BatchFallback) -> dict[str, float] | None:
         helpers = [self._open_channel(rank) for rank in self.ranks[1:]]
         results = None
         fault = None
@@ -181,27 +184,35 @@ class RankScoring:
         await raise_on_all(self.transport, fault)
         return results
 
-    async def _score(self, data: ValidationDataPlan, helpers: Sequence[BlobChannel]) -> dict[str, float]:
+    async def _score(self, data: BatchFallback, helpers: Sequence[BlobChannel]) -> dict[str, float]:
+        while True:
+            try:
+                return await self._score_once(data, helpers)
+            except Exception as error:
+                data.recover(error)
+            self._first = None
+            self._shared = None
+
+    async def _score_once(self, data: BatchFallback, helpers: Sequence[BlobChannel]) -> dict[str, float]:
         scorer = self._make_scorer()
         done = 0
         if self._first:
             self._first.add_to(scorer.evaluation)
             self._first = None  # which frees its outputs
             done = 1
-        shared = SharedEvaluation(scorer, self._loader or self._open_loader(data), data.batches, helpers)
+        shared = SharedEvaluation(scorer, data, helpers)
         self._shared = shared
         results = await shared.run(done)
         if shared.obstacle:
             LOG.info("rank 0 evaluates alone, since %s", shared.obstacle)
         return results
 
-    async def _help(self, data: ValidationDataPlan) -> None:
+    async def _help(self, data: BatchFallback) -> None:
         channel = self._open_channel(0)
-        open_loader = cache(partial(self._open_loader, data))
         scorer = self._make_scorer()
         if self._learns_from_step:  # no trial has shown which weights it writes to
             scorer.watch_next = self.state.watching
-        await serve_requests(channel, scorer, open_loader)
+        await serve_requests(channel, scorer, data)
 
 
 def read_first_batch(job: Job, loader: BatchLoader) -> Batch:

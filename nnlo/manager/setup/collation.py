@@ -29,7 +29,10 @@ def plan_training_collation(job: Job, plan: TrainingDataPlan) -> TrainingDataPla
 
 def plan_validation_collation(job: Job, plan: ValidationDataPlan) -> ValidationDataPlan:
     """Return the plan with a loader that cuts whole batches by rows if their outputs are joined."""
-    return replace(plan, make_loader=_for_evaluation(job, plan.make_loader, plan.sample))
+    collated = replace(plan, make_loader=_for_evaluation(job, plan.make_loader, plan.sample))
+    if (in_batches_of := plan.in_batches_of) is None:
+        return collated
+    return replace(collated, in_batches_of=lambda size: plan_validation_collation(job, in_batches_of(size)))
 
 
 def _for_evaluation(job: Job, make_loader: LoaderFactory, sample: ProbeBatch | None) -> LoaderFactory:

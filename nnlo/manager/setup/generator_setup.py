@@ -26,7 +26,7 @@ from nnlo.data.datasets.wrappers import IterableData
 from nnlo.data.loader import GeneratorLoader, RewindingGeneratorLoader, RowsLoader, join_sides, mix_seed
 from nnlo.data.order.balance import BalanceMonitor
 from nnlo.data.order.first_pass import EndlessWatcher
-from nnlo.data.plan import BatchRange, ProbeBatch, TrainingDataPlan, ValidationDataPlan
+from nnlo.data.plan import BatchRange, ProbeBatch, TrainingDataPlan, ValidationDataPlan, ValidationSource
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import suppress_unless_io_error
@@ -484,4 +484,11 @@ async def plan_generator_validation(
     if epoch_samples and has_own_count(data):
         watcher = EndlessWatcher(type(data).__name__, epoch_samples, job.config.verbose)
     loader = choose_evaluation_loader(job.data, seed)
-    return ValidationDataPlan(None, partial(loader, data, epoch_seed=epoch_seed, end_watcher=watcher))
+
+    def plan_reading(reader: Data) -> ValidationDataPlan:
+        make_loader = partial(loader, reader, epoch_seed=epoch_seed, end_watcher=watcher)
+        return ValidationDataPlan(None, make_loader, source=ValidationSource(reader, None, reader.batch_size))
+
+    if isinstance(data, IterableData) and data.can_change_batch_size:
+        return replace(plan_reading(data), in_batches_of=lambda size: plan_reading(data.with_batch_size(size)))
+    return plan_reading(data)

@@ -14,10 +14,10 @@ from nnlo.comm import excepthook
 from nnlo.comm.agreement import run_and_broadcast, run_everywhere, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.logs import announce
-from nnlo.manager.devices import log_assignment, take_devices
+from nnlo.manager.devices import take_devices
 from nnlo.optimize.function.config import FunctionSearchConfig
 from nnlo.optimize.function.trainer import FunctionTrainer
-from nnlo.optimize.launch import report_to_supervisor, search_world
+from nnlo.optimize.launch import announce_devices, report_to_supervisor, search_world
 from nnlo.optimize.plan import run_search
 from nnlo.optimize.python.result import SearchResult, run_to_result
 from nnlo.options import build_options
@@ -54,7 +54,7 @@ def run_function_search(
         devices = await run_on_all(transport, partial(build_options, DeviceArguments, config.options))
         assignment = await take_devices(world, transport, devices, range(1, transport.size))
         if rank == 0:
-            log_assignment(devices, assignment)
+            announce_devices(devices, assignment, config.blocks, verbose)
         blocks = config.blocks
         block = comm.Split(blocks.block(rank), rank) if blocks and blocks.size > 1 else None
         device = assignment.devices[rank]

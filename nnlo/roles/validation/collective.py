@@ -14,7 +14,6 @@ import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from functools import cache, partial
 from typing import Any
 
 import torch
@@ -24,6 +23,7 @@ from nnlo.adapter import adapter_of
 from nnlo.comm import tags
 from nnlo.comm.base import Transport, Waitable
 from nnlo.errors import PeerLost
+from nnlo.evaluation.fallback import BatchFallback
 from nnlo.evaluation.rounds import SENT_RUN, SharedEvaluation, dismiss_helpers, serve_requests
 from nnlo.evaluation.scorer import Scorer
 from nnlo.model.inspect.state import LARGE, keep_attributes
@@ -79,7 +79,6 @@ class ValidationLead:
         self._channels = list(channels)
         self._validator = validator
         self._model = model
-        self._batches = batches
         self.ranks = 1
         self.reason = describe_few_batches(batches)
         self.has_given_up = False
@@ -89,11 +88,20 @@ class ValidationLead:
 
         `attributes` are the changes of callbacks that the helpers may lack.
         """
-        invited = self._channels[: self._batches - 1] if self._batches else list(self._channels)
+        data = self._validator.val_data
+        assert data is not None
+        invited = self._channels[: data.plan.batches - 1] if data.plan.batches else list(self._channels)
         await self._invite(invited, attributes)
-        with self._validator.open_pass() as (scorer, loader, epoch):
-            shared = SharedEvaluation(scorer, loader, self._batches, invited, epoch)
-            means = await shared.run()
+        helpers = invited
+        while True:
+            with self._validator.open_pass() as (scorer, epoch):
+                shared = SharedEvaluation(scorer, data, helpers, epoch)
+                try:
+                    means = await shared.run()
+                    break
+                except Exception as error:
+                    data.recover(error)
+            helpers = shared.helpers
         await dismiss_helpers(shared.helpers)
         for channel in invited:
             if channel not in shared.helpers:
@@ -145,7 +153,7 @@ class ValidationHelper:
         self._flat = flat
         self._spare = spare
         self._attributes = attributes
-        self._open_loader = cache(partial(context.val_data.open_loader, context.layout.input_dtype, is_shared=True))
+        self._data = BatchFallback(context.val_data, context.layout.input_dtype, is_shared=True)
 
     async def wait(self, transport: Transport, sources: Sequence[Waitable]) -> list[Waitable]:
         """Wait until one of `sources` is ready, and take part in any validation meanwhile. Raises PeerLost."""
@@ -170,7 +178,7 @@ class ValidationHelper:
             flat.load(flat.vector, invitation["buffers"], counters)
             adapter_of(module).enforce_constraints()
             with isolated_rng(seed), WorkerContext(WorkerInfo, *invitation["place"]), eval_mode(module):
-                await serve_requests(self._channel, Scorer(module, loss, metrics, seed), self._open_loader)
+                await serve_requests(self._channel, Scorer(module, loss, metrics, seed), self._data)
 
     @contextmanager
     def _keep_model(self, counters: Tensor) -> Iterator[None]:

@@ -15,6 +15,7 @@ from nnlo.comm.background import run_now
 from nnlo.comm.base import Task, Transport, Waitable
 from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.data.loader import GeneratorLoader
+from nnlo.evaluation.fallback import BatchFallback
 from nnlo.logs import LOG
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.controller import TrainingController
@@ -41,6 +42,8 @@ Entry: TypeAlias = "dict[str, Any]"
 
 #: The keys of a validation that say when it was.
 _POSITION_KEYS = ("samples", "epoch", "seconds")
+#: The key under which the history, and with it a checkpoint, has the size on which validations have fallen back.
+_KEPT_BATCH = "kept_val_batch"
 #: While waiting for a validation: seconds between two checks whether the job is preempted.
 _PREEMPTION_POLL_SECONDS = 1.0
 
@@ -124,7 +127,8 @@ class ValidationScheduler:
         self.validates_centre = centre is not None
         self.model = ValidationModel(context.module, context.layout, centre)
         dtype = context.layout.input_dtype
-        val_loader = context.val_data.make_loader(dtype) if context.val_data else None
+        val_data = _open_val_data(job, context, history)
+        val_loader = val_data.open_loader() if val_data else None
         train_loader = None
         if job.config.training.model_accuracy:
             train_loader = context.train_data.accuracy_batches.make_loader(dtype)
@@ -133,7 +137,7 @@ class ValidationScheduler:
         if is_generated and context.train_data.sample:
             sample = context.train_data.sample.to_batch(dtype)
         self.validator = Validator(
-            context.module, job.loss, job.metrics, val_loader, train_loader, context.turn is not None, job.seed, sample
+            context.module, job.loss, job.metrics, val_data, train_loader, context.turn is not None, job.seed, sample
         )
         self._shared_state = context.local_state if context.turn else None
         self.on_finished: Callable[[], None] | None = None
@@ -381,6 +385,8 @@ class ValidationScheduler:
             return
         self._pending = None
         results = ended.task.result()
+        if self.validator.val_data and self.validator.val_data.size:
+            self._history[_KEPT_BATCH] = self.validator.val_data.size
         if ended.entry is not None:
             ended.entry.update(results)
         is_extra = self._is_extra(ended.entry)
@@ -434,6 +440,21 @@ class ValidationScheduler:
         if entry["epoch"] < self.sync_points.epochs and not self._stop_request.stop_training:
             self.announced_epoch = entry["epoch"]
             self._callbacks.on_epoch_begin(self.announced_epoch, {})
+
+
+def _open_val_data(job: Job, context: RankContext, history: History) -> BatchFallback | None:
+    """The validation data, in the smaller batches of the resumed run if it had those, and `val_batch` is not given."""
+    if job.config.data.val_batch:
+        history.pop(_KEPT_BATCH, None)
+    if context.val_data is None:
+        return None
+    rank_batch = None
+    if job.config.ranks.split_batches:
+        batch = min(context.train_data.generated_size or job.data.batch_size, context.train_data.samples)
+        rank_batch = job.find_rank_batch(job.topology.workers, batch)
+    data = BatchFallback(context.val_data, context.layout.input_dtype, rank_batch)
+    data.use_size(history.get(_KEPT_BATCH))
+    return data
 
 
 def _find_centre_to_validate(

@@ -13,6 +13,7 @@ from torch import nn
 
 from nnlo.comm.base import run_steps
 from nnlo.data.loader import Batch, BatchLoader
+from nnlo.evaluation.fallback import BatchFallback
 from nnlo.evaluation.scorer import Scorer
 from nnlo.io_errors import suppress_unless_io_error
 from nnlo.logs import LOG
@@ -64,7 +65,7 @@ class Validator:
         module: The module.
         loss: Its loss.
         metrics: Its metrics.
-        val_loader: The validation data, if there are any.
+        val_data: The validation data, if there are any.
         train_loader: The training data, if they are to be evaluated too.
         is_exclusive: Whether this process trains the same module.
         seed: The job's seed.
@@ -82,7 +83,7 @@ class Validator:
         module: nn.Module,
         loss: Loss,
         metrics: tuple[Metric, ...],
-        val_loader: BatchLoader | None,
+        val_data: BatchFallback | None,
         train_loader: BatchLoader | None = None,
         is_exclusive: bool = False,
         seed: int = 0,
@@ -93,22 +94,25 @@ class Validator:
         self._loss = loss
         self._metrics = metrics
         self._seed = derive_seed(seed, SeedPurpose.VALIDATION)
-        self._val_loader = val_loader
+        self.val_data = val_data
         self._train_loader = train_loader
         self._passes = 0
         self.extra_models: ExtraModels | None = None
         self.locate: Callable[[], WorkerInfo] = WorkerInfo
         self.cancelled = False
         self.is_exclusive = is_exclusive or loss.step.tracker is not None
+        val_loader = val_data.open_loader() if val_data else None
         loaders = [loader for loader in (val_loader, train_loader) if loader is not None]
         if loaders:
             self.copy_objects()
         elif unmeasured := [metric.name for metric in metrics if isinstance(metric, DatasetMetric)]:
             LOG.warning("only validation measures %s: give --val-data or --train-split", ", ".join(unmeasured))
-        probes = ([sample] if sample and loader is val_loader else loader.iter_batches(0) for loader in loaders)
+        probes = [partial(self._probe_validation, val_data, sample)] if val_data else []
+        if train_loader is not None:
+            probes.append(partial(self._probe, train_loader.iter_batches(0)))
         self._draws = is_exclusive or any(loader.draws_random_numbers for loader in loaders)
         with WorkerContext(WorkerInfo) as context:
-            self._draws = self._draws or any(has_random_draws(partial(self._probe, batches)) for batches in probes)
+            self._draws = self._draws or any(has_random_draws(partial(_try_quietly, probe)) for probe in probes)
         self._asks_for_progress = context.was_asked  # which only rank 0 knows
         self.is_exclusive |= self._draws
 
@@ -119,21 +123,23 @@ class Validator:
         else:
             self.is_exclusive = True
 
+    def _probe_validation(self, data: BatchFallback, sample: Batch | None) -> None:
+        data.run(lambda: self._probe([sample] if sample else data.open_loader().iter_batches(0)))
+
     def _probe(self, batches: Iterable[Batch]) -> None:
-        # A validation reports what is wrong.
-        with suppress_unless_io_error("validating"), warnings.catch_warnings(action="ignore"):
-            first = ((batch.x, batch.y, batch.samples) for batch in islice(batches, 1))
-            with preserve_state(self._module):
-                evaluate_on_device(self._module, first, self._loss, self._metrics)
+        first = ((batch.x, batch.y, batch.samples) for batch in islice(batches, 1))
+        with preserve_state(self._module):
+            evaluate_on_device(self._module, first, self._loss, self._metrics)
 
     def has_data(self, with_training_set: bool) -> bool:
         """Whether there is anything to evaluate at a sync point."""
-        return self._val_loader is not None or (with_training_set and self._train_loader is not None)
+        return self.val_data is not None or (with_training_set and self._train_loader is not None)
 
     def find_unshared(self) -> str:
         """What keeps assistants from computing batches, in words; "" if nothing does."""
         causes = {
             "micro-batches": self._loss.step.micro_batching is not None,
+            "batches that were cut for lack of memory": bool(self.val_data and self.val_data.size),
             "the metrics of Keras": self._loss.step.tracker is not None,
             "the work of a GPU": device_of(self._module) != HOST,
             "a pass that calls get_worker_info()": self._asks_for_progress,
@@ -142,12 +148,11 @@ class Validator:
         return next((cause for cause, holds in causes.items() if holds), "")
 
     @contextmanager
-    def open_pass(self) -> Iterator[tuple[Scorer, BatchLoader, int]]:
-        """A context for a pass that the caller shares with helpers; yields a scorer, the loader and its epoch."""
-        assert self._val_loader is not None
+    def open_pass(self) -> Iterator[tuple[Scorer, int]]:
+        """A context for a pass that the caller shares with helpers; yields a scorer and the epoch of the loader."""
         self._passes += 1
         with isolated_rng(self._seed), WorkerContext(self.locate), eval_without_grad(self._module):
-            yield Scorer(self._module, self._loss, self._metrics, self._seed), self._val_loader, self._passes
+            yield Scorer(self._module, self._loss, self._metrics, self._seed), self._passes
 
     def complete(self, means: dict[str, float], with_training_set: bool) -> dict[str, Any]:
         """As `evaluate`, given the `means` of such a pass."""
@@ -165,7 +170,7 @@ class Validator:
     ) -> Generator[int, None, dict[str, Any]]:
         """Evaluate, and return the results. With `sharing`, yield the samples computed here after each batch."""
         results: dict[str, Any] = {}
-        if self._val_loader is not None:
+        if self.val_data is not None:
             results |= yield from self._validate(self._module, sharing and sharing.begin_pass(sharing.model))
             if self.extra_models:
                 metrics = []
@@ -179,12 +184,15 @@ class Validator:
         return results
 
     def _validate(self, module: nn.Module, shared: SharedPass | None) -> Generator[int, None, dict[str, float]]:
-        assert self._val_loader is not None
-        if shared:
-            means = yield from shared.run(self._val_loader, self._loss, self._metrics, lambda: self.cancelled)
-        else:
-            means = self._run_pass(module, self._val_loader)
-        return _add_prefix(means)
+        data = self.val_data
+        assert data is not None
+        if shared and data.size is None:  # assistants know only the first batches
+            try:
+                means = yield from shared.run(data.open_loader(), self._loss, self._metrics, lambda: self.cancelled)
+                return _add_prefix(means)
+            except Exception as error:
+                data.recover(error)
+        return _add_prefix(data.run(lambda: self._run_pass(module, data.open_loader())))
 
     def _run_pass(self, module: nn.Module, loader: BatchLoader) -> dict[str, float]:
         self._passes += 1  # a new epoch, so that a user's generator starts over
@@ -194,6 +202,12 @@ class Validator:
         loader.pin_for(scorer.device)
         with randomness, WorkerContext(self.locate), eval_without_grad(module):
             return scorer.finish(wanted)
+
+
+def _try_quietly(probe: Callable[[], None]) -> None:
+    """Run a probe without its errors and warnings, since a validation reports what is wrong."""
+    with suppress_unless_io_error("validating"), warnings.catch_warnings(action="ignore"):
+        probe()
 
 
 def copy_objective(
