@@ -3,7 +3,7 @@
 A global batch joins the windows of all streams. If each of these small windows had as many stretches as the large
 window of a run without streams, the batch would come from many more files than it needs, in tiny reads.
 There are two remedies. A window can have fewer stretches. Where a worker needs samples of many files, as BatchNorm
-does, the window keeps its stretches and grows instead.
+does, the window keeps its stretches and grows instead. Large samples need both remedies.
 """
 
 from __future__ import annotations
@@ -23,7 +23,9 @@ _FEWER_STRETCHES = (1, 2, 4, 8)
 _LEAST_UNJUDGED = 4
 #: The files are counted in so many batches.
 _COUNTED_BATCHES = 64
-#: A window grows until its stretches have this size. Copying them then takes about as long as the rest of a read.
+#: A window grows until its stretches have so many samples. The threads that decode them then all have work.
+_STRETCH_SAMPLES = 16
+#: The usual stretches also grow to this size. Copying them then takes about as long as the rest of a read.
 _STRETCH_BYTES = 1 << 20
 #: Several workers read some windows. A larger window may add this share to the reading of an epoch.
 _MOST_REREAD = 0.25
@@ -51,31 +53,34 @@ def lengthen_stretches(choices: OrderChoices, usual: OrderChoice, is_judged: boo
     return None
 
 
-def enlarge_windows(choices: OrderChoices, usual: OrderChoice) -> OrderChoice | None:
-    """Return `usual` with windows that hold as many stretches, but long ones; None if they cannot get longer.
+def enlarge_windows(choices: OrderChoices, choice: OrderChoice) -> OrderChoice | None:
+    """Return `choice` with windows that hold as many stretches, but long ones; None if they cannot get longer.
 
     The windows of all streams together stay within the default limit of memory, since one rank may hold them all.
     """
-    if usual.streams == 1 or usual.is_aligned:
+    if choice.streams == 1 or choice.is_aligned:
         return None
     index = choices.index
     file_samples = math.ceil(index.samples / len(choices.units))
-    stretch = min(math.ceil(_STRETCH_BYTES / max(1, choices.sample_bytes)), file_samples)
-    if stretch == 1 or stretch * usual.level.stretches <= usual.window:
+    stretch = _STRETCH_SAMPLES
+    if choice.level.stretches not in _FEWER_STRETCHES:
+        stretch = max(stretch, math.ceil(_STRETCH_BYTES / max(1, choices.sample_bytes)))
+    stretch = min(stretch, file_samples)
+    if stretch == 1 or stretch * choice.level.stretches <= choice.window:
         return None
-    limit = choices.default_limit // usual.streams
-    wanted = min(stretch * usual.level.stretches, limit)
+    limit = choices.default_limit // choice.streams
+    wanted = min(stretch * choice.level.stretches, limit)
 
     # Short streams need smaller windows, or windows that end where the streams do.
     batch = choices.source.data.batch_size
-    stream_samples = index.samples // batch * math.ceil(batch / usual.streams)
+    stream_samples = index.samples // batch * math.ceil(batch / choice.streams)
     windows = [wanted, *(stream_samples // count for count in range(1, _ENOUGH_WINDOWS + 1))]
-    least = max(usual.window, usual.level.stretches)
+    least = max(choice.window, choice.level.stretches)
     windows = [window for window in windows if least < window <= min(2 * wanted, limit)]
-    windows = [window for window in windows if _estimate_rereading(choices, window, usual.streams) <= _MOST_REREAD]
+    windows = [window for window in windows if _estimate_rereading(choices, window, choice.streams) <= _MOST_REREAD]
     if not windows:
         return None
-    return replace(usual, window=min((window for window in windows if window >= wanted), default=max(windows)))
+    return replace(choice, window=min((window for window in windows if window >= wanted), default=max(windows)))
 
 
 def _estimate_rereading(choices: OrderChoices, window: int, streams: int) -> float:

@@ -196,13 +196,14 @@ async def _try_longer_stretches(
 def _list_longer_stretches(
     job: Job, context: RankContext, choices: OrderChoices, usual: OrderChoice
 ) -> list[OrderChoice]:
-    """Return the ways to lengthen the stretches of `usual`, from the one that needs the least memory."""
-    ways = []
+    """Return the ways to lengthen the stretches of `usual`, from the fastest on."""
+    fewer = None
     # With fewer stretches, BatchNorm would see very few files, whose features may differ though their labels are alike.
     if not _has_batch_statistics(context):
-        ways.append(lengthen_stretches(choices, usual, has_simple_labels(choices.source.sample.y)))
+        fewer = lengthen_stretches(choices, usual, has_simple_labels(choices.source.sample.y))
+    ways = [fewer]
     if job.grows_buffer and job.config.data.shuffle_buffer is None:
-        ways.append(enlarge_windows(choices, usual))
+        ways = [fewer and enlarge_windows(choices, fewer), fewer, enlarge_windows(choices, usual)]
     return [way for way in ways if way is not None]
 
 

@@ -1,4 +1,4 @@
-"""With split batches and BatchNorm, the default shuffle buffer grows until its stretches are long."""
+"""With split batches, the default shuffle buffer grows until its stretches are long."""
 
 import json
 from pathlib import Path
@@ -31,6 +31,7 @@ def small_limits(monkeypatch):
     monkeypatch.setattr("nnlo.data.buffer.KEPT_BYTES", 0)
     monkeypatch.setattr("nnlo.manager.data_setup.BUFFER_BYTES", BATCH * SAMPLE_BYTES)
     monkeypatch.setattr(long_stretches, "_STRETCH_BYTES", STRETCH * SAMPLE_BYTES)
+    monkeypatch.setattr(long_stretches, "_STRETCH_SAMPLES", STRETCH)
 
 
 @pytest.fixture
@@ -66,6 +67,12 @@ def test_stretches_get_long_and_a_window_keeps_its_number_of_files(tmp_path, win
     assert max(map(sum, windows)) == GROWN
     assert min(map(len, windows)) >= 16
     assert np.mean(np.concatenate(windows)) == pytest.approx(STRETCH, rel=0.1)
+
+
+def test_without_batchnorm_a_window_has_fewer_stretches_and_grows_too(tmp_path, windows, monkeypatch):
+    monkeypatch.setattr(long_stretches, "_STRETCH_SAMPLES", 16)
+    train(write_files(tmp_path, [128] * 32), model=get_model()[:1])
+    assert {tuple(window) for window in windows} <= {(16, 16), (32,)}
 
 
 def test_a_given_buffer_does_not_grow(tmp_path, windows):
