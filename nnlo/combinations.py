@@ -348,6 +348,12 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
         Rule("--drop-last", beside=f"{OWN_ORDER} | {GENERATOR} | {SAMPLER}",
              message="--drop-last is for files, arrays and map-style datasets: drop it, and let your DataLoader or "
              "generator leave out the last batch"),
+        Rule("--cycle-data", beside=SERVER,
+             message="--cycle-data is for workers that exchange by collectives, and --mode {mode} has a parameter "
+             "server: drop it, or give --mode allreduce or local"),
+        Rule("--cycle-data", beside=GRAPH,
+             message="--cycle-data has no effect in --mode {mode}, whose nodes always cycle their data: drop it"),
+        Rule("--cycle-data", _CLASH, beside="--split-batches | --batch all"),
         Rule("--sample-weights-name", without=TRAINING_FILES,
              message="--sample-weights-name names a dataset in HDF5 files, and no such paths are given: give "
              "sample_weights to fit(), or sample_weights_name to H5Data"),
@@ -397,6 +403,7 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              "'samples', or give --mode local"),
         Rule(CLOSURE, _CLOSURE + " in this mode: give --mode allreduce", without=ALLREDUCE),
         Rule(CLOSURE, _CLOSURE + " with {other}: drop it", beside=_NO_PLAIN_MEAN),
+        Rule(CLOSURE, _CLOSURE + " with {other}: drop it", beside="--cycle-data"),
         Rule(CLOSURE, _CLOSURE + " with --n-processes: drop it, and start more workers", beside="--n-processes"),
         Rule(CLOSURE, _CLOSURE + " with {other}, since it needs the true gradient: drop {other}", beside=_CLIP),
         Rule(CLOSURE, _CLOSURE + " with {other}: choose another optimizer", beside=MUTATION),

@@ -41,6 +41,7 @@ _HIDDEN = (
     "shuffle_buffer",
     "shuffle_shards",
     "drop_last",
+    "cycle_data",
     "data_split",
     "check_data",
     "master_gpu",

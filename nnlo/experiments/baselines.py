@@ -64,7 +64,8 @@ def _baseline_options(
         common = factory.mode_independent_options(run.options, has_data)
     except OptionsError as error:
         document.fail(run.place, f"run '{run.name}': {error}")
-    dropped = option_names(RanksArguments) | {*GRAPH_CHOICES} | ({"rounds"} if "epochs" in solo_options else set())
+    dropped = option_names(RanksArguments) | {*GRAPH_CHOICES, "cycle_data"}
+    dropped |= {"rounds"} if "epochs" in solo_options else set()
     return {**{name: value for name, value in common.items() if name not in dropped}, **solo_options}
 
 

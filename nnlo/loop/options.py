@@ -51,6 +51,7 @@ _INSTEAD = {
     "restore_best_weights": "call run.save() when the model improves, and run.load() after the loop",
     "batch": "give your DataLoader a batch_size",
     "drop_last": "give it to your DataLoader",
+    "cycle_data": "count steps with run.steps(), and begin your loader again when it ends",
     "val_batch": "give your validation loader a batch_size",
     "validation_freq": "validate in your loop, in the epochs that you choose",
     "share_validation": "prepare your validation loader",

@@ -225,7 +225,7 @@ async def _plan_order(
 def _plan_sampler(
     job: Job, data: DatasetData, index: SampleIndex, sample: ProbeBatch, reading: Reading | None, rank: int
 ) -> TrainingDataPlan:
-    """The plan for the batches of a sampler. Nodes of a graph, which need pools of their own, take them in turn."""
+    """The plan for the batches of a sampler. Workers that cycle need pools of their own, and take them in turn."""
     sampler = data.sampler
     assert sampler is not None
     seed = derive_seed(job.seed, SeedPurpose.SHUFFLE)
@@ -233,9 +233,10 @@ def _plan_sampler(
     job.data.batch_size = max(map(len, sampler.batches(0)))
     order = SampledOrder(sampler, seed)
     pools: tuple[int, ...] = (whole.batches,)
-    if job.algorithm.pattern is Pattern.GOSSIP:
+    if job.cycles_data:
         if whole.batches < data.num_workers:
-            shortage = f"{whole.batches} batches, fewer than the {data.num_workers} nodes"
+            kind = "nodes" if job.algorithm.pattern is Pattern.GOSSIP else "workers"
+            shortage = f"{whole.batches} batches, fewer than the {data.num_workers} {kind}"
             raise DataError(f"--train-data: the {sampler.name} yields {shortage}: start fewer ranks")
         order = SampledOrder(sampler, mix_seed(seed, data.worker), turn=(data.worker, data.num_workers))
         pools = tuple(len(range(node, whole.batches, data.num_workers)) for node in range(data.num_workers))
@@ -365,12 +366,11 @@ def _partition_samples(
 ) -> Sequence[SampleIndex]:
     """Each worker's own samples; empty if all share one pool of batches. Raises DataError.
 
-    Nodes of a graph always have samples of their own; with `--data-split shared`, each of them has all.
+    Workers that cycle always have samples of their own; with `--data-split shared`, each of them has all.
     """
-    on_graph = job.algorithm.pattern is Pattern.GOSSIP
-    default_split = "even" if on_graph else "shared"
+    default_split = "even" if job.cycles_data else "shared"
     split = job.data_split or DataSplit(default_split)
-    if split.name == "shared" and not on_graph:
+    if split.name == "shared" and not job.cycles_data:
         return []
     return split.parts(data, index, job.topology.workers, derive_seed(job.split_seed, SeedPurpose.PARTS), classes)
 

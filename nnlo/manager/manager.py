@@ -102,6 +102,8 @@ class MPIManager(LegacyAttributes):
         shuffle_buffer: The number of samples shuffled together; None for all up to 256 MiB, else 32 to 512 MiB.
         shuffle_shards: With `split_batches`, the number of shards of the shuffle buffer; None for at most 16.
         drop_last: Whether to drop the last incomplete training batch of files, arrays or a map-style dataset.
+        cycle_data: In "allreduce" and "local", whether a worker begins its shard again when it runs out, so that every
+            worker takes `sync_every` batches in every round.
         data_split: How training samples are assigned to workers: "even", "shared", "label" or "dirichlet:alpha=0.5".
         classes: Trains and validates on these classes only, for example "0-4".
 
@@ -274,6 +276,7 @@ class MPIManager(LegacyAttributes):
         shuffle_buffer: int | None = None,
         shuffle_shards: int | None = None,
         drop_last: bool = False,
+        cycle_data: bool = False,
         train_split: float | Fold | None = None,
         data_split: str | None = None,
         classes: str | None = None,
@@ -722,6 +725,7 @@ def _recorded_settings(config: RunConfig, algo: Algo, data: Data) -> dict[str, A
         "batch": data.requested_batch,
         **({"shuffle": False} if config.keeps_order else {}),
         **({"drop_last": True} if config.data.drop_last else {}),
+        **({"cycle_data": True} if config.data.cycle_data else {}),
         "epochs": config.training.epochs,
         "rounds": config.training.rounds,
         "schedule": config.describe_schedule(),

@@ -16,7 +16,13 @@ from nnlo.training.job import Job
 
 
 def has_known_steps(job: Job) -> bool:
-    """False if timing decides how many updates an aggregator merges; the steps are then at least those counted here."""
+    """Whether the steps of the run are those counted here.
+
+    They are not if timing decides how many updates an aggregator merges, or if the epochs of `--cycle-data` end by
+    their samples, of which the last batch of each shard may have fewer.
+    """
+    if job.config.data.cycle_data and job.rounds is None:
+        return False
     return job.algorithm.synchronous or job.topology.masters == 1
 
 
@@ -39,7 +45,10 @@ def _divide_epoch(job: Job, data: TrainingDataPlan, step_batches: int) -> int:
     if job.data.is_full_batch:
         return 1
     batches = data.batches
-    if job.algorithm.synchronous and step_batches >= job.topology.workers and not data.generated_batches:
+    if job.config.data.cycle_data:  # an epoch ends by its samples, even if every worker has all of them
+        has_all_samples = job.data_split is not None and job.data_split.name == "shared"
+        batches = data.epoch_batches[0] if has_all_samples else batches
+    elif job.algorithm.synchronous and step_batches >= job.topology.workers and not data.generated_batches:
         batches = max(data.epoch_batches) * len(data.epoch_batches)  # the longest part decides
     return math.ceil(batches / step_batches)
 

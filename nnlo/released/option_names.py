@@ -8,4 +8,5 @@ NEWER_OPTIONS = (
     "min_delta",
     "shuffle_shards",
     "drop_last",
+    "cycle_data",
 )

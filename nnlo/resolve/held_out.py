@@ -58,7 +58,7 @@ _EVALUATION_OPTIONS = {
         "share_validation",
         "stall_timeout",
     ),
-} - {"train_split", "data_split", "shuffle", "shuffle_buffer", "shuffle_shards", "drop_last"}
+} - {"train_split", "data_split", "shuffle", "shuffle_buffer", "shuffle_shards", "drop_last", "cycle_data"}
 
 
 @dataclass(frozen=True)

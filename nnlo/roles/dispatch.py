@@ -11,6 +11,7 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Coordinator, Observers
 from nnlo.roles.peers.collective import CollectiveWorker
 from nnlo.roles.peers.coordinator import PeerCoordinator
+from nnlo.roles.peers.cycling import CyclingCollectiveWorker, CyclingManualWorker
 from nnlo.roles.peers.gossip import GossipWorker
 from nnlo.roles.peers.gossip_coordinator import GossipCoordinator
 from nnlo.roles.peers.in_step import ClosureWorker, ManualWorker
@@ -80,11 +81,13 @@ async def _run_training(transport: Transport, job: Job, context: RankContext) ->
         await worker.run()
         return worker.reply_wait
     else:
-        await run_peer(job.loop.make_peer_worker if job.loop else _peer_worker_class(plan), group, job, context)
+        await run_peer(job.loop.make_peer_worker if job.loop else _peer_worker_class(job, plan), group, job, context)
     return None
 
 
-def _peer_worker_class(plan: ExchangePlan) -> type[PeerWorker]:
+def _peer_worker_class(job: Job, plan: ExchangePlan) -> type[PeerWorker]:
+    if job.config.data.cycle_data:
+        return CyclingManualWorker if plan.averages_in_step else CyclingCollectiveWorker
     if plan.averages_in_step:
         return ManualWorker if plan.step is StepKind.MANUAL else ClosureWorker
     return GossipWorker if plan.pattern is Pattern.GOSSIP else CollectiveWorker

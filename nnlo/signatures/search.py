@@ -128,6 +128,7 @@ class SearchSignature(Protocol):
         shuffle_buffer: Integer = None,
         shuffle_shards: Integer = None,
         drop_last: Switch = None,
+        cycle_data: Switch = None,
         feature_columns: Words = None,
         label_columns: Words = None,
         sample_axis: Name = None,

@@ -44,6 +44,7 @@ class FitKeywords(TypedDict, total=False):
     shuffle_buffer: Integer
     shuffle_shards: Integer
     drop_last: Switch
+    cycle_data: Switch
     feature_columns: Words
     label_columns: Words
     sample_axis: Name

@@ -47,6 +47,7 @@ _FINGERPRINT_LABELS = {
     "mode": "--mode {}",
     "optimizer": "--optimizer {}",
     "drop_last": "--drop-last: {}",
+    "cycle_data": "--cycle-data: {}",
     "samples": "{} training samples",
     "split": "{}",
     "batch": "--batch {}",
@@ -110,6 +111,7 @@ def fingerprint(
         "mode": type(job.algorithm).__name__.lower(),
         "optimizer": job.optimizer and job.optimizer.name,
         **({"drop_last": True} if job.config.data.drop_last else {}),
+        **({"cycle_data": True} if job.config.data.cycle_data else {}),
         "samples": samples,
         "split": f"data_split: {job.data_split or 'as the mode says'}, classes: {classes}",
         "batch": job.data.requested_batch,
@@ -288,7 +290,7 @@ def _has_rebatched(saved: Mapping[str, Any], current: Mapping[str, Any]) -> bool
 
 
 def _check_fingerprint(base: Path, saved: Mapping[str, Any], current: Mapping[str, Any]) -> None:
-    saved = {"sharded": False, "split_batches": False, "in_order": False, "drop_last": False, **saved}
+    saved = {**dict.fromkeys(("sharded", "split_batches", "in_order", "drop_last", "cycle_data"), False), **saved}
     if _has_rebatched(saved, current) and not saved["split_batches"]:
         current = {**current, "batch": ANY, "samples": ANY}
     order = saved.get(ORDER_SETTINGS)

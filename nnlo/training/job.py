@@ -205,6 +205,11 @@ class Job:
         return self.config.ranks.split_batches or self.needs_all_samples
 
     @property
+    def cycles_data(self) -> bool:
+        """Whether each worker has a shard of its own, which it begins again when it runs out."""
+        return self.config.data.cycle_data or self.algorithm.pattern is Pattern.GOSSIP
+
+    @property
     def shares_validation(self) -> bool:
         """Whether all ranks are to validate and test together.
 

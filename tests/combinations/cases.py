@@ -26,6 +26,7 @@ CHANGING = {
     "shuffle": [False],
     "shuffle_buffer": [8],
     "drop_last": [True],
+    "cycle_data": [True],
     "train_split": [0.7],
     "data_split": ["even", "label", "dirichlet:alpha=5"],
     "classes": ["0-1"],
@@ -195,7 +196,7 @@ _WEIGHTS = {"checkpoint": 10, "net": 10, "objective": 8, "synchronous": 10, "cal
 _WEIGHTS |= dict.fromkeys(("n_servers", "n_masters", "n_processes", "compress", "transport", "optimizer", "batch"), 3)
 _WEIGHTS |= dict.fromkeys(("master_trains", "micro_batch", "augments", *WHOLE_BATCH), 3)
 #: These are drawn after all else, so that a new option here leaves the rest of each seed's case as it is.
-_DRAWN_LAST = ("drop_last", "min_delta", "warmup_steps", "validation_freq")
+_DRAWN_LAST = ("drop_last", "min_delta", "warmup_steps", "validation_freq", "cycle_data")
 _FOR_LATE_UPDATES = ("aggregate", "staleness", "max_staleness", "delay_compensation", "hogwild")
 _MODES = [*MODES, *["downpour"] * 6, *["allreduce"] * 4, "local", "easgd"]
 #: The ranks of the job that runs cases on real ranks.

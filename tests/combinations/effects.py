@@ -42,6 +42,7 @@ _CIRCUMSTANCES = {
     "graph_seed": {"ranks": 5},
     "graph_count": {"ranks": 5},
     "choco_gamma": {"compress": "sign"},
+    "cycle_data": {"mode": "local", "sync_every": 4},
     "n_masters": {"ranks": 5},
     "n_processes": {"ranks": 5},
 }

@@ -149,7 +149,8 @@ def _takes_each_sample_once(case):
     repeats |= "micro_batch" in case and case.get("objective") == "dice"  # in two passes
     fills_up = case.get("objective") == "manual" and case["mode"] == "allreduce"  # with samples that do not count
     leaves_out = case.keys() & {"train_split", "classes", "drop_last"}
-    return not (stops or repeats or fills_up or leaves_out or _is_on_a_graph(case))
+    cycles = "cycle_data" in case or _is_on_a_graph(case)
+    return not (stops or repeats or fills_up or leaves_out or cycles)
 
 
 def _has_known_validation(case):

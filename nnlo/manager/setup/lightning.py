@@ -121,6 +121,8 @@ def count_optimizer_steps(job: Job, locator: BatchLocator, place: WorkerInfo) ->
     algorithm = job.algorithm
     if algorithm.worker_optimizer is not None or algorithm.pattern is Pattern.GOSSIP:
         return place.step
+    if job.cycles_data:
+        return place.step // algorithm.sync_every
     steps = 0
     for epoch in range(place.epoch + 1):
         first, stop = locator(epoch, 0).step, locator(epoch + 1, 0).step

@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import Tensor
 
-from nnlo.algos import Pattern, UpdateInfo
+from nnlo.algos import UpdateInfo
 from nnlo.comm import tags
 from nnlo.comm.base import Transport
 from nnlo.comm.messages import Flag, Header, Kind
@@ -105,7 +105,10 @@ class PeerCoordinator(Coordinator):
             await membership.channels[self._workers[0]].send_tree(start)
         if self._restored:
             channels = [membership.channels[peer] for peer in self._workers]
-            await send_states(self._restored, channels, self._pools, self.samples_done, self.job.data.is_full_batch)
+            job = self.job
+            await send_states(
+                self._restored, channels, self._pools, self.samples_done, job.data.is_full_batch, job.cycles_data
+            )
             release_freed_memory(self._arena.vector.nbytes)
         self._reports.post_recv()
         while membership.present:
@@ -209,7 +212,7 @@ class PeerCoordinator(Coordinator):
         if self.controller.is_stepwise:
             self._end_step(1 if samples and not dropped else 0)
 
-        ends_by_samples = self.plan.pattern is Pattern.GOSSIP  # one round of a graph may be longer than the run
+        ends_by_samples = self.job.cycles_data  # one such round may be longer than the run
         if not ends_by_samples and self._sync_points.is_runaway(self.samples_done):
             self.failure = TrainingError(RUNAWAY_MESSAGE)
         elif self._update_filter.failure:
@@ -285,7 +288,7 @@ class PeerCoordinator(Coordinator):
     def _load_pattern_state(self, restored: RestoredCheckpoint) -> bool:
         """Restore the weights and the steps; returns False if the current epoch has to start over.
 
-        It does if the workers of a collective have data of their own, and their number has changed.
+        It does if the workers have data of their own, which they do not cycle through, and their number has changed.
         """
         state = restored.master
         for number in range(1, state["workers"] + 1):
@@ -295,7 +298,7 @@ class PeerCoordinator(Coordinator):
             memory.copy_(state[name])
         self._steps = state["steps"]
         resized = state["workers"] != len(self._workers)
-        if resized and len(self._pools) > 1 and self.plan.pattern is Pattern.COLLECTIVE:
+        if resized and len(self._pools) > 1 and not self.job.cycles_data:
             self.samples_done -= self.samples_done % self._epoch_samples
             return False
         return True

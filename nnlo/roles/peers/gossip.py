@@ -1,7 +1,6 @@
 """A node of a graph: a worker with weights of its own, which it mixes with those of its neighbours.
 
-Each node also has samples of its own, and goes through them again and again, however many the others have. An epoch of
-the run ends when all nodes together have processed as many samples as the training data hold.
+Each node also has samples of its own, and goes through them again and again; see `nnlo.roles.peers.cycling`.
 
 A node normally waits only for its neighbours, and may be up to 128 rounds ahead of the slowest, and 4 full reports
 ahead of rank 0. That does not affect the results.
@@ -20,7 +19,6 @@ import itertools
 from collections import deque
 from collections.abc import Iterator
 from dataclasses import replace
-from functools import partial
 
 import torch
 from torch import Tensor
@@ -29,30 +27,27 @@ from nnlo.algos import Algorithm, InitContext
 from nnlo.comm import tags
 from nnlo.comm.base import CollectiveTransport, SendRequest, Transport
 from nnlo.comm.messages import Header, Kind
-from nnlo.data.scheduler import BatchSpan
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control
+from nnlo.roles.peers.cycling import CyclingWorker
 from nnlo.roles.peers.device_link import HostFlag
 from nnlo.roles.peers.neighbours import NeighbourExchange
 from nnlo.roles.peers.node_mail import Load, NodeMail, RoundReport, weights_bytes
 from nnlo.roles.peers.stats import RoundStats
-from nnlo.roles.peers.worker import PeerWorker
 from nnlo.storage.checkpoint.serialize import SerializedTree
 from nnlo.tensors.flat import HEADER_BYTES, Arena, is_all_finite
 from nnlo.tensors.ops import flag_finite
 from nnlo.topology.mixing import Mixing
 from nnlo.training.job import Job
 
-#: The number of its own epochs that a node has batches of, for reading ahead.
-_EPOCHS_AHEAD = 2
 #: A node announces its loads up to twice this many rounds ahead, once fewer than this many are left.
 _ROUNDS_AHEAD = 64
 #: The number of full reports by which a node may be ahead of rank 0; each takes a copy of the weights.
 _REPORTS_AHEAD = 4
 
 
-class GossipWorker(PeerWorker):
+class GossipWorker(CyclingWorker):
     """A peer that waits only for its neighbours; all else travels beside the rounds, by `NodeMail`."""
 
     _reducer: NeighbourExchange
@@ -62,7 +57,6 @@ class GossipWorker(PeerWorker):
         self._present = list(range(workers.size))  # their places in the first graph
         self._mail = NodeMail(transport, context.idle_wait)
         super().__init__(transport, workers, job, context)
-        self._next_own_epoch = 0
         self._has_bad_gradient = False
         self._own_stats: RoundStats | None = None
         self._awaits_decisions = True
@@ -106,28 +100,6 @@ class GossipWorker(PeerWorker):
 
     # Batches.
 
-    def _assign_batches(self, epoch: int) -> None:
-        """Assign the next passes over the node's own data. They do not depend on `epoch`, which is the run's."""
-        self._next_own_epoch = max([self._next_own_epoch, *(span.epoch + 1 for span in self._remaining_spans())])
-        while len({span.epoch for span in self._remaining_spans()}) < _EPOCHS_AHEAD:
-            self._engine.assign(self._own_span(self._next_own_epoch))
-            self._next_own_epoch += 1
-
-    def _own_span(self, epoch: int) -> BatchSpan:
-        first, stop = self._partition.own_share(epoch)
-        return BatchSpan(epoch, first, stop - first)
-
-    @property
-    def _has_batches(self) -> bool:
-        return True
-
-    def _remaining_spans(self) -> list[BatchSpan]:
-        return self._engine.prefetcher.spans
-
-    def _advance_epoch(self, stats: list[RoundStats]) -> None:
-        epochs_done = self._job.schedule_epoch(self.progress.samples_done, self._epoch_samples)
-        self.progress.epoch = min(self._job.epochs, int(epochs_done))
-
     def _announce_loads(self) -> None:
         """Between two rounds, announce the loads of the next ones, as far as they are known."""
         ahead = self._mail.announced - self.progress.rounds
@@ -157,12 +129,9 @@ class GossipWorker(PeerWorker):
         return result
 
     async def _compute_batches(self) -> ComputeResult:
-        """Compute a full number of batches in every round, if need be across the end of the node's own epoch."""
         self._has_bad_gradient = False
         self._gradient_flags: list[Tensor] = []
-        batches = self._job.algorithm.batches(self.progress.epoch)
-        refill = partial(self._assign_batches, self.progress.epoch)
-        return await self._engine.compute(batches, self._before_batch, self._after_batch, refill)
+        return await self._compute_full_round()
 
     def _after_batch(self, samples: int) -> None:
         """Use a batch's gradient unless it is not finite. On a device, such a gradient is replaced by zeros."""

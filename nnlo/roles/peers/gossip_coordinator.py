@@ -138,7 +138,7 @@ class GossipCoordinator(PeerCoordinator):
         for channel in channels:
             await channel.send_tree(start)
         if self._restored:
-            await send_states(self._restored, channels, self._pools, self.samples_done)
+            await send_states(self._restored, channels, self._pools, self.samples_done, cycles_data=True)
         while membership.present:
             await self._receive_mail()
             self._mail.send_orders()

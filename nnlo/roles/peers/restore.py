@@ -15,6 +15,7 @@ async def send_states(
     pools: Sequence[int],
     samples_done: int,
     is_full_batch: bool = False,
+    cycles_data: bool = False,
 ) -> None:
     """Send the workers their saved states; those without one get only what is replicated on all.
 
@@ -24,6 +25,8 @@ async def send_states(
         pools: The batches per epoch: one number for all workers, or one for each.
         samples_done: Where the run resumes.
         is_full_batch: Whether a step is a whole epoch. It is divided anew, as `micro_batch` may have changed.
+        cycles_data: Whether the workers cycle through their shards. If their number has changed, each begins its new
+            shard, and the run's epoch goes on.
     """
     restored.drop_master_tensors()
     first = restored.read_worker(1)
@@ -31,10 +34,11 @@ async def send_states(
     saved_workers = restored.master["workers"]
     ranges = [first["ranges"], *(restored.read_worker(number)["ranges"] for number in range(2, saved_workers + 1))]
     assigned = None if is_full_batch else _reassign_batches(ranges, epoch, len(channels), pools)
+    if cycles_data and saved_workers != len(channels):
+        assigned = None
     replicated = {**first["alike"], "clock": samples_done}
     if first["weights"] and saved_workers != len(channels):  # each had weights of its own: all start from the mean
         saved_workers = 0
-        assigned = None
     # The first worker comes last: in this process, it would begin to train while the saved state is still held.
     for number, channel in reversed(list(enumerate(channels, 1))):
         has_own = number <= saved_workers

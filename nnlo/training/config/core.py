@@ -145,6 +145,11 @@ class DataArguments(SectionWithNewerOptions):
     drop_last: bool = option(
         False, help="drop the last incomplete batch of each training epoch; validation keeps all samples"
     )
+    cycle_data: bool = option(
+        False,
+        help="in allreduce and local, every worker takes --sync-every batches in every round, and begins its shard "
+        "again when it runs out, as in the graph modes",
+    )
 
     def check(self) -> None:
         for name in ("train_data", "val_data"):
@@ -155,8 +160,9 @@ class DataArguments(SectionWithNewerOptions):
         recorded = super().recorded()
         if self.shuffle is not False:
             del recorded["shuffle"]
-        if not self.drop_last:
-            del recorded["drop_last"]
+        for name in ("drop_last", "cycle_data"):
+            if not recorded[name]:
+                del recorded[name]
         for name in ("val_features_name", "val_labels_name", "val_batch", "shuffle_shards"):
             if recorded[name] is None:
                 del recorded[name]
