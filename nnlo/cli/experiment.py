@@ -23,15 +23,16 @@ from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.logs import LOG, configure_logging
 from nnlo.model import load_model
 from nnlo.options import Options, build_options, fields_of, option, unwrap_optional
+from nnlo.resolve.data_lists import with_test_files
 from nnlo.resolve.defaults import resolve_layers
+from nnlo.resolve.held_out import HeldOutFiles
 from nnlo.resolve.training import ResolvedConfig, build_manager, training_options
 from nnlo.runtime.launcher import check_single_process, launched_rank
 from nnlo.training.config.core import ModelArguments, OptimizerArguments, modes_with_option
 
 EXCLUDED_OPTIONS = (
     "output", "trial_name", "overwrite", "checkpoint", "restore", "record", "replay", "config", "evaluate", "csv",
-    "jsonl", "save_best", "dry_run", "check_data", "predict", "snapshots_per_epoch", "test_data",
-    "test_features_name", "test_labels_name", "test_sample_weights_name",
+    "jsonl", "save_best", "dry_run", "check_data", "predict", "snapshots_per_epoch",
 )  # fmt: skip
 """Options of training that an experiment's runs cannot have, since their results go to the experiment's own folder."""
 
@@ -98,6 +99,12 @@ class TrainingRunFactory(RunFactory):
     ) -> MPIManager:
         config = datasets and replace(self._without_data(options), train_set=datasets[0], val_set=datasets[1])
         return build_manager(self._option_set, options, comm, config, keeps_mode=True, **changes)
+
+    def find_test_files(self, options: Mapping[str, Any]) -> HeldOutFiles | None:
+        options = with_test_files(options)
+        if options.get("test_data") is None:
+            return None
+        return HeldOutFiles(self._option_set, options, ResolvedConfig.of(self._option_set, options))
 
     def _without_data(self, options: Mapping[str, Any]) -> ResolvedConfig:
         source = load_model(build_options(ModelArguments, options).model)

@@ -46,7 +46,7 @@ VERSIONS = "versions.json"
 #: Its optional key for the version of nnlo that began the folder. Releases up to 0.9.0 did not write it.
 _FIRST_VERSION = "first_nnlo"
 #: The options that name lists of files, and all that name files to read.
-FILE_LIST_OPTIONS = ("train_data", "val_data")
+FILE_LIST_OPTIONS = ("train_data", "val_data", "test_data")
 INPUT_OPTIONS = ("model", "weights", "graph_file", *FILE_LIST_OPTIONS)
 
 

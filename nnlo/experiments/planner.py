@@ -6,6 +6,7 @@ import copy
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cached_property, partial
+from types import SimpleNamespace
 from typing import Any, TypeVar
 
 from nnlo.algos import Pattern
@@ -22,13 +23,18 @@ from nnlo.experiments.results import expected_metrics
 from nnlo.experiments.runs import GRAPH_CHOICES, RunFactory, RunSpec
 from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.lidar import Drive, Survey
+from nnlo.logs import SearchWarnings
 from nnlo.manager import MPIManager
 from nnlo.manager.data_setup import plan_training_data
+from nnlo.manager.evaluation.trained_model import TrainedModel
+from nnlo.resolve.held_out import HeldOutFiles
 from nnlo.topology import Topology
 from nnlo.topology.mixing import Mixing
 
 T = TypeVar("T")
 PROG = "ExperimentDriver"
+#: Stands for the ranks of a job in which no other process takes part.
+_THIS_PROCESS = SimpleNamespace(rank=0, size=1)
 
 
 class ExperimentPlanner:
@@ -154,6 +160,28 @@ class ExperimentPlanner:
         """Build the model of each run, and plan how its data are divided among its workers. Raises OptionsError."""
         for run in self.runs:
             self._call_for_run(run, self._check_run_data)
+        with SearchWarnings():  # most runs have the same test data
+            for run in self.runs:
+                self._call_for_run(run, self._check_test_data)
+
+    def _check_test_data(self, run: RunSpec) -> None:
+        if test_files := self._find_test_files(run):
+            test_files.check()
+
+    def _find_test_files(self, run: RunSpec) -> HeldOutFiles | None:
+        if self.survey is not None and run.options.get("test_data") is not None:
+            raise OptionsError("test_data does not apply to 'lidar', which makes its own samples: drop it")
+        options = run.training_options
+        if run.settings.val_batch is not None:
+            options["val_batch"] = run.settings.val_batch
+        return self._factory.find_test_files(options)
+
+    def score_test_data(self, run: RunSpec, trainer: MPIManager) -> dict[str, float] | None:
+        """Score the trained model on the run's test data, in this process alone; None if the run has none."""
+        test_files = self._find_test_files(run)
+        if test_files is None:
+            return None
+        return test_files.score_trained(trainer, TrainedModel(), _THIS_PROCESS)
 
     def _check_run_data(self, run: RunSpec) -> None:
         manager = self.build_manager(run, VirtualWorld(run.ranks))

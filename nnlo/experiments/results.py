@@ -28,7 +28,9 @@ ALL_AXES = {**AXES, "evaluations": "evaluations"}
 """The same with the evaluations of a closure, which only the points of runs with one have."""
 NODE_COUNTERS = ("forward_passes", "own_epochs")
 """What is recorded of the nodes of a graph besides metrics; shown only on request."""
-_OPTIONAL_FIELDS = ("metric_modes", "landscape")
+_OPTIONAL_FIELDS = ("metric_modes", "landscape", "scores")
+WEIGHTS_FILE = "weights/{}"
+"""Where `save_model` puts the weights of a run, without the suffix of the format."""
 GRAPH_METRICS = ("consensus", "consensus_max", "consensus_unit", *NODE_COUNTERS)
 
 
@@ -55,6 +57,9 @@ class RunResult:
         virtual: Whether the run was on the virtual clock.
         metric_modes: "min", "max" or None for the user's metrics whose names do not tell; not in the file if empty.
         landscape: The shape of its minimum, as in landscape.json; not in the file if empty.
+        scores: What was measured after the training, as in a history of TrainingDriver; not in the file if empty.
+            "test" has the metrics on `test_data`, which `test_figures` gives as {"test_loss": ..., "test_acc": ...}.
+            "workers" has the metrics of `worker_accuracy` for each worker.
         files: Further files to write, by their path in the experiment's folder, with {} for the run; not in the file.
     """
 
@@ -68,6 +73,7 @@ class RunResult:
     virtual: bool = False
     metric_modes: Mapping[str, str | None] = field(default_factory=dict)
     landscape: Mapping[str, Any] = field(default_factory=dict)
+    scores: Mapping[str, Any] = field(default_factory=dict)
     files: Mapping[str, bytes] = field(default_factory=dict, repr=False)
 
     @property
@@ -78,6 +84,16 @@ class RunResult:
     @property
     def last(self) -> Point:
         return self.points[-1] if self.points else {}
+
+    @property
+    def test_figures(self) -> dict[str, float]:
+        """The score on `test_data`, such as {"test_loss": 0.3, "test_acc": 0.9}; empty without a test."""
+        test = self.scores.get("test", {})
+        return {f"test_{name}": metric_value(test, name) for name in test}
+
+    def as_failed(self, error: Exception) -> RunResult:
+        """The result of a run that was trained, and then raised `error`."""
+        return replace(self, outcome=redact_message(f"failed: {error}"))
 
     def metrics(self, show: Sequence[str] = ()) -> list[str]:
         """The names of the metrics in its points; only those in `show`, if any are given."""
@@ -154,6 +170,7 @@ def result_from_history(run: RunSpec, history: Mapping[str, Any], virtual: bool)
         epochs,
         virtual,
         history["arguments"].get("metric_modes", {}),
+        scores={"workers": history["workers"]} if "workers" in history else {},
     )
 
 

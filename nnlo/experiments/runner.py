@@ -26,6 +26,7 @@ from nnlo.experiments.pool import RunOutput, RunPool, take_runs
 from nnlo.experiments.results import RunResult, failure_result, metric_value, result_from_history
 from nnlo.experiments.runs import RunSpec
 from nnlo.experiments.summary import format_table
+from nnlo.experiments.trained import add_weights_and_test
 from nnlo.lidar.maps import MapRecorder
 from nnlo.runtime.threads import allowed_cores
 from nnlo.storage.checkpoint.serialize import save_to_bytes
@@ -165,6 +166,8 @@ def train_run(
         result = replace(result, files={name: save_to_bytes(contents) for name, contents in files.items()})
     if probe and landscape:
         result = probe.add_to(result, run, planner.build_reader(run, world, landscape.batch))
+    if result is not None:
+        result = add_weights_and_test(result, planner, run, manager)
     return None if result is None else (result, update_log)
 
 

@@ -23,6 +23,7 @@ from nnlo.experiments.settings import convert_setting, flags_as_keys, normalized
 from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.manager import MPIManager
 from nnlo.options import Options, build_options, fields_of, option, to_plain_value
+from nnlo.resolve.held_out import HeldOutFiles
 from nnlo.text.redaction import mask, redact
 from nnlo.text.yaml_reader import KeyPath, convert_untyped, is_null
 from nnlo.topology import Topology
@@ -168,6 +169,10 @@ class RunFactory(ABC):
 
         datasets: the training and validation data, in place of those that the options or the model name.
         """
+
+    @abstractmethod
+    def find_test_files(self, options: Mapping[str, Any]) -> HeldOutFiles | None:
+        """The test data that the options name; None if there are none. Raises OptionsError."""
 
 
 def _parse_workers(value: Any) -> int:
