@@ -28,7 +28,7 @@ from nnlo.experiments.minima import draw_minima
 from nnlo.experiments.plots.figures import draw_all, draw_graph
 from nnlo.experiments.results import RunResult, read_result
 from nnlo.experiments.runs import RunSpec
-from nnlo.experiments.summary import format_csv
+from nnlo.experiments.summary import format_csv, format_means_csv
 from nnlo.lidar import LidarOptions, Survey
 from nnlo.model import load_model
 from nnlo.reporting.plots.style import try_drawing
@@ -200,9 +200,11 @@ class ExperimentFiles:
         """Write the table and the plots, with those of a `survey`; returns their paths."""
         options = self._experiment.options
         self._write("summary.csv", format_csv(results, options.show))
+        self._write("means.csv", format_means_csv(results, options.show))
         separate = options.figures == "separate"
         plots = draw_all(self.path / "figures", self.title, results, separate, options.show)
         if survey is not None:
             maps = {result.name: self.path / MAPS_FILE.format(self._stems[result.name]) for result in results}
             plots += draw_survey(self.path / "figures", self.title, survey, results, maps)
-        return [self.path / "summary.csv", *plots, *draw_minima(self.path / "figures", self.title, results)]
+        tables = [self.path / "summary.csv", self.path / "means.csv"]
+        return [*tables, *plots, *draw_minima(self.path / "figures", self.title, results)]

@@ -16,6 +16,7 @@ from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.errors import DataError, OptionsError, TrainingError
 from nnlo.experiments.baselines import ALONE
 from nnlo.experiments.batches import UpdateLog
+from nnlo.experiments.comparing.traffic import record_bytes_sent
 from nnlo.experiments.dinno_results import ResultsOptions, ResultsRecorder
 from nnlo.experiments.file_names import slug
 from nnlo.experiments.files import ExperimentFiles
@@ -154,6 +155,7 @@ def train_run(
         return (failure_result(run, error, virtual), None) if virtual or world.rank == 0 else None
     result = None if history is None else result_from_history(run, history, virtual)
     if result is not None:
+        result = record_bytes_sent(result, manager.job.has_server)
         files = {MAPS_FILE: maps.contents()} if maps else {}
         if options and recorder:
             if run.name == ALONE and is_solo:

@@ -1,4 +1,4 @@
-"""The table of all runs of an experiment, as CSV and as text for the terminal."""
+"""The tables of an experiment, of its runs and of the means over seeds, as CSV and as text for the terminal."""
 
 from __future__ import annotations
 
@@ -6,12 +6,17 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
+from nnlo.experiments.comparing.run_options import option_cell, swept_options
+from nnlo.experiments.comparing.seeds import Setting, Spread, group_seeds
+from nnlo.experiments.comparing.traffic import bytes_sent
 from nnlo.experiments.results import RunResult, epoch_bytes, epoch_updates, metric_value, node_ranges
 from nnlo.landscape.comparison import columns_of
 from nnlo.storage.io.csv_rows import csv_row
 
 FIXED_COLUMNS = ("run", "outcome", "workers", "epochs", "updates", "seconds", "bytes")
 NODE_COLUMNS = ("least {}", "greatest {}", "{} of the mean")
+#: The columns that describe a run, and have no mean.
+_DESCRIPTIONS = ("run", "outcome", "workers")
 
 
 def _build_table(results: Sequence[RunResult], show: Sequence[str] = ()) -> tuple[list[str], list[list[Any]]]:
@@ -34,7 +39,23 @@ def _build_table(results: Sequence[RunResult], show: Sequence[str] = ()) -> tupl
         header.append(name)
         for row, result in zip(body, results, strict=True):
             row.append(columns_of(result.landscape).get(name))
+    for name in _test_columns(results):
+        header.append(name)
+        for row, result in zip(body, results, strict=True):
+            row.append(result.test_figures.get(name))
+    header.append("bytes_sent")
+    for row, result in zip(body, results, strict=True):
+        row.append(bytes_sent(result))
     return header, body
+
+
+def _test_columns(results: Sequence[RunResult]) -> list[str]:
+    return list(dict.fromkeys(name for result in results for name in result.test_figures))
+
+
+def _option_columns(results: Sequence[RunResult], header: Sequence[str]) -> dict[str, str]:
+    """{column: swept option}. An option that is named like a figure, such as `epochs`, gets a prefix."""
+    return {f"option_{key}" if key in header else key: key for key in swept_options(results) if key != "workers"}
 
 
 def _landscape_columns(results: Sequence[RunResult]) -> list[str]:
@@ -60,22 +81,83 @@ def _fixed_cells(result: RunResult) -> list[Any]:
     ]
 
 
-def format_csv(results: Sequence[RunResult], show: Sequence[str] = ()) -> str:
-    """The whole table as CSV, with the metrics in `show`, or all."""
-    header, body = _build_table(results, show)
+def _average(
+    results: Sequence[RunResult], header: Sequence[str], body: Sequence[Sequence[Any]]
+) -> list[tuple[Setting, dict[str, Spread]]]:
+    """Each setting, with the figures of the table averaged over its complete seeds."""
+    cells = {result.name: dict(zip(header, row, strict=True)) for result, row in zip(results, body, strict=True)}
+    figures = [name for name in header if name not in _DESCRIPTIONS]
+    return [
+        (setting, {name: Spread.of(cells[run.name][name] for run in setting.complete) for name in figures})
+        for setting in group_seeds(results)
+    ]
+
+
+def _to_csv(header: Sequence[str], body: Sequence[Sequence[Any]]) -> str:
     return "".join(map(csv_row, [[name.replace(" ", "_") for name in header], *body]))
 
 
-def format_table(results: Sequence[RunResult], show: Sequence[str] = ()) -> str:
-    """The table in aligned columns, with only the last value of each metric, to fit a terminal."""
+def format_csv(results: Sequence[RunResult], show: Sequence[str] = ()) -> str:
+    """The table of the runs as CSV, with the metrics in `show`, or all, and with the swept options."""
     header, body = _build_table(results, show)
-    shown = {*FIXED_COLUMNS, *(name for result in results for name in result.metrics(show))} - {"workers"}
-    shown |= set(_landscape_columns(results)) - {"trace_error"}
-    columns = [index for index, name in enumerate(header) if name in shown]
-    cells = [[header[index] for index in columns], *([_format_cell(row[index]) for index in columns] for row in body)]
-    widths = [max(len(row[column]) for row in cells) for column in range(len(columns))]
+    options = _option_columns(results, header)
+    for row, result in zip(body, results, strict=True):
+        row += [option_cell(result, key) for key in options.values()]
+    return _to_csv([*header, *options], body)
+
+
+def format_means_csv(results: Sequence[RunResult], show: Sequence[str] = ()) -> str:
+    """A row for each setting as CSV: its options, its seeds, and the mean and standard deviation of each figure."""
+    header, body = _build_table(results, show)
+    options = {column: key for column, key in _option_columns(results, header).items() if key != "seed"}
+    figures = [f"{name} {part}" for name in header if name not in _DESCRIPTIONS for part in Spread._fields]
+    rows = []
+    for setting, spreads in _average(results, header, body):
+        row: list[Any] = [setting.name, max(run.workers for run in setting.runs)]
+        row += [option_cell(setting.runs[0], key) for key in options.values()]
+        row += [len(setting.runs), setting.count("diverged"), setting.count("failed")]
+        row += [number for spread in spreads.values() for number in spread]
+        rows.append(row)
+    return _to_csv(["setting", "workers", *options, "seeds", "diverged", "failed", *figures], rows)
+
+
+def format_table(results: Sequence[RunResult], show: Sequence[str] = ()) -> str:
+    """The table in aligned columns, with only the last value of each metric, to fit a terminal.
+
+    If any setting has several seeds, the rows are the settings, with means and standard deviations.
+    """
+    header, body = _build_table(results, show)
+    metrics = {name for result in results for name in result.metrics(show)}
+    metrics |= {*_test_columns(results), *_landscape_columns(results)} - {"trace_error"}
+    figures = ["epochs", "updates", "seconds", "bytes_sent", *(name for name in header if name in metrics)]
+    means = _average(results, header, body)
+    if len(means) == len(results):
+        columns = ["run", "outcome", *figures]
+        return _align([columns, *([_format_cell(row[header.index(name)]) for name in columns] for row in body)])
+    rows = [
+        [setting.name, _describe_seeds(setting), *(_format_spread(spreads[name]) for name in figures)]
+        for setting, spreads in means
+    ]
+    note = "mean +- standard deviation over the seeds, without those that diverged or failed"
+    return f"{_align([['setting', 'seeds', *figures], *rows])}\n{note}"
+
+
+def _align(cells: Sequence[Sequence[str]]) -> str:
+    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     lines = ("  ".join([name.ljust(widths[0]), *map(str.rjust, values, widths[1:])]) for name, *values in cells)
     return "\n".join(line.rstrip() for line in lines)
+
+
+def _describe_seeds(setting: Setting) -> str:
+    return setting.describe_losses() or str(len(setting.runs))
+
+
+def _format_spread(spread: Spread) -> str:
+    """The mean, and the deviation if the seeds differ. Any terminal can print "+-"."""
+    mean = _format_cell(round(spread.mean) if spread.mean >= 10_000 else spread.mean)
+    if not spread.std > 0:
+        return mean
+    return f"{mean} +- {_format_cell(round(spread.std)) if spread.std >= 10 else format(spread.std, '.2g')}"
 
 
 def _format_cell(value: Any) -> str:

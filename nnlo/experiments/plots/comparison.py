@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Mapping, Sequence
+import math
+from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from nnlo.experiments.delays import parse_delay
+import numpy as np
+
+from nnlo.experiments.comparing.run_options import format_options
+from nnlo.experiments.comparing.seeds import Setting, Spread, group_seeds
+from nnlo.experiments.comparing.traffic import with_sent_bytes_as_axis
 from nnlo.experiments.plots.grouping import group_runs
+from nnlo.experiments.plots.layout import HEIGHT, WIDTH, Appearance, add_title_alone, create_rows
 from nnlo.experiments.plots.lines import RunLine, assign_dashes, has_metric, is_logarithmic
 from nnlo.experiments.results import GRAPH_METRICS, RunResult, metric_value, node_ranges, with_evaluations
-from nnlo.experiments.runs import format_value
 from nnlo.reporting.plots.curves import add_heading
 from nnlo.reporting.plots.overlay import LINE_STYLES
 from nnlo.reporting.plots.style import measure_width, open_figure, wrap_label
@@ -19,6 +24,7 @@ from nnlo.storage.io.atomic import atomic_write
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
+    from matplotlib.figure import Figure
     from matplotlib.legend import Legend
 
 
@@ -26,76 +32,117 @@ AXIS_LABELS = {
     "evaluations": "evaluations of loss and gradient",
     "epoch": "epochs",
     "updates": "rounds",
-    "bytes": "MB sent and got by all workers",
+    "bytes": "MB sent",
 }
 METRIC_TITLES = {
     "val_loss": "validation loss",
     "val_acc": "validation accuracy",
     "loss": "training loss",
+    "acc": "training accuracy",
     "consensus": "distance of the nodes' weights from their mean (2-norm), mean over the nodes",
     "consensus_max": "distance of the nodes' weights from their mean (2-norm), the largest",
     "consensus_unit": "distance of the nodes' weights from their mean, as vectors of length 1",
     "forward_passes": "samples that a node has gone through",
     "own_epochs": "epochs of a node's own samples",
 }
+#: Labels of the vertical axis where the title is too long for it.
+SHORT_TITLES = {
+    "consensus": "mean distance",
+    "consensus_max": "largest distance",
+    "consensus_unit": "mean distance at length 1",
+    "forward_passes": "samples of a node",
+    "own_epochs": "epochs of a node",
+}
 MEGABYTE = 1e6
 MAX_BANDS = 4
 DOT = 4.0  # points: the diameter of a lone point, and by how much those below it are larger
-WIDTH = 2.7  # inches, of a panel
-HEIGHT = 2.2
-MARGIN = 0.4  # inches, around the legend next to a row
 LABEL_WIDTH = 40  # characters in a line of a legend
+CHARACTERS_PER_INCH = 14
+Y_LABEL_WIDTH = 26  # characters in a line of the label of the vertical axis
 
 
-def draw_metric(path: Path, title: str, results: Sequence[RunResult], metric: str, axes: Sequence[str]) -> None:
-    """Plot a metric, with a row of panels for each group of runs and a column for each of `axes` (of `ALL_AXES`).
+def draw_metric(
+    path: Path,
+    title: str,
+    results: Sequence[RunResult],
+    metric: str,
+    axes: Sequence[str],
+    appearance: Appearance | None = None,
+) -> None:
+    """Plot a metric, with a row of panels for each group of settings and a column for each of `axes` (of `ALL_AXES`).
 
-    The names and last values of its runs stand next to each row; runs without the metric are left out.
+    A line is the mean over the seeds of a setting. The names, last values and lost seeds stand next to each row.
+    Complete runs without the metric are left out. Raises OptionsError if the plot does not fit into the given size.
     """
-    results = [with_evaluations(result) for result in results]
-    shown = {result.name: result for result in results if any(has_metric(point, metric) for point in result.points)}
-    fixed = {name: format_options(result.options) for name, result in shown.items()}
-    groups = group_runs(list(shown), fixed=fixed)
+    appearance = appearance or Appearance()
+    settings = group_seeds([with_sent_bytes_as_axis(with_evaluations(result)) for result in results])
+    titles, rows = _arrange_rows([setting for setting in settings if _is_shown(setting, metric)], metric, axes)
+    drawn = [run for lines in rows for line in lines for run in line.runs(metric)]
+    logarithmic = is_logarithmic(drawn, metric)
+    metric_title = METRIC_TITLES.get(metric, metric)
+    y_label = SHORT_TITLES.get(metric, metric_title) if appearance.y_label is None else appearance.y_label
+    heights = [_row_height(lines, metric) for lines in rows]
+    inches = appearance.inches or (WIDTH, 0.8 + sum(heights))
+    with atomic_write(path) as scratch, open_figure(scratch, inches) as figure:
+        legends = [_measure_legend(figure, lines, metric) for lines in rows]
+        grid = create_rows(figure, len(axes), heights, legends, is_fixed=appearance.inches is not None)
+        for (panels, legend_panel, placement), row_title, lines in zip(grid, titles, rows, strict=True):
+            for column, axis in enumerate(axes):
+                _draw_panel(panels[column], lines, metric, axis, logarithmic)
+                panels[column].tick_params(labelleft=column == 0)
+            panels[0].set_ylabel(wrap_label(y_label, Y_LABEL_WIDTH))
+            panels[0].set_title(row_title).set_in_layout(False)  # it may be wider than the panel
+            legend_panel.set_axis_off()
+            _add_legend(legend_panel, lines, metric, **placement).set_in_layout(False)
+        _share_y_axis([panel for row in grid for panel in row.panels], logarithmic)
+        # In a narrow panel, a long label would reach into the next.
+        label_width = round(CHARACTERS_PER_INCH * figure.get_figwidth() / (len(axes) + 1))
+        for panel, axis in zip(grid[-1].panels, axes, strict=True):
+            panel.set_xlabel(wrap_label(_axis_label(axis, drawn), max(label_width, 14)))
+        heading = f"{title}: {metric_title}" if appearance.title is None else appearance.title
+        if appearance.title is None and appearance.inches is None:
+            add_heading(figure, heading, _subtitle(rows, metric))
+        else:
+            add_title_alone(figure, heading, has_row_titles=any(titles))
+
+
+def _is_shown(setting: Setting, metric: str) -> bool:
+    """Whether the setting has the metric, or has lost seeds, of which the legend must tell."""
+    has_values = any(has_metric(point, metric) for run in setting.runs for point in run.points)
+    return has_values or not setting.complete
+
+
+def _arrange_rows(
+    settings: Sequence[Setting], metric: str, axes: Sequence[str]
+) -> tuple[list[str], list[list[RunLine]]]:
+    """The title and the lines of each row. Lines with the same label have the same colour in all rows."""
+    by_name = {setting.name: setting for setting in settings}
+    fixed = {setting.name: format_options(setting.runs[0].options) for setting in settings}
+    groups = group_runs(list(by_name), fixed=fixed)
     labels = dict.fromkeys(label for group in groups for label in group.members)
     styles = dict(zip(labels, itertools.cycle(LINE_STYLES), strict=False))
     rows = [
-        assign_dashes(
-            [RunLine(label, shown[name], *styles[label]) for label, name in group.members.items()], metric, axes
-        )
-        for group in groups
+        [RunLine(label, by_name[name], *styles[label]) for label, name in group.members.items()] for group in groups
     ]
-    heights = [_row_height(lines) for lines in rows]
-    with atomic_write(path) as scratch, open_figure(scratch, (WIDTH * len(axes), 0.8 + sum(heights))) as figure:
-        grid = figure.subplots(len(rows), len(axes) + 1, squeeze=False, height_ratios=heights)
-        for panels, group, lines in zip(grid, groups, rows, strict=True):
-            for column, axis in enumerate(axes):
-                _draw_panel(panels[column], lines, metric, axis)
-                panels[column].tick_params(labelleft=column == 0)
-            panels[0].set_title(group.title).set_in_layout(False)  # it may be wider than the panel
-        legends = [_add_legend(panels[-1], lines, metric) for panels, lines in zip(grid, rows, strict=True)]
-        legend_width = max(measure_width(legend, figure) for legend in legends) + MARGIN
-        grid[0, 0].get_gridspec().set_width_ratios([*(WIDTH for _ in axes), legend_width])
-        figure.set_figwidth(WIDTH * len(axes) + legend_width)
-        _share_y_axis([panel for row in grid for panel in row[:-1]], is_logarithmic(list(shown.values()), metric))
-        for panel, axis in zip(grid[-1], axes, strict=False):
-            panel.set_xlabel(_axis_label(axis, list(shown.values())))
-        add_heading(figure, f"{title}: {METRIC_TITLES.get(metric, metric)}", _subtitle(list(shown.values()), metric))
+    return [group.title for group in groups], [assign_dashes(lines, metric, axes) for lines in rows]
 
 
-def format_options(options: Mapping[str, Any]) -> dict[str, str]:
-    """A run's recorded options, written like those in the names of runs."""
-    delay = {"delays": parse_delay(options["delays"])} if "delays" in options else {}
-    return {key: format_value(value) for key, value in {**options, **delay}.items()}
-
-
-def _subtitle(results: Sequence[RunResult], metric: str) -> str:
+def _subtitle(rows: Sequence[Sequence[RunLine]], metric: str) -> str:
     """The subtitle, which explains what lines and bands show."""
-    on_graph = any(True for result in results for _ in node_ranges(result, metric))
-    if metric in GRAPH_METRICS or not on_graph:
-        return "at the right: the last value"
-    return (
-        "on a graph the mean over the nodes; bands: from the least to the greatest node; at the right: the last value"
+    lines = [line for row in rows for line in row]
+    on_graph = metric not in GRAPH_METRICS and any(
+        _node_band(run, metric) for line in lines for run in line.runs(metric)
     )
+    parts = ["on a graph the mean over the nodes"] if on_graph else []
+    if counts := sorted({len(line.setting.runs) for line in lines} - {1}):
+        parts.append(f"means over {' or '.join(map(str, counts))} seeds; bands and ±: their standard deviation")
+    elif on_graph:
+        parts.append("bands: from the least to the greatest node")
+    return "; ".join([*parts, "at the right: the last value"])
+
+
+def _node_band(run: RunResult, metric: str) -> list[tuple[float, float]]:
+    return list(node_ranges(run, metric))
 
 
 def axis_end(results: Sequence[RunResult], axis: str) -> float:
@@ -105,21 +152,28 @@ def axis_end(results: Sequence[RunResult], axis: str) -> float:
     return max(float(point[axis]) for point in ends)
 
 
-def _draw_panel(panel: Axes, lines: Sequence[RunLine], metric: str, axis: str) -> None:
+def _draw_panel(panel: Axes, lines: Sequence[RunLine], metric: str, axis: str, logarithmic: bool) -> None:
     unit = MEGABYTE if axis == "bytes" else 1.0
-    has_bands = sum(any(True for _ in node_ranges(line.result, metric)) for line in lines) <= MAX_BANDS
-    for line in lines:
-        points = line.points(metric)
-        xs = [point[axis] / unit for point in points]
-        ys = [metric_value(point, metric) for point in points]
-        panel.plot(xs, ys, color=line.color, linestyle=line.dashes())
-        if len(points) == 1:
-            panel.plot(xs, ys, "o", color=line.color, markersize=DOT * (line.slots - line.slot), clip_on=False)
-        ends = list(node_ranges(line.result, metric))
-        if ends and len(ends) == len(xs) and has_bands:
-            low, high = zip(*ends, strict=True)
-            panel.fill_between(xs, low, high, color=line.color, alpha=0.15, lw=0)
-    end = axis_end([line.result for line in lines], axis) / unit or 1.0
+    lines = [line for line in lines if line.runs(metric)]
+    if not lines:
+        return
+    has_seeds = any(len(line.setting.runs) > 1 for line in lines)  # then bands mean nothing else
+    node_bands = [[] if has_seeds else _node_band(line.setting.runs[0], metric) for line in lines]
+    for line, node_band in zip(lines, node_bands, strict=True):
+        curve = line.curve(metric, axis)
+        xs = curve.x / unit
+        panel.plot(xs, curve.mean, color=line.color, linestyle=line.dashes())
+        if len(xs) == 1:
+            panel.plot(xs, curve.mean, "o", color=line.color, markersize=DOT * (line.slots - line.slot), clip_on=False)
+        if len(line.runs(metric)) > 1:
+            low = curve.mean - curve.std
+            if logarithmic:  # such an axis has no place for 0
+                low = np.where(low > 0, low, curve.least)
+            panel.fill_between(xs, low, curve.mean + curve.std, color=line.color, alpha=0.15, lw=0)
+        elif len(node_band) == len(xs) and sum(map(bool, node_bands)) <= MAX_BANDS:
+            least, greatest = zip(*node_band, strict=True)
+            panel.fill_between(xs, least, greatest, color=line.color, alpha=0.15, lw=0)
+    end = axis_end([run for line in lines for run in line.runs(metric)], axis) / unit or 1.0
     panel.set_xlim(-0.02 * end, 1.02 * end)
     panel.locator_params(axis="x", nbins=3)
 
@@ -140,16 +194,38 @@ def _axis_label(axis: str, results: Sequence[RunResult]) -> str:
     return AXIS_LABELS.get(axis, seconds)
 
 
-def _add_legend(panel: Axes, lines: Sequence[RunLine], metric: str) -> Legend:
-    """Write the name and the last value of each run in the space of a panel."""
+def _add_legend(parent: Axes | Figure, lines: Sequence[RunLine], metric: str, **placement: Any) -> Legend:
+    """Write the name and the last value of each line."""
     from matplotlib.lines import Line2D
 
-    panel.set_axis_off()
-    handles = [Line2D([], [], color=line.color, linestyle=line.dashes(shifted=False)) for line in lines]
-    texts = [f"{wrap_label(line.label, LABEL_WIDTH)}   {metric_value(line.result.last, metric):.4g}" for line in lines]
-    return panel.legend(handles, texts, loc="upper left", bbox_to_anchor=(-0.08, 1.0), handlelength=1.8)
+    handles = [
+        Line2D([], [], color=line.color, linestyle=line.dashes(shifted=False) if line.runs(metric) else "none")
+        for line in lines
+    ]
+    return parent.legend(handles, [_legend_text(line, metric) for line in lines], handlelength=1.8, **placement)
 
 
-def _row_height(lines: Sequence[RunLine]) -> float:
+def _measure_legend(figure: Figure, lines: Sequence[RunLine], metric: str) -> tuple[float, float]:
+    """The width and the height of the legend of these lines, in inches."""
+    legend = _add_legend(figure, lines, metric)
+    width = measure_width(legend, figure)
+    height = legend.get_window_extent().height / figure.dpi
+    legend.remove()
+    return width, height
+
+
+def _legend_text(line: RunLine, metric: str) -> str:
+    last = Spread.of(metric_value(run.last, metric) for run in line.setting.complete)
+    parts = [wrap_label(line.label, LABEL_WIDTH)]
+    if math.isfinite(last.std):
+        parts.append(f"{last.mean:.3g} ± {last.std:.2g}")
+    elif math.isfinite(last.mean):
+        parts.append(f"{last.mean:.4g}")
+    if losses := line.setting.describe_losses():
+        parts.append(f"({losses})")
+    return "   ".join(parts)
+
+
+def _row_height(lines: Sequence[RunLine], metric: str) -> float:
     """The height of a row with these names next to it, in inches."""
-    return max(HEIGHT, 0.6 + sum(0.2 + 0.14 * wrap_label(line.label, LABEL_WIDTH).count("\n") for line in lines))
+    return max(HEIGHT, 0.6 + sum(0.2 + 0.14 * _legend_text(line, metric).count("\n") for line in lines))

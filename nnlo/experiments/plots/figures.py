@@ -11,28 +11,34 @@ from pathlib import Path
 
 import networkx as nx
 
+from nnlo.experiments.comparing.seeds import Setting, group_seeds
 from nnlo.experiments.file_names import METRIC_CHARACTERS, file_stems
 from nnlo.experiments.plots.comparison import draw_metric
 from nnlo.experiments.plots.lines import has_metric
-from nnlo.experiments.results import ALL_AXES, RunResult, default_axes
+from nnlo.experiments.results import ALL_AXES, Point, RunResult, default_axes
 from nnlo.reporting.plots.curves import open_picture
 from nnlo.reporting.plots.series import total_staleness_histogram
 from nnlo.reporting.plots.style import COLORS, try_drawing
 
 Counts = Mapping[int, int]
 
-#: The most runs in one plot: the time for its layout grows faster than the number of its panels.
+#: The most settings in one plot: the time for its layout grows faster than the number of its panels.
 PAGE_RUNS = 96
 
 
 def _draw_staleness(path: Path, title: str, results: Sequence[RunResult]) -> bool:
-    """Plot the staleness of updates in each run in which some were stale; returns False if there is none."""
-    histograms = [(result.name, total_staleness_histogram(result.epochs)) for result in results]
+    """Plot the staleness of updates in each setting in which some were stale; returns False if there is none."""
+    histograms = [(setting.name, total_staleness_histogram(_all_epochs(setting))) for setting in group_seeds(results)]
     bars = [(name, dict(enumerate(counts))) for name, counts in histograms if len(counts) > 1]
     if bars:
         subtitle = "the share of all updates that were so many steps late; logarithmic"
         _draw_shares(path, f"{title}: staleness", subtitle, bars, "steps late")
     return bool(bars)
+
+
+def _all_epochs(setting: Setting) -> list[Point]:
+    """The epochs of all seeds, whose counts a histogram adds up."""
+    return [entry for run in setting.runs for entry in run.epochs]
 
 
 def _draw_shares(path: Path, title: str, subtitle: str, bars: Sequence[tuple[str, Counts]], x_label: str) -> None:
@@ -75,18 +81,18 @@ def common_label(names: Sequence[str]) -> str:
 
 
 def _draw_levels(path: Path, title: str, results: Sequence[RunResult]) -> bool:
-    """Plot the outcomes of votes in each run that counted them; returns False if there is none."""
-    counted = [(result.name, counts) for result in results if (counts := _level_counts(result))]
+    """Plot the outcomes of votes in each setting that counted them; returns False if there is none."""
+    counted = [(setting.name, counts) for setting in group_seeds(results) if (counts := _level_counts(setting))]
     if counted:
         subtitle = "the share of all votes, over the whole run; logarithmic"
         _draw_shares(path, f"{title}: levels voted", subtitle, counted, "level")
     return bool(counted)
 
 
-def _level_counts(result: RunResult) -> Counts:
-    """How often each level was the outcome of a vote, over the whole run."""
+def _level_counts(setting: Setting) -> Counts:
+    """How often each level was the outcome of a vote, over all runs of the setting."""
     total: Counter[int] = Counter()
-    for entry in result.epochs:
+    for entry in _all_epochs(setting):
         total.update({int(level): count for level, count in (entry.get("usages") or {}).items()})
     return dict(sorted(total.items()))
 
@@ -109,7 +115,7 @@ def draw_all(
     """Write all plots of an experiment. One that fails is left out, with a warning.
 
     Args:
-        folder: Where to write them. Runs beyond the first PAGE_RUNS go to `<name>.2.png` and so on.
+        folder: Where to write them. Settings beyond the first PAGE_RUNS go to `<name>.2.png` and so on.
         title: The experiment's name.
         results: The results of its runs.
         separate: Whether each metric also gets a plot for each horizontal axis.
@@ -120,8 +126,9 @@ def draw_all(
     """
     stems = file_stems((name for result in results for name in result.metrics(show)), METRIC_CHARACTERS)
     paths = []
-    for page, first in enumerate(range(0, len(results), PAGE_RUNS), 1):
-        runs = results[first : first + PAGE_RUNS]
+    settings = group_seeds(results)
+    for page, first in enumerate(range(0, len(settings), PAGE_RUNS), 1):
+        runs = [run for setting in settings[first : first + PAGE_RUNS] for run in setting.runs]
         for stem, draw in _list_plots(runs, stems, separate).items():
             path = folder / (f"{stem}.png" if page == 1 else f"{stem}.{page}.png")
             if try_drawing(path, partial(draw, title=title, results=runs)):

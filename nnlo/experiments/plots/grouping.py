@@ -7,12 +7,11 @@ value of the same option.
 from __future__ import annotations
 
 import itertools
-import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from types import MappingProxyType
 
-OPTION = re.compile(r" (\w+)=(\S+)")
+from nnlo.experiments.comparing.run_options import OPTION
 
 #: How many lines can be told apart in one panel.
 MAX_LINES = 6

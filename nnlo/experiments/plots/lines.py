@@ -1,15 +1,16 @@
-"""The lines of runs in a plot, and the dashes that keep overlapping lines visible."""
+"""The lines of a plot, which are means over seeds, and the dashes that keep overlapping lines visible."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 
-from nnlo.experiments.results import Point, RunResult, is_higher_better, metric_value
+from nnlo.experiments.comparing.seeds import Setting
+from nnlo.experiments.results import RunResult, is_higher_better, metric_value
 
 DASH = 4.0
 """The length of a dash, in line widths."""
@@ -19,12 +20,21 @@ MAX_SOLID_OVERLAP = 0.25
 """The share of their length that two lines may have in common without being dashed."""
 
 
+class MeanCurve(NamedTuple):
+    """A metric along an axis: at each `x`, the mean over the seeds, their standard deviation and their least value."""
+
+    x: Any
+    mean: Any
+    std: Any
+    least: Any
+
+
 @dataclass(frozen=True)
 class RunLine:
-    """A run in a panel. Overlapping lines get different dashes: this one has number `slot` of `slots`; 0 is solid."""
+    """A setting in a panel. Overlapping lines get different dashes: it has number `slot` of `slots`; 0 is solid."""
 
     label: str
-    result: RunResult
+    setting: Setting
     style: Any
     color: str
     slot: int = 0
@@ -37,9 +47,27 @@ class RunLine:
         period = DASH * self.slots
         return (period - DASH * self.slot if shifted else 0.0), (DASH, period - DASH)
 
-    def points(self, metric: str) -> list[Point]:
-        """The points of the run at which the metric is known."""
-        return [point for point in self.result.points if has_metric(point, metric)]
+    def runs(self, metric: str) -> list[RunResult]:
+        """The runs that the line averages: the complete seeds, or what there is of a single run that has diverged."""
+        runs = self.setting.runs if len(self.setting.runs) == 1 else self.setting.complete
+        return [run for run in runs if any(has_metric(point, metric) for point in run.points)]
+
+    def curve(self, metric: str, axis: str) -> MeanCurve:
+        """Average the `runs`, of which there must be some.
+
+        Seeds whose points lie at different places are interpolated, from where all have begun. A seed that has ended
+        keeps its last value, so that the curve ends at the mean of the table.
+        """
+        points = [[point for point in run.points if has_metric(point, metric)] for run in self.runs(metric)]
+        xs = [np.array([point[axis] for point in own], float) for own in points]
+        ys = [np.array([metric_value(point, metric) for point in own]) for own in points]
+        grid = xs[0]
+        if not all(np.array_equal(x, grid) for x in xs):
+            grid = np.unique(np.concatenate(xs))
+            grid = grid[grid >= max(x[0] for x in xs)]
+            ys = [np.interp(grid, x, y) for x, y in zip(xs, ys, strict=True)]
+        std = np.std(ys, axis=0, ddof=1) if len(ys) > 1 else np.zeros(len(grid))
+        return MeanCurve(grid, np.mean(ys, axis=0), std, np.min(ys, axis=0))
 
 
 def has_metric(point: Mapping[str, Any], metric: str) -> bool:
@@ -55,27 +83,25 @@ def is_logarithmic(results: Sequence[RunResult], metric: str) -> bool:
 
 def assign_dashes(lines: Sequence[RunLine], metric: str, axes: Sequence[str]) -> list[RunLine]:
     """Give each line a dash slot that differs from those of the lines that it overlaps along one of `axes`."""
-    logarithmic = is_logarithmic([line.result for line in lines], metric)
-    heights = [_scaled_values(line, metric, logarithmic) for line in lines]
-    lowest = min(map(np.min, heights))
-    highest = max(map(np.max, heights))
-    positions = [[np.array([point[axis] for point in line.points(metric)], float) for axis in axes] for line in lines]
+    logarithmic = is_logarithmic([run for line in lines for run in line.runs(metric)], metric)
+    curves = [[_scaled_curve(line, metric, axis, logarithmic) for axis in axes if line.runs(metric)] for line in lines]
+    heights = [height for own in curves for _, ys in own for height in ys]
+    tolerance = OVERLAP_DISTANCE * (max(heights, default=0.0) - min(heights, default=0.0))
     slots: list[int] = []
-    for number, height in enumerate(heights):
+    for number, own_curves in enumerate(curves):
         used = {
             slots[other]
             for other in range(number)
-            for own, theirs in zip(positions[number], positions[other], strict=True)
-            if _overlap_share(own, height, theirs, heights[other], OVERLAP_DISTANCE * (highest - lowest))
-            > MAX_SOLID_OVERLAP
+            for own, theirs in zip(own_curves, curves[other], strict=False)
+            if _overlap_share(*own, *theirs, tolerance) > MAX_SOLID_OVERLAP
         }
         slots.append(next(slot for slot in range(number + 1) if slot not in used))
     return [replace(line, slot=slot, slots=max(slots) + 1) for line, slot in zip(lines, slots, strict=True)]
 
 
-def _scaled_values(line: RunLine, metric: str, logarithmic: bool) -> Any:
-    values = np.array([metric_value(point, metric) for point in line.points(metric)])
-    return np.log(values) if logarithmic else values
+def _scaled_curve(line: RunLine, metric: str, axis: str, logarithmic: bool) -> tuple[Any, Any]:
+    curve = line.curve(metric, axis)
+    return curve.x, np.log(curve.mean) if logarithmic else curve.mean
 
 
 def _overlap_share(xs: Any, ys: Any, other_xs: Any, other_ys: Any, tolerance: float) -> float:

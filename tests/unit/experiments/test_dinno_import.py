@@ -151,7 +151,7 @@ def test_it_runs(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch
     head = (folder / "summary.csv").read_text().splitlines()[0].split(",")
     others = re.compile("(best|least|greatest)_.*|.*_of_the_mean")
     assert [name for name in head if not others.fullmatch(name)][7:] == [
-        "forward_passes", "val_loss", "consensus_unit", "val_acc", "own_epochs",
+        "forward_passes", "val_loss", "consensus_unit", "val_acc", "own_epochs", "bytes_sent",
     ]  # fmt: skip
     assert {"forward_passes.png", "consensus_unit.png"} <= {one.name for one in (folder / "figures").iterdir()}
     content["experiment"] |= {"writeout": False, "output_metadir": "nothing"}

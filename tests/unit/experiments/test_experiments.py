@@ -19,12 +19,12 @@ from nnlo import MPIManager
 from nnlo.cli.experiment import TrainingRunFactory
 from nnlo.drivers import ExperimentDriver, PlotResults
 from nnlo.errors import DataError, OptionsError
+from nnlo.experiments.comparing.run_options import format_options
 from nnlo.experiments.delays import make_delay_sampler, parse_delay
 from nnlo.experiments.experiment import Experiment
 from nnlo.experiments.file_names import slug
 from nnlo.experiments.files import ExperimentFiles
 from nnlo.experiments.planner import ExperimentPlanner
-from nnlo.experiments.plots.comparison import format_options
 from nnlo.experiments.plots.grouping import group_runs
 from nnlo.experiments.results import (
     RunResult,
@@ -546,7 +546,7 @@ def test_an_experiment_on_the_virtual_clock(tmp_path: Path, capsys: pytest.Captu
     assert read_result(folder / "runs" / "one_process_all_data.json").points[-1]["bytes"] == 0
     assert {one.name for one in folder.iterdir()} == {
         "experiment.yaml", "inputs.json", "versions.json", "runs", "figures", "summary.csv", "graph_cycle.txt",
-        "graph_cycle.png",
+        "graph_cycle.png", "means.csv",
     }  # fmt: skip
     assert (folder / "graph_cycle.txt").read_text() == "0 1\n0 2\n1 2\n"
     pictures = {one.name for one in (folder / "figures").iterdir()}

@@ -9,6 +9,7 @@ import networkx as nx
 import pytest
 
 from nnlo.drivers import PlotResults
+from nnlo.experiments.comparing.seeds import Setting
 from nnlo.experiments.plots import figures
 from nnlo.experiments.plots.comparison import axis_end, draw_metric
 from nnlo.experiments.plots.figures import common_label, draw_all, draw_graph
@@ -61,7 +62,7 @@ def test_a_name_is_whole_however_long_and_all_fits(tmp_path: Path) -> None:
 def test_overlapping_lines_get_different_dashes() -> None:
     same, other = [0.1, 0.5, 0.9], [0.9, 0.6, 0.2]
     runs = result("a", same), result("b", other), result("c", same), result("d", same, pace=3.0), result("e", [0.1])
-    lines = [RunLine(one.name, one, "-", "red") for one in runs]
+    lines = [RunLine(one.name, Setting(one.name, [one]), "-", "red") for one in runs]
     assert [one.slot for one in assign_dashes(lines, "val_acc", ["seconds"])] == [0, 0, 1, 0, 2]
     assert [one.slot for one in assign_dashes(lines, "val_acc", ["epoch", "seconds"])] == [0, 0, 1, 2, 3]
 

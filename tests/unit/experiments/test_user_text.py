@@ -164,5 +164,5 @@ def test_the_summary_of_an_experiment_has_no_formulas_and_all_metrics():
     head, row = parse(format_csv(runs))
     assert len(head) == len(row)
     assert row[0] == "'-dropout"
-    assert row[-5:] == ["-2.0", "", "-2.0", "-2.0", "-1.0"]
+    assert row[7:] == ["-2.0", "", "-2.0", "-2.0", "-1.0", "0"]
     assert format_table(runs).splitlines()[0].endswith(metric)

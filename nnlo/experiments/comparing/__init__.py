@@ -1,0 +1,1 @@
+"""What makes the results of runs comparable: their options, the means over their seeds, and their traffic."""
