@@ -112,6 +112,7 @@ def _draw_surface(results: Results, path: Path) -> bool:
         for panel, (_, label, _) in zip(panels, minima, strict=False):
             panel.plot(0, 0, "+", color=_PATH_COLORS[0], markersize=9)
             panel.set(xlabel="first direction", ylabel="second direction", aspect="equal")
+            panel.locator_params(nbins=4)  # more labels, such as -0.75, would overlap
             panel.set_title(label, fontsize=8.5)
         for panel in panels[len(minima) :]:
             panel.set_axis_off()

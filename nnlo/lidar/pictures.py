@@ -25,6 +25,8 @@ _ANIMATION_COLUMNS = 4
 _FRAMES_PER_SECOND = 5
 #: The most samples of a robot's hits that are drawn.
 _MAX_HITS = 4000
+#: Robots differ by colour alone, so they need more colours than the lines of other plots.
+_ROBOT_COLORS = (*COLORS, "#000000", "#7F3C8D", "#8C564B", "#999933", "#332288", "#E7298A")
 
 
 class LossCurve(NamedTuple):
@@ -79,8 +81,9 @@ def draw_losses(path: Path, title: str, curves: Mapping[str, LossCurve], constan
         for number, (name, (epochs, losses)) in enumerate(curves.items()):
             low, mean, high = ([reduce(own) for own in losses] for reduce in (np.min, np.mean, np.max))
             style = ("-", "--", "-.")[number // len(COLORS) % 3]
-            panel.plot(epochs, mean, style, color=_color(number), label=wrap_label(name))
-            panel.fill_between(epochs, low, high, color=_color(number), alpha=0.2, linewidth=0)
+            color = COLORS[number % len(COLORS)]
+            panel.plot(epochs, mean, style, color=color, label=wrap_label(name))
+            panel.fill_between(epochs, low, high, color=color, alpha=0.2, linewidth=0)
         panel.axhline(constant, color="0.3", linestyle=":", label="the best constant")
         panel.set(yscale="log", xlabel="epochs: samples processed, over those of all robots", ylabel="val_loss")
         panel.legend(loc="upper left", bbox_to_anchor=(1, 1))
@@ -130,5 +133,5 @@ def _show(panel: Axes, plan: FloorPlan, density: Any) -> Any:
     return panel.imshow(density, cmap="gray_r", vmin=0, vmax=1, extent=(-x, x, y, -y))
 
 
-def _color(number: int) -> str:
-    return COLORS[number % len(COLORS)]
+def _color(robot: int) -> str:
+    return _ROBOT_COLORS[robot % len(_ROBOT_COLORS)]
