@@ -132,7 +132,8 @@ class StoredArray:
         if self.axis or self.key is not None or self.packing or self.virtual or self.dataset.dtype.shape:
             return False
         return (
-            (self.dtype.name == target.dtype.name or self.dtype.kind == target.dtype.kind == "f")
+            self.dtype.kind == target.dtype.kind
+            and (self.dtype.kind == "f" or self.dtype.itemsize == target.dtype.itemsize)
             and not self.is_read_unconverted
             and target.flags.c_contiguous
             and target.shape == (sum(stop - start for start, stop in spans), *self.shape[1:])
