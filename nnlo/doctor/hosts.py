@@ -176,13 +176,16 @@ def check_gpus(job: Sequence[RankInfo], split_batches: bool = False) -> Verdict:
 
 
 def _check_without_gpus(job: Sequence[RankInfo]) -> Verdict:
-    """The verdict if torch sees no GPU: a warning if a host has a GPU driver nevertheless."""
+    """The verdict if torch sees no GPU: a warning if a host has a GPU driver, or the job was given GPUs."""
+    on_cpu = Verdict("GPUs", OK, "none: ranks compute on the CPU")
     with_driver = next((info for info in job if info.vendor), None)
-    if with_driver is None:
-        return Verdict("GPUs", OK, "none: ranks compute on the CPU")
-    finding = f"{with_driver.host} has {with_driver.vendor}'s driver, and torch sees no GPU"
+    finding = f"{with_driver.host} has {with_driver.vendor}'s driver, and torch sees no GPU" if with_driver else ""
     if sys.modules.get("torch") is None:
-        return Verdict("GPUs", WARN, finding, "install a torch that can be imported")
-    from nnlo.runtime.accelerator import explain_missing_gpus
+        return Verdict("GPUs", WARN, finding, "install a torch that can be imported") if finding else on_cpu
+    from nnlo.runtime.accelerator import explain_missing_gpus, find_gpu_allotter
 
-    return Verdict("GPUs", WARN, finding, f"{explain_missing_gpus()}; in a batch job, also ask for GPUs")
+    if allotter := find_gpu_allotter():
+        return Verdict("GPUs", WARN, f"{allotter} has given this job GPUs, and torch sees none", explain_missing_gpus())
+    if finding:
+        return Verdict("GPUs", WARN, finding, f"{explain_missing_gpus()}; in a batch job, also ask for GPUs")
+    return on_cpu

@@ -70,3 +70,11 @@ def test_gpus_that_torch_cannot_use_are_noticed(kernel, monkeypatch, file, vendo
     assert verdict.status == WARN
     assert verdict.found.endswith(f" has {vendor}'s driver, and torch sees no GPU")
     assert "is built for CUDA 13.0" in verdict.fix
+
+
+def test_allotted_gpus_are_noticed_without_a_driver(monkeypatch):
+    """As in a container that was started without the GPUs."""
+    monkeypatch.setenv("SLURM_GPUS_ON_NODE", "4")
+    monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
+    verdict = hosts.check_gpus([RankInfo("a", [0], 1, 0, [])])
+    assert verdict.found == "Slurm has given this job GPUs, and torch sees none"
