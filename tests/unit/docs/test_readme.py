@@ -74,6 +74,7 @@ def test_the_speeds_are_those_of_the_benchmarks():
     expected.append(("", read_benchmark("8 hosts at 100 Mbit/s, fp16")[0]))
     expected.insert(3, tuple(read_benchmark("`fit` with a torch model")))
     expected.append(tuple(read_benchmark("`nnlo.search`")))
+    expected.append(("", read_benchmark("gzip, a chunk for each image")[3]))
     assert re.findall(r"\| ([\d.]*) ?\| ([\d.]+) \|$", read_section("Speed"), re.MULTILINE) == expected
 
 
