@@ -1,4 +1,4 @@
-# Asynchronous SGD where workers are slow: delays, momentum, schedules and who has which samples.
+# Asynchronous SGD where workers are slow: delays, momentum and who has which samples.
 #
 #   ExperimentDriver examples/experiments/delays.yaml --virtual
 #   mpirun -np 5 ExperimentDriver examples/experiments/delays.yaml
@@ -10,7 +10,7 @@ experiment:
   workers: 4
   data: digits   # or mnist, where GetData mnist has made it
   model: conv1
-  seed: 1
+  seed: [1, 2, 3]
   batch: 32
   epochs: 12
   optimizer: sgd
@@ -22,7 +22,6 @@ runs:
     mode: downpour
     delays: [none, "straggler:mean=0.03"]
     momentum: [0.0, 0.9]
-    schedule: [constant, cosine]
   - name: sync
     mode: downpour
     synchronous: true

@@ -7,7 +7,7 @@ experiment:
   workers: [2, 4]
   data: digits   # or mnist, where GetData mnist has made it
   model: conv1
-  seed: 1917
+  seed: [1, 2, 3]
   batch: 16
   epochs: 7
   evaluate_on: train
