@@ -69,6 +69,7 @@ OWN_VALUES = {
     "validation_freq": 0.5,
     "min_delta": -1.0,
     "drop_last": 2,
+    "cycle_data": 2,
     "val_batch": 0,
     "shuffle_shards": True,
     "share_validation": 0.5,
