@@ -43,6 +43,7 @@ from nnlo.manager.setup.probe import (
 )
 from nnlo.manager.setup.scale import fit_scale, warn_of_few_batches
 from nnlo.manager.setup.schedulers import adopt_schedulers
+from nnlo.manager.setup.shard_check import check_shards
 from nnlo.manager.setup.step_kinds import plan_shared_weights, plan_steps
 from nnlo.manager.validation_data import plan_validation_data
 from nnlo.manager.weighting import resolve_weights
@@ -150,6 +151,7 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
     if transport.rank == 0:
         warn_of_unread_options(job, validates=val_data is not None)
         warn_of_few_batches(job, train_data.batches)
+        check_shards(job, context.plan, train_data)
     if node.role is Role.SERVER:
         loan.close()
         return job, without_model(job, context)
