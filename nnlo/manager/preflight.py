@@ -24,6 +24,7 @@ from nnlo.logs import announce_if_slow
 from nnlo.manager.data_probe import read_first_batch
 from nnlo.manager.data_setup import plan_training_data, unsharded_copy
 from nnlo.manager.facts import check_facts, warn_of_unread_options
+from nnlo.manager.order.shard_check import check_shards
 from nnlo.manager.provenance import adopt_names
 from nnlo.manager.schedule_check import count_epoch_steps
 from nnlo.manager.setup.agree import Agreement, agree
@@ -43,7 +44,6 @@ from nnlo.manager.setup.probe import (
 )
 from nnlo.manager.setup.scale import fit_scale, warn_of_few_batches
 from nnlo.manager.setup.schedulers import adopt_schedulers
-from nnlo.manager.setup.shard_check import check_shards
 from nnlo.manager.setup.step_kinds import plan_shared_weights, plan_steps
 from nnlo.manager.validation_data import plan_validation_data
 from nnlo.manager.weighting import resolve_weights
