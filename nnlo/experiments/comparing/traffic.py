@@ -34,7 +34,7 @@ def _had_server(result: RunResult) -> bool:
     if result.options.get("mode", "") in MODES:
         return has_server({"arguments": result.options})
     # Workers receive from each other exactly what they send, whereas a server also sends the initial weights.
-    return sum(entry["bytes_up"] - entry["bytes_down"] for entry in result.epochs) != 0
+    return bool(sum(entry["bytes_up"] - entry["bytes_down"] for entry in result.epochs))
 
 
 def with_sent_bytes_as_axis(result: RunResult) -> RunResult:
