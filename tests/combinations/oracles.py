@@ -200,6 +200,8 @@ def _run_general_path(problem, is_real):
             del changes["n_servers"]
         else:
             changes["ranks"] = case["ranks"] - case.get("n_servers", 1) + 1
+        if "cycle_data" in case:  # which a parameter server refuses
+            del changes["exchange"]
         if "master_trains" in case:
             changes["ranks"] = case["ranks"] + 1
     elif is_real and "record" in case and "checkpoint" not in case:

@@ -73,6 +73,8 @@ def _find_unread(options: Mapping[str, Any]) -> Iterator[tuple[str, str, Any]]:
         modes = modes_with_option(name)
         if (modes and mode not in modes) or name in unused:
             yield name, "mode", None
+        elif name == "cycle_data" and not modes and mode in modes_with_option("graph"):  # whose nodes always cycle
+            yield name, "mode", None
         elif name in missing:
             yield name, "optimizer", None
         elif GRAPH_OF_OPTION.get(name, graph) != graph:

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from nnlo.training.config.applicable import drop_conflicting_defaults
+from nnlo.training.config.applicable import drop_conflicting_defaults, drop_inapplicable
 
 
 @pytest.mark.parametrize(
@@ -45,6 +45,12 @@ def test_defaults_that_contradict_one_another_stay_as_they_are() -> None:
     wrong = {"sync_every": 1, "local_lr": 0.1}
     assert drop_conflicting_defaults("downpour", wrong, {"lr": 0.5}) == wrong
     assert drop_conflicting_defaults("downpour", wrong, {"local_lr": 0.5}) == wrong
+
+
+@pytest.mark.parametrize(("mode", "is_kept"), [("local", True), ("dsgd", False), ("easgd", True)])
+def test_a_common_cycle_data_is_dropped_only_where_workers_cycle_anyway(mode: str, is_kept: bool) -> None:
+    """A mode with a server keeps the option and refuses it, since its rounds would differ from those of other runs."""
+    assert ("cycle_data" in drop_inapplicable({"mode": mode, "cycle_data": True}, {"mode": mode}, ())) == is_kept
 
 
 def test_an_error_of_the_user_costs_no_defaults() -> None:
