@@ -28,6 +28,7 @@ from typing import Any
 from tqdm import tqdm
 
 from nnlo.errors import OptionsError
+from nnlo.text.encoding import ESCAPE
 from nnlo.text.redaction import redact_message
 
 LOG = logging.getLogger("nnlo")
@@ -330,7 +331,7 @@ class _AppendingHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            os.write(self._file, f"{self.format(record)}\n".encode())
+            os.write(self._file, f"{self.format(record)}\n".encode(errors=ESCAPE))
         except OSError as error:
             if not self._failed:
                 self._failed = True

@@ -34,13 +34,16 @@ from nnlo.options import (
 )
 from nnlo.released.option_names import NEWER_OPTIONS
 from nnlo.resolve.option_set import OptionSet
-from nnlo.runtime.launcher import is_size_unknown, is_started_by_srun, launched_rank
+from nnlo.runtime.launcher import is_size_unknown, is_started_by_srun, launched_rank, launched_size
 from nnlo.runtime.status import report_error, report_success
 from nnlo.text.decoding import TextError, expand_path
+from nnlo.text.encoding import as_file_name, as_readable
 from nnlo.text.yaml_reader import read_yaml
 
 #: Seconds for unconnected ranks to exit before the first. srun would kill them, and report 143 as the exit code.
 _LATE_RANKS_SECONDS = 3.0
+#: How much of a text an error quotes on each side of a character that cannot be encoded.
+_QUOTED_CHARACTERS = 40
 _EPILOG = (
     "Names can be written with - or _, and shortened if they remain unambiguous. --no-NAME turns a switch off. If an "
     "option is given twice, the last one counts."
@@ -294,6 +297,19 @@ def format_default(default: Any) -> str:
     return f"{default:g}" if isinstance(default, float) else str(default)
 
 
+def _call_with_encoding_errors(main: Callable[[], int | None]) -> int | None:
+    """Call `main`. Raises OptionsError for a name that a library cannot encode, whichever option has brought it."""
+    try:
+        return main()
+    except UnicodeEncodeError as error:
+        is_locales_fault = as_file_name(error.object) != as_readable(error.object)
+        if not is_locales_fault or launched_size() > 1:  # the other ranks would wait for a rank that merely exits
+            raise
+        text = as_readable(error.object[max(0, error.start - _QUOTED_CHARACTERS) : error.end + _QUOTED_CHARACTERS])
+        fix = "set PYTHONUTF8=1, or use a name of ASCII characters"
+        raise OptionsError(f"{text!r} cannot be encoded in {error.encoding}: {fix}") from error
+
+
 def run(prog: str, main: Callable[[], int | None]) -> NoReturn:
     """Run a command and exit with the code that it returns, or with that of an NnloError, which rank 0 prints.
 
@@ -304,7 +320,7 @@ def run(prog: str, main: Callable[[], int | None]) -> NoReturn:
     protect_streams()
     atexit.unregister(gc.unfreeze)  # which `nnlo.runtime.fast_import` has registered for scripts
     try:
-        code = main()
+        code = _call_with_encoding_errors(main)
     except NnloError as error:
         reports = launched_rank() == 0 or (launched_rank() == 1 and isinstance(error, MpiFault) and is_size_unknown())
         if reports:

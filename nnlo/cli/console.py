@@ -1,6 +1,7 @@
 """Standard output and error streams whose writes never fail.
 
-A training goes on if its messages fill a disk, or if nobody reads them any more, as after `| head`.
+A training goes on if its messages fill a disk, or if nobody reads them any more, as after `| head`. Characters that
+the encoding of a stream lacks are escaped.
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from io import BufferedWriter, FileIO, TextIOWrapper
 from typing import Any, TextIO
 
 from nnlo.logs import LOG
+from nnlo.text.encoding import ESCAPE
 
 
 class SafeStream(FileIO):
@@ -31,7 +33,7 @@ class SafeStream(FileIO):
 def _safe_stream(stream: TextIO) -> TextIO:
     """The same stream, whose writes do not fail."""
     buffer = BufferedWriter(SafeStream(stream.fileno(), "w", closefd=False))
-    return TextIOWrapper(buffer, stream.encoding, stream.errors, line_buffering=bool(stream.line_buffering))
+    return TextIOWrapper(buffer, stream.encoding, ESCAPE, line_buffering=bool(stream.line_buffering))
 
 
 def protect_streams() -> None:

@@ -7,33 +7,39 @@ import itertools
 import json
 import os
 import re
+import shutil
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
-from hashlib import blake2b
 from pathlib import Path
 from typing import Any
 
 import networkx as nx
-import yaml
 
 from nnlo.data.lists import summarize_files
 from nnlo.data.prepare import ready
 from nnlo.errors import DataError, OptionsError
+from nnlo.experiments.baselines import ALONE
 from nnlo.experiments.batches import UpdateLog
 from nnlo.experiments.experiment import Experiment
-from nnlo.experiments.file_names import file_stems, truncate
+from nnlo.experiments.file_names import file_stems, slug, truncate
 from nnlo.experiments.mapping import MAPS_FILE, draw_survey
 from nnlo.experiments.minima import draw_minima
 from nnlo.experiments.plots.figures import draw_all, draw_graph
-from nnlo.experiments.results import RunResult, read_result
+from nnlo.experiments.results import WEIGHTS_FILE, RunResult, read_result
+from nnlo.experiments.reuse.earlier_runs import EarlierResult, EarlierRuns
+from nnlo.experiments.reuse.stored_folder import DESCRIPTION, FIRST_VERSION, INPUTS, MODULES, VERSIONS, StoredFolder
+from nnlo.experiments.reuse.user_modules import ModuleHashes, hash_file, hash_user_modules
 from nnlo.experiments.runs import RunSpec
 from nnlo.experiments.summary import format_csv, format_means_csv
 from nnlo.lidar import LidarOptions, Survey
 from nnlo.model import load_model
+from nnlo.model.user_code import FILE_MODULE_PREFIX
 from nnlo.reporting.plots.style import try_drawing
 from nnlo.storage.io.atomic import atomic_write
-from nnlo.text.redaction import equal_but_for_secrets, redact
+from nnlo.text.encoding import as_file_name
+from nnlo.text.redaction import redact
 from nnlo.text.yaml_reader import format_yaml
 from nnlo.topology.mixing import Mixing
 from nnlo.training.checkpoint_contents import GROWING_BUFFER
@@ -41,10 +47,8 @@ from nnlo.training.config.core import ModelArguments
 from nnlo.version import __version__
 
 DATE_GLOB = "[0-9]" * 4 + "-[0-9][0-9]" * 2
-INPUTS = "inputs.json"
-VERSIONS = "versions.json"
-#: Its optional key for the version of nnlo that began the folder. Releases up to 0.9.0 did not write it.
-_FIRST_VERSION = "first_nnlo"
+UPDATE_LOG_FILE = "runs/{}.safetensors"
+WEIGHTS_SUFFIXES = (".safetensors", ".pt", ".keras")
 #: The options that name lists of files, and all that name files to read.
 FILE_LIST_OPTIONS = ("train_data", "val_data", "test_data")
 INPUT_OPTIONS = ("model", "weights", "graph_file", *FILE_LIST_OPTIONS)
@@ -52,18 +56,26 @@ INPUT_OPTIONS = ("model", "weights", "graph_file", *FILE_LIST_OPTIONS)
 
 def fingerprint_inputs(runs: Sequence[RunSpec], lidar: LidarOptions | None = None) -> dict[str, str]:
     """Fingerprint the inputs: a hash for each file that the runs name, and the ready-made data sets that they use."""
-    options = [(name, run.options.get(name)) for run in runs for name in INPUT_OPTIONS]
-    options += [("lidar", path) for path in (lidar.plan, *lidar.waypoint_files)] if lidar else []
-    option_of_path = {str(path): name for name, path in options if path is not None}
-    data_sets = {_ready_made_data_set(run.options) for run in runs if not lidar} - {None}
     hashes = {}
-    for path, name in option_of_path.items():
+    for name, option in _name_inputs(runs, lidar).items():
         with suppress(DataError, OSError):  # a ready-made model, or missing files, which their run reports
-            if name in FILE_LIST_OPTIONS:
-                hashes[path] = summarize_files(path, path)
+            if option == "data":
+                hashes[name] = "ready-made"
+            elif option in FILE_LIST_OPTIONS:
+                hashes[name] = summarize_files(name, name)
             else:
-                hashes[path] = blake2b(Path(path).read_bytes(), digest_size=8).hexdigest()
-    return {**hashes, **dict.fromkeys(map(str, data_sets), "ready-made")}
+                hashes[name] = hash_file(name)
+    return hashes
+
+
+def _name_inputs(runs: Sequence[RunSpec], lidar: LidarOptions | None) -> dict[str, str]:
+    """The paths and the ready-made data sets that the runs use, each with the option that stands for it."""
+    options = [(name, run.options.get(name)) for run in runs for name in INPUT_OPTIONS]
+    if lidar:
+        options += [("lidar", path) for path in (lidar.plan, *lidar.waypoint_files)]
+    else:
+        options += [("data", _ready_made_data_set(run.options)) for run in runs]
+    return {str(value): name for name, value in options if value is not None}
 
 
 def _ready_made_data_set(options: Mapping[str, Any]) -> str | None:
@@ -73,85 +85,122 @@ def _ready_made_data_set(options: Mapping[str, Any]) -> str | None:
     return ready(load_model(options.get("model", ModelArguments.model)).data_sets)
 
 
-def _as_released(description: dict[str, Any]) -> dict[str, Any]:
-    """The description that releases stored for a file of nn_distributed_training, of which they read less."""
-
-    def without(settings: Any, *names: str) -> Any:
-        if not isinstance(settings, dict):
-            return settings
-        return {name: value for name, value in settings.items() if name not in names}
-
-    own = description["experiment"]
-    if not own.get("time_in_name"):
-        return description
-    return {
-        "experiment": {**without(own, "time_in_name"), "solo": without(own["solo"], "val_batch")},
-        "runs": [without(run, "data", "val_batch", "results") for run in description["runs"]],
-    }
+def name_node_results(run: RunSpec, run_name: str, is_solo: bool) -> str:
+    """How the names of the files of a run's `results` begin, with {} for the run's file name."""
+    if run_name == ALONE and is_solo:
+        return "solo"
+    file = (run.settings.results or {}).get("file")
+    return slug(file) if file else "{}"
 
 
 class ExperimentFiles:
     """The output folder of an experiment: `path` is `<folder>/<date>_<name>`, perhaps with the time after the date.
 
-    If the same experiment was begun before with the same model and data, its latest folder is used again, whatever the
-    date. A number is appended if a different experiment of that name was begun today.
+    If the experiment was begun before with the same model, data and code, perhaps with fewer runs, its latest folder is
+    used again, whatever the date. A number is appended if a different experiment of that name was begun today.
+
+    Attributes:
+        earlier: Compares the experiment with the earlier folders of its name.
+        copied: The results that `create` copies from other folders, by the names of the runs.
+        first_version: The version of nnlo that began the folder; empty if that was 0.9.0 or earlier.
+        grows_buffer: The `Job.grows_buffer` of the folder's runs.
+        unverified_code: The user's files of which the release that has trained the reused runs kept no hash.
     """
 
     def __init__(self, experiment: Experiment, today: datetime.date | None = None) -> None:
         self._experiment = experiment
         self._description = redact(experiment.recorded())
         self.title = experiment.options.name or "experiment"
-        folder = experiment.options.folder
-        name = truncate(re.sub(r"[^\w.=+-]+", "_", self.title))
         self._stems = file_stems(run.name for run in experiment.all_runs)
-        self._inputs = fingerprint_inputs(experiment.runs, experiment.lidar)
-        earlier = [path for path in folder.glob(f"{DATE_GLOB}_*{name}*") if self._is_same_experiment(path)]
+        self._inputs = fingerprint_inputs(experiment.all_runs, experiment.lidar)
+        name = as_file_name(truncate(re.sub(r"[^\w.=+-]+", "_", self.title)))
+        paths = sorted(experiment.options.folder.glob(f"{DATE_GLOB}_*{name}*"), key=_order_of_age, reverse=True)
+        recorded_name = self._description["experiment"].get("name")
+        folders = [folder for folder in map(StoredFolder, paths) if folder.belongs_to(recorded_name)]
+        self.earlier = EarlierRuns(experiment, folders, self._inputs, lambda run: _name_inputs([run], experiment.lidar))
+
+        same = self.earlier.find_same_folder()
+        continued = same or self.earlier.find_smaller_folder(self._find_result_path)
+        self.path = continued.path if continued else self._choose_new_path(name, today)
+        self.copied = {} if same else self.earlier.find_reusable(self._list_new_runs(continued), continued)
+
+        sources = [continued] if continued else []
+        sources += dict.fromkeys(earlier.folder for earlier in self.copied.values())
+        self.first_version = sources[0].first_version if sources else __version__
+        self.grows_buffer = sources[0].grows_buffer if sources else True
+        imported = self._select_modules(hash_user_modules())
+        self._modules = {name: module for source in sources for name, module in (source.modules or {}).items()}
+        self._modules |= imported
+        has_unverified_runs = any(source.modules is None for source in sources)
+        self.unverified_code = [Path(module["file"]).name for module in imported.values() if has_unverified_runs]
+
+    def _choose_new_path(self, name: str, today: datetime.date | None) -> Path:
+        options = self._experiment.options
         day = (today or datetime.date.today()).isoformat()
-        if experiment.options.time_in_name:
+        if options.time_in_name:
             day += datetime.datetime.now().strftime("_%H-%M")
         suffixes = itertools.chain([""], (f"_{number}" for number in itertools.count(2)))
-        paths = (folder / f"{day}_{name}{suffix}" for suffix in suffixes)
-        self.path = max(earlier) if earlier else next(path for path in paths if self._read_description(path) is None)
-        versions = self._read_versions() if earlier else {_FIRST_VERSION: __version__, GROWING_BUFFER: True}
-        #: The version of nnlo that began the folder; empty if that was 0.9.0 or earlier.
-        self.first_version = str(versions.get(_FIRST_VERSION, ""))
-        #: The `Job.grows_buffer` of the folder's runs.
-        self.grows_buffer = GROWING_BUFFER in versions
+        paths = (options.folder / f"{day}_{name}{suffix}" for suffix in suffixes)
+        return next(path for path in paths if not (os.path.exists(path / DESCRIPTION) or any(path.glob("runs/*"))))
 
-    def _read_versions(self) -> dict[str, Any]:
-        try:
-            return dict(json.loads((self.path / VERSIONS).read_text(encoding="utf-8")))
-        except (OSError, TypeError, ValueError):
-            return {}
+    def _list_new_runs(self, continued: StoredFolder | None) -> list[RunSpec]:
+        """The runs that are new to the folder. Any other run lacks its result because it is to be trained."""
+        known = set()
+        if continued:
+            known = {run["name"] for run in continued.description["runs"]}
+            known |= {result.name for result in continued.results.values()}
+        return [run for run in self._experiment.all_runs if run.name not in known]
 
-    def _is_same_experiment(self, path: Path) -> bool:
-        """Whether `path` is the folder of this experiment, with the same models and data."""
-        try:
-            inputs = json.loads((path / INPUTS).read_text(encoding="utf-8"))
-        except (OSError, ValueError):
-            return False
-        descriptions = (self._description, _as_released(self._description))
-        stored = self._read_description(path)
-        return inputs == self._inputs and any(equal_but_for_secrets(stored, one) for one in descriptions)
+    def _select_modules(self, modules: ModuleHashes) -> dict[str, Mapping[str, str]]:
+        """The modules as the folder records them: with paths that stay right if the project is moved.
 
-    def _read_description(self, path: Path) -> Any:
-        """The description of the experiment whose folder `path` is; None if there is none that can be read."""
-        try:
-            return yaml.safe_load((path / "experiment.yaml").read_text(encoding="utf-8"))
-        except (OSError, yaml.YAMLError, UnicodeDecodeError):
-            return None
+        A model file is left out, since only its own runs depend on it, unless an option names a function in it.
+        """
+        runs = self._experiment.all_runs
+        models = {os.path.realpath(model) for model in {run.options.get("model", "") for run in runs}}
+        options = str([run.options for run in runs])
+        folder = self._experiment.options.folder.resolve()
+        selected: dict[str, Mapping[str, str]] = {}
+        for name, module in modules.items():
+            file = module["file"]
+            is_model = name.startswith(FILE_MODULE_PREFIX) and file in models
+            if not is_model or f"{Path(file).name}:" in options:
+                selected[name] = {**module, "file": os.path.relpath(file, folder)}
+        return selected
+
+    def _write_inputs(self) -> None:
+        # Another command may train other runs of this folder at the same time.
+        self._modules |= StoredFolder(self.path).modules or {}
+        self._write(INPUTS, json.dumps({**self._inputs, MODULES: self._modules}, indent=1) + "\n")
+
+    def _copy_result(self, run: RunSpec, earlier: EarlierResult) -> None:
+        """Copy a result with its further files, under the name that the run has now."""
+        is_solo = run in self._experiment.baselines
+        names = [MAPS_FILE, UPDATE_LOG_FILE, *(WEIGHTS_FILE + suffix for suffix in WEIGHTS_SUFFIXES)]
+        pairs = [(name, name) for name in names]
+        if run.settings.results is not None:
+            old, new = (name_node_results(run, name, is_solo) for name in (earlier.result.name, run.name))
+            pairs += [(old + ending, new + ending) for ending in ("_results.pt", "_models.pt")]
+        for old, new in pairs:
+            if (source := earlier.folder.path / old.format(earlier.path.stem)).exists():
+                with atomic_write(self.path / new.format(self._stems[run.name])) as scratch:
+                    shutil.copyfile(source, scratch)
+        replace(earlier.result, name=run.name, options=redact(run.recorded())).write(self._result_path(run))
 
     def create(self, versions: Mapping[str, object], graphs: Mapping[str, Mixing]) -> None:
-        """Create the folder, and write the description, versions and graphs. Raises OptionsError if that fails."""
+        """Create the folder, and write the description, versions, copied results and graphs. Raises OptionsError."""
         if self.first_version:
-            versions = {**versions, _FIRST_VERSION: self.first_version}
+            versions = {**versions, FIRST_VERSION: self.first_version}
         if self.grows_buffer:
             versions = {**versions, GROWING_BUFFER: True}
         try:
             (self.path / "runs").mkdir(parents=True, exist_ok=True)
-            self._write("experiment.yaml", format_yaml(self._description))
+            self._write(DESCRIPTION, format_yaml(self._description))
             self._write(VERSIONS, json.dumps(dict(versions), indent=1) + "\n")
-            self._write(INPUTS, json.dumps(self._inputs, indent=1) + "\n")
+            self._write_inputs()
+            for run in self._experiment.all_runs:
+                if run.name in self.copied:
+                    self._copy_result(run, self.copied[run.name])
             for name, stem in file_stems(graphs).items():
                 self._write_graph(name, stem, graphs[name])
         except (OSError, DataError) as error:
@@ -162,12 +211,21 @@ class ExperimentFiles:
             scratch.write_text(text, encoding="utf-8")
 
     def _result_path(self, run: RunSpec) -> Path:
+        return self._find_result_path(self.path, run)
+
+    def _find_result_path(self, folder: Path, run: RunSpec) -> Path:
         """The file of the run's result: the one without a hash in its name, if the folder has that for this run."""
-        unhashed = self.path / "runs" / run.file_name
+        unhashed = folder / "runs" / run.file_name
         path = unhashed.with_name(f"{self._stems[run.name]}.json")
         if path != unhashed and os.path.exists(unhashed) and read_result(unhashed).name == run.name:
             return unhashed
         return path
+
+    def list_missing_outputs(self, run: RunSpec, result: RunResult) -> list[str]:
+        """The options of a complete run whose output is not in the folder, as releases up to 0.11.0 left none."""
+        weights = self.path / f"{WEIGHTS_FILE.format(self._result_path(run).stem)}.safetensors"
+        is_there = {"save_model": weights.exists(), "worker_accuracy": "workers" in result.scores}
+        return [name for name in is_there if run.options.get(name) and not is_there[name]]
 
     def load_result(self, run: RunSpec) -> RunResult | None:
         """The result of the run; None if it is not complete."""
@@ -180,6 +238,10 @@ class ExperimentFiles:
     def save_result(self, run: RunSpec, result: RunResult, update_log: UpdateLog | None) -> None:
         """Write the result of the run, and before that its further files and its log of updates."""
         path = self._result_path(run)
+        imported = self._select_modules(result.modules)
+        if not imported.keys() <= self._modules.keys():
+            self._modules = imported | self._modules  # a file may have been edited since it was imported
+            self._write_inputs()
         for name, content in result.files.items():
             with atomic_write(self.path / name.format(self._stems[run.name])) as scratch:
                 scratch.write_bytes(content)
@@ -208,3 +270,8 @@ class ExperimentFiles:
             plots += draw_survey(self.path / "figures", self.title, survey, results, maps)
         tables = [self.path / "summary.csv", self.path / "means.csv"]
         return [*tables, *plots, *draw_minima(self.path / "figures", self.title, results)]
+
+
+def _order_of_age(path: Path) -> list[str]:
+    """A key that sorts folders by their dates and numbers, with _10 after _9."""
+    return [part.zfill(9) if part.isdigit() else part for part in re.split(r"(\d+)", path.name)]

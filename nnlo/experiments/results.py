@@ -61,6 +61,7 @@ class RunResult:
             "test" has the metrics on `test_data`, which `test_figures` gives as {"test_loss": ..., "test_acc": ...}.
             "workers" has the metrics of `worker_accuracy` for each worker.
         files: Further files to write, by their path in the experiment's folder, with {} for the run; not in the file.
+        modules: The user's modules that its processes have imported, for the folder's inputs; not in the file.
     """
 
     name: str
@@ -75,6 +76,7 @@ class RunResult:
     landscape: Mapping[str, Any] = field(default_factory=dict)
     scores: Mapping[str, Any] = field(default_factory=dict)
     files: Mapping[str, bytes] = field(default_factory=dict, repr=False)
+    modules: Mapping[str, Mapping[str, str]] = field(default_factory=dict, repr=False)
 
     @property
     def is_complete(self) -> bool:
@@ -125,7 +127,7 @@ class RunResult:
 
     def write(self, path: Path) -> None:
         fields = {name: value for name, value in vars(self).items() if value or name not in _OPTIONAL_FIELDS}
-        del fields["files"]
+        del fields["files"], fields["modules"]
         with atomic_write(path) as scratch:
             scratch.write_text(json.dumps(to_json_value(fields), indent=1) + "\n", encoding="utf-8")
 

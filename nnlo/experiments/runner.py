@@ -6,33 +6,37 @@ On the virtual clock, further processes train some of the runs at the same time.
 from __future__ import annotations
 
 import threading
-from collections import deque
-from collections.abc import Callable
+from collections import Counter, defaultdict, deque
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.errors import DataError, OptionsError, TrainingError
-from nnlo.experiments.baselines import ALONE
 from nnlo.experiments.batches import UpdateLog
 from nnlo.experiments.comparing.traffic import record_bytes_sent
 from nnlo.experiments.dinno_results import ResultsOptions, ResultsRecorder
-from nnlo.experiments.file_names import slug
-from nnlo.experiments.files import ExperimentFiles
+from nnlo.experiments.files import ExperimentFiles, name_node_results
 from nnlo.experiments.mapping import MAPS_FILE
 from nnlo.experiments.minima import MinimumProbe
 from nnlo.experiments.planner import ExperimentPlanner
 from nnlo.experiments.pool import RunOutput, RunPool, take_runs
 from nnlo.experiments.results import RunResult, failure_result, metric_value, result_from_history
+from nnlo.experiments.reuse.user_modules import hash_user_modules
 from nnlo.experiments.runs import RunSpec
 from nnlo.experiments.summary import format_table
 from nnlo.experiments.trained import add_weights_and_test
 from nnlo.lidar.maps import MapRecorder
+from nnlo.logs import LOG
+from nnlo.manager import MPIManager
+from nnlo.resolve.held_out import may_lose_ranks
 from nnlo.runtime.threads import allowed_cores
 from nnlo.storage.checkpoint.serialize import save_to_bytes
 from nnlo.training.history import package_versions
 
+_LISTED_NAMES = 3
 RankZeroCall = Callable[[Callable[[], Any]], Any]
 """Calls a function on rank 0 and returns its result, or raises its error, on all ranks."""
 
@@ -55,13 +59,43 @@ class _ResultRecorder:
         if options.writeout:
             self.files = ExperimentFiles(self._experiment)
             self.files.create(package_versions(), self._planner.graphs)
-        complete = [run.name for run in self._experiment.all_runs if self._load_result(run)]
+        complete = {run.name: result for run in self._experiment.all_runs if (result := self._load_result(run))}
         selected = self._planner.runs
         complete_count = len({run.name for run in selected}.intersection(complete))
         where = self.files.path if self.files else options.name
         note = f", {complete_count} of them complete" if complete_count else ""
         print(f"{where}: {len(selected)} run{'s' * (len(selected) != 1)}{note}", flush=True)
-        return complete
+        if self.files:
+            self._report_reuse(self.files, complete)
+        return list(complete)
+
+    def _report_reuse(self, files: ExperimentFiles, complete: Mapping[str, RunResult]) -> None:
+        """Say where results come from, what they lack, and why runs with an earlier result are trained again."""
+        for folder, count in Counter(earlier.folder.path for earlier in files.copied.values()).items():
+            print(f"{count} unchanged run{'s' * (count != 1)} copied from {folder}", flush=True)
+        if complete and files.unverified_code:
+            print(
+                f"an earlier release kept no hash of {_abridge(files.unverified_code)}: if you have edited your code "
+                "since, give the experiment another name",
+                flush=True,
+            )
+        repeated = defaultdict(list)
+        lacking = defaultdict(list)
+        for run in self._planner.runs:
+            if run.name in complete:
+                for option in files.list_missing_outputs(run, complete[run.name]):
+                    lacking[option].append(run.name)
+            elif reason := files.earlier.explain(run):
+                repeated[reason].append(run.name)
+        for reason, names in repeated.items():
+            print(f"training {_abridge(names)} again: {reason}", flush=True)
+        for option, names in lacking.items():
+            LOG.warning(
+                "%s has left nothing for %s: to train a run again, delete its file in %s",
+                option,
+                _abridge(names),
+                files.path / "runs",
+            )
 
     def enlarges_val_batches(self) -> bool:
         """Whether the folder was begun with larger validation batches, which keep its runs comparable."""
@@ -77,7 +111,7 @@ class _ResultRecorder:
     def add_result(self, run: RunSpec, result: RunResult, update_log: UpdateLog | None) -> None:
         """Record a result; several threads may do so."""
         with self._lock:
-            self.results[run.name] = replace(result, files={})
+            self.results[run.name] = replace(result, files={}, modules={})
             if self.files:
                 self.files.save_result(run, result, update_log)
             print(f"{run.name}: {_format_result(result, self._experiment.options.show)}", flush=True)
@@ -158,19 +192,30 @@ def train_run(
         result = record_bytes_sent(result, manager.job.has_server)
         files = {MAPS_FILE: maps.contents()} if maps else {}
         if options and recorder:
-            if run.name == ALONE and is_solo:
-                stem = "solo"
-            elif options.file:
-                stem = slug(options.file)
-            else:
-                stem = "{}"
+            stem = name_node_results(run, run.name, is_solo)
             files |= {stem + ending: contents for ending, contents in recorder.contents().items()}
         result = replace(result, files={name: save_to_bytes(contents) for name, contents in files.items()})
     if probe and landscape:
         result = probe.add_to(result, run, planner.build_reader(run, world, landscape.batch))
     if result is not None:
         result = add_weights_and_test(result, planner, run, manager)
-    return None if result is None else (result, update_log)
+    modules = _gather_user_modules(manager)
+    return None if result is None else (replace(result, modules=modules), update_log)
+
+
+def _gather_user_modules(manager: MPIManager) -> dict[str, dict[str, str]]:
+    """The user's modules on all ranks of a run, which all call this: a module may be imported only in a step."""
+    own = hash_user_modules()
+    if isinstance(manager.world, VirtualWorld) or may_lose_ranks():
+        return own
+    of_ranks = manager.world.run(lambda transport: all_gather_object(transport, own)) or []  # None off rank 0
+    return {name: module for modules in reversed(of_ranks) for name, module in modules.items()}
+
+
+def _abridge(names: Sequence[str]) -> str:
+    """The first few names, and how many more there are."""
+    rest = len(names) - _LISTED_NAMES
+    return ", ".join(f"'{name}'" for name in names[:_LISTED_NAMES]) + (f" and {rest} more" if rest > 0 else "")
 
 
 def _format_result(result: RunResult, show: tuple[str, ...]) -> str:

@@ -19,6 +19,9 @@ from nnlo.errors import NnloError, OptionsError, describe_with_location
 from nnlo.io_errors import raise_if_io_error
 from nnlo.runtime.forks import EndForks
 
+#: How the names of the modules of `load_file` begin.
+FILE_MODULE_PREFIX = "_nnlo_"
+
 
 @contextmanager
 def user_code(what: str, file: str | None = None) -> Iterator[None]:
@@ -57,7 +60,7 @@ def load_file(path: Path, what: str) -> ModuleType:
     path = path.resolve()
     _add_to_import_path(Path.cwd())
     _add_to_import_path(path.parent)
-    name = f"_nnlo_{path.stem}_{hashlib.sha256(str(path).encode()).hexdigest()[:8]}"
+    name = f"{FILE_MODULE_PREFIX}{path.stem}_{hashlib.sha256(os.fsencode(path)).hexdigest()[:8]}"
     if path.suffix != ".py":
         raise OptionsError(f"{what} is not Python source: give the path of a .py file")
     loader = _UncachedLoader(name, str(path))

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from nnlo.errors import OptionsError
 from nnlo.io_errors import retry_io
+from nnlo.text.encoding import as_file_name
 
 MIB = 1 << 20
 #: The size limit of file lists and graph files, in bytes.
@@ -100,14 +101,14 @@ def expand_path(path: str) -> str:
         path: A path or glob as it was typed.
 
     Returns:
-        The expanded path.
+        The expanded path, in a form that the file system accepts.
 
     Raises:
         OptionsError: If a variable is unset or empty, and is not part of the name of an existing folder.
     """
     if "\0" in path:
         raise OptionsError(f"{path!r} is not a path: remove the null character")
-    path = os.path.expanduser(path)
+    path = os.path.expanduser(as_file_name(path))
     if "$" not in path or os.path.lexists(path):
         return path
 

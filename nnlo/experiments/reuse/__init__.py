@@ -1,0 +1,1 @@
+"""Which results of earlier commands an experiment can use again."""

@@ -1,0 +1,208 @@
+"""Decides which earlier results an experiment can use, and says why the others are out of date.
+
+A folder is continued as long as all that it holds still belongs to the experiment. Any other change leads to a new
+folder, which gets copies of the results that the change does not concern. So no result is ever replaced.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Collection, Mapping, Sequence
+from functools import cache
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from nnlo.errors import OptionsError
+from nnlo.experiments.experiment import Experiment
+from nnlo.experiments.results import RunResult
+from nnlo.experiments.reuse.stored_folder import StoredFolder
+from nnlo.experiments.runs import RunSpec
+from nnlo.model import load_model
+from nnlo.storage.io.strict_json import to_json_value
+from nnlo.text.redaction import equal_but_for_secrets, redact
+from nnlo.training.config.core import ModelArguments, TrainingArguments
+
+#: The settings under `experiment` that no single run's result depends on. `solo` is in the options of its runs.
+_PRESENTATION = ("name", "time_in_name", "show", "figures", "writeout", "solo")
+
+
+class EarlierResult(NamedTuple):
+    """A result, with its folder and its file."""
+
+    folder: StoredFolder
+    path: Path
+    result: RunResult
+
+
+class EarlierRuns:
+    """Compares an experiment with the folders that earlier commands have written under its name.
+
+    Args:
+        experiment: The experiment.
+        folders: The folders, the latest first.
+        inputs: The hashes of the experiment's models and data.
+        name_inputs: Gives the keys of `inputs` that a run depends on.
+    """
+
+    def __init__(
+        self,
+        experiment: Experiment,
+        folders: Sequence[StoredFolder],
+        inputs: Mapping[str, str],
+        name_inputs: Callable[[RunSpec], Collection[str]],
+    ) -> None:
+        self._description = redact(experiment.recorded())
+        self._runs = {run.name: run for run in experiment.all_runs}
+        self._options = {run.name: _as_stored(run) for run in experiment.all_runs}
+        self._folders = folders
+        self._inputs = inputs
+        self._name_inputs = name_inputs
+        self._find_default_seed = cache(_find_default_seed)
+        self._index_results = cache(_index_results)
+
+    def find_same_folder(self) -> StoredFolder | None:
+        """The latest folder of this very experiment, with the same models, data and code."""
+        descriptions = (self._description, _as_released(self._description))
+        for folder in filter(self._has_same_inputs, self._folders):
+            if any(equal_but_for_secrets(folder.description, description) for description in descriptions):
+                return folder
+        return None
+
+    def find_smaller_folder(self, result_path: Callable[[Path, RunSpec], Path]) -> StoredFolder | None:
+        """The latest folder to which the experiment only adds runs; `result_path` gives a run's file in a folder."""
+        for folder in filter(self._has_same_inputs, self._folders):
+            if (
+                equal_but_for_secrets(folder.description["experiment"], self._description["experiment"])
+                and all(map(self._has_run, folder.description["runs"]))
+                and all(
+                    self._has_run(result.options) and path == result_path(folder.path, self._runs[result.name])
+                    for path, result in folder.results.items()
+                )
+            ):
+                return folder
+        return None
+
+    def _has_same_inputs(self, folder: StoredFolder) -> bool:
+        return folder.inputs.items() <= self._inputs.items() and not folder.changed_code
+
+    def _has_run(self, options: Mapping[str, Any]) -> bool:
+        """Whether the experiment has a run with these recorded options, among which is the name."""
+        return equal_but_for_secrets(self._options.get(options.get("name", "")), to_json_value(options))
+
+    def find_reusable(self, runs: Sequence[RunSpec], continued: StoredFolder | None) -> dict[str, EarlierResult]:
+        """Find complete results for the runs in other folders than the `continued` one; returns them by run name.
+
+        All of them are comparable with one another, and with the runs of that folder.
+        """
+        found: dict[str, EarlierResult] = {}
+        reference = continued
+        for folder in self._folders:
+            missing = [run for run in runs if run.name not in found]
+            if not missing or folder is continued or (reference and not folder.is_comparable(reference)):
+                continue
+            if not folder.changed_code and not self._find_changed_settings(folder):
+                found |= self._match([run for run in missing if not self._find_changed_inputs(folder, run)], folder)
+            if found and reference is None:
+                reference = folder
+        return found
+
+    def _match(self, runs: Sequence[RunSpec], folder: StoredFolder) -> dict[str, EarlierResult]:
+        """Give the runs the folder's complete results with their options.
+
+        A result serves only one run, since runs that differ only in their names are repetitions.
+        """
+        by_name = {}
+        renamed: dict[str, list[EarlierResult]] = {}
+        for path, result in folder.results.items() if runs else ():
+            if not result.is_complete:
+                continue
+            if self._has_run(result.options):
+                by_name[result.name] = EarlierResult(folder, path, result)
+            else:
+                renamed.setdefault(_identify(result.options), []).append(EarlierResult(folder, path, result))
+        found = {}
+        for run in runs:
+            if run.name in by_name:
+                found[run.name] = by_name[run.name]
+            elif candidates := next(filter(None, map(renamed.get, self._list_identities(run))), None):
+                found[run.name] = candidates.pop(0)
+        return found
+
+    def _list_identities(self, run: RunSpec) -> list[str]:
+        """The spellings of the run's options: the default seed may be written out, as in a sweep, or not."""
+        options = self._options[run.name]
+        default = TrainingArguments.seed
+        model = run.options.get("model", ModelArguments.model)
+        if options.get("seed", default) != default or self._find_default_seed(model) != default:
+            return [_identify(options)]
+        return [_identify({**options, "seed": default}), _identify(_without(options, "seed"))]
+
+    def explain(self, run: RunSpec) -> str | None:
+        """Why the run's latest earlier result cannot be used; None if there is none."""
+        for folder in self._folders:
+            results = self._index_results(folder)
+            if result := results.get(run.name) or results.get(_identify(self._options[run.name])):
+                return self._explain(run, folder, result)
+        return None
+
+    def _explain(self, run: RunSpec, folder: StoredFolder, result: RunResult) -> str | None:
+        options = _find_differences(_without(result.options, "name"), _without(self._options[run.name], "name"))
+        inputs = [name for name in self._find_changed_inputs(folder, run) if name in folder.inputs or not options]
+        changes = [*options, *self._find_changed_settings(folder), *inputs, *folder.changed_code]
+        if changes:
+            names = list(dict.fromkeys(changes))
+            return f"{', '.join(names)} {'has' if len(names) == 1 else 'have'} changed since {folder.path}"
+        if not result.is_complete:
+            return f"the last attempt has {result.outcome.partition(':')[0]}"
+        return None
+
+    def _find_changed_settings(self, folder: StoredFolder) -> list[str]:
+        stored = _without(folder.description["experiment"], *_PRESENTATION)
+        return _find_differences(stored, _without(self._description["experiment"], *_PRESENTATION))
+
+    def _find_changed_inputs(self, folder: StoredFolder, run: RunSpec) -> list[str]:
+        return [name for name in self._name_inputs(run) if folder.inputs.get(name) != self._inputs.get(name)]
+
+
+def _as_stored(run: RunSpec) -> dict[str, Any]:
+    """The run's options as they come back from the file of its result."""
+    return dict(json.loads(json.dumps(to_json_value(redact(run.recorded())))))
+
+
+def _identify(options: Mapping[str, Any]) -> str:
+    """A text that is the same for runs that differ at most in their names."""
+    return json.dumps(_without(options, "name"), sort_keys=True)
+
+
+def _index_results(folder: StoredFolder) -> dict[str, RunResult]:
+    """The folder's results, both by their names and by what `_identify` makes of their options."""
+    return {key: result for result in folder.results.values() for key in (result.name, _identify(result.options))}
+
+
+def _find_default_seed(model: str) -> Any:
+    """The seed of the model's runs that name none; None if the model cannot be loaded, which its runs report."""
+    try:
+        return load_model(model).defaults.get("seed", TrainingArguments.seed)
+    except OptionsError:
+        return None
+
+
+def _find_differences(first: Mapping[str, Any], second: Mapping[str, Any]) -> list[str]:
+    return [name for name in {**first, **second} if not equal_but_for_secrets(first.get(name), second.get(name))]
+
+
+def _without(settings: Any, *names: str) -> Any:
+    if not isinstance(settings, Mapping):
+        return settings
+    return {name: value for name, value in settings.items() if name not in names}
+
+
+def _as_released(description: dict[str, Any]) -> dict[str, Any]:
+    """The description that releases stored for a file of nn_distributed_training, of which they read less."""
+    own = description["experiment"]
+    if not own.get("time_in_name"):
+        return description
+    return {
+        "experiment": {**_without(own, "time_in_name"), "solo": _without(own["solo"], "val_batch")},
+        "runs": [_without(run, "data", "val_batch", "results") for run in description["runs"]],
+    }

@@ -1,0 +1,84 @@
+"""The folder of an experiment as an earlier command has left it."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from functools import cached_property
+from pathlib import Path
+from typing import Any
+
+import yaml
+
+from nnlo.errors import DataError
+from nnlo.experiments.results import RunResult, read_result
+from nnlo.experiments.reuse.user_modules import ModuleHashes, find_changed_files
+from nnlo.training.checkpoint_contents import GROWING_BUFFER
+
+DESCRIPTION = "experiment.yaml"
+INPUTS = "inputs.json"
+#: Its optional key for the user's modules. Releases up to 0.11.0 did not write it.
+MODULES = "python modules"
+VERSIONS = "versions.json"
+#: Its optional key for the version of nnlo that began the folder. Releases up to 0.9.0 did not write it.
+FIRST_VERSION = "first_nnlo"
+
+
+class StoredFolder:
+    """Reads a folder of results. What is missing or damaged counts as empty.
+
+    Attributes:
+        description: The resolved experiment; None if there is none.
+        inputs: The hashes of the model and data.
+        modules: The hashes of the user's code; None if the folder has no record of that.
+        first_version: The version of nnlo that began the folder; empty if that was 0.9.0 or earlier.
+        grows_buffer: The `Job.grows_buffer` of the folder's runs.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self.inputs = _read_mapping(path / INPUTS)
+        self.modules: ModuleHashes | None = self.inputs.pop(MODULES, None)
+        versions = _read_mapping(path / VERSIONS)
+        self.first_version = str(versions.get(FIRST_VERSION, ""))
+        self.grows_buffer = GROWING_BUFFER in versions
+
+    @cached_property
+    def description(self) -> Any:
+        try:
+            return yaml.safe_load((self.path / DESCRIPTION).read_text(encoding="utf-8"))
+        except (OSError, yaml.YAMLError, UnicodeDecodeError):
+            return None
+
+    def belongs_to(self, name: str | None) -> bool:
+        """Whether this is the folder of an experiment of that name, with a description and inputs."""
+        try:
+            has_runs = all("name" in run for run in self.description["runs"])
+            return has_runs and self.description["experiment"]["name"] == name and (self.path / INPUTS).is_file()
+        except (KeyError, TypeError):
+            return False
+
+    @cached_property
+    def results(self) -> dict[Path, RunResult]:
+        """The results that can be read, by their files."""
+        results = {}
+        for path in sorted((self.path / "runs").glob("*.json")):
+            with suppress(DataError):
+                results[path] = read_result(path)
+        return results
+
+    @cached_property
+    def changed_code(self) -> list[str]:
+        """The names of the user's files that have changed since the folder's runs imported them."""
+        return [] if self.modules is None else find_changed_files(self.modules, self.path.parent)
+
+    def is_comparable(self, other: StoredFolder) -> bool:
+        """Whether the runs of both folders follow the same rules, which have changed between releases."""
+        return bool(self.first_version) == bool(other.first_version) and self.grows_buffer == other.grows_buffer
+
+
+def _read_mapping(path: Path) -> dict[str, Any]:
+    try:
+        return dict(json.loads(path.read_text(encoding="utf-8")))
+    except (OSError, TypeError, ValueError):
+        return {}

@@ -1,0 +1,156 @@
+"""A finished run is reused if nothing that it depends on has changed, and only then."""
+
+import json
+import sys
+from pathlib import Path
+from types import ModuleType
+from unittest.mock import patch
+
+import pytest
+
+from nnlo import MPIManager
+from nnlo.drivers import ExperimentDriver
+from nnlo.experiments.files import ExperimentFiles
+from nnlo.experiments.results import read_result
+from nnlo.experiments.reuse.user_modules import find_changed_files, hash_user_modules
+from tests.support.experiments import drive
+from tests.support.studies import MODEL, assert_test_score_of_saved_weights, write_study
+
+LAZY_MODEL = """import torch
+
+
+class Net(torch.nn.Linear):
+    def forward(self, x):
+        if self.training and torch.is_grad_enabled():
+            import lazy_part
+        return super().forward(x)
+
+
+def get_model():
+    return Net(4, 3)
+"""
+
+
+@pytest.fixture
+def study(tmp_path, monkeypatch, capsys):
+    """Runs an experiment, and returns the number of its trainings, its stdout and its stderr."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", sys.path.copy())
+    monkeypatch.setattr(ExperimentFiles, "write_summary", lambda *_: [])  # the plots take most of the time
+
+    def run(runs, *words, **settings):
+        write_study(runs, **settings)
+        sys.modules.pop("lazy_part", None)  # as in a new process
+        with patch.object(MPIManager, "train", autospec=True, side_effect=MPIManager.train) as train:
+            code, out, err = drive(ExperimentDriver, capsys, "study.yaml", "--virtual", "--processes", "1", *words)
+        assert code == 0, err
+        return train.call_count, out, err
+
+    yield run
+    sys.modules.pop("lazy_part", None)
+
+
+def list_folders():
+    return sorted(Path("experiments").iterdir())
+
+
+def read_results():
+    return {path: path.read_bytes() for path in Path("experiments").glob("*/runs/*")}
+
+
+def test_a_further_seed_or_run_trains_only_itself(study):
+    kept = {"save_model": True, "test_data": "test.h5", "keep_batches": True}
+    assert study([{"name": "a"}], **kept)[0] == 1
+    before = read_results()
+
+    trainings, out, _ = study([{"name": "a", "seed": [0, 1]}], **kept)
+    first, second = list_folders()
+    assert trainings == 1 and f"1 unchanged run copied from {first}" in out
+    copied = read_result(second / "runs/a_seed=0.json")
+    assert (copied.name, copied.options["seed"]) == ("a seed=0", 0)
+    assert copied.points == read_result(first / "runs/a.json").points
+    assert (second / "runs/a_seed=0.safetensors").exists()
+    assert_test_score_of_saved_weights(second, "a_seed=0")
+
+    assert study([{"name": "b", "lr": 0.5}, {"name": "a", "seed": [0, 1, 2]}], **kept)[0] == 2
+    assert list_folders() == [first, second]
+    assert study([{"name": "a", "seed": 2}], show=["val_acc"], **kept)[0] == 0
+    assert before.items() <= read_results().items()
+
+
+def test_a_change_trains_the_runs_that_it_concerns_and_says_why(study):
+    Path("other.py").write_text(MODEL)
+    runs = [{"name": "a", "lr": 0.1}, {"name": "b", "model": "other.py"}]
+    study(runs)
+    before = read_results()
+    Path("other.py").write_text(MODEL + "# edited\n")
+    trainings, out, _ = study(runs)
+    assert trainings == 1 and "training 'b' again: other.py has changed since" in out
+    runs[0]["lr"] = 0.2
+    trainings, out, _ = study(runs)
+    assert trainings == 1 and "training 'a' again: lr has changed since" in out
+    trainings, out, _ = study(runs, costs={"latency": 1})
+    assert trainings == 2 and "training 'a', 'b' again: costs has changed since" in out
+    assert before.items() <= read_results().items()
+
+
+def test_a_repetition_is_trained_and_a_deleted_result_too(study):
+    study([{"name": "a"}])
+    assert study([{"name": "a"}, {"name": "again"}])[0] == 1
+    assert study([{"name": "a"}])[0] == 0
+    (list_folders()[-1] / "runs/a.json").unlink()
+    assert study([{"name": "a"}])[0] == 1
+
+
+def test_a_seed_of_the_model_is_not_seed_0(study):
+    Path("net.py").write_text(MODEL + "get_model.defaults = {'seed': 5}\n")
+    study([{"name": "a"}])
+    assert study([{"name": "a", "seed": 0}])[0] == 1
+
+
+def test_a_module_that_only_a_step_imports_counts(study):
+    Path("net.py").write_text(LAZY_MODEL)
+    Path("lazy_part.py").write_text("")
+    runs = [{"name": "a"}, {"name": "b", "lr": 0.5}]
+    assert [study(runs, "--only", "a")[0], study(runs)[0], study(runs)[0]] == [1, 1, 0]
+    Path("lazy_part.py").write_text("edited = True\n")
+    trainings, out, _ = study(runs)
+    assert trainings == 2 and "lazy_part.py has changed" in out
+
+
+def test_the_script_counts_unless_it_is_installed(tmp_path, monkeypatch):
+    def start(path, text="pass"):
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(text)
+        script = ModuleType("__main__")
+        script.__file__ = str(path)
+        monkeypatch.setitem(sys.modules, "__main__", script)
+        return {name: module for name, module in hash_user_modules().items() if name == "__main__"}
+
+    recorded = start(tmp_path / "own.py")
+    assert find_changed_files(recorded, tmp_path) == []
+    start(tmp_path / "copy.py", "edited = True")
+    assert find_changed_files(recorded, tmp_path) == ["copy.py"]
+    assert start(tmp_path / "bin/ExperimentDriver") == start(tmp_path / "site-packages/__main__.py") == {}
+    assert find_changed_files(recorded, tmp_path) == ["the script that starts the driver"]
+    assert not {name.partition(".")[0] for name in hash_user_modules()} & {"nnlo", "torch", "pytest", "json"}
+
+
+def test_runs_of_an_earlier_release_keep_their_rules_and_say_what_they_lack(study):
+    asked = {"save_model": True, "worker_accuracy": True}
+    study([{"name": "a"}], **asked)
+    (old,) = list_folders()
+    for name, key in (
+        ("inputs.json", "python modules"),
+        ("versions.json", "growing_buffer"),
+        ("runs/a.json", "scores"),
+    ):
+        content = json.loads((old / name).read_text())
+        del content[key]
+        (old / name).write_text(json.dumps(content))
+    (old / "weights/a.safetensors").unlink()
+
+    trainings, out, err = study([{"name": "a", "seed": [0, 1]}], **asked)
+    assert trainings == 1 and "an earlier release kept no hash of" in out
+    assert all(f"{option} has left nothing for 'a seed=0'" in err for option in asked)
+    assert "growing_buffer" not in json.loads((list_folders()[-1] / "versions.json").read_text())
