@@ -172,6 +172,7 @@ _SERVERS = "--n-servers {n_servers}: "
 _LOST = "the model's forward() changes parameter '{parameter}', which %s would lose: train without it"
 _CLOSURE = "optimizer '{optimizer}', which needs a closure, does not work"
 _MANUAL = f"{MANUAL} does not work"
+_OTHER_MODE = " in this mode: give --split-batches and no --mode, or give --mode allreduce"
 
 # fmt: off
 RULES: Mapping[str, tuple[Rule, ...]] = {
@@ -394,20 +395,20 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              message=_MANUAL + " with --batch all, which takes micro-batches: give the number of samples"),
         Rule(MANUAL, _MANUAL + " with param_groups(): move the groups into get_optimizer()", beside=GROUPS),
         Rule(MANUAL, without=f"{ALLREDUCE} | {WORKER_OPTIMIZER}",
-             message=_MANUAL + " in this mode: give --mode allreduce, easgd or local"),
+             message=_MANUAL + _OTHER_MODE + ", easgd or local"),
         Rule(MANUAL, _MANUAL + " with {other}: drop it", beside=_NO_PLAIN_MEAN, without=WORKER_OPTIMIZER),
         Rule(MANUAL, beside="--sync-every", without=WORKER_OPTIMIZER,
              message=_MANUAL + " with --sync-every in this mode: drop it, or give --mode local"),
         Rule(MANUAL, beside=SAMPLES, without=WORKER_OPTIMIZER,
              message=_MANUAL + " with 'samples' in its result, which comes after the gradients are averaged: drop "
              "'samples', or give --mode local"),
-        Rule(CLOSURE, _CLOSURE + " in this mode: give --mode allreduce", without=ALLREDUCE),
+        Rule(CLOSURE, _CLOSURE + _OTHER_MODE, without=ALLREDUCE),
         Rule(CLOSURE, _CLOSURE + " with {other}: drop it", beside=_NO_PLAIN_MEAN),
         Rule(CLOSURE, _CLOSURE + " with {other}: drop it", beside="--cycle-data"),
         Rule(CLOSURE, _CLOSURE + " with --n-processes: drop it, and start more workers", beside="--n-processes"),
         Rule(CLOSURE, _CLOSURE + " with {other}, since it needs the true gradient: drop {other}", beside=_CLIP),
         Rule(CLOSURE, _CLOSURE + " with {other}: choose another optimizer", beside=MUTATION),
-        Rule("--batch all", "--batch all does not work in this mode: give --mode allreduce", without=ALLREDUCE),
+        Rule("--batch all", "--batch all does not work" + _OTHER_MODE, without=ALLREDUCE),
         Rule("--batch all", beside=f"{_NO_PLAIN_MEAN} | --sync-every | --on-bad-file skip",
              message="--batch all does not work with {other}: drop it"),
     ),

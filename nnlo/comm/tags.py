@@ -43,7 +43,7 @@ SCRIPT_CALLS = 54
 WAITING_STEP = 55
 #: That a worker has waited for long within a step, to the first worker.
 LONG_WAITS = 56
-#: That a script is getting on with a validation between two steps, to rank 0.
+#: That a worker is getting on with a long step, or its script with a validation between two steps, to rank 0.
 HEARTBEATS = 57
 #: Added to the tag of a channel to a coordinator that runs in the first worker's process.
 COORDINATOR_OFFSET = 1 << 10

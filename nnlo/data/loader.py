@@ -45,6 +45,7 @@ from nnlo.data.order.epoch_starts import EpochStarts
 from nnlo.data.order.first_pass import PassWatcher
 from nnlo.data.scheduler import BatchLocator, BatchSpan
 from nnlo.runtime.rng import RNG_LOCK, RngState, derive_numpy_seed, isolated_rng
+from nnlo.tensors.input_gradients import clone_batch, is_differentiable_input, isolate_batch
 from nnlo.tensors.structure import count_samples, is_array, map_leaves
 
 __all__ = [
@@ -231,7 +232,7 @@ def make_batch(data: Data, x: Any, y: Any, dtype: torch.dtype, samples: int | No
     if not data.keeps_types:
         batch = as_batch(x, y, dtype)
         return replace(batch, samples=samples) if samples else batch
-    batch = adopt_batch(join_sides(x, y), samples)
+    batch = adopt_batch(isolate_batch(join_sides(x, y)), samples)
     return cast_numpy_floats(batch, dtype) if data.marks_numpy_floats else batch
 
 
@@ -242,12 +243,20 @@ def as_batch(x: Any, y: Arrays | None, dtype: torch.dtype) -> Batch:
     """
     if y is None:
         whole = map_leaves(x, is_array, lambda a: a.clone() if isinstance(a, Tensor) else copy_to_tensor(a, dtype))
-        return Batch(whole, None, count_samples(whole))
+        return Batch(isolate_batch(whole), None, count_samples(whole))
     return pair_batch(
-        map_arrays(x, lambda a: copy_to_tensor(a, dtype)),
-        map_arrays(y, lambda a: copy_to_tensor(a, labels_dtype(dtype))),
+        map_arrays(x, lambda a: _copy_input(a, dtype)),
+        map_arrays(y, lambda a: _copy_input(a, labels_dtype(dtype))),
         count_rows(y),
     )
+
+
+def _copy_input(array: Any, dtype: torch.dtype) -> Tensor:
+    """As `copy_to_tensor`, but a step can still take derivatives by a tensor that requires a gradient."""
+    copied = copy_to_tensor(array, dtype)
+    if isinstance(array, Tensor) and is_differentiable_input(array):
+        copied = clone_batch(copied.requires_grad_())  # a step could not write to a leaf
+    return copied
 
 
 def adopt_batch(batch: Any, samples: int | None = None) -> Batch:

@@ -33,6 +33,7 @@ from nnlo.model.metrics import CustomMetric, Metric, batch_metrics
 from nnlo.model.scores.dataset_metrics import MetricAccumulators
 from nnlo.model.step import eval_mode, eval_without_grad, training_mode
 from nnlo.model.weighted_loss import WeightedLoss
+from nnlo.tensors.input_gradients import clone_batch
 from nnlo.tensors.structure import list_arrays, map_tensors
 
 _AnyLoss = TypeVar("_AnyLoss", bound=Loss)
@@ -144,7 +145,7 @@ def run_step(
         OptionsError: if the step fails, or the model cannot take the input.
     """
     function = loss.step.function(validates)
-    x, y = map_tensors((x, y), Tensor.clone)  # a step may change its batch
+    x, y = clone_batch((x, y))  # a step may change its batch
     try:
         with torch.set_grad_enabled(torch.is_grad_enabled() and not validates):
             return loss.step.run_in_micro_batches(module, x, y, validates, samples)

@@ -16,7 +16,7 @@ from nnlo.model.inputs import list_label_keywords
 from nnlo.model.inspect.cross_entropies import TargetRecorder
 from nnlo.model.inspect.state import SavedState
 from nnlo.model.step import eval_without_grad
-from nnlo.tensors.structure import map_tensors
+from nnlo.tensors.input_gradients import clone_batch
 
 
 def may_give_loss(step: BatchStep) -> bool:
@@ -32,7 +32,7 @@ def find_label_name(step: BatchStep, state: SavedState, x: Any, y: Any) -> str:
 
     def has_loss(name: str) -> bool:
         with suppress(Exception), state.undoing(), torch.random.fork_rng(devices=[]), eval_without_grad(module):
-            return replace(step, label_name=name)(module, *map_tensors((x, y), Tensor.clone)).loss is not None
+            return replace(step, label_name=name)(module, *clone_batch((x, y))).loss is not None
         return False
 
     names = list_label_keywords(module, x)

@@ -39,6 +39,8 @@ _NOTICE_SECONDS = 1.0
 STEP_SECONDS = 120.0
 _STEP_CHECK_SECONDS = 20.0
 _PR_SET_PDEATHSIG = 1
+#: The counts in the heartbeat of rank 0 that show progress. Within a long step, only the second rises.
+_PROGRESS_KEYS = ("samples", "worker_heartbeats")
 
 
 class Attempt:
@@ -96,7 +98,7 @@ class Attempt:
         """What rank 0 has last said of its progress."""
         latest = read_json(self._folder / LOCK_FILE)
         if latest.get("job") == self._job and latest != self._heartbeat:
-            if not self._heartbeat or latest.get("samples") != self._heartbeat.get("samples"):
+            if not self._heartbeat or any(latest.get(key) != self._heartbeat.get(key) for key in _PROGRESS_KEYS):
                 if "samples" in self._heartbeat:
                     self._longest_standstill = max(self._longest_standstill, running_time() - self._advanced)
                 self._advanced = running_time()
@@ -154,7 +156,7 @@ class Attempt:
                     self._hosts_heard[path.name] = running_time()
 
     def stands_still(self, timeout: float) -> bool:
-        """Whether the count of samples has not changed for longer than `timeout`, and than ever before.
+        """Whether training has made no progress for longer than `timeout`, and than ever before.
 
         Ranks that are all alive get much more time. They may still be cut off from each other, but not from the disk.
         """

@@ -261,6 +261,9 @@ def _count_rows(part: Any) -> int | None:
 def _slice(part: Any, rows: slice) -> Any:
     if isinstance(part, Tensor) and part.is_nested:  # which torch cannot slice
         return torch.nested.as_nested_tensor(list(part.unbind()[rows]), layout=part.layout)
+    if isinstance(part, Tensor) and part.requires_grad:
+        with torch.enable_grad():  # a validation may take derivatives by the rows
+            return part[rows]
     return PerSample(part[rows]) if isinstance(part, PerSample) else part[rows]
 
 

@@ -47,20 +47,26 @@ class DrawnBatches:
     def _broadcast_batch(self, batch: Any) -> Any:
         """Return the first worker's batch; tensors that were on its GPU are moved to this worker's device."""
         call = "calls run.split()"
-        are_on_host: list[bool] = []
+        traits: list[tuple[bool, bool]] = []  # whether each tensor is on the CPU, and whether it requires a gradient
 
         def download(tensor: Tensor) -> Tensor:
-            are_on_host.append(tensor.is_cpu)
+            traits.append((tensor.is_cpu, tensor.requires_grad))
             return tensor.detach().to("cpu", copy=True)  # a view would travel with all of its storage
 
         if self._driver.worker.rank == 0:
-            self._collectives.broadcast((map_tensors(batch, download), are_on_host), call)
+            self._collectives.broadcast((map_tensors(batch, download), traits), call)
             return batch
         if (received := self._collectives.broadcast(None, call)) is None:  # the first worker is lost
             return batch
-        first, are_on_host = received
-        stays = iter(are_on_host)
-        return map_tensors(first, lambda tensor: tensor if next(stays) else tensor.to(self._driver.device))
+        first, first_traits = received
+        remaining = iter(first_traits)
+
+        def restore(tensor: Tensor) -> Tensor:
+            is_on_host, requires_grad = next(remaining)
+            placed = tensor if is_on_host else tensor.to(self._driver.device)
+            return placed.requires_grad_(requires_grad)
+
+        return map_tensors(first, restore)
 
     def _take_for_training(self, splitter: Splitter, layout: BatchLayout, batch: Any) -> tuple[Any, slice]:
         """The local batch and its rows. It waits in the queue for its loss."""

@@ -16,13 +16,13 @@ from nnlo.data.scheduler import BatchSpan
 from nnlo.loop.handover import CheckpointStatus, Handover, MicroStep, Stage
 from nnlo.loop.optimizers import OptimizerLink
 from nnlo.loop.roles.device_timer import DeviceTimer
-from nnlo.loop.roles.heartbeats import HeartbeatSender
 from nnlo.loop.roles.step_log import StepLogWriter
 from nnlo.loop.state import LoopState
 from nnlo.model.metric_sums import update_weight
 from nnlo.roles.compute.engine import BatchHook, ComputeResult, GradientEngine
 from nnlo.roles.compute.prefetch import Prefetcher
 from nnlo.roles.context import RankContext
+from nnlo.roles.heartbeats import HeartbeatSender
 from nnlo.runtime.accelerator import has_streams
 from nnlo.runtime.work_clock import WorkClock
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
@@ -117,6 +117,11 @@ class LoopEngine(GradientEngine):
     def restart_timer(self) -> None:
         """Restart the watchdog's stall timer, because the script has made progress."""
         self._watchdog.begin()
+
+    def note_evaluation(self) -> None:
+        """Tell the watchdog and rank 0 that the script has evaluated a closure."""
+        self._watchdog.restart_timers()
+        self.heartbeats.send_if_due()
 
     def begin_micro_step(self, micro_step: MicroStep) -> None:
         """Record that the script has reached the first backward pass on a new batch."""

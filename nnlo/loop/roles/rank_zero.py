@@ -17,12 +17,12 @@ from nnlo.logs import LOG
 from nnlo.loop.handover import CheckpointStatus
 from nnlo.loop.logs import LOOP_SUMS, VALIDATION_PREFIX, merge_logs
 from nnlo.loop.roles.dispatcher import BatchDispatcher
-from nnlo.loop.roles.heartbeats import HeartbeatReceiver
 from nnlo.loop.roles.sync_points import Announcer, IdleSyncPoints
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.accounting import ReceivedUpdate, StepRecorder, UpdateFilter
 from nnlo.roles.coordinator.checkpointer import Checkpointer
 from nnlo.roles.coordinator.failures import FailureDetector
+from nnlo.roles.heartbeats import HeartbeatReceiver
 from nnlo.roles.peers.coordinator import PeerCoordinator
 from nnlo.roles.peers.gossip_coordinator import GossipCoordinator
 from nnlo.roles.peers.stats import RoundStats
@@ -252,7 +252,7 @@ class ScriptLinks:
     Attributes:
         announcer: Announces sync points to the scripts, and collects their reports.
         dispatcher: Hands out batches on demand; None in a synchronous mode.
-        heartbeats: Hears from the scripts that validate between two steps.
+        heartbeats: Hears from the scripts that validate between two steps, or evaluate a closure.
         sync_points: When to announce a sync point.
         clock: Converts counts of samples to epochs.
         monitored: The metric names that callbacks and options follow.

@@ -32,7 +32,6 @@ from nnlo.loop.optimizers import OptimizerLink
 from nnlo.loop.roles import rank_zero
 from nnlo.loop.roles.dispatcher import BatchDispatcher, Claims
 from nnlo.loop.roles.engine import AllreduceEngine, GuidedEngine, LocalStepEngine, LoopEngine, SendingEngine
-from nnlo.loop.roles.heartbeats import HeartbeatReceiver, HeartbeatSender
 from nnlo.loop.roles.peers import AllreduceWorker, EncodingWorker, LoopCollectiveWorker, LoopNode
 from nnlo.loop.roles.progress_line import LoopProgress
 from nnlo.loop.roles.resume import ScriptStates, load_script_state
@@ -44,6 +43,7 @@ from nnlo.model.inspect.state import list_declared
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.accounting import UpdateFilter
 from nnlo.roles.coordinator.parts import CoordinatorParts
+from nnlo.roles.heartbeats import HeartbeatReceiver, HeartbeatSender
 from nnlo.roles.peers.coordinator import PeerCoordinator
 from nnlo.roles.peers.worker import PeerWorker
 from nnlo.storage.checkpoint.serialize import Tree
@@ -237,6 +237,7 @@ class LoopRoles(OwnLoop):
             checkpointer=partial(rank_zero.LoopCheckpointer, list_shards),
             batch_scheduler=partial(rank_zero.MicroStepScheduler, sync_points),
             progress=partial(LoopProgress, clock, self.length.steps, count_steps),
+            script_heartbeats=heartbeats,
         )
 
     async def _resume(

@@ -18,8 +18,8 @@ from nnlo.errors import PeerLost
 from nnlo.loop.handover import CheckpointStatus, Handover, Stage
 from nnlo.loop.optimizers import OptimizerLink, read_rate
 from nnlo.loop.roles.engine import Activity, LoopEngine, SendingEngine
-from nnlo.loop.roles.heartbeats import HeartbeatSender
 from nnlo.loop.state import LoopState
+from nnlo.roles.heartbeats import HeartbeatSender
 from nnlo.roles.sync_points import NEVER, SyncPointSchedule
 from nnlo.storage.blob_channel import BlobChannel
 from nnlo.storage.checkpoint.serialize import Tree, serialize
@@ -117,7 +117,7 @@ class Follower:
     Attributes:
         engine: The worker's engine, once it is built.
         channel: The channel to rank 0.
-        heartbeats: What the engine sends during a validation between two steps.
+        heartbeats: What the engine sends during a long step, or a validation between two steps.
     """
 
     engine: LoopEngine

@@ -233,7 +233,20 @@ class Stepping(ABC):
         if self._has_foreign_gradients and closure is None:
             refuse(OWN_BACKWARD)
         self._has_foreign_gradients = False
+        if callable(closure):
+            closure = functools.partial(self._evaluate, closure)
+            if args:
+                args = (closure, *args[1:])
+            else:
+                kwargs["closure"] = closure
         return self._take_step(optimizer, functools.partial(original, *args, **kwargs), closure)
+
+    def _evaluate(self, closure: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call the script's closure. Each evaluation counts as progress, so that a long step is no stall."""
+        loss = closure(*args, **kwargs)
+        if self.handover.stage is Stage.TRAINING:
+            self._driver.engine.note_evaluation()
+        return loss
 
     def _take_step(self, optimizer: Optimizer, step: functools.partial[Any], closure: Any) -> Any:
         """Perform `optimizer.step()` as this mode defines it; `step` is the original with the script's arguments."""

@@ -163,7 +163,9 @@ def repeat_samples(sample: ProbeBatch, module: nn.Module, count: int) -> ProbeBa
     batch = sample.to_batch(parameter_dtype(module))
     if batch.samples >= count or not has_sample_rows(batch):
         return None
-    x, y = map_tensors((batch.x, batch.y), lambda tensor: tensor[torch.arange(count, device="cpu") % batch.samples])
+    rows = torch.arange(count, device="cpu") % batch.samples
+    with torch.enable_grad():  # which keeps `requires_grad`
+        x, y = map_tensors((batch.x, batch.y), lambda tensor: tensor[rows])
     return replace(sample, x=x, y=y, batch=Batch(x, y, count))
 
 

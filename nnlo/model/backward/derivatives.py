@@ -17,6 +17,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
+from nnlo.tensors.input_gradients import clone_batch
 from nnlo.tensors.structure import map_tensors
 
 #: For a tensor without a graph, autograd raises a plain RuntimeError, which only its text tells from other errors.
@@ -40,8 +41,7 @@ def call_with_derivatives(function: Callable[..., Any], module: nn.Module, *argu
     key = function if type(function).__weakrefoffset__ else partial(function)
     if not known.get(key):
         # A call that fails may have changed its batch, so the first call keeps a copy, with its `requires_grad`.
-        with torch.enable_grad():
-            spare = arguments if key in known else map_tensors(arguments, Tensor.clone)
+        spare = arguments if key in known else clone_batch(arguments)
         try:
             result = function(module, *arguments)
         except RuntimeError as error:

@@ -24,7 +24,7 @@ from nnlo.model.global_batch.same_random import mark_same_numbers
 from nnlo.model.global_batch.step_group import GatherContext, find_gather
 from nnlo.model.micro_batches.state import ModelState
 from nnlo.tensors.gather.joining import Joined
-from nnlo.tensors.structure import map_tensors
+from nnlo.tensors.input_gradients import clone_batch
 
 T = TypeVar("T")
 #: A collective for the bytes of a worker's error message. It returns those of all workers, concatenated.
@@ -117,7 +117,7 @@ class Attempts:
 
 def run_uncut(step: Callable[[Any], T], batch: Any, state: ModelState, share_failure: ShareFailure) -> T:
     """Run the step on a part that is a single micro-batch, and begin again if the other workers do."""
-    batches = [map_tensors(batch, lambda tensor: tensor.clone()), batch]  # the first attempt may write to its batch
+    batches = [clone_batch(batch), batch]  # the first attempt may write to its batch
     attempts = Attempts(share_failure)
     rewind_same_numbers = mark_same_numbers()
     state.begin(checks=False)

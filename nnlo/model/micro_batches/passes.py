@@ -32,6 +32,7 @@ from nnlo.model.micro_batches.state import ModelState
 from nnlo.runtime.rng import RNG_LOCK, RngState
 from nnlo.tensors.gather.joining import Joined, Joining, join_alone
 from nnlo.tensors.gather.parts import ListMemory, Part, Piece
+from nnlo.tensors.input_gradients import clone_retaining_graph
 from nnlo.tensors.structure import map_tensors
 
 #: What the step gets at a call of `gather` that is not known yet, given its own piece.
@@ -368,7 +369,7 @@ class MicroBatchPass:
         self._reseed(0, micro_batch.first_row + 1)
         self._is_in_step = True
         try:
-            batch = map_tensors(micro_batch.batch, _copy)
+            batch = map_tensors(micro_batch.batch, clone_retaining_graph)  # the step may write to it, and run again
             self._lists.batches.note(batch, micro_batch.samples)
             with GatherContext(gather), self._numbers, self._state.running():
                 result = self._step(batch)
@@ -435,11 +436,6 @@ class _GivenRows(torch.autograd.Function):
     @staticmethod
     def backward(context: Any, *gradients: Tensor | None) -> tuple[Tensor | None, ...]:
         return None, None, *context.differentiate(gradients)
-
-
-def _copy(tensor: Tensor) -> Tensor:
-    """A step may write to its batch, and may run on it again."""
-    return tensor.clone()
 
 
 def _check_gradients(first: Sequence[Tensor | None], second: Sequence[Tensor | None]) -> None:

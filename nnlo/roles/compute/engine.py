@@ -31,6 +31,7 @@ from nnlo.roles.compute.compiled import CompiledGradient
 from nnlo.roles.compute.loss_joiner import LossJoiner
 from nnlo.roles.compute.prefetch import Prefetcher
 from nnlo.roles.compute.step_calls import StepCalls
+from nnlo.roles.compute.step_progress import StepProgress
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import StepKind
 from nnlo.runtime.accelerator import device_generator
@@ -146,6 +147,9 @@ class GradientEngine:
         self._staging = None if context.device == HOST else Staging(context.device)
         self._staged: tuple[Batch, StagedBatch] | None = None
         self._watchdog = context.watchdog
+        self._progress: StepProgress | None = None
+        if context.plan.step is not StepKind.GRADIENT and not job.loop:
+            self._progress = StepProgress(transport, context.watchdog, job.config.fault_tolerance.stall_timeout)
         self._delay = job.config.delay
         self._skips_bad_batches = job.config.fault_tolerance.on_bad_file == "skip"
         self._waited_seconds = 0.0
@@ -192,6 +196,8 @@ class GradientEngine:
         if job.loss_rule.gathers and (job.batch_parts > 1 or self._accumulation):
             loss = loss.with_step(replace(loss.step, defers_loss=True))
         if context.plan.step is StepKind.MANUAL:
+            assert self._progress is not None
+            context.optimized.optimizers.on_evaluation = self._progress.note
             return ManualStep(self.flat, context.optimized.optimizers, loss, metrics)
         if job.config.devices.compile:
             return CompiledGradient(job, context, self._gradient, loss, metrics, self._accumulation)
@@ -239,6 +245,8 @@ class GradientEngine:
         self.flat.clear_mutations()
         self.save_buffers()
         self._check_constants()
+        if self._progress:
+            self._progress.begin_update()
         span = self.prefetcher.spans[0]
         result = ComputeResult(span.epoch, span.first)
         limit = max_batches if refill else min(max_batches, span.count)
@@ -356,7 +364,12 @@ class GradientEngine:
             result = await operation()
         self._waited_seconds += self._transport.clock() - began
         self._watchdog.begin()
+        self._note_progress()
         return result
+
+    def _note_progress(self) -> None:
+        if self._progress:
+            self._progress.note()
 
     def _own_part(self, batch: Batch) -> tuple[Any, Any]:
         """The features and labels of a batch that this rank computes."""

@@ -6,13 +6,12 @@ import math
 from dataclasses import replace
 from typing import Any
 
-import torch
-
 from nnlo.comm.base import Transport
 from nnlo.data.loader import Batch
 from nnlo.data.scheduler import BatchSpan
 from nnlo.roles.compute.engine import BatchHook, ComputeResult, GradientEngine
-from nnlo.tensors.structure import list_arrays, map_tensors
+from nnlo.tensors.input_gradients import clone_batch
+from nnlo.tensors.structure import list_arrays
 from nnlo.training.job import Job
 
 #: Of the batches of one step, so many bytes stay in memory for the next evaluation; the others are read again.
@@ -51,6 +50,7 @@ class RepeatingEngine(GradientEngine):
             after(weight)
 
         await super()._compute_batch(batch, before, add_loss)
+        self._note_progress()
 
     async def repeat(self, result: ComputeResult, before: BatchHook, after: BatchHook) -> None:
         """Compute the batches of `result` again, at the current weights, and add the time to `result.busy`."""
@@ -84,5 +84,5 @@ class RepeatingEngine(GradientEngine):
 
 def _clone(batch: Batch) -> Batch:
     """A copy of the batch: a step may change it."""
-    x, y = map_tensors((batch.x, batch.y), torch.Tensor.clone)
+    x, y = clone_batch((batch.x, batch.y))
     return replace(batch, x=x, y=y)

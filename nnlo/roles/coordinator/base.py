@@ -14,6 +14,8 @@ from nnlo.logs import LOG, announce
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.coordinator.parts import find_parts
+from nnlo.roles.heartbeats import HeartbeatReceiver
+from nnlo.roles.plan import StepKind
 from nnlo.roles.validation.scheduler import StopRequest
 from nnlo.runtime.memory import release_freed_memory
 from nnlo.runtime.rng import RngState
@@ -90,6 +92,9 @@ class Coordinator(ABC):
         self._failure_detector = parts.failure_detector(
             transport, job.config.fault_tolerance, self.plan.sync_every, history, seconds
         )
+        senders = () if job.loop or self.plan.step is StepKind.GRADIENT else job.topology.exchange_group.leads
+        self._heartbeats = HeartbeatReceiver(transport, [transport.peers[rank] for rank in senders])
+        self._counted_heartbeats = parts.script_heartbeats or self._heartbeats
         self._update_filter = parts.update_filter(
             self.recorder, job.config.training.max_bad_updates, job.algorithm.rate_flag, transport.rank_in_job
         )
@@ -171,7 +176,10 @@ class Coordinator(ABC):
 
     def describe_progress(self) -> dict[str, Any]:
         """How far training has come; any thread may ask."""
-        return {"samples": self.samples_done, "seconds": self.seconds()}
+        progress = {"samples": self.samples_done, "seconds": self.seconds()}
+        if count := self._counted_heartbeats.count:
+            progress["worker_heartbeats"] = count
+        return progress
 
     async def run(self) -> None:
         """Train. Afterwards, `validation.model` holds the final weights, and `failure` any error that ended the run."""

@@ -12,6 +12,7 @@ from nnlo.roles.coordinator.accounting import StepRecorder, UpdateFilter
 from nnlo.roles.coordinator.checkpointer import Checkpointer
 from nnlo.roles.coordinator.failures import FailureDetector
 from nnlo.roles.coordinator.step_log import StepLog
+from nnlo.roles.heartbeats import HeartbeatReceiver
 from nnlo.roles.validation.scheduler import ValidationScheduler
 from nnlo.training.recorder import EpochRecorder
 
@@ -29,6 +30,8 @@ class CoordinatorParts:
     checkpointer: Callable[..., Checkpointer] = Checkpointer
     batch_scheduler: Callable[..., BatchScheduler] = BatchScheduler
     progress: Callable[..., ProgressLogger] = ProgressLogger
+    #: A custom loop's, which its `validation` reads.
+    script_heartbeats: HeartbeatReceiver | None = None
 
 
 def find_parts(context: RankContext) -> CoordinatorParts:

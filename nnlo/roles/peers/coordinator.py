@@ -124,11 +124,12 @@ class PeerCoordinator(Coordinator):
         """Wait for a message or the end of a validation. Raises TrainingError if workers are silent for too long."""
         began = self.transport.trace.now()
         reports = [self._reports] if self._expects_reports else []
-        sources = [*reports, *self._membership.sources(), *self.validation.sources()]
+        sources = [*reports, *self._membership.sources(), *self.validation.sources(), *self._heartbeats.channels]
         ready = await self.transport.wait(sources, self._failure_detector.deadline())
         self.transport.trace.add("idle", began)
         if not ready:
             raise self._failure_detector.timeout_error(self._membership.running)
+        self._heartbeats.receive()
         self.validation.collect()
 
     async def _receive_report(self) -> None:

@@ -195,7 +195,8 @@ class Master(Coordinator):
         while self._links:
             began = transport.trace.now()
             channels = self._message_order.select(self._channels, self._replies.awaiting_reply)
-            ready = await self._wait([*channels, *self.validation.sources()], began)
+            ready = await self._wait([*channels, *self.validation.sources(), *self._heartbeats.channels], began)
+            self._receive_heartbeats()
             for source in ready:
                 link = self._link_of.get(source)
                 if link is None:
@@ -474,6 +475,12 @@ class Master(Coordinator):
         """Stop training; every rank raises a TrainingError with this reason."""
         self.failure = kind(reason)
         self._stopping = True
+
+    def _receive_heartbeats(self) -> None:
+        """A worker within a long step is not silent, nor are those whose aggregator waits for it."""
+        for sender in self._heartbeats.receive():
+            for peer in self._links[sender].workers if sender in self._links else ():
+                self._failure_detector.on_message(peer)
 
     def _check_timeouts(self, channels: Collection[Waitable]) -> None:
         """Evict workers that hang, together with all others behind the same aggregator."""

@@ -1,8 +1,10 @@
-"""Tells rank 0 that a script is getting on with a validation between two steps, during which no update arrives."""
+"""Tells rank 0 that a worker is getting on, although no update arrives.
+
+That is so while an optimizer evaluates its closure again and again, and while a script validates between two steps.
+"""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Sequence
 
 from nnlo.comm import tags
@@ -13,15 +15,17 @@ from nnlo.tensors.flat import HEADER_BYTES
 
 #: The least time between two heartbeats, as a fraction of `stall_timeout`.
 _INTERVAL = 1 / 8
+#: The most that this time can be, since a supervisor that doubts a host waits far less than `stall_timeout`.
+_LONGEST_INTERVAL = 10.0
 
 
 class HeartbeatSender:
-    """A worker's end. A short validation sends nothing."""
+    """A worker's end. A short step or validation sends nothing."""
 
     def __init__(self, transport: Transport, stall_timeout: float) -> None:
         self._transport = transport
         self._channel = transport.channel(transport.peers[tags.MASTER], tags.HEARTBEATS, HEADER_BYTES)
-        self._interval = _INTERVAL * stall_timeout or math.inf
+        self._interval = min(_INTERVAL * stall_timeout, _LONGEST_INTERVAL) or _LONGEST_INTERVAL
         self.postpone()
 
     def postpone(self) -> None:
@@ -41,16 +45,19 @@ class HeartbeatReceiver:
     Attributes:
         channels: The channel from each worker that is not lost.
         has_heard: Set by each heartbeat, and reset by its reader.
+        count: The heartbeats so far.
     """
 
     def __init__(self, transport: Transport, workers: Sequence[int]) -> None:
         self.channels = [transport.channel(peer, tags.HEARTBEATS, HEADER_BYTES) for peer in workers]
         self.has_heard = False
+        self.count = 0
         for channel in self.channels:
             channel.post_recv()
 
-    def receive(self) -> None:
-        """Take the heartbeats that have arrived. Does not block."""
+    def receive(self) -> list[int]:
+        """Take the heartbeats that have arrived, and return their senders. Does not block."""
+        senders = []
         for channel in [channel for channel in self.channels if channel.ready]:
             try:
                 channel.recv_header()
@@ -59,3 +66,6 @@ class HeartbeatReceiver:
                 continue
             channel.post_recv()
             self.has_heard = True
+            self.count += 1
+            senders.append(channel.peer)
+        return senders
