@@ -61,6 +61,8 @@ def _find_unread(options: Mapping[str, Any]) -> Iterator[tuple[str, str, Any]]:
     mode = MODES.canonical(options.get("mode", TrainingArguments.mode))
     unused = set[str]() if MODES[mode].needs_optimizer else optimizer_names()
     unused |= set() if MODES[mode].clips else {"clip_norm", "clip_value"}
+    if mode in modes_with_option("graph") and mode not in modes_with_option("cycle_data"):
+        unused = unused | {"cycle_data"}  # the nodes of a graph always cycle
     optimizer = options.get("optimizer")
     if not callable(optimizer):
         optimizer = str(optimizer).lower()
@@ -72,8 +74,6 @@ def _find_unread(options: Mapping[str, Any]) -> Iterator[tuple[str, str, Any]]:
     for name, value in options.items():
         modes = modes_with_option(name)
         if (modes and mode not in modes) or name in unused:
-            yield name, "mode", None
-        elif name == "cycle_data" and not modes and mode in modes_with_option("graph"):  # whose nodes always cycle
             yield name, "mode", None
         elif name in missing:
             yield name, "optimizer", None
