@@ -21,9 +21,9 @@ def add_weights_and_test(result: RunResult, planner: ExperimentPlanner, run: Run
 
     Only rank 0 calls this, since no other rank is sure to have the final weights.
     """
-    assert trainer.model is not None
     try:
         if run.options.get("save_model"):
+            assert trainer.model is not None
             result = replace(result, files={**result.files, **_serialize_weights(trainer.model)})
         if result.is_complete and (test := planner.score_test_data(run, trainer)) is not None:
             result = replace(result, scores={**result.scores, "test": test})
