@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from importlib import import_module
 from pathlib import Path
 from typing import Any, TypeVar
 
 from torch import nn
+from torch.optim import Optimizer
 
+from nnlo.errors import OptionsError
 from nnlo.torch_compat import BATCH_NORMS
 
 #: The endings of Keras' files that hold weights.
@@ -91,6 +93,9 @@ class ModelAdapter:
         """The batch as (x, y) if the framework takes it for (x, y, sample_weight); else unchanged."""
         return batch
 
+    def adapt_optimizer(self, optimizer: Optimizer) -> None:
+        """Replace what the `parameters()` of the user's model have given an optimizer by the module's parameters."""
+
     def enforce_constraints(self) -> None:
         """Apply the model's constraints where they do not hold, as in a mean; other weights keep their bits."""
 
@@ -151,10 +156,27 @@ def as_torch_module(model: Any) -> Any:
 
 
 def as_optimizer_function(optimizer: Any) -> Any:
-    """A Keras optimizer, or its class, as a function of the model; anything else as it is."""
+    """A Keras optimizer, or its class, as a function of the model; anything else as it is.
+
+    Raises:
+        OptionsError: For a list with optimizers of Keras.
+    """
+    if isinstance(optimizer, list | tuple):
+        refuse_keras_optimizers("optimizer= has", optimizer)
     if isinstance(optimizer, type) and is_keras_class(optimizer, "BaseOptimizer"):
         optimizer = optimizer()
     return keras_adapter().wrap_optimizer(optimizer) if is_keras(optimizer, "BaseOptimizer") else optimizer
+
+
+def refuse_keras_optimizers(subject: str, optimizers: Iterable[object]) -> None:
+    """Raise OptionsError if one of a step's optimizers is Keras'. The message begins with `subject`."""
+    for optimizer in optimizers:
+        if is_keras(optimizer, "BaseOptimizer"):
+            raise OptionsError(
+                f"{subject} Keras' {type(optimizer).__name__}, where nnlo needs an optimizer of torch: for each part "
+                "of the model, write torch.optim.Adam(part.parameters()) or the like, which trains the part's "
+                "trainable_weights. A single optimizer of Keras goes to compile()"
+            )
 
 
 def select_backend() -> None:

@@ -14,7 +14,7 @@ from nnlo.adapter import KERAS_SUFFIXES, ModelAdapter, is_keras
 from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Transport
 from nnlo.data.plan import ProbeBatch
-from nnlo.errors import DataError
+from nnlo.errors import DataError, OptionsError
 from nnlo.keras import trials
 from nnlo.keras.backend import import_keras
 from nnlo.keras.callbacks import join_callbacks
@@ -87,6 +87,18 @@ class KerasAdapter(ModelAdapter):
 
     def drop_sample_weights(self, batch: Any) -> Any:
         return batch[:2] if self.module.has_sample_weights(batch) else batch
+
+    def adapt_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
+        """Raises OptionsError if the optimizer has only tensors that are not trained."""
+        groups = optimizer.param_groups
+        found = [self.module.find_parameters(group["params"]) for group in groups]
+        if not any(found) and any(group["params"] for group in groups):
+            raise OptionsError(
+                f"the optimizer {type(optimizer).__name__} has no trainable weight of the Keras model: leave its "
+                "layers trainable, since each optimizer of a step changes only its own weights"
+            )
+        for group, parameters in zip(groups, found, strict=True):
+            group["params"][:] = parameters  # LBFGS keeps this list
 
     def enforce_constraints(self) -> None:
         for name, constraint in self.module.constraints.items():

@@ -11,7 +11,7 @@ import keyword
 import re
 import threading
 import weakref
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from functools import cached_property, partial
 from typing import Any
@@ -137,6 +137,19 @@ class KerasModule(WrappedModel):
     def variables_by_name(self) -> dict[str, Any]:
         """Keras' variable for each parameter and buffer."""
         return self._shared.variables
+
+    def find_parameters(self, tensors: Iterable[Tensor]) -> list[Tensor]:
+        """This module's parameters for the `parameters()` of Keras' layers.
+
+        A layer also lists tensors that are not trained, such as BatchNorm's statistics and the state of a dropout's
+        seed: these are left out. And a layer always lists the tensors that it was built with, of which a copy of this
+        module has counterparts. A trainable tensor that is not the model's stays, for the caller to refuse.
+        """
+        built_with = self._shared.own_tensors
+        counterparts = {built_with[name]: tensor for name, tensor in self._tensors().items()}
+        parameters = set(self.parameters())
+        found = (counterparts.get(tensor, tensor) for tensor in tensors)
+        return [tensor for tensor in found if tensor in parameters or tensor.requires_grad]
 
     def __getattr__(self, name: str) -> Any:
         try:

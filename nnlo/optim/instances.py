@@ -10,6 +10,7 @@ from torch import nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from nnlo.adapter import adapter_of
 from nnlo.errors import OptionsError
 from nnlo.optim.optimizer_set import as_list
 from nnlo.optim.saved_state import join_slices, load_optimizer, place_state
@@ -49,6 +50,8 @@ class OptimizerInstances:
         self._trainable = [parameter for parameter in model.parameters() if parameter.requires_grad]
         if not all(drives_any(scheduler, self.optimizers) for scheduler in schedulers):
             raise OptionsError("the scheduler belongs to another optimizer: give optimizer=scheduler.optimizer")
+        for optimizer in self.optimizers:
+            adapter_of(model).adapt_optimizer(optimizer)
         if {parameter for group in self.list_groups() for parameter in group["params"]} - set(self._parameters):
             raise OptionsError(
                 "the optimizer holds a tensor that is not a parameter of the model: create the optimizer for this "

@@ -9,6 +9,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from nnlo.adapter import adapter_of
 from nnlo.errors import NnloError, OptionsError, TrainingError, describe_with_location
 from nnlo.optim.clip import Clip
 from nnlo.optim.flat_optimizer import FlatOptimizer
@@ -95,6 +96,7 @@ class ModuleOptimizer(FlatOptimizer):
                 self._module = self._choose_module()
                 optimizer = self._create(self._module)
                 self._frozen_names = set()
+        adapter_of(self._module).adapt_optimizer(optimizer)
         known = set(self._module.parameters())
         if any(parameter not in known for group in optimizer.param_groups for parameter in group["params"]):
             raise OptionsError(

@@ -9,6 +9,7 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
+from nnlo.adapter import refuse_keras_optimizers
 from nnlo.errors import OptionsError
 from nnlo.optim.optimizer_set import as_list
 from nnlo.optim.wrappers import drives_any
@@ -59,9 +60,10 @@ def split_schedulers(name: str, returned: Any) -> tuple[Any, list[SchedulerConfi
     """The optimizer or the list of optimizers that the function `name` has returned, and their schedulers.
 
     Raises:
-        OptionsError: If a scheduler or a key of a dict cannot be followed.
+        OptionsError: If a scheduler or a key of a dict cannot be followed, or an optimizer is Keras'.
     """
     parts = as_list(returned)
+    refuse_keras_optimizers(f"optimizer '{name}' returns", parts)
     if parts and all(isinstance(part, Mapping) and "optimizer" in part for part in parts):
         configs = []
         for part in parts:
