@@ -36,6 +36,23 @@ class Gan(nn.Module):
         return torch.from_numpy(np.stack(rows)).to(real)
 
 
+class CallsGenerator(Gan):
+    """The base of a GAN whose call runs the generator, for --predict and --export. It has the same weights."""
+
+
+def discriminate(model: Gan, samples: Tensor) -> Tensor:
+    """The discriminator's verdicts, whichever network a call of the model runs."""
+    verdicts: Tensor = model.discriminator(samples) if isinstance(model, CallsGenerator) else model(samples)
+    return verdicts
+
+
+def describe_network(model: Gan) -> str | None:
+    """Tells a user who expects samples that a prediction or an export is the discriminator's."""
+    if isinstance(model, CallsGenerator):
+        return None
+    return "the discriminator: for the generator, add --model-params network=generator"
+
+
 def cross_entropy(logits: Tensor, is_real: Tensor | bool) -> Tensor:
     """The mean binary cross entropy of a discriminator's verdicts."""
     return F.binary_cross_entropy_with_logits(logits, torch.as_tensor(is_real).to(logits).expand_as(logits))

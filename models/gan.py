@@ -9,8 +9,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from nnlo.models._adversarial import Gan, cross_entropy, descend
-from nnlo.models._checks import whole
+from nnlo.errors import OptionsError
+from nnlo.model.inputs import forward
+from nnlo.models._adversarial import CallsGenerator, Gan, cross_entropy, descend, describe_network, discriminate
+from nnlo.models._checks import one_of, whole
 from nnlo.reporting.plots.style import COLORS
 
 MODES = 8
@@ -55,12 +57,26 @@ def _dense_network(inputs: int, hidden: int, outputs: int) -> nn.Module:
     )
 
 
-def get_model(latent_size: int = 8, generator_hidden: int = 64, discriminator_hidden: int = 64) -> nn.Module:
-    """Two networks with two hidden layers each; the generator makes a point of `latent_size` normal numbers."""
+class PointSampler(CallsGenerator):
+    """The GAN whose call turns noise (N, latent_size) into points (N, 2)."""
+
+    def forward(self, noise: Tensor) -> Tensor:
+        points: Tensor = self.generator(noise)
+        return points
+
+
+def get_model(
+    latent_size: int = 8, generator_hidden: int = 64, discriminator_hidden: int = 64, network: str = "discriminator"
+) -> nn.Module:
+    """Two networks with two hidden layers each; the generator makes a point of `latent_size` normal numbers.
+
+    `network` is what a call of the model runs, and so --predict and --export: "discriminator" or "generator".
+    """
+    kind = one_of("gan", "network", network, {"discriminator": Gan, "generator": PointSampler})
     latent = whole("gan", "latent_size", latent_size, 1)
     generator = _dense_network(latent, whole("gan", "generator_hidden", generator_hidden, 1), 2)
     discriminator = _dense_network(2, whole("gan", "discriminator_hidden", discriminator_hidden, 1), 1)
-    return Gan(generator, discriminator, latent)
+    return kind(generator, discriminator, latent)
 
 
 def get_optimizer(model: Gan) -> list[torch.optim.Optimizer]:
@@ -73,19 +89,34 @@ def training_step(model: Gan, batch: Batch, optimizers: Sequence[torch.optim.Opt
     real, _ = batch
     fake = model.generator(model.random_noise(real))
     d_loss = descend(optimizers[0], model.discriminator, _discriminator_loss(model, real, fake.detach()))
-    loss = descend(optimizers[1], model.generator, cross_entropy(model(fake), True))
+    loss = descend(optimizers[1], model.generator, cross_entropy(discriminate(model, fake), True))
     return {"loss": loss, "d_loss": d_loss}
 
 
 def validation_step(model: Gan, batch: Batch) -> dict[str, Tensor]:
     real, _ = batch
     fake = model.generator(model.fixed_noise(real))
-    losses = {"loss": cross_entropy(model(fake), True), "d_loss": _discriminator_loss(model, real, fake)}
+    losses = {"loss": cross_entropy(discriminate(model, fake), True), "d_loss": _discriminator_loss(model, real, fake)}
     return {**losses, "output": fake, "labels": real}
 
 
+def predict_step(model: Gan, features: Any) -> Any:
+    """The discriminator's verdicts on points, or a generated point for each row, whatever the row holds."""
+    if not isinstance(model, PointSampler):
+        return forward(model, features)
+    if not isinstance(features, Tensor):
+        raise OptionsError("model 'gan' generates a point for each row of one dataset: name one (--features-name)")
+    return model(model.random_noise(features.to(next(model.parameters()))))
+
+
+def _export_inputs(model: Gan) -> tuple[Tensor] | None:
+    if not isinstance(model, PointSampler):
+        return None
+    return (next(model.parameters()).new_zeros(2, model.latent_size),)
+
+
 def _discriminator_loss(model: Gan, real: Tensor, fake: Tensor) -> Tensor:
-    return cross_entropy(model(real), True) + cross_entropy(model(fake), False)
+    return cross_entropy(discriminate(model, real), True) + cross_entropy(discriminate(model, fake), False)
 
 
 class Modes:
@@ -149,5 +180,8 @@ def _parameter_range() -> list[Any]:
 get_model.defaults = {"mode": "allreduce", "lr": 1e-3, "batch": 128, "epochs": 20}  # type: ignore[attr-defined]
 get_model.metrics = [Modes, SlicedWasserstein]  # type: ignore[attr-defined]
 get_model.figure_of_merit = "val_sliced_wasserstein"  # type: ignore[attr-defined]
+get_model.output_params = ("network",)  # type: ignore[attr-defined]
+get_model.export_inputs = _export_inputs  # type: ignore[attr-defined]
+get_model.describe_output = describe_network  # type: ignore[attr-defined]
 get_model.draw = draw  # type: ignore[attr-defined]
 get_model.parameter_range = _parameter_range  # type: ignore[attr-defined]

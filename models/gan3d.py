@@ -17,8 +17,17 @@ from torch import Tensor, nn
 
 from nnlo.data.prepare.showers import ENERGIES, SIZE, response
 from nnlo.errors import OptionsError
-from nnlo.models._adversarial import Gan, cross_entropy, descend, running_statistics
-from nnlo.models._checks import non_negative, share, whole
+from nnlo.model.inputs import forward
+from nnlo.models._adversarial import (
+    CallsGenerator,
+    Gan,
+    cross_entropy,
+    descend,
+    describe_network,
+    discriminate,
+    running_statistics,
+)
+from nnlo.models._checks import non_negative, one_of, share, whole
 from nnlo.models._shower_error import ShowerError, profiles_of
 from nnlo.reporting.plots.style import COLORS
 
@@ -129,7 +138,7 @@ class CalorimeterGan(Gan):
 
     def losses(self, is_real: Tensor | bool, showers: Tensor, energies: Tensor, sums: Tensor) -> Tensor:
         """The weighted sum of the losses of the discriminator's three heads for these targets, and then the three."""
-        logits, found_energies, found_sums = self(showers).unbind(1)
+        logits, found_energies, found_sums = discriminate(self, showers).unbind(1)
         parts = [
             cross_entropy(logits, is_real),
             _percent_error(found_energies, energies),
@@ -151,6 +160,14 @@ class CalorimeterGan(Gan):
         return showers.reshape(-1, *cells[:3], 1), labels[1].flatten().to(showers), labels[2].flatten().to(showers)
 
 
+class ShowerSampler(CalorimeterGan, CallsGenerator):
+    """The GAN whose call turns noise (N, latent_size) and energies (N,) into showers (N, size, size, size, 1)."""
+
+    def forward(self, noise: Tensor, energies: Tensor) -> Tensor:  # type: ignore[override]
+        showers: Tensor = self.generator(noise, energies)
+        return showers
+
+
 def _percent_error(values: Tensor, targets: Tensor) -> Tensor:
     return 100 * ((values - targets).abs() / targets.abs().clamp(min=1e-7)).mean()
 
@@ -168,14 +185,17 @@ def get_model(
     gen_weight: float = 2.0,
     aux_weight: float = 0.1,
     ecal_weight: float = 0.1,
+    network: str = "discriminator",
 ) -> nn.Module:
     """The GAN for showers of `size` cells a side, which is taken from the training files unless it is given.
 
     The weights are those of the losses for real or fake, for the energy, and for the sum of the cells.
+    `network` is what a call of the model runs, and so --predict and --export: "discriminator" or "generator".
     """
     name = "gan3d"
     weights = {"gen_weight": gen_weight, "aux_weight": aux_weight, "ecal_weight": ecal_weight}
-    return CalorimeterGan(
+    kind = one_of(name, "network", network, {"discriminator": CalorimeterGan, "generator": ShowerSampler})
+    return kind(
         whole(name, "size", size, 4),
         whole(name, "latent_size", latent_size, 1),
         share(name, "discr_drop_out", discr_drop_out),
@@ -221,6 +241,28 @@ def validation_step(model: CalorimeterGan, batch: Batch) -> dict[str, Any]:
     fake = model.generator(model.fixed_noise(showers), energies), energies, energies * response(energies)
     d_losses = [model.losses(True, showers, energies, sums), model.losses(False, *fake)]
     return {**_name_losses([model.losses(True, *fake)], d_losses), "output": fake[0], "labels": (showers, energies)}
+
+
+def predict_step(model: CalorimeterGan, features: Any) -> Any:
+    """The discriminator's verdicts on showers, or a generated shower for each primary energy."""
+    if not isinstance(model, ShowerSampler):
+        return forward(model, features)
+    if not isinstance(features, Tensor) or features.numel() != len(features):
+        raise OptionsError(
+            "model 'gan3d' generates a shower for each primary energy: name a dataset with one number in each row, "
+            "as by --features-name y/b"
+        )
+    energies = features.flatten().to(next(model.parameters()))
+    if not (energies > 0).all():
+        raise OptionsError("model 'gan3d' needs primary energies above 0, in units of 100 GeV: check --features-name")
+    return model(model.random_noise(energies), energies)
+
+
+def _export_inputs(model: CalorimeterGan) -> tuple[Tensor, Tensor] | None:
+    if not isinstance(model, ShowerSampler):
+        return None
+    weights = next(model.parameters())
+    return weights.new_zeros(2, model.latent_size), weights.new_ones(2)
 
 
 def _name_losses(g_losses: list[Tensor], d_losses: list[Tensor]) -> dict[str, Tensor]:
@@ -269,5 +311,8 @@ get_model.data_sets = ("showers",)  # type: ignore[attr-defined]
 get_model.params_from_data = _params_from_data  # type: ignore[attr-defined]
 get_model.metrics = [ShowerError]  # type: ignore[attr-defined]
 get_model.figure_of_merit = "val_shower_error"  # type: ignore[attr-defined]
+get_model.output_params = ("network",)  # type: ignore[attr-defined]
+get_model.export_inputs = _export_inputs  # type: ignore[attr-defined]
+get_model.describe_output = describe_network  # type: ignore[attr-defined]
 get_model.draw = draw  # type: ignore[attr-defined]
 get_model.parameter_range = _parameter_range  # type: ignore[attr-defined]

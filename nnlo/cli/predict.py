@@ -21,7 +21,7 @@ from nnlo.manager.provenance import describe_params
 from nnlo.model import load_model
 from nnlo.model.spec import ModelSpec
 from nnlo.options import build_options
-from nnlo.prediction.noise import seed_rank
+from nnlo.prediction.noise import command_noise
 from nnlo.prediction.predictor import Predictor, prediction_paths
 from nnlo.prediction.setup import open_inputs
 from nnlo.resolve.defaults import resolve_layers
@@ -31,6 +31,7 @@ from nnlo.resolve.overrides import log_overrides
 from nnlo.resolve.readers import configure_reader, find_prediction_reader, name_files
 from nnlo.resolve.stored_model import make_builder
 from nnlo.resolve.training import ResolvedConfig, choose_dataset
+from nnlo.storage.provenance import spell_params
 from nnlo.training.config.core import DataArguments, ModelArguments, OutputArguments, TrainingArguments
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.ranks import RanksArguments
@@ -72,8 +73,9 @@ def write_predictions(command_line: Command, user_options: Values, comm: Any) ->
             await raise_on_all(
                 transport, DataError("--restore: ranks have found different checkpoints: name a single checkpoint")
             )
-        seed_rank(transport)
-        await predictor.write(transport, paths, attributes, build_options(OutputArguments, user_options).overwrite)
+        overwrite = build_options(OutputArguments, user_options).overwrite
+        async with command_noise(transport, user_options.get("seed")):
+            await predictor.write(transport, paths, attributes, overwrite)
         return paths
 
     return world.run(run)
@@ -110,12 +112,15 @@ def _prepare(
         )
     devices = build_options(DeviceArguments, user_options)
     model = builder.build_model()
+    if (description := source.describe_output(model)) and rank == 0:
+        LOG.info("--predict runs %s", description)
     micro_batch = build_options(RanksArguments, *layers).micro_batch
     batch = count_at_once(reader.requested_batch, micro_batch)
     predictor = Predictor(
         model, inputs, batch, devices, verbose=True, step=source.predict_step, micro_batch=micro_batch
     )
-    used = describe_params(builder)
+    chosen_outputs = {key: value for key, value in params.items() if key in source.output_params}
+    used = describe_params(builder) | spell_params({}, chosen_outputs)
     about = {
         "model": builder.name,
         "model_params": ",".join(f"{name}={text}" for name, text in used.items()),

@@ -145,7 +145,7 @@ def describe_params(builder: ModelBuilder) -> dict[str, str]:
     """The arguments that get_model() is called with, and the defaults of its others, as text without secrets."""
     if not isinstance(builder, ModelPytorch):
         return {}
-    return spell_params(builder.source.default_params, builder.params)
+    return spell_params(builder.source.default_params, builder.source.drop_output_params(builder.params))
 
 
 def _describe_loss(job: Job) -> str:

@@ -24,7 +24,7 @@ class ModelSource(ModelSpec):
     It may also define `get_name()`, `get_train()`, `get_val()`, `get_features()`, `get_labels()`,
     `get_datasets()`, `param_groups(model)`, `predict_step(model, features)`, the hooks of `ModelBuilder`, and
     attributes of `get_model`: `defaults`, `data_sets`, `parameter_range`, `params_from_data`, `metrics`,
-    `figure_of_merit` and `draw`.
+    `figure_of_merit`, `draw`, `output_params`, `export_inputs` and `describe_output`.
 
     Args:
         module: the imported file.

@@ -28,7 +28,7 @@ class ModelSpec:
         name: The model's name, with which the names of a run's files begin.
         what: What messages call the model's origin, such as "fit()".
         build: Returns the model, given its parameters. It may have the attributes `defaults`, `data_sets`,
-            `parameter_range`, `figure_of_merit` and `costs`.
+            `parameter_range`, `figure_of_merit`, `costs`, `output_params`, `export_inputs` and `describe_output`.
         file: The Python file whose lines messages cite.
         is_ready_made: Whether the model comes with nnlo, so that its default rate is not the user's.
         keywords: Names that count as parameters of `build` if it has **kwargs.
@@ -72,8 +72,10 @@ class ModelSpec:
                 raise OptionsError(f"{self.what}: {name} must be a function, not {type(hook).__name__}")
         known = inspect.signature(self.build).parameters.values()
         self._takes_any = any(one.kind is one.VAR_KEYWORD for one in known)
-        #: The default values of the parameters of `build`.
-        self.default_params = {one.name: one.default for one in known if one.default is not one.empty}
+        #: The default values of the parameters of `build`, without its `output_params`.
+        self.default_params = self.drop_output_params(
+            {one.name: one.default for one in known if one.default is not one.empty}
+        )
         #: The names of the parameters of `build`, without *args and **kwargs.
         self.parameters = [one.name for one in known if one.kind in (one.POSITIONAL_OR_KEYWORD, one.KEYWORD_ONLY)]
         if self._takes_any:
@@ -155,6 +157,32 @@ class ModelSpec:
         value = getattr(self.build, "costs", None)
         entries = value.items() if isinstance(value, Mapping) else ()
         return {name: function for name, function in entries if isinstance(name, str) and callable(function)}
+
+    @property
+    def output_params(self) -> tuple[str, ...]:
+        """The parameters of `build` that only choose what a call of the model returns, such as a GAN's network.
+
+        The same weights serve for each of their values, so they are not stored with the weights.
+        """
+        value = getattr(self.build, "output_params", ())
+        names = (value,) if isinstance(value, str) else value
+        if not isinstance(names, (tuple, list)) or not all(isinstance(name, str) for name in names):
+            raise OptionsError(f"{self.what}: get_model.output_params must be names of parameters, not {value!r}")
+        return tuple(names)
+
+    def drop_output_params(self, params: Mapping[str, Any]) -> dict[str, Any]:
+        """Those of `params` that the weights depend on."""
+        return {name: value for name, value in params.items() if name not in self.output_params}
+
+    @property
+    def export_inputs(self) -> Callable[[nn.Module], Any] | None:
+        """get_model.export_inputs, which returns the inputs to trace a model with, or None for a batch of the data."""
+        return getattr(self.build, "export_inputs", None)
+
+    def describe_output(self, model: nn.Module) -> str | None:
+        """What get_model.describe_output says that a call of `model` runs, for the log; None if it says nothing."""
+        description: str | None = self.call(getattr(self.build, "describe_output", None), model)
+        return description
 
     @property
     def train_list(self) -> Any:

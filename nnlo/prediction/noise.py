@@ -16,6 +16,7 @@ import torch
 
 from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Transport
+from nnlo.logs import LOG
 from nnlo.runtime.rng import RngState, fingerprint_rng
 from nnlo.training.seeds import SeedPurpose, derive_seed
 
@@ -34,6 +35,24 @@ def seed_rank(transport: Transport) -> RngState:
     RngState.seed_torch(torch_seed, later_devices=True)
     random.seed(python_seed)
     return advanced
+
+
+@asynccontextmanager
+async def command_noise(transport: Transport, seed: int | None) -> AsyncIterator[None]:
+    """The context in which a rank runs the model for --predict; all ranks enter it, after the model is built.
+
+    Args:
+        transport: The ranks.
+        seed: The --seed that the user has given. It replaces any seed that the model file or a checkpoint has set.
+    """
+    if seed is not None:
+        RngState.seed(derive_seed(seed, SeedPurpose.RANK), later_devices=True)
+    seed_rank(transport)
+    before = fingerprint_rng()
+    yield
+    has_drawn = any(await all_gather_object(transport, fingerprint_rng() != before))
+    if has_drawn and seed is None and transport.rank == 0:
+        LOG.info("--predict has drawn random numbers, and other jobs draw the same: give each job its own --seed")
 
 
 class ScriptNoise:

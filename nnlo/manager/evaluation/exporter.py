@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from torch import nn
+from torch import Tensor, nn
 
 from nnlo.data.base import Data
 from nnlo.data.h5 import H5Data
@@ -18,6 +18,7 @@ from nnlo.logs import LOG
 from nnlo.manager.order.generator_state import has_own_generator
 from nnlo.model.builder import ModelPytorch
 from nnlo.model.spec import ModelSpec
+from nnlo.runtime.rng import RngState
 from nnlo.storage.io.export import ModelExporter, export_inputs
 from nnlo.training.job import Job
 
@@ -31,16 +32,21 @@ def make_exporter(paths: Mapping[str, Path], job: Job, module: nn.Module, batch:
     Raises:
         OptionsError: If the batch does not hold positional arguments for the model.
     """
+    source = job.builder.source if isinstance(job.builder, ModelPytorch) else None
+    if source and (description := source.describe_output(module)):
+        LOG.info("--export saves %s", description)
+    if source and (own_inputs := _make_own_inputs(source, module)):
+        # These inputs are not the data's, so the steps that read and change the data do not concern the export.
+        return ModelExporter(paths, own_inputs, verbose=job.config.verbose)
     inputs = export_inputs(module, job.loss.step.name_inputs(batch.x), batch.y)
     # As in --predict, the validation's reader comes first, since the training's may augment the samples.
     reader, files = (job.val_data, job.val_files) if job.val_files else (job.data, job.train_files)
-    source = job.builder.source if isinstance(job.builder, ModelPytorch) else None
     left_out = []
     if isinstance(reader, H5Data):
         left_out = _list_preprocessing(reader, files, has_get_features=bool(source and source.get_features))
     elif source and _has_feature_function(source):  # --predict applies it, even after a training on other data
         left_out = ["the function in get_features()"]
-    if source and source.predict_step:
+    if source and source.predict_step and not source.export_inputs:  # which says what an export takes
         left_out.append("predict_step()")
     if left_out:
         LOG.warning(
@@ -49,6 +55,21 @@ def make_exporter(paths: Mapping[str, Path], job: Job, module: nn.Module, batch:
             " and without ".join(left_out),
         )
     return ModelExporter(paths, inputs, _describe_reading(reader), job.config.verbose)
+
+
+def _make_own_inputs(source: ModelSpec, module: nn.Module) -> list[Tensor]:
+    """The inputs of get_model.export_inputs; empty if there are none. Raises OptionsError."""
+    with RngState():  # noise that is drawn for an export must not change the training
+        returned = source.call(source.export_inputs, module)
+    if returned is None:
+        return []
+    inputs = list(returned) if isinstance(returned, tuple | list) else [returned]
+    if not inputs or not all(isinstance(value, Tensor) and value.ndim and len(value) for value in inputs):
+        raise OptionsError(
+            f"{source.what}: get_model.export_inputs must return the arguments of forward() as tensors with a row "
+            "for each sample, or None"
+        )
+    return inputs
 
 
 def _has_feature_function(source: ModelSpec) -> bool:
