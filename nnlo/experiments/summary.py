@@ -129,7 +129,7 @@ def format_table(results: Sequence[RunResult], show: Sequence[str] = ()) -> str:
     header, body = _build_table(results, show)
     metrics = {name for result in results for name in result.metrics(show)}
     metrics |= {*_test_columns(results), *_landscape_columns(results)} - {"trace_error"}
-    figures = ["epochs", "updates", "seconds", "bytes_sent", *(name for name in header if name in metrics)]
+    figures = ["epochs", "updates", "seconds", "bytes", "bytes_sent", *(name for name in header if name in metrics)]
     means = _average(results, header, body)
     if len(means) == len(results):
         columns = ["run", "outcome", *figures]
