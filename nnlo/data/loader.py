@@ -45,8 +45,14 @@ from nnlo.data.order.epoch_starts import EpochStarts
 from nnlo.data.order.first_pass import PassWatcher
 from nnlo.data.scheduler import BatchLocator, BatchSpan
 from nnlo.runtime.rng import RNG_LOCK, RngState, derive_numpy_seed, isolated_rng
-from nnlo.tensors.input_gradients import clone_batch, is_differentiable_input, isolate_batch
-from nnlo.tensors.structure import count_samples, is_array, map_leaves
+from nnlo.tensors.structure import (
+    clone_batch,
+    count_samples,
+    is_array,
+    is_differentiable_input,
+    isolate_batch,
+    map_leaves,
+)
 
 __all__ = [
     "EMPTY_PART",

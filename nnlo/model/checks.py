@@ -33,8 +33,7 @@ from nnlo.model.metrics import CustomMetric, Metric, batch_metrics
 from nnlo.model.scores.dataset_metrics import MetricAccumulators
 from nnlo.model.step import eval_mode, eval_without_grad, training_mode
 from nnlo.model.weighted_loss import WeightedLoss
-from nnlo.tensors.input_gradients import clone_batch
-from nnlo.tensors.structure import list_arrays, map_tensors
+from nnlo.tensors.structure import clone_batch, list_arrays, map_tensors
 
 _AnyLoss = TypeVar("_AnyLoss", bound=Loss)
 

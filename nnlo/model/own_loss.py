@@ -16,7 +16,7 @@ from nnlo.model.inputs import list_label_keywords
 from nnlo.model.inspect.cross_entropies import TargetRecorder
 from nnlo.model.inspect.state import SavedState
 from nnlo.model.step import eval_without_grad
-from nnlo.tensors.input_gradients import clone_batch
+from nnlo.tensors.structure import clone_batch
 
 
 def may_give_loss(step: BatchStep) -> bool:

@@ -23,7 +23,7 @@ from nnlo.data.hdf5.virtual import VirtualDataset
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import suppress_unless_io_error
 from nnlo.logs import warn_once
-from nnlo.tensors.input_gradients import select_rows
+from nnlo.tensors.structure import select_rows
 
 #: Numbers of samples in a dataset, shape (n,).
 Rows: TypeAlias = NDArray[np.int64]

@@ -120,7 +120,8 @@ class LoopEngine(GradientEngine):
 
     def note_evaluation(self) -> None:
         """Tell the watchdog and rank 0 that the script has evaluated a closure."""
-        self._watchdog.restart_timers()
+        if self.activity is Activity.TRAINING:
+            self.restart_timer()
         self.heartbeats.send_if_due()
 
     def begin_micro_step(self, micro_step: MicroStep) -> None:

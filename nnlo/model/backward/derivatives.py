@@ -17,8 +17,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.weak import WeakIdKeyDictionary
 
-from nnlo.tensors.input_gradients import clone_batch
-from nnlo.tensors.structure import map_tensors
+from nnlo.tensors.structure import clone_batch, map_tensors
 
 #: For a tensor without a graph, autograd raises a plain RuntimeError, which only its text tells from other errors.
 #: Those must not lead to a second call, which would repeat the side effects of the first.

@@ -24,7 +24,7 @@ from nnlo.model.global_batch.same_random import mark_same_numbers
 from nnlo.model.global_batch.step_group import GatherContext, find_gather
 from nnlo.model.micro_batches.state import ModelState
 from nnlo.tensors.gather.joining import Joined
-from nnlo.tensors.input_gradients import clone_batch
+from nnlo.tensors.structure import clone_batch
 
 T = TypeVar("T")
 #: A collective for the bytes of a worker's error message. It returns those of all workers, concatenated.

@@ -32,8 +32,7 @@ from nnlo.model.micro_batches.state import ModelState
 from nnlo.runtime.rng import RNG_LOCK, RngState
 from nnlo.tensors.gather.joining import Joined, Joining, join_alone
 from nnlo.tensors.gather.parts import ListMemory, Part, Piece
-from nnlo.tensors.input_gradients import clone_retaining_graph
-from nnlo.tensors.structure import map_tensors
+from nnlo.tensors.structure import clone_retaining_graph, map_tensors
 
 #: What the step gets at a call of `gather` that is not known yet, given its own piece.
 _AtCall = Callable[[Piece], Joined]

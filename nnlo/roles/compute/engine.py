@@ -27,11 +27,11 @@ from nnlo.model.manual.step import ManualStep
 from nnlo.model.metric_sums import update_weight
 from nnlo.model.replica import place_objective
 from nnlo.observer import Observer
+from nnlo.roles.compute.closure_progress import ClosureProgress
 from nnlo.roles.compute.compiled import CompiledGradient
 from nnlo.roles.compute.loss_joiner import LossJoiner
 from nnlo.roles.compute.prefetch import Prefetcher
 from nnlo.roles.compute.step_calls import StepCalls
-from nnlo.roles.compute.step_progress import StepProgress
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import StepKind
 from nnlo.runtime.accelerator import device_generator
@@ -147,9 +147,9 @@ class GradientEngine:
         self._staging = None if context.device == HOST else Staging(context.device)
         self._staged: tuple[Batch, StagedBatch] | None = None
         self._watchdog = context.watchdog
-        self._progress: StepProgress | None = None
+        self._progress: ClosureProgress | None = None
         if context.plan.step is not StepKind.GRADIENT and not job.loop:
-            self._progress = StepProgress(transport, context.watchdog, job.config.fault_tolerance.stall_timeout)
+            self._progress = ClosureProgress(transport, context.watchdog, job.config.fault_tolerance.stall_timeout)
         self._delay = job.config.delay
         self._skips_bad_batches = job.config.fault_tolerance.on_bad_file == "skip"
         self._waited_seconds = 0.0

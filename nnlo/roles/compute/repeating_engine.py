@@ -10,8 +10,7 @@ from nnlo.comm.base import Transport
 from nnlo.data.loader import Batch
 from nnlo.data.scheduler import BatchSpan
 from nnlo.roles.compute.engine import BatchHook, ComputeResult, GradientEngine
-from nnlo.tensors.input_gradients import clone_batch
-from nnlo.tensors.structure import list_arrays
+from nnlo.tensors.structure import clone_batch, list_arrays
 from nnlo.training.job import Job
 
 #: Of the batches of one step, so many bytes stay in memory for the next evaluation; the others are read again.

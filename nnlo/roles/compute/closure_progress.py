@@ -9,7 +9,7 @@ from nnlo.roles.heartbeats import HeartbeatSender
 from nnlo.runtime.watchdog import Watchdog
 
 
-class StepProgress:
+class ClosureProgress:
     """Tells a worker's watchdog and rank 0 of progress within a step. Create it on the thread of the worker's role."""
 
     def __init__(self, transport: Transport, watchdog: Watchdog, stall_timeout: float) -> None:
