@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from nnlo.model import ModelBuilder, ModelFromJson, ModelPytorch
     from nnlo.model.global_batch.same_random import same_random
     from nnlo.model.global_batch.step_group import gather
+    from nnlo.model.manual.averaging import average_gradients
     from nnlo.optimize.function.trial import Trial
     from nnlo.runtime.worker_info import get_worker_info
     from nnlo.tensors.gather.parts import PerSample
@@ -47,6 +48,7 @@ __all__ = [
     "Trial",
     "TrialPruned",
     "__version__",
+    "average_gradients",
     "fit",
     "gather",
     "get_worker_info",
@@ -70,6 +72,7 @@ _MODULES = {
     "Run": "nnlo.loop",
     "Trial": "nnlo.optimize.function.trial",
     "TrialPruned": "nnlo.errors",
+    "average_gradients": "nnlo.model.manual.averaging",
     "evaluate": "nnlo.api",
     "fit": "nnlo.api",
     "gather": "nnlo.model.global_batch.step_group",

@@ -75,6 +75,10 @@ class Observer(ABC):
         """
 
     @abstractmethod
+    def see_changed_gradients(self) -> None:
+        """A manual step has changed this worker's gradients between its backward pass and their averaging."""
+
+    @abstractmethod
     def see_step(
         self, weights: Sequence[Any], gradients: Sequence[Any], optimizer: int = 0, optimizers: int = 1
     ) -> None:

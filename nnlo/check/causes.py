@@ -121,7 +121,8 @@ def locate(alone: Record, ranks: Sequence[Record], step: int, rereading: Rereadi
         if getattr(meetings[first].event.place, "is_batch_norm", False):
             return finding
     else:
-        finding = finding_in_loss or _explain_backward(meetings, alone, constants)
+        has_changes = any(record.steps[step].has_changed_gradients for record in ranks)
+        finding = finding_in_loss or _explain_backward(meetings, alone, constants, has_changes)
         if finding.is_in_backward and not finding.cure:
             return finding
         if has_padding and _has_padded_output(meetings):
@@ -352,14 +353,23 @@ def _find_loss_fault(meetings: Sequence[_Meeting], constants: Sequence[str]) -> 
     return None
 
 
-def _explain_backward(meetings: Sequence[_Meeting], alone: Record, constants: Sequence[str]) -> Finding:
-    """Return the diagnosis for gradients that differ although all recorded activations and losses agree."""
+def _explain_backward(
+    meetings: Sequence[_Meeting], alone: Record, constants: Sequence[str], has_changes: bool
+) -> Finding:
+    """Return the diagnosis for gradients that differ although all recorded activations and losses agree.
+
+    `has_changes` says that a manual step has changed the gradients before they were averaged.
+    """
     has_loss = any(isinstance(meeting.event, LossCall) for meeting in meetings)
     gathers = [meeting for meeting in meetings if isinstance(meeting.event, GatherCall)]
     if has_loss:  # so only a derivative among the faults of a gather can matter
         gathers = [meeting for meeting in gathers if any(call.has_derivative for call in meeting.of_ranks)]
     if finding := _find_gather_fault(gathers):
         return finding
+    if has_changes:
+        place = "between backward() and step(), where each rank clips or scales the gradient of its own part"
+        cure = "call nnlo.average_gradients(optimizer) right after backward(); then check again"
+        return Finding(place, cure, is_in_backward=True)
     if "compress" in alone.options:
         return Finding("in the exchange, since compress is lossy", "drop compress for the check", is_in_backward=True)
     if has_loss:

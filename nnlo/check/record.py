@@ -150,6 +150,7 @@ class ObservedStep:
         events: The layer calls, gathers and losses since the previous step, in order.
         randomness: The random draws since the previous step.
         batches: The number of training batches fetched so far.
+        has_changed_gradients: Whether a manual step has changed the gradients before they were averaged.
     """
 
     weights: Numbers
@@ -157,6 +158,7 @@ class ObservedStep:
     events: list[Event] = field(default_factory=list)
     randomness: Randomness = field(default_factory=Randomness)
     batches: int = 0
+    has_changed_gradients: bool = False
 
 
 @dataclass

@@ -113,6 +113,7 @@ class Recorder(Observer):
         self._optimizers = 1
         self._names: WeakKeyDictionary[nn.Module, str] = WeakKeyDictionary()
         self._events: list[Event] = []
+        self._has_changed_gradients = False
         self._cuts: dict[tuple[int, int], tuple[slice, int]] = {}
         self._draws = Draws(turn=rank)
         self._first_states: set[int] = set()  # of the script's own generators
@@ -263,6 +264,9 @@ class Recorder(Observer):
 
     # Steps.
 
+    def see_changed_gradients(self) -> None:
+        self._has_changed_gradients = True
+
     @_own_code
     def see_step(
         self, weights: Sequence[Any], gradients: Sequence[Any], optimizer: int = 0, optimizers: int = 1
@@ -274,6 +278,8 @@ class Recorder(Observer):
         steps.append(
             ObservedStep(sketch(weights), sketch(gradients), self._events, randomness, len(self.record.batches))
         )
+        steps[-1].has_changed_gradients = self._has_changed_gradients
+        self._has_changed_gradients = False
         self.last_step = time.monotonic()
         self._steps[optimizer] += 1
         self._optimizers = optimizers

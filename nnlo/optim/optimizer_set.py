@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from itertools import chain, islice
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import torch
 from torch import Tensor, nn
@@ -15,6 +16,7 @@ from nnlo.errors import OptionsError, TrainingError
 from nnlo.observer import Observer
 from nnlo.optim.clip import Clip
 from nnlo.optim.flat_optimizer import FlatOptimizer
+from nnlo.optim.gradient_watch import AveragedGradients, GradientChanges
 from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.module_optimizer import ModuleOptimizer, explain_creation
 from nnlo.optim.wrappers import read_defaults
@@ -23,9 +25,25 @@ from nnlo.tensors.named import find_parameter
 from nnlo.tensors.structure import map_tensors
 from nnlo.torch_compat import runs_step_hooks
 
-#: Given the number of an optimizer, its gradient, shape (k,), and the loss of its closure or None, replaces the
-#: gradient by its mean over the workers, and returns that of the loss.
-Average: TypeAlias = Callable[[int, Tensor, float | None], float]
+
+class MeanRequest(NamedTuple):
+    """The occasion on which a worker asks for the mean of a gradient.
+
+    Attributes:
+        optimizer: The number of the optimizer that the gradient is for.
+        loss: The loss of its closure; None outside a closure.
+        is_explicit: Whether the step has called `nnlo.average_gradients`.
+        is_averaged: Whether this worker's gradient is the mean already. If that holds for all workers, none is sent.
+    """
+
+    optimizer: int
+    loss: float | None = None
+    is_explicit: bool = False
+    is_averaged: bool = False
+
+
+#: Replaces a gradient, shape (k,), by its mean over the workers, and returns the mean of the request's loss.
+Average: TypeAlias = Callable[[MeanRequest, Tensor], float]
 
 
 def as_list(optimizers: Any) -> list[Any]:
@@ -77,6 +95,7 @@ class OptimizerSet(FlatOptimizer):
 
     Attributes:
         given: the third argument of the step.
+        changes: if set, looks for changes of the gradients before their averaging.
         optimizer: takes no steps, and has the initial groups of all optimizers in their order.
 
     Raises:
@@ -92,6 +111,8 @@ class OptimizerSet(FlatOptimizer):
         self._slots = {find_parameter(module, slot.name): slot for slot in model.layout.parameters}
         self._untrained = {value: key for key, value in module.named_parameters() if value not in self._slots}
         self._average: tuple[Average, Tensor] | None = None
+        self._averaged = AveragedGradients()
+        self.changes: GradientChanges | None = None
         self.given = self._create_hooked()
         own = OptimizedModel((), module, model.layout)
         self._optimizers = [
@@ -124,6 +145,26 @@ class OptimizerSet(FlatOptimizer):
         """From now on, average gradients with that function, in `memory`, which is as long as the weights."""
         self._average = (average, memory)
 
+    @contextmanager
+    def follow_batch(self) -> Iterator[None]:
+        """A context for one call of the step. Nothing is remembered beyond it, so a checkpoint needs none of that."""
+        if self.changes:
+            self.changes.begin_batch(self._slots)
+        try:
+            yield
+        finally:
+            self._averaged.end_batch()
+            if self.changes:
+                self.changes.end_batch()
+
+    @torch.no_grad()
+    def average_now(self, index: int) -> None:
+        """Average the gradients of the optimizer with this number ahead of its step, if there is averaging."""
+        if self._average:
+            parameters = self._select_trained(index)
+            self._average_gradients(MeanRequest(index, is_explicit=True), parameters)
+            self._averaged.add(parameters)
+
     def _before_step(
         self, index: int, optimizer: Optimizer, args: tuple[Any, ...], kwargs: dict[str, Any]
     ) -> tuple[tuple[Any, ...], dict[str, Any]]:
@@ -146,15 +187,17 @@ class OptimizerSet(FlatOptimizer):
     @torch.no_grad()
     def _prepare_gradients(self, index: int, loss: float | None) -> float | None:
         """Give an optimizer's parameters the gradients to step with; returns the mean loss, if there is averaging."""
-        optimizer = self._optimizers[index].optimizer
-        if fault := describe_unfrozen(optimizer, self._untrained):
+        if fault := describe_unfrozen(self._optimizers[index].optimizer, self._untrained):
             raise TrainingError(fault)
-        parameters = [parameter for parameter in _list_parameters(optimizer) if parameter in self._slots]
+        parameters = self._select_trained(index)
         if self.frozen:
             for parameter in parameters:
                 if any(start <= self._slots[parameter].offset < stop for start, stop in self.frozen):
                     parameter.grad = None
-        mean = self._average_gradients(index, parameters, loss) if self._average else None
+        mean = None
+        if self._average:
+            request = MeanRequest(index, loss, is_averaged=self._averaged.take(parameters))
+            mean = self._average_gradients(request, parameters)
         if Observer.current:
             gradients = [parameter.grad for parameter in parameters]
             Observer.current.see_step(parameters, gradients, index, len(self._optimizers))
@@ -164,12 +207,18 @@ class OptimizerSet(FlatOptimizer):
             nn.utils.clip_grad_norm_(parameters, self._clip.norm)
         return mean
 
-    def _average_gradients(self, index: int, parameters: Sequence[nn.Parameter], loss: float | None) -> float:
+    def _select_trained(self, index: int) -> list[nn.Parameter]:
+        optimizer = self._optimizers[index].optimizer
+        return [parameter for parameter in _list_parameters(optimizer) if parameter in self._slots]
+
+    def _average_gradients(self, request: MeanRequest, parameters: Sequence[nn.Parameter]) -> float:
         assert self._average is not None
+        if self.changes:
+            self.changes.check(request.optimizer, parameters)
         average, memory = self._average
         gradients = GradientVector({parameter: self._slots[parameter] for parameter in parameters}, memory)
         gradients.pack()
-        mean = average(index, gradients.vector, loss)
+        mean = average(request, gradients.vector)
         gradients.clear()  # the step may still use the old tensors
         gradients.unpack(gradients.find_marked(range(len(gradients.parameters))))
         return mean

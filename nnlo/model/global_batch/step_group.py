@@ -127,6 +127,11 @@ def find_gather() -> Gather:
     return _STEP_GATHER.get() or (LOOP_GATHERS[-1] if LOOP_GATHERS else lambda _: None)
 
 
+def is_in_step_of_nnlo() -> bool:
+    """Return whether nnlo has called the step or the model that runs in this thread."""
+    return _STEP_GATHER.get() is not None
+
+
 def read_part(value: Any, sizes: Collection[int], memory: ListMemory) -> Part:
     """Take apart what a `Gather` gets. The other arguments are those of `Piece`."""
     part = value if isinstance(value, Part) else Part([Piece(value, sizes, memory)])

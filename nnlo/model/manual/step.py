@@ -9,6 +9,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from nnlo.model.losses import Loss
+from nnlo.model.manual.averaging import averaging_by
 from nnlo.model.manual.trial import TrialStep, with_loss
 from nnlo.model.metrics import Metric
 from nnlo.model.step import GradientStep
@@ -35,7 +36,8 @@ class ManualStep:
         self._module = flat.module
 
         def run(module: nn.Module, batch: Any) -> dict[str, Any]:
-            return with_loss(trial.function(module, batch, optimizers.given))
+            with optimizers.follow_batch(), averaging_by(optimizers.average_now, optimizers.given):
+                return with_loss(trial.function(module, batch, optimizers.given))
 
         step = replace(loss.step, training=run)
         self.step = GradientStep(self._module, loss.with_step(step), metrics, differentiate=lambda _: None)

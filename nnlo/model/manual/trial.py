@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from nnlo.errors import OptionsError
 from nnlo.model.inspect.state import preserve_state
 from nnlo.model.inspect.trial_modes import differentiable_rnns
+from nnlo.model.manual.averaging import averaging_by
 from nnlo.optim.optimizer_set import as_list, describe_unfrozen
 
 
@@ -65,11 +66,23 @@ class TrialStep:
                 optimizers = self.create_optimizers(module)
                 for optimizer in as_list(optimizers):
                     vars(optimizer)["step"] = partial(_skip_step, optimizer, frozen if module.training else {})
-                return with_loss(self.function(module, batch, optimizers))
+                with averaging_by(partial(_drop_overflows, as_list(optimizers)), optimizers):
+                    return with_loss(self.function(module, batch, optimizers))
             finally:
                 for parameter, requires_grad, gradient in before:
                     parameter.requires_grad = requires_grad
                     parameter.grad = gradient
+
+
+def _drop_overflows(optimizers: list[torch.optim.Optimizer], index: int) -> None:
+    """Stands in for `nnlo.average_gradients`, after which a `GradScaler` must see the same on all ranks.
+
+    The ranks try the step on different samples, or not at all. An overflow would lower the scale of one rank alone.
+    """
+    for group in optimizers[index].param_groups:
+        for parameter in group["params"]:
+            if parameter.grad is not None and not parameter.grad.is_sparse:
+                parameter.grad = parameter.grad.nan_to_num(0.0, 0.0, 0.0)
 
 
 def _skip_step(

@@ -18,7 +18,8 @@ from nnlo.comm.base import CollectiveTransport
 from nnlo.errors import TrainingError
 from nnlo.observer import Observer
 from nnlo.optim.closure import ClosureOptimizer
-from nnlo.optim.optimizer_set import OptimizerSet
+from nnlo.optim.gradient_watch import GradientChanges
+from nnlo.optim.optimizer_set import MeanRequest, OptimizerSet
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.compute.pausing_engine import PausingEngine
 from nnlo.roles.compute.repeating_engine import RepeatingEngine
@@ -34,6 +35,8 @@ from nnlo.tensors.structure import map_tensors
 #: Workers compare their calls by a code: the optimizer's index for a mean, and these at the start and end of a step.
 _BEGIN = -2
 _END = -1
+#: They also compare the occasion of a mean: an optimizer's step, its closure, or `nnlo.average_gradients`.
+_STEP, _CLOSURE, _EXPLICIT = range(3)
 #: The sums of two workers' weights may differ by this share of the sum of their magnitudes, for rounding.
 _TOLERANCE = 1e-6
 
@@ -57,29 +60,30 @@ class InStepMean(Exchange):
 
     async def count_samples(self, samples: int) -> float:
         """The sum of all workers' `samples`."""
-        return sum(count for count, _ in await self._gather(_BEGIN, samples, 0.0))
+        return sum(count for count, *_ in await self._gather(_BEGIN, _STEP, samples))
 
-    async def average(self, optimizer: int, gradient: Tensor, loss: float | None, weight: Any) -> float | None:
+    async def average(self, request: MeanRequest, gradient: Tensor, weight: Any) -> float | None:
         """Replace `gradient` by its mean; returns the mean loss, or None if no worker has a `weight` above 0.
 
         Args:
-            optimizer: The number of the optimizer that it is for.
+            request: The optimizer that the mean is for, and this worker's loss.
             gradient: This worker's gradient.
-            loss: Its loss; None outside a closure.
-            weight: The samples behind both.
+            weight: The samples behind the gradient and the loss.
         """
-        rows = await self._gather(optimizer, weight, loss or 0.0, is_closure=loss is not None)
-        total: Any = sum(count for count, _ in rows)
+        loss = request.loss
+        occasion = _EXPLICIT if request.is_explicit else _STEP if loss is None else _CLOSURE
+        rows = await self._gather(request.optimizer, occasion, weight, loss or 0.0, request.is_averaged)
+        total: Any = sum(count for count, *_ in rows)
         size = self._transport.size
         if not total:
             return None
         if size == 1:
             return loss or 0.0
-        if gradient.numel():
+        if gradient.numel() and not all(is_averaged for *_, is_averaged in rows):
             await self._add_up(multiply_by_samples(gradient, weight))
             divide_by_samples(gradient, total)
-        self.bytes_up = self.bytes_down = self.bytes_up + round(2 * (size - 1) / size * gradient.nbytes)
-        return sum(count * value for count, value in rows if count) / float(total)
+            self.bytes_up = self.bytes_down = self.bytes_up + round(2 * (size - 1) / size * gradient.nbytes)
+        return sum(count * value for count, value, _ in rows if count) / float(total)
 
     async def finish(self) -> None:
         """End the step. Raises TrainingError if the workers' weights are no longer the same."""
@@ -87,19 +91,21 @@ class InStepMean(Exchange):
             return
         total = self._x.sum(dtype=sum_dtype(self._x.device))
         own_sum, magnitude = torch.stack([total, self._x.norm(1).to(total.dtype)]).tolist()
-        rows = await self._gather(_END, own_sum, magnitude)
-        if any(abs(total - rows[0][0]) > _TOLERANCE * rows[0][1] for total, _ in rows):
+        rows = await self._gather(_END, _STEP, own_sum, magnitude)
+        if any(abs(total - rows[0][0]) > _TOLERANCE * rows[0][1] for total, *_ in rows):
             raise TrainingError(
                 "a step has left the workers with different weights: change them only by step() of the optimizers, "
                 "or alike on all workers, or train with --mode easgd or local"
             )
 
-    async def _gather(self, call: int, first: float, second: float, is_closure: bool = False) -> list[list[float]]:
-        """Gather two numbers from each worker. Raises TrainingError on all of them unless they make the same `call`."""
+    async def _gather(
+        self, call: int, occasion: int, first: float, second: float = 0.0, third: float = 0.0
+    ) -> list[list[float]]:
+        """Gather three numbers from each worker. Raises TrainingError on all unless `call` and `occasion` agree."""
         transport = self._transport
         if transport.size == 1:
-            return [[first, second]]
-        own = torch.tensor([call, is_closure, first, second], dtype=torch.float64, device="cpu")
+            return [[first, second, third]]
+        own = torch.tensor([call, occasion, first, second, third], dtype=torch.float64, device="cpu")
         table = torch.zeros(transport.size, len(own), dtype=torch.float64, device="cpu")
         await wait_for(transport, transport.all_gather(own, table))
         rows = table.tolist()
@@ -108,7 +114,9 @@ class InStepMean(Exchange):
                 rank = transport.rank_in_job(peer)
                 raise TrainingError(
                     f"rank {transport.job_ranks[0]} {_describe_call(*rows[0][:2])} where rank {rank} "
-                    f"{_describe_call(*row[:2])}: in --mode allreduce, make the same calls for every batch of a round"
+                    f"{_describe_call(*row[:2])}: in --mode allreduce, make the same calls for every batch of a round; "
+                    "if a GradScaler or another test of the gradients decides on a step, first call "
+                    "nnlo.average_gradients(optimizer)"
                 )
         return [row[2:] for row in rows]
 
@@ -118,10 +126,12 @@ class InStepMean(Exchange):
         return True
 
 
-def _describe_call(call: float, is_closure: float) -> str:
+def _describe_call(call: float, occasion: float) -> str:
     if call < 0:
         return "ends its step"
-    if is_closure:
+    if occasion == _EXPLICIT:
+        return f"calls nnlo.average_gradients() for optimizer {call:.0f}"
+    if occasion == _CLOSURE:
         return f"evaluates the closure of optimizer {call:.0f}"
     return f"steps optimizer {call:.0f}"
 
@@ -169,6 +179,8 @@ class InStepWorker(CollectiveWorker):
 class ManualWorker(InStepWorker):
     """A worker whose step calls its optimizers itself. Each `step` of an optimizer first averages its gradients.
 
+    The step can have them averaged earlier, by `nnlo.average_gradients`.
+
     A worker without a batch runs the step on the samples of the checks before training, with the weight 0.
     """
 
@@ -184,6 +196,9 @@ class ManualWorker(InStepWorker):
             if batch is not None and batch.fault is None:
                 samples = batch.samples
         optimizers.average_with(partial(self._average, engine, samples), self.model.gradient)
+        warns = self._context.local_state.warns
+        if optimizers.changes is None and self._workers.size > 1 and (warns or Observer.current):
+            optimizers.changes = GradientChanges(warns)
         has_samples = await self._mean.count_samples(samples)
         result = await self._compute_batches()
         if has_samples and not samples:
@@ -191,8 +206,8 @@ class ManualWorker(InStepWorker):
             await engine.accompany(self._context.train_data.sample.to_batch(self._context.layout.input_dtype))
         return result
 
-    def _average(self, engine: PausingEngine, samples: int, index: int, gradient: Tensor, loss: float | None) -> float:
-        mean = engine.wait_for(partial(self._mean.average, index, gradient, loss, samples))
+    def _average(self, engine: PausingEngine, samples: int, request: MeanRequest, gradient: Tensor) -> float:
+        mean = engine.wait_for(partial(self._mean.average, request, gradient, samples))
         assert mean is not None
         return mean
 
@@ -240,9 +255,10 @@ class ClosureWorker(InStepWorker):
         with self.transport.trace.span("collective"):
             if samples:
                 weight = self._weigh(samples, model.metric_sums)
-                loss = await self._mean.average(0, model.make_update(), self._engine.loss_sum / weight, weight)
+                gradient = model.make_update()
+                loss = await self._mean.average(MeanRequest(0, self._engine.loss_sum / weight), gradient, weight)
             else:
-                loss = await self._mean.average(0, model.update, 0.0, 0)
+                loss = await self._mean.average(MeanRequest(0, 0.0), model.update, 0)
         if Observer.current and loss is not None:
             Observer.current.see_step([model.x], [model.update])
         return loss

@@ -132,6 +132,17 @@ def test_a_difference_is_placed(rank, place):
     assert place in text
 
 
+def test_a_step_that_changes_its_own_gradients_is_told_to_average_them():
+    def rank(rows):
+        seen = record(2, batch=X[rows])
+        seen.steps[0].has_changed_gradients = rows.start > 0
+        return seen
+
+    code, text = answer(record(), rank)
+    assert code == DIFFERS
+    assert "cure: call nnlo.average_gradients(optimizer)" in text
+
+
 def test_a_model_that_is_called_again_is_not_blamed_for_an_earlier_layer():
     def with_second_call(first, factor, rows):
         first.steps[0].events.append(LayerCall(MODEL_INPUT, summarise(factor * X[rows])))

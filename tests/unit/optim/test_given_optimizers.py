@@ -61,7 +61,7 @@ def test_a_loop_steps_only_if_the_condition_holds(condition, weight):
 def test_the_mean_is_a_new_dense_gradient(layout):
     module = nn.Linear(2, 1)
     optimizers = of_step(module)
-    optimizers.average_with(lambda index, gradient, loss: gradient.div_(2), torch.empty(3))
+    optimizers.average_with(lambda request, gradient: gradient.div_(2), torch.empty(3))
     own = module.weight.grad = layout(torch.tensor([[2.0, 4.0]]))
     optimizers.given.step()
     assert (module.weight.grad.tolist(), module.bias.grad) == ([[1, 2]], None)
