@@ -96,6 +96,7 @@ class OptimizerSet(FlatOptimizer):
     Attributes:
         given: the third argument of the step.
         changes: if set, looks for changes of the gradients before their averaging.
+        on_evaluation: called after each evaluation of a closure.
         optimizer: takes no steps, and has the initial groups of all optimizers in their order.
 
     Raises:
@@ -113,6 +114,7 @@ class OptimizerSet(FlatOptimizer):
         self._average: tuple[Average, Tensor] | None = None
         self._averaged = AveragedGradients()
         self.changes: GradientChanges | None = None
+        self.on_evaluation: Callable[[], None] = lambda: None
         self.given = self._create_hooked()
         own = OptimizedModel((), module, model.layout)
         self._optimizers = [
@@ -179,6 +181,7 @@ class OptimizerSet(FlatOptimizer):
         loss = closure()
         self._optimizers[index].evaluations += 1
         self.evaluations += 1
+        self.on_evaluation()
         mean = self._prepare_gradients(index, float(loss.detach() if isinstance(loss, Tensor) else loss or 0.0))
         if mean is None or loss is None:
             return loss
