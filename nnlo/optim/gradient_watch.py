@@ -41,7 +41,8 @@ class _BackwardHooks:
             if parameter not in self._handles:
                 requires_grad = parameter.requires_grad
                 parameter.requires_grad = True  # torch refuses a frozen parameter, which the step may yet unfreeze
-                self._handles[parameter] = parameter.register_post_accumulate_grad_hook(self._function)
+                handle = parameter.register_post_accumulate_grad_hook(self._function)  # type: ignore[no-untyped-call]
+                self._handles[parameter] = handle
                 parameter.requires_grad = requires_grad
 
     def remove(self) -> None:
