@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import threading
+import weakref
+from collections.abc import Callable
 
 from nnlo.comm.base import Transport
 from nnlo.roles.heartbeats import HeartbeatSender
@@ -26,3 +28,13 @@ class ClosureProgress:
         self._watchdog.restart_timers()
         if threading.current_thread() is self._role_thread:
             self._heartbeats.send_if_due()
+
+    def make_hook(self) -> Callable[[], None]:
+        """`note` for optimizers. They may outlive the training, and must not keep its shared memory open."""
+        reference = weakref.ref(self)
+
+        def hook() -> None:
+            if progress := reference():
+                progress.note()
+
+        return hook

@@ -197,7 +197,7 @@ class GradientEngine:
             loss = loss.with_step(replace(loss.step, defers_loss=True))
         if context.plan.step is StepKind.MANUAL:
             assert self._progress is not None
-            context.optimized.optimizers.on_evaluation = self._progress.note
+            context.optimized.optimizers.on_evaluation = self._progress.make_hook()
             return ManualStep(self.flat, context.optimized.optimizers, loss, metrics)
         if job.config.devices.compile:
             return CompiledGradient(job, context, self._gradient, loss, metrics, self._accumulation)

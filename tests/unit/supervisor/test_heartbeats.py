@@ -74,3 +74,16 @@ def test_a_standstill_is_measured_by_earlier_steps(
         (tmp_path / "heartbeats" / "job-1" / "b").write_text(str(clock() if host_lives else 0))
         job.read_host_heartbeats()
     assert job.stands_still(timeout=3) == expected
+
+
+def test_a_long_step_is_no_standstill(tmp_path: Path, clock: mock.Mock) -> None:
+    job = attempt.Attempt(["true"], "job-1", tmp_path)
+    job.wait(60)
+    for count in (1, 2):
+        record = {"job": "job-1", "beat": count, "samples": 8, "worker_heartbeats": count}
+        (tmp_path / LOCK_FILE).write_text(json.dumps(record))
+        job.read_heartbeat()
+        clock.return_value += 20
+        assert not job.stands_still(timeout=3)
+    clock.return_value += 200
+    assert job.stands_still(timeout=3)
