@@ -50,10 +50,13 @@ class BatchGradient:
         accumulation: AccumulationPlan | None = None,
     ) -> None:
         self.gradients = FlatGradients(module, layout, gradient)
+        arguments = (module, loss, metrics, amp, self.gradients.backward)
         if accumulation is None:
-            self.step = GradientStep(module, loss, metrics, amp, self.gradients.backward)
+            self.step = GradientStep(*arguments)
         else:
-            self.step = accumulation.make_step(self.gradients, module, loss, metrics, amp)
+            from nnlo.model.micro_batches.step import MicroBatchStep  # only a run with `micro_batch` loads this
+
+            self.step = MicroBatchStep(self.gradients, accumulation, *arguments)
         step = self.step
         scale = step.loss.step.loss_scale
         self._step = ScaledStep(step, gradient, scale) if amp is torch.float16 or scale else step

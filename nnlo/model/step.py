@@ -107,6 +107,12 @@ class GradientStep:
         self._started = None
         if self.complete:
             result = self.complete(result)
+        return self._score(result, x, y, sums, samples, scale).detach()
+
+    def _score(
+        self, result: StepResult, x: Any, y: Any, sums: Tensor | None, samples: int | None, scale: float | None
+    ) -> Tensor:
+        """Add a result to `sums`, and return its loss. If `scale` is None, the backward pass is left to the caller."""
         if sums is not None and result.state is not None:
             sums[-len(result.state) :].add_(result.state)
             sums = sums[: -len(result.state)]
@@ -117,9 +123,10 @@ class GradientStep:
             self._weighted_sums = totals
             if self._device != "cpu":
                 self._weight = self.loss.weigh_on_host(result.labels)
-            self._differentiate((self.weigh(value) if self.weigh else value) * scale)
+            if scale is not None:
+                self._differentiate((self.weigh(value) if self.weigh else value) * scale)
             sums.add_(totals)
-            return value.detach()
+            return value
         self._weight = result.weight
         if self.check_loss and result.loss is not None:
             self.check_loss(result.loss, _weight_of(result, x, y, samples))
@@ -132,7 +139,7 @@ class GradientStep:
             _add_sums(sums, value, result, self.metrics, step.names, weight)
             if result.weight is not None:
                 sums[len(sums) // 2 :].add_(weight)
-        return value.detach()
+        return value
 
     def backward(self, x: Any, y: Any, scale: float = 1.0) -> tuple[Any, Tensor]:
         """Add `scale` times the gradient; returns the module's output and the loss. Only a first micro-batch runs."""
@@ -141,12 +148,13 @@ class GradientStep:
         result = self._forward(x, y)
         return result.output, self._backward(result, scale)
 
-    def _backward(self, result: StepResult, scale: float) -> Tensor:
+    def _backward(self, result: StepResult, scale: float | None) -> Tensor:
         value = self.loss.of(result)
         if Observer.current:
             Observer.current.see_loss(value, result.weight, is_of_fit=result.loss is None)
-        weighed = self.weigh(value) if self.weigh else value
-        self._differentiate(weighed if scale == 1.0 else weighed * scale)
+        if scale is not None:
+            weighed = self.weigh(value) if self.weigh else value
+            self._differentiate(weighed if scale == 1.0 else weighed * scale)
         return value
 
     def _forward(self, x: Any, y: Any) -> StepResult:

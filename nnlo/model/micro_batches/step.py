@@ -53,10 +53,6 @@ class AccumulationPlan:
     first_row: int = 0
     around: Callable[[int], AbstractContextManager[object]] = nullcontext
 
-    def make_step(self, gradients: FlatGradients, *arguments: Any) -> GradientStep:
-        """The step that accumulates in `gradients`; the `arguments` are those of `GradientStep`."""
-        return MicroBatchStep(gradients, self, *arguments)
-
 
 def _compute_criterion(result: StepResult) -> StepResult:
     """Compute a deferred loss. It adds to the result's `state`, and so has to run before that is read."""
@@ -72,39 +68,38 @@ def _share_failure(gather: Gather, own: Tensor) -> Tensor:
 
 
 class MicroBatchStep(GradientStep):
-    """A `GradientStep` that gives the model one micro-batch at a time, as the `Learner` of an `Accumulation`.
+    """A `GradientStep` that gives the model one micro-batch at a time; it takes that class's `arguments`.
 
-    The other arguments are those of `GradientStep`.
+    `start` cuts the batch and runs the first pass. The call hands that pass to an `Accumulation`, which calls back the
+    methods of a `Learner`, at the end of this class. A batch that needs no cut takes the path of `GradientStep`.
     """
 
     def __init__(self, gradients: FlatGradients, plan: AccumulationPlan, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self._differentiate = gradients.backward
         self.complete = _compute_criterion
         self._gradients = gradients
         self._plan = plan
         self._batches = 0
         self._pass: MicroBatchPass | None = None
         self._sums: Tensor | None = None
-        self._given: float | None = None  # the weight that the latest micro-batch has stated
-        self._all_given: list[float] = []
-        self._total: float | None = None
-        self._divisor: float | None = None
+        self._stated_weights: list[float | None] = []  # of each micro-batch so far; None if it counts by its samples
+        self._whole_weight: float | None = None  # of the whole batch: `GradientStep` knows only the latest micro-batch
+        self._whole_divisor: float | None = None
 
     @property
     def batch_weight(self) -> float | None:
-        return super().batch_weight if self._total is None else self._total
+        return super().batch_weight if self._whole_weight is None else self._whole_weight
 
     @property
     def divisor(self) -> float | None:
-        return super().divisor if self._divisor is None else self._divisor
+        return super().divisor if self._whole_divisor is None else self._whole_divisor
 
     def start(self, x: Any, y: Any, samples: int | None = None) -> StepResult:
         """Run the first pass; for a loss that gets all outputs, the result has those of this worker's whole batch."""
         assert self.loss.step.micro_batching is not None
         plan = self._plan
         parts = self.loss.step.micro_batching.cut(x, y, samples)
-        self._total = self._divisor = None
+        self._started = self._whole_weight = self._whole_divisor = None
         share_failure = partial(_share_failure, find_gather()) if plan.may_recut else None
         if len(parts) == 1 and parts[0][0] is x and not plan.is_fixed:
             if share_failure is None:
@@ -175,24 +170,23 @@ class MicroBatchStep(GradientStep):
 
     def _accumulate(self, current: MicroBatchPass, sums: Tensor | None, scale: float) -> Tensor:
         self._sums = sums
-        self._given = None
-        self._all_given = []
-        earlier_sum = 0.0 if sums is None else sums[0].clone()
+        self._stated_weights = []
+        earlier_loss_sum = 0.0 if sums is None else sums[0].clone()
         self._gradients.hold()
         accumulation = Accumulation(current, self, scale)
         accumulation.begin()
-        counts_terms = self._given is not None and not self._plan.is_weighted
+        has_stated_weights = bool(self._stated_weights) and self._stated_weights[-1] is not None
         factor = 1.0
         if current.needs_row_gradients:
-            self._total = accumulation.weight
-        elif self._given is not None and self._plan.is_weighted:
-            self._total = sum(self._all_given)
-            self._divisor = accumulation.weight
-            if self._total and self._divisor:  # they differ if a micro-batch without weight has a total
-                factor = self._divisor / self._total
+            self._whole_weight = accumulation.weight
+        elif has_stated_weights and self._plan.is_weighted:
+            self._whole_weight = sum(weight or 0.0 for weight in self._stated_weights)
+            self._whole_divisor = accumulation.weight
+            if self._whole_weight and self._whole_divisor:  # they differ if a micro-batch without weight has a total
+                factor = self._whole_divisor / self._whole_weight
         accumulation.finish(self.weigh(torch.ones((), dtype=torch.float64, device="cpu")) if self.weigh else factor)
-        if sums is not None and counts_terms:  # the batch counts by its samples, not by its terms
-            sums[0] = accumulation.loss.to(sums.dtype) * current.samples + earlier_sum
+        if sums is not None and has_stated_weights and not self._plan.is_weighted:  # count by samples, not by terms
+            sums[0] = accumulation.loss.to(sums.dtype) * current.samples + earlier_loss_sum
         return accumulation.loss * factor
 
     # As a `Learner`.
@@ -201,22 +195,13 @@ class MicroBatchStep(GradientStep):
         return self.loss.of(self.complete(result) if self.complete else result)
 
     def score(self, micro_batch: MicroBatch, result: StepResult) -> tuple[Tensor, float]:
-        """`weigh` is for the whole batch, and `GradientStep` must only hand over the loss that it has recorded."""
         x, y, samples = micro_batch.batch
-        losses: list[Tensor] = []
-        weigh = self.weigh
-        self.weigh = None
-        self._differentiate = losses.append
-        self._started = result
-        try:
-            super().__call__(x, y, self._sums, 1.0, samples)
-        finally:
-            self.weigh = weigh
-            self._differentiate = self._gradients.backward
-        self._given = super().batch_weight if self._plan.is_weighted else result.terms
-        self._all_given.append(self._given or 0.0)
-        divisor = self._divisor_for(self._given)
-        return losses.pop(), samples if divisor is None else divisor
+        self._weight = self._weighted_sums = None
+        loss = self._score(self.complete(result) if self.complete else result, x, y, self._sums, samples, scale=None)
+        weight = super().batch_weight if self._plan.is_weighted else result.terms
+        self._stated_weights.append(weight)
+        divisor = self._divisor_for(weight)
+        return loss, samples if divisor is None else divisor
 
     def add_gradient(self, loss: Tensor, factor: Tensor | float) -> None:
         self._gradients.backward(loss * factor)
