@@ -46,6 +46,7 @@ def body_the_early_device_is_that_of_the_set_up(comm, case):
     with (
         patch.object(devices.VisibleDevices, "own", lambda: devices.VisibleDevices("host", "", 4)),
         patch.object(devices, "device_identity", str),
+        patch.object(devices, "device_name", str),
         patch.object(devices, "use_device") as use_device,
         patch.object(session, "take_devices", note_device),
     ):
