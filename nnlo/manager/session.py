@@ -8,7 +8,7 @@ from contextlib import ExitStack
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 
@@ -35,11 +35,7 @@ from nnlo.manager.preflight import prepare_rank
 from nnlo.manager.provenance import describe_validation, fingerprint_training_data, with_provenance
 from nnlo.manager.rank_zero import Reporting, RunState, run_rank_zero
 from nnlo.manager.restore import earlier_fingerprint, is_restart, load_checkpoint, open_checkpoint_folder
-from nnlo.manager.schedule_check import (
-    check_optimizer_schedule,
-    check_scheduler,
-    describe_epoch_steps,
-)
+from nnlo.manager.schedule_check import check_optimizer_schedule, check_scheduler, describe_epoch_steps
 from nnlo.manager.setup.batch_cut import prepare_shares, prepare_sizes
 from nnlo.manager.setup.generator_setup import follow_torch_group
 from nnlo.manager.setup.instances import keep_trained_state
@@ -65,6 +61,7 @@ from nnlo.runtime.threads import (
     set_threads,
     set_threads_alone,
 )
+from nnlo.storage.io.export import ModelExporter
 from nnlo.storage.io.weights import select_saved_tensors
 from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.flat import Layout
@@ -130,9 +127,8 @@ class Session:
         """Go through the validation data once, and write `exports`; returns loss and metrics on rank 0."""
         job = await self._find_files(transport, transport.rank == 0)
         model = self.state.model
-        return await Evaluator(
-            self.world, transport, job, model, exports, is_shared, restores_model, self.signals
-        ).run()
+        evaluator = Evaluator(self.world, transport, job, model, exports, is_shared, restores_model, self.signals)
+        return await evaluator.run()
 
     async def check_data(self, transport: Transport) -> list[str]:
         """Check all files; returns the lines of the report."""
@@ -142,104 +138,116 @@ class Session:
 
     async def train(self, transport: Transport) -> TrainingResult | None:
         """Set up all ranks and train; returns the result on rank 0."""
-        report_if_slow = partial(announce_if_slow, rank=transport.rank, verbose=self.job.config.verbose)
         overwrite = self.state.overwrite  # as it is before a restart allows the run to replace its own files
-        transport.is_starting = True
-        self.reporting.observation.begin(transport)
-        places = await _gather_places(transport)
-        await self.state.guard.begin(transport, self.reporting.files)
-        await run_on_rank_zero(transport, self._check_output_files)
-        workers = [node.rank for node in self.job.topology.nodes if node.worker]
-        options = options_for_algorithm(self.job.config.devices, self.job.algorithm, warns=transport.rank == 0)
-        assignment = await take_devices(self.world, transport, options, workers, validators=[0])
+        places, assignment = await self._start(transport)
         job = await self._find_files(transport, transport.rank == 0)
         with CachedFiles(job) as cache, ExitStack() as loan:
-            if transport.rank in (0, *workers) and not job.loop:
-                loan.enter_context(redirect_default_device(assignment.devices[transport.rank]))
-            with report_if_slow("copying the data files"):
-                job = await _follow_earlier_run(transport, await cache.copy_files(transport), loan)
-            job, context = await prepare_rank(transport, job, assignment.devices[transport.rank], loan)
-            if self.state.to_test and (transport.rank == 0 or self.world.hosts_coordinator):
-                self.state.to_test.module = context.module
-            data_fingerprint = fingerprint_training_data(transport, job, context.train_data)
-            validation = describe_validation(transport, job, context.val_data)
-            if transport.rank == 0:
-                select_saved_tensors(context.module, job.config.output.save_trainable_only)
-                context = with_provenance(job, context, data_fingerprint, validation)
-            job = await run_on_all(transport, partial(job.with_rounds_in_epochs, context.train_data.samples))
-            await run_on_rank_zero(transport, partial(self._check_callbacks, job, context))
-            scheduler_length = await run_on_rank_zero(transport, partial(_try_scheduler, job, context))
-            with report_if_slow("reading the checkpoint"):
-                context = await self._open_checkpoints(transport, job, context, overwrite)
-            context = await prepare_shares(transport, job, context)
-            with report_if_slow("choosing the order of the samples"):
-                context = await choose_order(transport, job, context, loan)
-                context = await prepare_sizes(transport, job, context)
-            if (source := context.train_data.source) and isinstance(source.data, H5Data):
-                source.data.keep_labels({})  # only the set-up needs them
-            with report_if_slow("trying the formats of --export"):
-                exports = await run_on_rank_zero(
-                    transport, partial(prepare_exports, self.reporting.files, job, context)
-                )
-            threads = await self._set_threads(transport, places)
-            if not isinstance(self.world, VirtualWorld):
-                machines = await all_gather_object(transport, [name_machine(), places[transport.rank][1]])
-                context = replace(context, shares_cores=not has_own_core(transport.rank, machines, threads))
-                if not context.shares_cores:
-                    transport.enable_busy_poll()
-                context = replace(context, warnings=self.state.warnings)
-            context = await self._open_message_order(transport, job, context, threads)
-            context = await choose_route(self.world, transport, job, context, self.job.config.ranks.collective_backend)
-            if context.plan.route and not job.loop:
-                plan = await follow_torch_group(transport, job, context.train_data, context.torch_group is not None)
-                context = replace(context, train_data=plan)
-            await start_generator(transport, job, context.train_data, context.restored)
-            await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=False)
-            await self._gather_warnings(transport)
-            if job.loop:
-                context = await job.loop.connect(transport, job, context)
-            transport.is_starting = False
-            self.reporting.observation.end_setup(transport)
+            job, context, scheduler_length = await self._prepare(transport, cache, assignment, loan)
+            context = await self._restore(transport, job, context, overwrite)
+            context = await _plan_batches(transport, job, context, loan)
+            exports = await self._try_exports(transport, job, context)
+            context, threads = await self._connect(transport, job, context, places)
+            hosts = [host for host, _ in places]
             if transport.rank:
-                await self._run_other_rank(transport, job, context, places[transport.rank][0])
-                await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=True)
+                await self._run_other_rank(transport, job, context, hosts[transport.rank])
                 return None
             self._log_start(job, context, assignment, describe_missing_overlap(transport, job, context))
             if not context.resuming:
                 check_scheduler(job, context.train_data, scheduler_length)
                 check_optimizer_schedule(job, context.train_data, adapter_of(context.module).find_schedule_length(job))
-            history = self._begin_history(job.seeds, transport.peers, context, places, threads, assignment.devices)
-            record_measured(history, job, context.module)
-            if self.world.hosts_coordinator:
-                history["processes"] = 1 if isinstance(self.world, LocalWorld) else len(places) - 1
-            if attempts := self.state.guard.list_attempts():
-                history["attempts"] = attempts
-            if job.scale:
-                announce(job.scale.describe(), job.config.verbose)
-                history["scale"] = job.scale.recorded()
-                history["arguments"] |= job.scale.options
-                if not job.scale.keeps_recipe:
-                    history["arguments"]["scale"] = "auto"
-            elif job.auto_scale and job.auto_scale.is_explicit:
-                LOG.info("--scale auto: nothing to change for this mode and number of workers")
-            role = run_rank_zero(transport, job, context, self.state, self.reporting, exports, history)
-            try:
-                if context.turn:
-                    await context.turn.run(role)
-                else:
-                    await role
-            finally:
-                context.message_order.close()
-                CallbackList(self.reporting.callbacks).close()
-            await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=True)
-            data = context.train_data
-            return TrainingResult(history, context.plan, data.epoch_batches, context.layout, job, data.reading)
+            history = self._begin_history(job, list(transport.peers), context, hosts, threads, assignment.devices)
+            return await self._run_rank_zero(transport, job, context, exports, history)
 
     async def add_late_warnings(self, transport: Transport, result: TrainingResult | None) -> None:
         """Add the warnings of all ranks since `train` has returned `result` to its history and files."""
         await self._gather_warnings(transport)
         if result:
             record_late_warnings(self.reporting.files, result.history, self.state.warnings)
+
+    async def _start(self, transport: Transport) -> tuple[list[Placement], DeviceAssignment]:
+        """Check the versions of nnlo and the output names; returns the host, cores and device of each rank."""
+        transport.is_starting = True
+        self.reporting.observation.begin(transport)
+        gathered = await all_gather_object(transport, [__version__, own_placement()])
+        expected = gathered[0][0]
+        if other := next((f"{host} has {version}" for version, (host, _) in gathered if version != expected), None):
+            fault = f"rank 0 has nnlo {expected}, and {other}: install the same version on all hosts"
+            await raise_on_all(transport, OptionsError(fault))
+        await self.state.guard.begin(transport, self.reporting.files)
+        await run_on_rank_zero(transport, self._check_output_files)
+        workers = [node.rank for node in self.job.topology.nodes if node.worker]
+        options = options_for_algorithm(self.job.config.devices, self.job.algorithm, warns=transport.rank == 0)
+        assignment = await take_devices(self.world, transport, options, workers, validators=[0])
+        return [place for _, place in gathered], assignment
+
+    async def _prepare(
+        self, transport: Transport, cache: CachedFiles, assignment: DeviceAssignment, loan: ExitStack
+    ) -> tuple[Job, RankContext, SchedulerLength | None]:
+        """Fit the job to its model and data; returns the job, the context, and on rank 0 the scheduler's length."""
+        device = assignment.devices[transport.rank]
+        if (transport.rank == 0 or self.job.topology.nodes[transport.rank].worker) and not self.job.loop:
+            loan.enter_context(redirect_default_device(device))
+        with announce_if_slow("copying the data files", rank=transport.rank, verbose=self.job.config.verbose):
+            job = await _follow_earlier_run(transport, await cache.copy_files(transport), loan)
+        job, context = await prepare_rank(transport, job, device, loan)
+        if self.state.to_test and (transport.rank == 0 or self.world.hosts_coordinator):
+            self.state.to_test.module = context.module
+        data_fingerprint = fingerprint_training_data(transport, job, context.train_data)
+        validation = describe_validation(transport, job, context.val_data)
+        if transport.rank == 0:
+            select_saved_tensors(context.module, job.config.output.save_trainable_only)
+            context = with_provenance(job, context, data_fingerprint, validation)
+        job = await run_on_all(transport, partial(job.with_rounds_in_epochs, context.train_data.samples))
+        await run_on_rank_zero(transport, partial(self._check_callbacks, job, context))
+        return job, context, await run_on_rank_zero(transport, partial(_try_scheduler, job, context))
+
+    async def _restore(self, transport: Transport, job: Job, context: RankContext, overwrite: bool) -> RankContext:
+        """Open the checkpoint folder; returns `context` with the checkpoint to resume from, if there is one."""
+        folder = job.config.checkpoints.checkpoint
+        source = job.config.checkpoints.source
+        with announce_if_slow("reading the checkpoint", rank=transport.rank, verbose=job.config.verbose):
+            if folder is not None:
+                await run_on_rank_zero(transport, partial(open_checkpoint_folder, folder, source, overwrite))
+            if source is not None:
+                rules = [f"{rule.flag} {rule}" for rule in self.job.config.rules]
+                load = partial(load_checkpoint, source, job, context, rules, self.reporting.files, overwrite)
+                restored = await run_on_rank_zero(transport, partial(load, state=self.state))
+                resuming = (await all_gather_object(transport, restored is not None))[0]
+                context = replace(context, resuming=resuming, restored=restored)
+        return replace(context, checkpointing=context.resuming or folder is not None, signals=self.signals)
+
+    async def _try_exports(self, transport: Transport, job: Job, context: RankContext) -> ModelExporter | None:
+        with announce_if_slow("trying the formats of --export", rank=transport.rank, verbose=job.config.verbose):
+            prepare = partial(prepare_exports, self.reporting.files, job, context)
+            return cast(ModelExporter | None, await run_on_rank_zero(transport, prepare))
+
+    async def _connect(
+        self, transport: Transport, job: Job, context: RankContext, places: Sequence[Placement]
+    ) -> tuple[RankContext, list[int]]:
+        """Settle how the ranks share cores and exchange messages; returns the context and the threads of each rank."""
+        threads = await self._set_threads(transport, places)
+        if not isinstance(self.world, VirtualWorld):
+            machines = await all_gather_object(transport, [name_machine(), places[transport.rank][1]])
+            shares_cores = not has_own_core(transport.rank, machines, threads)
+            if not shares_cores:
+                transport.enable_busy_poll()
+            context = replace(context, shares_cores=shares_cores, warnings=self.state.warnings)
+        if job.config.replay.record is not None or job.config.replay.replay is not None:
+            header = self._describe_run(job, context, transport.size, threads)
+            if order := await run_on_rank_zero(transport, partial(open_message_order, job, header)):
+                context = replace(context, message_order=order)
+        context = await choose_route(self.world, transport, job, context, self.job.config.ranks.collective_backend)
+        if context.plan.route and not job.loop:
+            plan = await follow_torch_group(transport, job, context.train_data, context.torch_group is not None)
+            context = replace(context, train_data=plan)
+        await start_generator(transport, job, context.train_data, context.restored)
+        await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=False)
+        await self._gather_warnings(transport)
+        if job.loop:
+            context = await job.loop.connect(transport, job, context)
+        transport.is_starting = False
+        self.reporting.observation.end_setup(transport)
+        return context, threads
 
     async def _gather_warnings(self, transport: Transport) -> None:
         """Give rank 0 the warnings of the other processes."""
@@ -276,43 +284,28 @@ class Session:
         if warning := binding_warning(transport.rank, places, masters, os.cpu_count() or 1):
             LOG.warning(warning)
         is_guest = transport.shares_process and transport.rank == 0  # it has no threads but the first worker's
-        own = 0
-        if not is_guest:
-            own = set_threads(transport.rank, places, masters)
+        own = 0 if is_guest else set_threads(transport.rank, places, masters)
         return await all_gather_object(transport, own)
 
-    async def _open_checkpoints(
-        self, transport: Transport, job: Job, context: RankContext, overwrite: bool
-    ) -> RankContext:
-        """Open the checkpoint folder; returns `context` with the checkpoint to resume from, if there is one."""
-        folder = job.config.checkpoints.checkpoint
-        source = job.config.checkpoints.source
-        restored = None
-        resuming = False
-        if folder is not None:
-            await run_on_rank_zero(transport, partial(open_checkpoint_folder, folder, source, overwrite))
-        if source is not None:
-            rules = [f"{rule.flag} {rule}" for rule in self.job.config.rules]
-            load = partial(load_checkpoint, source, job, context, rules, self.reporting.files, overwrite, self.state)
-            restored = await run_on_rank_zero(transport, load)
-            resuming = (await all_gather_object(transport, restored is not None))[0]
-        checkpointing = resuming or folder is not None
-        return replace(context, checkpointing=checkpointing, resuming=resuming, restored=restored, signals=self.signals)
-
-    async def _open_message_order(
-        self, transport: Transport, job: Job, context: RankContext, threads: list[int]
-    ) -> RankContext:
-        """Open the file of --record or --replay, if any; returns `context` with it on rank 0."""
-        if job.config.replay.record is None and job.config.replay.replay is None:
-            return context
+    def _describe_run(self, job: Job, context: RankContext, ranks: int, threads: list[int]) -> dict[str, Any]:
+        """The header that --record stores, and --replay compares."""
         device_options = self.job.config.devices.recorded()
         header = flatten_settings({name: value for name, value in self.settings.items() if name not in device_options})
-        header |= {"ranks": transport.size, "threads": threads, "checkpoints": str(context.checkpointing)}
-        header |= context.fingerprint(job, as_earlier=True)
-        order = await run_on_rank_zero(transport, partial(open_message_order, job, header))
-        if order:
-            return replace(context, message_order=order)
-        return context
+        header |= {"ranks": ranks, "threads": threads, "checkpoints": str(context.checkpointing)}
+        return header | context.fingerprint(job, as_earlier=True)
+
+    async def _run_rank_zero(
+        self, transport: Transport, job: Job, context: RankContext, exports: ModelExporter | None, history: History
+    ) -> TrainingResult:
+        role = run_rank_zero(transport, job, context, self.state, self.reporting, exports, history)
+        try:
+            await (context.turn.run(role) if context.turn else role)
+        finally:
+            context.message_order.close()
+            CallbackList(self.reporting.callbacks).close()
+        await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=True)
+        data = context.train_data
+        return TrainingResult(history, context.plan, data.epoch_batches, context.layout, job, data.reading)
 
     async def _run_other_rank(self, transport: Transport, job: Job, context: RankContext, host: str) -> None:
         """Run the role of any rank but 0, then send what `run_rank_zero` collects for the history."""
@@ -342,6 +335,7 @@ class Session:
         await self.reporting.observation.end(transport, job.topology.nodes[transport.rank].role is Role.WORKER)
         await all_gather_object(transport, [waited, context.warnings.redacted()])
         await raise_on_all(transport, None)
+        await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=True)
 
     def _log_start(self, job: Job, context: RankContext, assignment: DeviceAssignment, overlap: str) -> None:
         """Log a summary of the model, the data and the ranks. It ends with `overlap`, a remark on the sums."""
@@ -360,15 +354,12 @@ class Session:
         batch = describe_global_batch(job, context.train_data)
         fixed = ""
         if job.config.ranks.fixed_micro_batches:
-            fixed = (
-                f"fixed micro-batches, so BatchNorm and padding see {job.config.ranks.micro_batch} samples at a time"
-            )
+            micro_batch = job.config.ranks.micro_batch
+            fixed = f"fixed micro-batches, so BatchNorm and padding see {micro_batch} samples at a time"
         name = adapter_of(context.module).display_name(job.builder.name)
-        summary = "; ".join(
-            filter(None, [f"{name}: {sizes}", ranks, batch, fixed, job.loss_rule.summary, steps, overlap])
-        )
+        parts = [f"{name}: {sizes}", ranks, batch, fixed, job.loss_rule.summary, steps, overlap]
         is_notable = job.scheduler or job.loop or job.counts_batches or batch or fixed or job.loss_rule.summary
-        announce(summary, job.config.verbose and bool(is_notable or overlap))
+        announce("; ".join(filter(None, parts)), job.config.verbose and bool(is_notable or overlap))
         if not job.config.is_trial:  # a search says it once for all trials
             exchange = self._describe_exchange(job, context.plan, bool(assignment.gpu_models))
             announce(describe_computing(assignment.gpu_models, exchange), job.config.verbose)
@@ -390,29 +381,23 @@ class Session:
         return f"{content} {describe_carrier(plan.route, uses_gpus)}"
 
     def _begin_history(
-        self,
-        seeds: JobSeeds,
-        peers: Sequence[int],
-        context: RankContext,
-        places: Sequence[Placement],
-        threads: list[int],
-        devices: list[str],
+        self, job: Job, peers: list[int], context: RankContext, hosts: list[str], threads: list[int], devices: list[str]
     ) -> History:
         files = self.reporting.files
         arguments = {**self.job.config.arguments, **self.settings}
         if self.job.loop:
             arguments["batch"] = self.job.loop.batch_size or None
-        if seeds.is_from_script:
-            arguments["seed"] = seeds.base
-        return begin_history(
+        if job.seeds.is_from_script:
+            arguments["seed"] = job.seeds.base
+        history = begin_history(
             context.restored.resumed_history if context.restored else None,
             model=self.job.builder.name,
             trial=files.trial_name if files else None,
             arguments=arguments,
-            **seeds.recorded(),
-            seeds=seeds_by_purpose(seeds.training, peers, self.job.topology.rank_with_one_server),
-            ranks=len(places),
-            hosts=[host for host, _ in places],
+            **job.seeds.recorded(),
+            seeds=seeds_by_purpose(job.seeds.training, peers, self.job.topology.rank_with_one_server),
+            ranks=len(hosts),
+            hosts=hosts,
             threads=threads,
             devices=devices,
             parameters=context.optimized.layout.numel + context.layout.sharded,
@@ -421,6 +406,31 @@ class Session:
             train_samples=0 if self.job.loop and not self.job.loop.has_dataset else context.train_data.samples,
             val_samples=context.val_data.samples if context.val_data else 0,
         )
+        record_measured(history, job, context.module)
+        if self.world.hosts_coordinator:
+            history["processes"] = 1 if isinstance(self.world, LocalWorld) else len(hosts) - 1
+        if attempts := self.state.guard.list_attempts():
+            history["attempts"] = attempts
+        if job.scale:
+            announce(job.scale.describe(), job.config.verbose)
+            history["scale"] = job.scale.recorded()
+            history["arguments"] |= job.scale.options
+            if not job.scale.keeps_recipe:
+                history["arguments"]["scale"] = "auto"
+        elif job.auto_scale and job.auto_scale.is_explicit:
+            LOG.info("--scale auto: nothing to change for this mode and number of workers")
+        return history
+
+
+async def _plan_batches(transport: Transport, job: Job, context: RankContext, loan: ExitStack) -> RankContext:
+    """Choose the order of the samples, and each worker's part of a batch. A resumed run keeps its order."""
+    context = await prepare_shares(transport, job, context)
+    with announce_if_slow("choosing the order of the samples", rank=transport.rank, verbose=job.config.verbose):
+        context = await choose_order(transport, job, context, loan)
+        context = await prepare_sizes(transport, job, context)
+    if (source := context.train_data.source) and isinstance(source.data, H5Data):
+        source.data.keep_labels({})  # only the set-up needs them
+    return context
 
 
 def _try_scheduler(job: Job, context: RankContext) -> SchedulerLength | None:
@@ -450,13 +460,3 @@ async def _follow_earlier_run(transport: Transport, job: Job, cleanup: ExitStack
         job = replace(job, seeds_batches=SEEDED_BATCHES in earlier)
     job = await align_generators(transport, job, earlier, cleanup)
     return await run_on_all(transport, partial(job.scaled, earlier))
-
-
-async def _gather_places(transport: Transport) -> list[Placement]:
-    """The host and the cores of each rank. Raises OptionsError if ranks have different versions of nnlo."""
-    gathered = await all_gather_object(transport, [__version__, own_placement()])
-    expected = gathered[0][0]
-    if other := next((f"{host} has {version}" for version, (host, _) in gathered if version != expected), None):
-        fault = f"rank 0 has nnlo {expected}, and {other}: install the same version on all hosts"
-        await raise_on_all(transport, OptionsError(fault))
-    return [place for _, place in gathered]
