@@ -26,6 +26,7 @@ from nnlo.model.checks import run_step, with_input_names
 from nnlo.model.global_batch.reductions import LossReduction, combine_reductions, find_reduction
 from nnlo.model.inspect.state import preserve_state
 from nnlo.model.label_weights import BALANCED, Weighting
+from nnlo.model.manual.trial import TrialStep
 from nnlo.model.metrics import ClassificationMetric, CustomMetric, ObjectMetric
 from nnlo.model.replica import batch_on_device
 from nnlo.model.step import eval_mode
@@ -280,7 +281,9 @@ def _warn_of_other_loss(loss: Loss, model: Any, step: KerasStep) -> None:
 
 def _warn_of_unused(job: Job, model: Any, step: KerasStep) -> None:
     spec = job.torch_optimizer
-    if getattr(model, "optimizer", None) is not None and not find_compiled_optimizer(job):
+    # A GAN calls `compile()` without an optimizer, and gets Keras' default, which its step could not use anyway.
+    has_own_optimizers = isinstance(step.training, TrialStep)
+    if getattr(model, "optimizer", None) is not None and not has_own_optimizers and not find_compiled_optimizer(job):
         flag = "--optimizer" if job.algorithm.worker_optimizer is None else "--worker-optimizer"
         advice = f"but {spec.name}: to use it, give {flag} {MODEL_OPTIMIZER}" if spec else "as this --mode has none"
         LOG.warning("the optimizer of the model's compile() is not used, %s", advice)

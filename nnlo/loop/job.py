@@ -89,6 +89,7 @@ def build_loop_manager(
     # The batch size is only for the history. As an option, it would apply to the placeholder loader below.
     roles.batch_size = options.pop("batch", first.batch_size if first else 0)
     model = trained[0] if trained else objects.module
+    roles.other_models = len(trained[1:])
     # The name begins those of the run's files. `fully_shard` gives the model a new class, "FSDP" + its old name.
     name = type(model).__name__.removeprefix("FSDP" if has_shards(model) else "")
     # A manager needs data, but the roles of a loop train on none of their own, so a placeholder will do.

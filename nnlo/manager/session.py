@@ -65,6 +65,7 @@ from nnlo.storage.io.export import ModelExporter
 from nnlo.storage.io.weights import select_saved_tensors
 from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.flat import Layout
+from nnlo.text.formatting import pluralize
 from nnlo.topology import Role
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.checkpoint_contents import EXACT_VAL_BATCHES, SEEDED_BATCHES
@@ -357,6 +358,8 @@ class Session:
             micro_batch = job.config.ranks.micro_batch
             fixed = f"fixed micro-batches, so BatchNorm and padding see {micro_batch} samples at a time"
         name = adapter_of(context.module).display_name(job.builder.name)
+        if job.loop and job.loop.other_models:  # the count of parameters includes theirs
+            name += f" and {pluralize(job.loop.other_models, 'other model')}"
         parts = [f"{name}: {sizes}", ranks, batch, fixed, job.loss_rule.summary, steps, overlap]
         is_notable = job.scheduler or job.loop or job.counts_batches or batch or fixed or job.loss_rule.summary
         announce("; ".join(filter(None, parts)), job.config.verbose and bool(is_notable or overlap))

@@ -24,10 +24,13 @@ def describe_global_batch(job: Job, data: TrainingDataPlan) -> str:
         return "each batch is sorted by size"
     if data.size_gain:
         return f"each global batch is cut by size: {data.size_gain}"
-    if workers == 1 or job.data.is_full_batch or not batch:
+    if workers > 1 and job.data.is_full_batch:
+        return f"each step takes all samples, in {workers} parts"
+    if workers == 1 or not batch:
         return ""
     if job.splits_batches and batch // workers < LEAST_PART:
-        return f"global batch {batch}, with parts of one sample, on which BatchNorm and squeeze() may fail"
+        at_risk = "squeeze()" if job.config.ranks.sync_batchnorm else "BatchNorm and squeeze()"
+        return f"global batch {batch}, with parts of one sample, on which {at_risk} may fail"
     if job.splits_batches:
         return f"global batch {batch}, in {workers} parts"
     global_batch = job.step_batches * batch

@@ -31,6 +31,7 @@ class OwnLoop(ABC):
         lazy_tensors: The tensors that were lazy when it prepared their models.
         has_dataset: Whether the job's data stand for the script's; otherwise they are a placeholder.
         batch_size: The size of the script's batches, as its first loader or the option `batch` states it; else 0.
+        other_models: How many models it trains besides the one that names the run.
         monitored: The names that callbacks and options follow.
         finished_reason: On rank 0, why the checkpoint leaves nothing to train; None if it does.
     """
@@ -44,6 +45,7 @@ class OwnLoop(ABC):
     lazy_tensors: Sequence[Tensor]
     has_dataset: bool
     batch_size = 0
+    other_models = 0
     monitored: list[str]
     finished_reason: str | None = None
 

@@ -95,3 +95,10 @@ def test_an_optimizer_for_a_frozen_or_a_foreign_part_is_refused():
     other = Gan()
     with pytest.raises(OptionsError, match="not a parameter of the model"):
         train(Gan(), lambda model: of_parameters(other))
+
+
+def test_the_default_optimizer_of_compile_gets_no_warning(caplog):
+    model = Gan()
+    model.compile()
+    train(model, of_parameters, batch=12)
+    assert "compile()" not in caplog.text
