@@ -346,6 +346,9 @@ class Session:
             ranks = f"{job.topology.size - 1} ranks, which all train"
         else:
             ranks = job.topology.describe(job.has_server, all_train=False)
+            if job.has_server:
+                timing = "synchronous" if job.algorithm.synchronous else "asynchronous"
+                ranks += f" ({timing} training with a parameter server)"
         sizes = f"{context.optimized.layout.numel + context.layout.sharded:,} parameters"
         if job.loop is None or job.loop.has_dataset:
             sizes += f", {context.train_data.samples:,} training samples"
@@ -368,7 +371,7 @@ class Session:
             announce(describe_computing(assignment.gpu_models, exchange), job.config.verbose)
         if job.explains_mode and not isinstance(self.world, LocalWorld):
             announce(describe_default_mode(job), job.config.verbose)
-        LOG.info("exchange: %s", context.plan)
+        LOG.debug("exchange: %s", context.plan)
         log_assignment(self.job.config.devices, assignment)
 
     def _describe_exchange(self, job: Job, plan: ExchangePlan, uses_gpus: bool) -> str:

@@ -53,7 +53,7 @@ def body_by_default_a_hook_on_rank_0_collects_all_batches(comm):
     *_, printed = fit(comm, build=lambda: model, epochs=1, share_validation=None)
     if comm.rank == 0:
         torch.testing.assert_close(torch.cat(inputs), VAL[0])
-    assert "on 1 of 3 ranks, since your code may collect its batches" in printed
+    assert "on 1 of 3 ranks, since that is the default" in printed
     assert "share_validation=True" in printed
 
 

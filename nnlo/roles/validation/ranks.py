@@ -118,9 +118,8 @@ class ValidationRanks:
         else:
             ranks = 1 + len(self.dispatcher.assisting)
             advice = sharing.advise_collective(self._job)
-            reason = (
-                self.dispatcher.fault or f"workers join only a long one that holds them up: for all ranks, {advice}"
-            )
+            usual = f"workers help only if a long validation keeps them waiting: to validate on all ranks, {advice}"
+            reason = self.dispatcher.fault or usual
         if not is_long:  # smaller batches would gain nothing, and can change a loss that depends on their size
             reason = reason.removesuffix(sharing.GIVE_SMALLER_BATCHES)
         text = f"validation ran on {ranks} of {self._size} ranks"

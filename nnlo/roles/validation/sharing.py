@@ -17,6 +17,10 @@ from nnlo.training.job import Job
 MIN_BATCHES = 8
 
 GIVE_SMALLER_BATCHES = ": give a smaller --val-batch (val_batch)"
+SHARING_IS_OFF = (
+    "that is the default: to validate on all ranks, give --share-validation (share_validation=True), "
+    "unless a hook, a loss or a metric has to see every batch"
+)
 LOST_WORKER = "a worker was lost"
 SET_BY_CALLBACK = "a callback has set something on rank 0 alone: let it follow from nnlo.get_worker_info() instead"
 
@@ -36,7 +40,7 @@ def find_fixed_obstacle(transport: Transport, job: Job, context: RankContext) ->
     if ranks.share_validation is False:
         return "--no-share-validation (share_validation=False) says so"
     if ranks.split_batches and not job.shares_validation:
-        return "your code may collect its batches: if it does not, give --share-validation (share_validation=True)"
+        return SHARING_IS_OFF
     if data.samples and not data.batches:
         return "the other ranks cannot read its files: put them on all hosts"
     if is_collective(transport, job):

@@ -60,7 +60,7 @@ SERVER = "parameter server, "
 )
 def test_the_log_names_the_plan(shares_memory, options, expected, monkeypatch):
     lines = []
-    monkeypatch.setattr(LOG, "info", lambda text, *values, **_: lines.append(text % values))
+    monkeypatch.setattr(LOG, "debug", lambda text, *values, **_: lines.append(text % values))
     world = on_one_host(3) if shares_memory else VirtualWorld(3)
     algo = Algo(None if options.get("mode") in ("gem", "easgd") else "sgd", **options)
     train_here(world, Rows(*labelled(8), 4), algo, lambda: nn.Linear(8, 4))
