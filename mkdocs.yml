@@ -41,6 +41,7 @@ extra:
 nav:
   - Start: index.md
   - Tutorial: tutorial.md
+  - Python reference: reference/python.md
   - Concepts and glossary: design.md
   - Coming from NNLO: coming-from-nnlo.md
   - Upgrading: upgrading.md
@@ -117,10 +118,9 @@ nav:
       - Modes: reference/modes.md
       - Steps without split batches: reference/rates.md
       - Communication: reference/communication.md
-  - Options, API and formats:
+  - Options and formats:
       - Options: reference/options.md
       - Unsupported combinations: reference/combinations.md
-      - Python: reference/python.md
       - Files: reference/files.md
   - Architecture: architecture.md
 

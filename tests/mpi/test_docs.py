@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import uuid
 from pathlib import Path
 
@@ -39,9 +40,18 @@ def test_a_reader_gets_through(page: Path, home: Path, tmp_path: Path) -> None:
 
 def test_the_commands_of_the_readme_run(home: Path, tmp_path: Path) -> None:
     reader = Reader(tmp_path, {"NNLO_DATA": str(home), MARKER: uuid.uuid4().hex}, [forking_prefix() / "bin"])
-    for block in blocks_of(DOCS.with_name("README.md").read_text()):
-        if block.language == "sh":
-            reader.do(block, f"README.md:{block.line}", {})
+    readme = DOCS.with_name("README.md").read_text()
+    first, *others = (block for block in blocks_of(readme) if block.language == "sh" and block.mark != "not run")
+
+    reader.do(first, f"README.md:{first.line}", {})
+    assert [line.split()[:3] for line in first.text.splitlines()] == [["mpirun", "-np", "1"], ["mpirun", "-np", "3"]]
+    histories = [json.loads(path.read_text()) for path in sorted(tmp_path.glob("*_history.json"))]
+    on_one, on_three = (history["epochs"][-1]["val_loss"] for history in histories)
+    assert on_three == pytest.approx(on_one, abs=1e-5)
+    assert f"the same validation loss, about {on_one:.2f}." in readme
+
+    for block in others:
+        reader.do(block, f"README.md:{block.line}", {})
     reader.check_warnings()
     assert "best of 4 trials" in reader.said
 

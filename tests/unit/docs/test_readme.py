@@ -17,8 +17,12 @@ def read_section(title):
     return README.partition(f"\n## {title}\n")[2].partition("\n## ")[0]
 
 
-def test_it_is_short_and_says_what_has_never_run_before_any_speed():
-    assert len(README.split()) <= 900
+def test_the_manual_with_the_readme_stays_within_its_limit_of_words():
+    pages = [README, *(path.read_text() for path in (ROOT / "docs").rglob("*.md"))]
+    assert sum(len(page.split()) for page in pages) <= 92_000
+
+
+def test_it_says_what_has_never_run_before_any_speed():
     assert 0 < README.index("## What has never run") < README.index("## Speed")
 
 
@@ -73,9 +77,12 @@ def test_the_speeds_are_those_of_the_benchmarks():
     expected += [("", read_benchmark(row)[0]) for row in others]
     expected.append(("", read_benchmark("8 hosts at 100 Mbit/s, fp16")[0]))
     expected.insert(3, tuple(read_benchmark("`fit` with a torch model")))
+    (one_server,) = re.findall(r"That is ([\d.]+) of DDP's", (ROOT / "docs" / "benchmarks.md").read_text())
+    expected.append(("", one_server))
     expected.append(tuple(read_benchmark("`nnlo.search`")))
     expected.append(("", read_benchmark("gzip, a chunk for each image")[3]))
-    assert re.findall(r"\| ([\d.]*) ?\| ([\d.]+) \|$", read_section("Speed"), re.MULTILINE) == expected
+    speeds = r"\| ([\d.]*) ?\| ([\d.]+)(?: \(relative to .+\))? \|$"
+    assert re.findall(speeds, read_section("Speed"), re.MULTILINE) == expected
 
 
 def test_the_diagram_is_up_to_date():
