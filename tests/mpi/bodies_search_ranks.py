@@ -157,10 +157,11 @@ def body_default_pairs_are_counted_warned_of_and_named_in_the_log(comm):
             nnlo.search(build, {"width": [4]}, TRAIN, VAL, comm=part, **GRID)
         lines = [line.split(" s  ", 1)[1] for line in log.getvalue().splitlines()]
         if part.rank == 0:
-            assert (
-                lines[0]
-                == "rank 0  build: a dispatcher and 1 block of 2 ranks, 1 trial; 1 of 3 ranks computes gradients"
-            )
+            assert lines[:3] == [
+                "rank 0  computes on the CPU, gradients by MPI",
+                "rank 0  build: a dispatcher and 1 block of 2 ranks, 1 trial; 1 of 3 ranks computes gradients",
+                "rank 0  the dispatcher, rank 0, hands out the trials; each block of ranks runs one trial at a time",
+            ]
             [warning] = [line for line in lines if "warning" in line]
             assert "give block_size=1 to train" in warning and "give `split_batches` to let" in warning, warning
         else:
@@ -173,8 +174,9 @@ def body_a_search_of_a_function_counts_its_ranks_and_names_the_sizes_that_fit(co
     def search(part):
         with mock.patch.object(logs.LOG, "isEnabledFor", lambda level: False), redirect_stderr(io.StringIO()) as screen:
             nnlo.search(lambda trial: 0.0, {"x": [1, 2]}, comm=part)
-        first = "nnlo: objective: a dispatcher and 3 blocks of 1 rank, 2 trials; 2 of 4 ranks call the function; "
-        assert part.rank or screen.getvalue().startswith(f"{first}there are fewer trials than blocks")
+        devices = "nnlo: computes on the CPU\n"
+        counts = "nnlo: objective: a dispatcher and 3 blocks of 1 rank, 2 trials; 2 of 4 ranks call the function; "
+        assert part.rank or screen.getvalue().startswith(f"{devices}{counts}there are fewer trials than blocks")
         with pytest.raises(OptionsError, match=r"or give block_size=1 or 3$"):
             nnlo.search(lambda trial: 0.0, {"x": [1, 2]}, block_size=2, comm=part)
 
