@@ -34,7 +34,7 @@ TESTED_ELSEWHERE = """
     overwrite predict preload_data replay report restore sample_axis save_model save_trainable_only split_batches
     stall_timeout team_backend tensorboard track train_data transport trial_name val_data verbose wait weights
     class_axis output_kind sample_sizes val_features_name val_labels_name val_sample_weights_name
-    restore_best_weights shuffle_shards test_data
+    restore_best_weights shuffle_shards read_threads test_data
     share_validation test_features_name test_labels_name test_sample_weights_name val_batch
 """.split()  # noqa: SIM905
 
