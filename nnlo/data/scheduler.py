@@ -3,6 +3,9 @@
 A pool holds the batches 0..K-1 of each epoch. Usually all workers are assigned spans from one common pool; where each
 worker has data of its own, it also has a pool of its own. An assigned span shrinks as the worker's updates name the
 batches that they cover; what a lost worker has not done returns to the pool.
+
+Spans get shorter towards the epoch's end. If files pass through the shuffle buffer, asynchronous workers begin with
+equal shares of the epoch instead, so that few read the same window: see `nnlo.data.share_scheduler`.
 """
 
 from __future__ import annotations

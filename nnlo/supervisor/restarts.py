@@ -2,6 +2,9 @@
 
 Behind a wrapper that clears the environment, every failure before the training counts as a failure to launch, and is
 retried after a pause.
+
+The request to save goes through the checkpoint folder, so it also reaches ranks behind a container's launcher or such a
+wrapper.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@ into place. HDF5 itself reads any chunk that is missing or fails to decode, so v
 
 A band is the set of chunks that hold the same rows. It is one chunk if chunks hold whole samples, and hundreds with
 h5py's automatic chunks. In place of HDF5's chunk cache, a decoder keeps the last bands of which rows were left unread.
+
+One thread is too slow to feed a GPU. HDF5 is still left with types that it has to convert, such as integers with 12
+bits, and tables with texts of variable length or with PyTables' booleans.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Warns if a training holds out samples that its initial weights were trained on."""
+"""Warns if a training holds out samples that its initial weights were trained on.
+
+Arrays are recognized by their first rows, up to 32 files by their first rows or their paths, and a `Dataset` by its
+length. Only the last training of the weights is known.
+"""
 
 from __future__ import annotations
 

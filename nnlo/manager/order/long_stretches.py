@@ -4,6 +4,9 @@ A global batch joins the windows of all streams. If each of these small windows 
 window of a run without streams, the batch would come from many more files than it needs, in tiny reads.
 There are two remedies. A window can have fewer stretches. Where a worker needs samples of many files, as BatchNorm
 does, the window keeps its stretches and grows instead. Large samples need both remedies.
+
+A model with registered buffers counts like one with BatchNorm. The buffer grows less for short lists of files, and
+stretches stay short if the files differ in their shares of the classes.
 """
 
 from __future__ import annotations

@@ -14,6 +14,8 @@ each has its own Gaussian process, and a fifth of the points aim at a single obj
 In a long search, `bayesian` uses only some of the results, so that choosing a point stays fast. It fits the kernel to
 at most 128 random results. It conditions the process on at most 300 results (the best 100, the latest 100 and random
 others) and on the latest 300 running trials.
+
+The initial points, which are chosen without the process, come from a Sobol sequence.
 """
 
 from __future__ import annotations

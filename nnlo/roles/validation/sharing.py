@@ -2,6 +2,10 @@
 
 Workers of a collective can all wait for a validation, and score it with their own weights: these are *helpers*; see
 `collective`. In other modes, an *assistant* takes pieces if it happens to wait; see `pieces`.
+
+Assistants need at least `MIN_BATCHES` batches of files, arrays or a map-style dataset, and processors that round alike.
+There are none with a GPU, `--master-trains`, Keras' metrics, `micro_batch`, random numbers in validation, or a metric
+that needs more than 1 GiB of outputs.
 """
 
 from __future__ import annotations

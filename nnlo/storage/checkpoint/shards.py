@@ -2,6 +2,8 @@
 
 In a worker's state, a reference takes the place of each sharded tensor. The file of a shard has, under the key of each
 reference, the values that its worker held and the index at which they start.
+
+On a resume, rank 0 verifies the checksums of all saved shards, and each worker opens only the shards that it needs.
 """
 
 from __future__ import annotations
