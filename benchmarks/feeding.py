@@ -9,6 +9,9 @@ One process trains on batches of 64 for three epochs, of which the last two coun
 
 `fit` has split batches and otherwise its defaults. The plain loop has a shuffling `DataLoader` with two persistent
 processes, which keep the files open. Both programs may use all cores, and they take turns.
+
+The `DataLoader` is not timed with h5py's automatic chunks, of which it would decode dozens of images for each one that
+it reads.
 """
 
 from __future__ import annotations

@@ -13,6 +13,12 @@ programs train on the same global batches. One process is a plain torch loop wit
 On the sentences, DDP and `fit` also take the order of transformers' length-grouped sampler, which makes other batches.
 The programs take turns within one job. A figure is the mean step on the slowest rank, since steps differ in length,
 without the first steps, and then the median of the rounds.
+
+The lengths of the sentences are log-normal, with median 19 and sigma 0.63. The transformer layers train with SGD. All
+ranks are on one host.
+
+The length-grouped sampler sorts 800 sentences at a time, which leaves hardly any padding, whereas nnlo sorts only
+within the 32 of a batch. In a set of fewer than 3,200 sentences, the sampler sorts fewer at a time.
 """
 
 from __future__ import annotations

@@ -16,6 +16,10 @@ classifier too, unless `--classes 0` leaves its outputs as wide as its layers. B
 The programs take turns within one job. A figure is the median step on the slowest rank, without the first steps, and
 then the median of the rounds. The hosts are network namespaces (`helpers/hosts.py`). One host uses the environment's
 own MPI.
+
+In the rows of layers, the emulated links take processor time, which stretches the backward pass. The cost of
+synchronised BatchNorm is waiting: in the backward pass, each layer's all-reduce queues behind the buckets that fill the
+link.
 """
 
 from __future__ import annotations

@@ -1,4 +1,11 @@
-"""For `data.py --asynchronous`: what asynchronous workers read in an epoch, and what a slow one costs."""
+"""For `data.py --asynchronous`: what asynchronous workers read in an epoch, and what a slow one costs.
+
+The file of 2 GB has only 16 windows of the shuffle buffer, and two workers read each window at a border between their
+shares. On the virtual clock, the samples are tiny, in chunks of the same rows.
+
+Batches that a worker already holds cannot be taken over. So a slow worker delays a short epoch most: 400 MB are only 8
+batches for each worker.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""For `data.py --reading`: counts the bytes, opens and calls of `load_data` of one epoch with its set-up."""
+"""For `data.py --reading`: counts the bytes, opens and calls of `load_data` of one epoch with its set-up.
+
+With 4 GB of gzipped images in one file, eight ranks read the file about twice. Its chunks span so many images that the
+shuffle buffer has fewer shards than there are ranks.
+"""
 
 from __future__ import annotations
 

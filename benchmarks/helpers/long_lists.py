@@ -1,4 +1,9 @@
-"""For `data.py --long-lists`: the processor time and the opens of the second epoch over many files."""
+"""For `data.py --long-lists`: the processor time and the opens of the second epoch over many files.
+
+With `--megabytes 1200`, each of the 600 files just fills a shard; files of nearly that size are opened twice. With
+6,000 files, nnlo's checks at each opening take most of the time. With BatchNorm, the buffer grows to 256 MiB, for
+stretches of half a file.
+"""
 
 from __future__ import annotations
 
