@@ -1,4 +1,15 @@
-"""Prepares all ranks for training, in three steps: they probe the model, agree, and build what their roles need."""
+"""Prepares all ranks for training, in three steps: they probe the model, agree, and build what their roles need.
+
+`prepare_rank` reads from top to bottom. It derives the `ExchangePlan` from the algorithm's attributes, plans the
+batches, moves the model to its device, adopts the schedulers that an optimizer function returns, and fits `--scale
+auto`. The three steps follow. An error on any rank is raised on all.
+
+- Probe (`manager/setup/probe.py`): workers try the training step on a few samples, and rank 0 the validation step. The
+  `ModelFacts` say what the step returns and changes, and whether its output is logits (`model/scores/threshold.py`).
+- Agree (`manager/setup/agree.py`): the ranks combine their facts, and compare their models. The `Agreement` holds the
+  job, the plan and the layout.
+- Build: each rank tries the optimizer, is seeded, and connects to the others. The result is its `RankContext`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,18 @@
-"""A run as each rank executes it, from reading the file lists to writing the results."""
+"""A run as each rank executes it, from reading the file lists to writing the results.
+
+`Session.train` takes every rank through six phases, whose collectives must come in the same order on all ranks:
+
+- `_start` compares the versions of nnlo, reserves the output names, and takes the devices.
+- `_prepare` caches the files, adopts the seed and scale of an earlier run, calls `prepare_rank`, and checks the
+  callbacks and schedulers.
+- `_restore` reads the checkpoint to resume from.
+- `_plan_batches` chooses the order of the samples, and each worker's part of a batch.
+- `_try_exports` tries each format of `--export` on rank 0.
+- `_connect` sets the threads, opens the file of `--record` or `--replay`, chooses the route of the collectives, and
+  connects a custom loop.
+
+Rank 0 then logs a summary, begins the history and trains in `_run_rank_zero`. The others go on to `_run_other_rank`.
+"""
 
 from __future__ import annotations
 

@@ -25,4 +25,8 @@ that training has changed. A checkpoint up to 0.7.0 does not say whether its opt
 `run.gather` assumes that a loss uses only gathered rows if the workers' losses were equal in earlier steps. Before any
 such step, it assumes so if the call mixes tensors with and without gradients. Under `torch.no_grad()`, a computed
 scalar needs no gradient, and is gathered into a vector.
+
+A checkpoint is upgraded as it is read (`released/master_state.py`, `released/loop_state.py`), or by one call once the
+model, the schedulers or the length of a pass are known. The other packages make these calls, and keep a few switches so
+that a resumed run behaves as it began.
 """

@@ -3,6 +3,15 @@
 Windows are read by one background thread. Large batches are assembled by a second one, so that they do not wait behind
 the read of the next window. Small batches are assembled by the thread that takes them: handing them over would cost
 half as much processor time again, and ranks have time for them while they wait for a reply.
+
+The thread `reading` fills the `ShuffleBuffer` (`data/buffer.py`). It reads the next window while the worker trains on
+the current one, also across the end of an epoch. An asynchronous worker reads ahead only as far as it has been assigned
+batches. The thread `assembling` copies each sample of a large batch once, into a block of `BatchMemory`
+(`data/batches/memory.py`). The training thread then takes the batch from the `Prefetcher`, and itself copies the
+batches of a window that could not be read whole.
+
+For a device with streams, the blocks are pinned. `Staging` uploads straight from a block and notes an event on it, and
+the block is not reused before that event. Validation uses such blocks too, but fills them on its own thread.
 """
 
 from __future__ import annotations

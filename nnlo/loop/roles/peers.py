@@ -1,4 +1,9 @@
-"""The workers of serverless modes for a custom loop. A round in which none has a batch is a sync point."""
+"""The workers of serverless modes for a custom loop. A round in which none has a batch is a sync point.
+
+In `allreduce`, a round's statistics travel with the first meeting of the next batch. Only then is the round committed
+and reported to rank 0. That saves a collective, and keeps a GPU busy. But the checkpoint for a signal can come one step
+later. `AllreduceWorker._may_postpone` says which rounds have to end at once.
+"""
 
 from __future__ import annotations
 

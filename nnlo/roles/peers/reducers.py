@@ -1,4 +1,15 @@
-"""Ways to combine the updates of all workers into one vector that each of them gets."""
+"""Ways to combine the updates of all workers into one vector that each of them gets.
+
+`CollectiveWorker._make_reducer` chooses the `Reducer` by the gradient:
+
+- A small gradient travels with the round's statistics, in one collective (`FusedStatsMean`).
+- Of a large gradient on one host, each rank averages a slice in shared memory (`SharedMemoryMean`).
+- A large gradient between hosts is summed by MPI (`AllReduceMean`, `BucketedAllReduce`). A long sum goes round a ring
+  of the hosts (`comm/mpi/ring.py`).
+- A gradient on GPUs is summed by NCCL, or through the host (`DeviceMean`, `BucketedDeviceMean`).
+- A gradient that a codec has encoded goes by the `Scheme` that sends the least (`EncodedReducer`). It is gathered, sent
+  in slices, or decoded and summed: see `roles/peers/encoded/schemes.py`.
+"""
 
 from __future__ import annotations
 
