@@ -1,4 +1,8 @@
-"""The assignment of GPUs to ranks."""
+"""The assignment of GPUs to ranks.
+
+For collectives, `roles/peers/route.py` then chooses between `torch.distributed` and MPI, and a `DeviceLink` runs them
+either way. One process on a GPU keeps the centre weights there too (`roles/server/device_worker.py`).
+"""
 
 from __future__ import annotations
 

@@ -7,6 +7,10 @@ where the user's code returns to nnlo (`EndForks`). Nor does it collect the pare
 for threads that only the parent has, as that of a DistributedDataParallel model does.
 
 A process that has only imported nnlo forks as usual, and any child may begin a training of its own.
+
+Mark each signal handler, locked file or paused role as `ParentOnly`, and register a module's global state with
+`reset_in_children`. The child drops both. Call the user's code within `EndForks`, inside any `except` or lock, so that
+a child ends before it reaches the parent's clean-up. Loader processes (`data/datasets/processes.py`) are forks too.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Rank 0 when workers exchange among themselves: it follows their rounds from the reports of the first worker."""
+"""Rank 0 when workers exchange among themselves: it follows their rounds from the reports of the first worker.
+
+The workers wait for the coordinator's decision only at a sync point, such as the end of an epoch, for a checkpoint, or
+if a scheduler or callback acts on each step.
+"""
 
 from __future__ import annotations
 
