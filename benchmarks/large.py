@@ -12,6 +12,9 @@ with a thread for each rank. The row `predict` computes outputs of four times th
 Each run has processes of its own. Its time is that from the call to the return, on the slowest rank. Its peak is the
 highest of a rank above what the rank had before it built the model, in copies of the weights or the outputs. A page
 that several ranks share is divided among them. The resident peak counts it whole, and the code of libraries too.
+
+Unlike the DDP script, `fit` also hashes its checkpoints, writes the weights in two formats, probes the model and draws
+a plot.
 """
 
 from __future__ import annotations

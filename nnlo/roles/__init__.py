@@ -4,7 +4,8 @@ Some jobs differ from the plain exchange with a parameter server:
 
 - Shared memory, if all ranks are on one host and no option needs messages. The worker takes a lock and steps the centre
   weights itself. It appends to a journal (`roles/shared_store.py`), from which the master counts the step.
-  The optimizer's state is shared too.
+  The optimizer's state is shared too. With the user's own optimizer class or step hooks, workers send their gradients
+  to the master instead.
 - Paced steps, if `training/scale.py` has made the steps synchronous and the `SpeedMonitor` finds that workers differ.
   The `Pacer` (`roles/server/pacer.py`) gives each worker a share of the step by its speed, and late updates are
   discarded.
