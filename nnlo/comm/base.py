@@ -3,6 +3,9 @@
 Roles are coroutines, and await whatever takes time. A real rank waits in place (`nnlo.comm.mpi`). On the virtual clock
 (`nnlo.comm.virtual`), it hands an `Effect` to the `World`, which runs other ranks meanwhile. A rank is identified by
 its peer id, the rank that it had in the first communicator, which never changes.
+
+Roles address each other by these ids, which stay the same when a rank is lost. Files store the ids, and messages to the
+user name `Transport.rank_in_job(peer)`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""What makes a training a job that can be left alone, whether a driver, `fit` or a custom loop runs it."""
+"""What makes a training a job that can be left alone, whether a driver, `fit` or a custom loop runs it.
+
+A `JobGuard` catches signals, runs the watchdog, reserves the output names and writes `status.json`.
+"""
 
 from __future__ import annotations
 

@@ -7,6 +7,8 @@ A search ends only if too many have also ended in a row, since a good trial amon
 A block on a faulty host fails trial after trial, and would take more than its share of them. But its points may be
 just as much to blame, so it is only held back, for twice as long after each further failure, and one success clears it.
 Only errors of the device itself retire a block.
+
+A paused trial has not failed, and counts anew when it continues.
 """
 
 from __future__ import annotations

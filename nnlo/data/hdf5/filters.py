@@ -1,4 +1,8 @@
-"""Undoes HDF5's filters gzip, shuffle and fletcher32 on the bytes of a chunk, without holding the GIL for long."""
+"""Undoes HDF5's filters gzip, shuffle and fletcher32 on the bytes of a chunk, without holding the GIL for long.
+
+Gzip is decoded by libdeflate, from the package `deflate`, which pip installs on x86-64 and ARM64. Without that package,
+Python's slower zlib takes its place.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@
 Opening a file is slow on a parallel file system, and an open file costs only a descriptor and half a MiB once its
 metadata cache, which holds the chunk indexes, is emptied. An open dataset costs its chunk cache, and is quick to open
 again.
+
+A worker has these limits once for its training files, and once for its validation files.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Tracks the prepared models that use FSDP (`fully_shard`) or `DistributedDataParallel`."""
+"""Tracks the prepared models that use FSDP (`fully_shard`) or `DistributedDataParallel`.
+
+DDP and FSDP2 cannot average gradients after the backward pass. So `run.no_sync()` is ignored for a batch that may be
+the last of its pass. The end of a stream is not known in advance, so that affects every batch of a stream.
+"""
 
 from __future__ import annotations
 

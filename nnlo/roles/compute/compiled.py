@@ -1,4 +1,7 @@
-"""The gradient of a step that runs through `torch.compile` (--compile)."""
+"""The gradient of a step that runs through `torch.compile` (--compile).
+
+A micro-batch that is shorter than the others runs uncompiled, so that torch compiles only one graph.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,11 @@
 
 A scheduler's `state_dict` mixes its settings with what it counts. So a checkpoint also has each scheduler as it was
 before the training: an entry that the training has left alone is a setting.
+
+The result of an edited function may not show the learning rate of the saved step. That is so for a `LambdaLR` whose
+function is random or constant. It is also so for a `MultiplicativeLR` where other code may have changed the learning
+rate too: in a custom loop, or beside a callback that may do so. The run then goes on with the saved rate until the
+scheduler's next step, and warns.
 """
 
 from __future__ import annotations
