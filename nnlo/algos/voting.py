@@ -9,8 +9,6 @@ on every worker and on the master, if there is one:
 Each worker has one vote, whatever its batch size. Levels are never scaled back to gradients, hence learning rates of
 1e-3 or less. A master sends back the vote v, packed as well, and each worker takes the step itself; without a master,
 each worker counts the votes on one slice for all. Both give the same weights, bit for bit.
-
-With `--exchange collective`, each worker counts one slice of the votes.
 """
 
 from __future__ import annotations

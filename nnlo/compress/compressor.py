@@ -12,6 +12,8 @@ rank i with the share b_i of the whole has
 and the same holds for the sums over all ranks, even if the shares change from round to round.
 
 A codec whose `feedback_rate` a is below 1 gets only that share of what is left out: e = (1 - a) e + a (p - C(p)).
+
+`easgd` and a master's replies need no error feedback, since they send differences of weights.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Batches as tensors, ready to train on: by number if they come from files, in sequence from a user's generator.
 
 A background thread can read them ahead of training.
+
+A `generate_data` whose batches the workers share runs on the training thread, since the model draws from the same
+global generators.
 """
 
 from __future__ import annotations

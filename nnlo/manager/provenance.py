@@ -1,4 +1,8 @@
-"""Finds out the provenance of a training, which its checkpoints and weights store."""
+"""Finds out the provenance of a training, which its checkpoints and weights store.
+
+Sums over all validation samples are taken of up to `_MOST_SUMMED_BYTES` in arrays, a `TensorDataset`, or HDF5 files
+that no code of the user's reads.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""One run of the launcher: its processes, and what the job says of itself in the checkpoint folder."""
+"""One run of the launcher: its processes, and what the job says of itself in the checkpoint folder.
+
+The supervisor sees suspensions of itself, its Slurm job, the launcher, and all ranks on its host. It takes any other
+suspension for a stall.
+"""
 
 from __future__ import annotations
 
