@@ -1,11 +1,11 @@
 """Tells an I/O error, which a file server has now and then, from a missing or damaged file, and tries again after it.
 
-Code that goes on without a file after a DataError or an OSError must first call `raise_if_io_error`.
 A file system that cannot sync or lock has no error: see `fsync_path` and `take_advisory_lock`.
 
 Open and read a job's files within `retry_io`. If an I/O error lasts, it raises `FileSystemError`. That is a
-`DataError`, so code that goes on without a bad file must use `suppress_bad_file` or `raise_if_io_error`.
-`os.path.isfile` and h5py's `get` take an I/O error for a missing name: use `is_file` and `find_member`.
+`DataError`, so code that goes on without a file after a DataError or an OSError must use `suppress_bad_file`, or first
+call `raise_if_io_error`. `os.path.isfile` and h5py's `get` take an I/O error for a missing name: use `is_file` and
+`find_member`.
 
 Retry only what nnlo opens anew, since after a failed read an open HDF5 dataset returns other rows. Read the user's
 objects within `report_io_error`, and probe them within `suppress_unless_io_error`.
