@@ -1,17 +1,4 @@
-"""Chooses the role of each rank from the exchange plan and the topology, never from an algorithm's name.
-
-These are the roles of each plan:
-
-- A parameter server, by messages (`roles/server/`): rank 0 is a `Master`, and the others are each a `Worker` or a
-  `PipelinedWorker`.
-- A parameter server, in shared memory (`roles/server/`): rank 0 is a `SharedMemoryMaster`, and the others are each an
-  `AsyncSharedMemoryWorker`, a `SyncSharedMemoryWorker` or a `DeviceStoreWorker`.
-- Several servers (`roles/shards/`): rank 0 is a `ShardedMaster`, beside each `SliceServer`. A `Worker` or a
-  `PipelinedWorker` reaches them by a `ShardedChannel`.
-- A collective (`roles/peers/`): rank 0 is a `PeerCoordinator`, and the workers are each a `CollectiveWorker`, a
-  `ManualWorker` or a `ClosureWorker`. With `--cycle-data`, they are those of `roles/peers/cycling.py`.
-- Gossip (`roles/peers/`): rank 0 is a `GossipCoordinator`, and the workers are each a `GossipWorker`.
-"""
+"""Chooses the role of each rank from the exchange plan and the topology, never from an algorithm's name."""
 
 from __future__ import annotations
 
