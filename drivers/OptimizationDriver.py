@@ -16,7 +16,13 @@ from nnlo.comm.agreement import all_gather_sync, broadcast_result, run_on_all_sy
 from nnlo.logs import LOG, SearchWarnings
 from nnlo.optimize.arguments import ExampleArguments, SearchArguments
 from nnlo.optimize.config import SINGLE_TRAINING_OPTIONS, SearchConfig
-from nnlo.optimize.launch import announce_device_alone, assign_device, launch_search, report_to_supervisor
+from nnlo.optimize.launch import (
+    announce_device_alone,
+    announce_devices,
+    assign_device,
+    launch_search,
+    report_to_supervisor,
+)
 from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import space_from_json
 from nnlo.optimize.training.first_model import list_probe_points
@@ -75,8 +81,9 @@ def _search(argv: Sequence[str] | None) -> None:
         lambda: SearchConfig(parser, user_options, comm, waits_for_device=True), undo=lambda _: None
     )
     config.follow_rank_zero(comm)
+    assignment = None
     if config.blocks is not None:
-        config.device_options = assign_device(comm, config.blocks, config.devices, config.roles)
+        config.device_options, assignment = assign_device(comm, config.blocks, config.devices, config.roles)
     elif count_devices():
         take_device_early(comm, config.resolved.layers)
     selects_compiled = _ask_for_compiled_optimizer(config)
@@ -87,6 +94,8 @@ def _search(argv: Sequence[str] | None) -> None:
     if has_test_data:
         point = list_probe_points(space)[0]
         broadcast_result(lambda: HeldOutFiles(parser, *config.resolve_trial(point)).check())
+    if assignment and comm.rank == 0:  # only now, so that a refused search prints nothing but its error
+        announce_devices(config.devices, assignment, config.blocks, verbose=False)
     if config.output.dry_run:
         print_dry_run(comm, config, space, plan)
         return

@@ -151,9 +151,9 @@ def announce_device_alone(options: DeviceArguments, verbose: bool) -> None:
 
 
 def assign_device(
-    comm: Any, blocks: Blocks, options: DeviceArguments, roles: BlockRoles, verbose: bool = False
-) -> dict[str, Any]:
-    """Make this rank's device the current one, and return it as arguments for its trials' managers.
+    comm: Any, blocks: Blocks, options: DeviceArguments, roles: BlockRoles
+) -> tuple[dict[str, Any], DeviceAssignment]:
+    """Make this rank's device the current one; returns it as arguments for its trials' managers, and all devices.
 
     The workers on a host take its GPUs in turn, whatever their blocks, and then the masters that are no workers. Every
     rank of `comm` calls this, and all raise the same OptionsError.
@@ -162,14 +162,9 @@ def assign_device(
     workers = roles.list_workers(blocks)
     world = search_world(comm)
     assignment = run_everywhere(world, lambda transport: take_devices(world, transport, options, workers, masters))
-    if comm.rank == 0:
-        announce_devices(options, assignment, blocks, verbose)
     device = assignment.devices[comm.rank]
-    return {
-        "device": device,
-        "max_gpus": None,
-        "master_gpu": options.master_gpu and device != CPU and comm.rank in masters,
-    }
+    has_master_gpu = options.master_gpu and device != CPU and comm.rank in masters
+    return {"device": device, "max_gpus": None, "master_gpu": has_master_gpu}, assignment
 
 
 def dry_run_trial(

@@ -14,7 +14,14 @@ from nnlo.comm import excepthook
 from nnlo.comm.agreement import all_gather_object, run_and_broadcast, run_everywhere, run_on_all
 from nnlo.comm.base import Transport, World
 from nnlo.errors import OptionsError
-from nnlo.optimize.launch import announce_device_alone, assign_device, launch_search, report_to_supervisor, search_world
+from nnlo.optimize.launch import (
+    announce_device_alone,
+    announce_devices,
+    assign_device,
+    launch_search,
+    report_to_supervisor,
+    search_world,
+)
 from nnlo.optimize.plan import SearchPlan
 from nnlo.optimize.python.config import PythonSearchConfig
 from nnlo.optimize.python.result import SearchResult as SearchResult
@@ -48,7 +55,9 @@ def run_python_search(
     config, plan = run_everywhere(world, prepare)
     config.follow_rank_zero(comm)
     if config.blocks is not None:
-        config.device_options = assign_device(comm, config.blocks, config.devices, config.roles, verbose)
+        config.device_options, assignment = assign_device(comm, config.blocks, config.devices, config.roles)
+        if config.rank == 0:
+            announce_devices(config.devices, assignment, config.blocks, verbose)
     else:
         announce_device_alone(config.devices, verbose)
     launch = partial(_launch, world, comm, config, plan, options)
