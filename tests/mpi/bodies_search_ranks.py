@@ -235,6 +235,7 @@ def check_gpus(comm, gpus, expected, assign):
             with (
                 mock.patch.object(devices.VisibleDevices, "own", return_value=visible),
                 mock.patch.object(devices, "device_identity", return_value=f"{host} {gpu}"),
+                mock.patch.object(devices, "device_name", return_value="A100"),
                 mock.patch.object(devices, "use_device"),
                 mock.patch.object(devices, "_trained_device", "cpu"),
                 mock.patch.object(devices, "warn_once") as warn,
