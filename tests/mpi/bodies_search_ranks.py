@@ -253,8 +253,8 @@ def body_each_worker_of_a_search_has_its_own_gpu(comm, gpus, options, expected):
         data = (TRAIN, None if "n_fold" in options else VAL)
         with warnings_of_nnlo():
             config = PythonSearchConfig(build, SPACE, data, None, part, options)
-        options, _ = assign_device(part, config.blocks, config.devices, config.roles)
-        return options["device"]
+        arguments, _ = assign_device(part, config.blocks, config.devices, config.roles)
+        return arguments["device"]
 
     check_gpus(comm, gpus, expected, assign)
 
