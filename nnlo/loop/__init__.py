@@ -34,8 +34,8 @@ for `run.steps`. These are the states of a run:
 `nnlo.evaluate` and `nnlo.predict` see an `OpenLoop` (`open_loop.py`), by which `manager/evaluation/ranks.py`
 chooses their ranks.
 
-The roles see only an `OwnLoop` (`training/own_loop.py`). It builds the loop's worker and engine
-(`loop/roles/setup.py`), chooses the coordinator, and gives the coordinator its own `CoordinatorParts`. There is no step
+The set-up and the roles see only a `TrainingKind` (`training/kind.py`). The loop's (`loop/roles/setup.py`) builds its
+worker and engine, chooses the coordinator, and gives the coordinator its own `CoordinatorParts`. There is no step
 to probe, so it assumes that training changes the model's buffers. In `allreduce`, messages carry no weights, and the
 parameters stay torch's own tensors.
 

@@ -348,8 +348,8 @@ class RoleDriver:
             assert self._build_manager is not None
             manager = self._build_manager(length, seeds)
             manager.build_warnings.prepend(self._early_warnings.texts)
-            assert isinstance(manager.job.loop, LoopRoles)
-            self.roles = manager.job.loop
+            assert isinstance(manager.job.kind, LoopRoles)
+            self.roles = manager.job.kind
             self.files = manager.files
             self.at_end.callback(self.roles.release)
             self.at_end.callback(setattr, self, "_session", None)

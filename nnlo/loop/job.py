@@ -98,7 +98,7 @@ def build_loop_manager(
     resolved = ResolvedConfig.of(option_set, options, source)
     manager = build_manager(option_set, options, world, resolved, output=options.get("output"), **keywords)
     # There are no metrics to compute, since the script logs its own.
-    manager.job = replace(manager.job, loop=roles, metrics=(), seeds=seeds)
+    manager.job = replace(manager.job, kind=roles, metrics=(), seeds=seeds)
     if data is not None:  # the same object as `val_data` means that there are no validation data
         manager.job = replace(manager.job, data=data, val_data=data)
     return manager

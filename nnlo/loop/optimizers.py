@@ -20,7 +20,7 @@ from nnlo.optim.flat_optimizer import FlatOptimizer
 from nnlo.optim.wrappers import is_wrapper, list_states, named_optimizers, read_defaults
 from nnlo.tensors.flat import is_all_finite
 from nnlo.tensors.named import as_real, find_parameter
-from nnlo.training.own_loop import Groups
+from nnlo.training.kind import Groups
 
 #: The methods that nnlo may have replaced on a prepared optimizer.
 _REPLACED_METHODS = ("step", "state_dict", "load_state_dict")
@@ -190,6 +190,7 @@ class GroupSettings:
 
     Attributes:
         size: The length of the list.
+        largest_rate: The largest learning rate of any group, before any scheduler.
     """
 
     def __init__(self, optimizer: Optimizer) -> None:
@@ -199,7 +200,7 @@ class GroupSettings:
             [(key, len(value) if isinstance(value, tuple | list) else None) for key, value in _numbers(group, known)]
             for group in optimizer.param_groups
         ]
-        self._initial_rate = max(float(_with_initial_rate(group).get("lr") or 0) for group in optimizer.param_groups)
+        self.largest_rate = max(float(_with_initial_rate(group).get("lr") or 0) for group in optimizer.param_groups)
         self._row: list[float] | None = None
         self._groups: Groups = ()
         self.size = len(self.read())
@@ -226,12 +227,6 @@ class GroupSettings:
                 for keys in self._keys
             )
         return self._groups
-
-    def rate_ratio(self, groups: Groups) -> float:
-        """Return the largest learning rate in `groups`, divided by the largest initial rate; 1 without such a rate."""
-        if not self._initial_rate > 0:
-            return 1.0
-        return float(max(group["lr"] for group in groups)) / self._initial_rate
 
 
 def _numbers(group: Mapping[str, Any], known: set[str]) -> Iterator[tuple[str, Any]]:

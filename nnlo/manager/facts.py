@@ -84,7 +84,7 @@ def warn_of_unread_options(job: Job, validates: bool) -> None:
     given = {term: value for term, value in job.config.facts.items() if term not in job.config.default_flags}
     if job.validate_every is None:  # 0 has turned validation off
         given.pop("--validate-every", None)
-    if job.loop is not None:  # its epochs always count, and the user need not have given them
+    if job.kind.is_loop:  # its epochs always count, and the user need not have given them
         given.pop("--epochs", None)
     has_step = job.given_loss.step.validation is not None
     given[terms.VALIDATION_STEP] = has_step and not job.config.training.model_accuracy

@@ -550,7 +550,7 @@ class MPIManager(LegacyAttributes):
             self.stop_at_once = False
             self.stop_reason = None
             CallbackList(self.callbacks).set_manager(self)
-            if not (self.job.loop and self.job.loop.has_shards):  # FSDP would fill the heap with holes
+            if not self.job.kind.has_shards:  # FSDP would fill the heap with holes
                 keep_freed_memory()
             with freeze_heap(), skip_compiler_import():
                 yield self._make_session()

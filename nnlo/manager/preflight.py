@@ -1,22 +1,26 @@
 """Prepares all ranks for training, in three steps: they probe the model, agree, and build what their roles need.
 
-`prepare_rank` reads from top to bottom. It derives the `ExchangePlan` from the algorithm's attributes, plans the
-batches, moves the model to its device, adopts the schedulers that an optimizer function returns, and fits `--scale
-auto`. The three steps follow. An error on any rank is raised on all.
+`prepare_rank` is the set-up of `fit`, and reads from top to bottom. It derives the `ExchangePlan` from the algorithm,
+plans the batches, moves the model to its device, and adapts the job to it. The three steps follow. An error on any rank
+is raised on all.
 
 - Probe (`manager/setup/probe.py`): workers try the training step on a few samples, and rank 0 the validation step. The
   `ModelFacts` say what the step returns and changes, and whether its output is logits (`model/scores/threshold.py`).
 - Agree (`manager/setup/agree.py`): the ranks combine their facts, and compare their models. The `Agreement` holds the
   job, the plan and the layout.
 - Build: each rank tries the optimizer, is seeded, and connects to the others. The result is its `RankContext`.
+
+A custom loop has nothing to probe. `LoopRoles.prepare_rank` in `loop/roles/setup.py` takes the other steps for it.
 """
 
 from __future__ import annotations
 
 import socket
-from contextlib import ExitStack
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import replace
 from functools import partial
+from typing import NamedTuple
 
 import torch
 from torch import nn
@@ -87,9 +91,22 @@ from nnlo.training.config.devices import CPU
 from nnlo.training.job import Job
 from nnlo.training.seeds import SeedPurpose, derive_seed
 
+#: What a rank says that it is doing, if that takes long.
+BUILDING = "building the model, and moving it to its device"
+PROBING = "trying the model on a few samples"
+COMPARING = "comparing the models of the ranks"
+CONNECTING = "trying the optimizer, and connecting the ranks"
+
+
+class WorkerPlaces(NamedTuple):
+    """The host of each worker by its rank, and whether any worker computes on an accelerator."""
+
+    hosts: dict[int, str]
+    use_devices: bool
+
 
 async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitStack) -> tuple[Job, RankContext]:
-    """Set up this rank; returns the job with its adapted step, and the rank's context.
+    """Set up this rank for `fit`; returns the job with its adapted step, and the rank's context.
 
     Args:
         transport: All ranks of the job.
@@ -101,88 +118,95 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
         NnloError: The same on every rank, if one cannot start.
     """
     place = torch.device(device)
-    node = job.topology.nodes[transport.rank]
-    devices, hosts = zip(*await all_gather_object(transport, [device, socket.gethostname()]), strict=True)
-    uses_devices = any(devices[node.rank] != CPU for node in job.topology.nodes if node.worker)
-    plan = await run_on_all(transport, partial(_plan_exchange, job, uses_devices))
-    if uses_devices and any(devices[node.rank] == CPU for node in job.topology.nodes if node.worker):
-        await run_on_all(transport, partial(_check_mixed_devices, job))
-    report_if_slow = partial(announce_if_slow, rank=transport.rank, verbose=job.config.verbose)
-    with report_if_slow("inspecting the data"):
-        validates = job.validate_every != 0
-        job = job if validates else replace(job, validate_every=None)
-        train_data, val_data = await _plan_data(transport, job, validates)
-        names = find_names(job.data, train_data.sample)
-        if val_data and transport.rank == 0:
-            check_names([("val_data", find_names(job.val_data, val_data.sample))], names, "the training data")
-    with report_if_slow("building the model, and moving it to its device"):
+    plan, workers = await plan_exchange(transport, job, device)
+    validates = job.validate_every != 0
+    job, train_data, val_data = await inspect_data(transport, job, plan_training_data)
+    with report_if_slow(transport, job, BUILDING):
         module = await borrow_model(transport, job, loan)
-        adopt_names(module, names, warns=transport.rank == 0)
-        if job.loop is None:
-            await run_on_all(transport, partial(refuse_unused_methods, job, module))
-            worker_hosts = {node.rank: hosts[node.rank] for node in job.topology.nodes if node.worker}
-            attach_stand_ins(module, transport.rank, worker_hosts, loan)
-            if transport.rank == 0:
-                warn_of_hooks(job, module)
-                warn_of_labels_first(job.given_loss.name, job.given_loss.function)
+        adopt_names(module, find_names(job.data, train_data.sample), warns=transport.rank == 0)
+        await run_on_all(transport, partial(refuse_unused_methods, job, module))
+        attach_stand_ins(module, transport.rank, workers.hosts, loan)
+        if transport.rank == 0:
+            warn_of_hooks(job, module)
+            warn_of_labels_first(job.given_loss.name, job.given_loss.function)
         await shape_and_place(transport, job, module, train_data.sample, place)
-    job = await run_on_all(transport, partial(adopt_schedulers, job, module))
-    job = await run_on_all(transport, partial(fit_scale, job, train_data, module))
-    if job.config.warmup_steps is not None:
-        job = replace(job, epoch_steps=count_epoch_steps(job, train_data))
-    with report_if_slow("counting the labels"):
-        job = await resolve_weights(transport, job, module, is_replicated=train_data.is_replicated)
-    if adapter_of(module).is_keras:
-        job = await run_on_all(transport, partial(_adapt_to_keras, job, module, train_data.sample, transport.rank == 0))
-    loss, metrics = place_objective(job.loss, job.metrics, place, module)
-    job = replace(job, loss=loss, metrics=metrics)
+    job = await adapt_job(transport, job, module, train_data, place)
     with SavedState(module) as state:
-        with report_if_slow("trying the model on a few samples"):
-            if job.loop:
-                facts = ModelFacts(changes=await run_on_all(transport, partial(job.loop.assume_changes, module)))
-            else:
-                facts = await _probe(transport, job, state, train_data, val_data)
-        with report_if_slow("comparing the models of the ranks"):
+        with report_if_slow(transport, job, PROBING):
+            facts = await _probe(transport, job, state, train_data, val_data)
+        with report_if_slow(transport, job, COMPARING):
             agreement = await agree(transport, job, plan, module, facts)
-            if job.loop is None:
-                job = await choose_loss_rule(transport, agreement.job, state, train_data, facts.training)
-                if job.needs_all_samples:
-                    job = with_one_batch(job, max(train_data.samples, (val_data and val_data.samples) or 0))
-                    train_data, val_data = await _plan_data(transport, job, validates)
-                train_data = plan_training_collation(job, train_data)
-                val_data = val_data and plan_validation_collation(job, val_data)
-                agreement = replace(agreement, job=job)
-    if Observer.current and job.loop is None:
+            job = await choose_loss_rule(transport, agreement.job, state, train_data, facts.training)
+            if job.needs_all_samples:
+                job = with_one_batch(job, max(train_data.samples, (val_data and val_data.samples) or 0))
+                train_data = await plan_training_data(transport, job)
+                val_data = await _plan_validation(transport, job, train_data) if validates else None
+            train_data = plan_training_collation(job, train_data)
+            val_data = val_data and plan_validation_collation(job, val_data)
+    if Observer.current:
         Observer.current.see_functions(job.loss.step.training, job.loss.function)
-    with report_if_slow("trying the optimizer, and connecting the ranks"):
-        job, context = await build_rank(transport, agreement, module, train_data, val_data, place)
+    with report_if_slow(transport, job, CONNECTING):
+        job, context = await build_rank(transport, replace(agreement, job=job), module, train_data, val_data, place)
     for trainer in list_stand_ins(module):
         trainer.count_steps = partial(count_optimizer_steps, job, train_data.locator)
         trainer.step = job.loss.step
     if transport.rank == 0:
-        warn_of_unread_options(job, validates=val_data is not None)
-        warn_of_few_batches(job, train_data.batches)
         check_shards(job, context.plan, train_data)
-    if node.role is Role.SERVER:
-        loan.close()
-        return job, without_model(job, context)
-    if job.topology.servers > 1:
-        return job, context
-    if uses_devices:
-        return job, await _with_device_store(context, job)
-    if plan.pattern is Pattern.COLLECTIVE and job.loop is None:
+    if plan.pattern is Pattern.COLLECTIVE and not workers.use_devices:
         common = await transport.create_in_process(partial(CommonWeights, transport, context.layout))
         return job, replace(context, common_weights=common)
-    return job, await _with_shared_store(context, job)
+    return job, await place_centre(transport, job, context, workers, loan)
 
 
-async def _plan_data(
-    transport: Transport, job: Job, validates: bool
-) -> tuple[TrainingDataPlan, ValidationDataPlan | None]:
-    train = await (job.loop.plan_data if job.loop else plan_training_data)(transport, job)
-    if not validates:
-        return train, None
-    return train, await plan_validation_data(transport, job, train.held_out, train.sample, train.samples)
+def report_if_slow(transport: Transport, job: Job, activity: str) -> AbstractContextManager[None]:
+    return announce_if_slow(activity, rank=transport.rank, verbose=job.config.verbose)
+
+
+async def plan_exchange(transport: Transport, job: Job, device: str) -> tuple[ExchangePlan, WorkerPlaces]:
+    """Find out where the workers compute, check that the algorithm can run there, and return its plan."""
+    places = await all_gather_object(transport, [device, socket.gethostname()])
+    of_workers = {node.rank: places[node.rank] for node in job.topology.nodes if node.worker}
+    on_cpu = {device == CPU for device, _ in of_workers.values()}
+    workers = WorkerPlaces({rank: host for rank, (_, host) in of_workers.items()}, use_devices=False in on_cpu)
+    plan = await run_on_all(transport, partial(_check_algorithm, job, workers.use_devices))
+    if len(on_cpu) > 1:
+        await run_on_all(transport, partial(_check_mixed_devices, job))
+    return plan, workers
+
+
+async def inspect_data(
+    transport: Transport, job: Job, plan_training: Callable[[Transport, Job], Awaitable[TrainingDataPlan]]
+) -> tuple[Job, TrainingDataPlan, ValidationDataPlan | None]:
+    """Plan the batches of training and validation. A `validate_every` of 0 becomes None, with no validation data."""
+    with report_if_slow(transport, job, "inspecting the data"):
+        validates = job.validate_every != 0
+        job = job if validates else replace(job, validate_every=None)
+        train_data = await plan_training(transport, job)
+        val_data = await _plan_validation(transport, job, train_data) if validates else None
+        if val_data and transport.rank == 0:
+            names = find_names(job.data, train_data.sample)
+            check_names([("val_data", find_names(job.val_data, val_data.sample))], names, "the training data")
+    return job, train_data, val_data
+
+
+async def _plan_validation(transport: Transport, job: Job, train: TrainingDataPlan) -> ValidationDataPlan | None:
+    return await plan_validation_data(transport, job, train.held_out, train.sample, train.samples)
+
+
+async def adapt_job(
+    transport: Transport, job: Job, module: nn.Module, train_data: TrainingDataPlan, place: torch.device
+) -> Job:
+    """Fit the job's schedulers, scale, loss and metrics to the model, which is on the device `place`."""
+    job = await run_on_all(transport, partial(adopt_schedulers, job, module))
+    job = await run_on_all(transport, partial(fit_scale, job, train_data, module))
+    if job.config.warmup_steps is not None:
+        job = replace(job, epoch_steps=count_epoch_steps(job, train_data))
+    with report_if_slow(transport, job, "counting the labels"):
+        job = await resolve_weights(transport, job, module, is_replicated=train_data.is_replicated)
+    if adapter_of(module).is_keras:
+        job = await run_on_all(transport, partial(_adapt_to_keras, job, module, train_data.sample, transport.rank == 0))
+    loss, metrics = place_objective(job.loss, job.metrics, place, module)
+    return replace(job, loss=loss, metrics=metrics)
 
 
 def _adapt_to_keras(job: Job, module: nn.Module, sample: ProbeBatch | None, warns: bool) -> Job:
@@ -267,7 +291,6 @@ async def build_rank(
     plan = await run_on_all(transport, partial(plan_gathers, job, plan, module))
     plan = await run_on_all(transport, partial(plan_shared_weights, job, plan, module))
     plan = replace(plan, may_pace=_may_pace(job, train_data) and not transport.is_one_process)
-    plan = replace(plan, idles_at_sync_points=job.loop is not None)
     leader = transport.peers[node.team[0]] if node.team else transport.id
     numbers = map(job.topology.rank_with_one_server, (transport.id, leader))
     own_seed, team_seed = (derive_seed(job.seed, SeedPurpose.RANK, number) for number in numbers)
@@ -284,10 +307,27 @@ async def build_rank(
         context = replace(context, turn=ModelTurn(module, layout))
     if job.topology.servers > 1:
         context = replace(context, slices=await run_on_all(transport, partial(plan_slices, job, context)))
+    if transport.rank == 0:
+        warn_of_unread_options(job, validates=val_data is not None)
+        warn_of_few_batches(job, train_data.batches)
     return job, context
 
 
-def _plan_exchange(job: Job, uses_devices: bool) -> ExchangePlan:
+async def place_centre(
+    transport: Transport, job: Job, context: RankContext, workers: WorkerPlaces, loan: ExitStack
+) -> RankContext:
+    """Decide where a parameter server keeps its weights: in slices, on the device, in shared memory, or in rank 0."""
+    if job.topology.nodes[transport.rank].role is Role.SERVER:
+        loan.close()
+        return without_model(job, context)
+    if job.topology.servers > 1:
+        return context
+    if workers.use_devices:
+        return await _with_device_store(context, job)
+    return await _with_shared_store(context, job)
+
+
+def _check_algorithm(job: Job, uses_devices: bool) -> ExchangePlan:
     job.algorithm.check(job.topology.workers, job.epochs)
     check_facts(job, {GPU: uses_devices})
     return ExchangePlan.of(job.algorithm, job.topology.workers)
@@ -384,11 +424,11 @@ def _describe_for_optimizer(agreement: Agreement, module: nn.Module) -> Optimize
     with user_code("param_groups()"):
         wanted = groups_of(module, layout, job.builder.param_groups(module))
     model = OptimizedModel(wanted, module, layout, job.algorithm.keeps_missing, job.builder.get_optimizer)
-    if job.loop and job.loop.optimizer:
-        model.optimizers = job.loop.optimizer
+    if job.kind.optimizer:
+        model.optimizers = job.kind.optimizer
     spec = job.torch_optimizer
     is_function = spec is not None and spec.kind is None
-    model.gives_module = is_function and not job.loop and not adapter_of(module).is_keras
+    model.gives_module = is_function and not job.kind.is_loop and not adapter_of(module).is_keras
     check_facts(job, {GROUPS: bool(model.groups), TORCH_OPTIMIZER: spec is not None})
     if spec is not None and (model.groups or not spec.is_flat) and not isinstance(job.loss.step.training, TrialStep):
         _try_optimizer(job, spec, model)
@@ -410,7 +450,7 @@ def _try_optimizer(job: Job, spec: OptimizerSpec, model: OptimizedModel) -> None
     try:
         optimizer.check_step()
     except NeedsClosure:
-        if job.loop:
+        if job.kind.is_loop:
             raise
         model.needs_closure = True
         _try_optimizer(job, spec, model)

@@ -115,7 +115,7 @@ def _describe_split(job: Job, plan: TrainingDataPlan, earlier: Provenance) -> di
         "held_out": plan.held_out.samples if plan.held_out else 0,
         "is_of_files": plan.source is not None,
     }
-    if job.loop is None and (_is_stored(job) or job.config.is_trial or earlier):
+    if not job.kind.is_loop and (_is_stored(job) or job.config.is_trial or earlier):
         split["classes"] = job.config.data_loading.classes
         split["files"] = describe_files(job.data, plan, earlier.get("split", {}).get("files", ()))
     return split
@@ -130,7 +130,7 @@ def _find_loss_name(job: Job) -> str | None:
     """The built-in loss that the user has named, if any."""
     loss = job.given_loss
     name = str(job.config.arguments.get("loss", ""))  # the default, if the loss is an object
-    if job.loop or loss.step.training or loss.step.prefers_model_loss or not name.isidentifier():
+    if job.kind.own_loss or loss.step.training or loss.step.prefers_model_loss or not name.isidentifier():
         return None
     with suppress(OptionsError):  # the arguments of an `MPIManager` are the user's own entries
         return name if get_loss(name).name == loss.name else None
@@ -154,8 +154,8 @@ def describe_params(builder: ModelBuilder) -> dict[str, str]:
 
 def _describe_loss(job: Job) -> str:
     """The name of the loss or of the step that computes it, with its settings and the weights of the classes."""
-    if job.loop:
-        return "of the loop"
+    if job.kind.own_loss:
+        return job.kind.own_loss
     if step := job.given_loss.step.training:
         return f"of the step {getattr(step, '__name__', type(step).__name__)}"
     function = job.given_loss.function
@@ -182,7 +182,7 @@ def fingerprint_training_data(transport: Transport, job: Job, plan: TrainingData
     Samples are read only in a run that writes files, and under a custom loop only from arrays.
     """
     has_arrays = isinstance(job.data, DatasetData) and job.data.indexes_arrays
-    has_data = job.loop is None or (job.loop.has_dataset and has_arrays)
+    has_data = job.kind.has_dataset and (has_arrays or not job.kind.is_loop)
     reads = transport.rank == 0 if has_arrays or plan.source else reads_with_rank_zero(transport)
     if not (_is_stored(job) and has_data and reads):
         return []

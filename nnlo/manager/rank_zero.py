@@ -163,7 +163,7 @@ async def _train(
     with record_failure(files, history, coordinator, guard, state.warnings), guard.follow(coordinator):
         await coordinator.run()
         guard.verify()
-        coordinator.failure = coordinator.failure or (None if job.loop else _untrained_error(history))
+        coordinator.failure = coordinator.failure or (None if job.kind.is_loop else _untrained_error(history))
         _record_outcome(coordinator, state, history)
         restore_best = None
         # Not after a preemption or a lost rank, from which a restart goes on.
@@ -217,9 +217,7 @@ def _find_older_weights(coordinator: Coordinator, context: RankContext) -> Older
     # A custom loop in mode allreduce leaves the parameters out of the layout, since its own optimizer steps on them.
     if coordinator.validation.validates_centre or not context.layout.numel:
         return None
-    fix = "evaluate and predict in on_test_end, and set how often that is called by validate_every"
-    if coordinator.job.loop:
-        fix = "evaluate and predict in on_epoch_end or in the loop itself, since a custom loop has no validate_every"
+    fix = f"evaluate and predict {coordinator.job.kind.where_to_evaluate}"
     return OlderWeights(coordinator.validation.model.module, fix)
 
 
@@ -243,8 +241,8 @@ def _warn_of_hazards(job: Job, context: RankContext, history: History) -> None:
 
 def _find_initial_rate(job: Job, context: RankContext) -> float:
     """The learning rate that the user has set, wherever that was; NaN if there is none."""
-    if job.loop:
-        return job.loop.initial_rate
+    if job.kind.initial_rate is not None:
+        return job.kind.initial_rate
     if schedule := adapter_of(context.module).find_rate_schedule(job):
         return schedule(0)
     return job.base_rate(context.layout, context.optimized)

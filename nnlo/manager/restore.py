@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from nnlo.errors import Finished, OptionsError, TrainingError
+from nnlo.errors import OptionsError, TrainingError
 from nnlo.io_errors import suppress_bad_file
 from nnlo.logs import LOG
 from nnlo.manager.outputs import ResultWriter, draw_samples, prepare_exports
@@ -130,10 +130,7 @@ def load_checkpoint(
         if is_own:
             outcome = "stopped" if restored.record["stopping"] else "done"
             state.guard.report(state=outcome, checkpoint=restored.checkpoint.folder.name, exit_code=0)
-        reason = f"{restored.checkpoint.folder}: {reason}"
-        if job.loop is None:
-            raise Finished(reason)
-        job.loop.finished_reason = reason  # the script goes on, and needs the checkpoint for that
+        job.kind.end_finished_run(f"{restored.checkpoint.folder}: {reason}")
         return restored
     if files and not overwrite and restored.history.get("trial") != files.trial_name:
         files.overwrite = False

@@ -200,11 +200,11 @@ class Session:
     ) -> tuple[Job, RankContext, SchedulerLength | None]:
         """Fit the job to its model and data; returns the job, the context, and on rank 0 the scheduler's length."""
         device = assignment.devices[transport.rank]
-        if (transport.rank == 0 or self.job.topology.nodes[transport.rank].worker) and not self.job.loop:
+        if (transport.rank == 0 or self.job.topology.nodes[transport.rank].worker) and not self.job.kind.is_loop:
             loan.enter_context(redirect_default_device(device))
         with announce_if_slow("copying the data files", rank=transport.rank, verbose=self.job.config.verbose):
             job = await _follow_earlier_run(transport, await cache.copy_files(transport), loan)
-        job, context = await prepare_rank(transport, job, device, loan)
+        job, context = await (job.kind.prepare_rank or prepare_rank)(transport, job, device, loan)
         if self.state.to_test and (transport.rank == 0 or self.world.hosts_coordinator):
             self.state.to_test.module = context.module
         data_fingerprint = fingerprint_training_data(transport, job, context.train_data)
@@ -252,14 +252,13 @@ class Session:
             if order := await run_on_rank_zero(transport, partial(open_message_order, job, header)):
                 context = replace(context, message_order=order)
         context = await choose_route(self.world, transport, job, context, self.job.config.ranks.collective_backend)
-        if context.plan.route and not job.loop:
+        if context.plan.route and not job.kind.is_loop:
             plan = await follow_torch_group(transport, job, context.train_data, context.torch_group is not None)
             context = replace(context, train_data=plan)
         await start_generator(transport, job, context.train_data, context.restored)
         await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=False)
         await self._gather_warnings(transport)
-        if job.loop:
-            context = await job.loop.connect(transport, job, context)
+        context = await job.kind.connect(transport, job, context)
         transport.is_starting = False
         self.reporting.observation.end_setup(transport)
         return context, threads
@@ -354,6 +353,7 @@ class Session:
 
     def _log_start(self, job: Job, context: RankContext, assignment: DeviceAssignment, overlap: str) -> None:
         """Log a summary of the model, the data and the ranks. It ends with `overlap`, a remark on the sums."""
+        kind = job.kind
         if isinstance(self.world, LocalWorld):
             ranks = "one process (for more: mpirun -np 3 ...)"
         elif self.world.hosts_coordinator:
@@ -364,21 +364,21 @@ class Session:
                 timing = "synchronous" if job.algorithm.synchronous else "asynchronous"
                 ranks += f" ({timing} training with a parameter server)"
         sizes = f"{context.optimized.layout.numel + context.layout.sharded:,} parameters"
-        if job.loop is None or job.loop.has_dataset:
+        if kind.has_dataset:
             sizes += f", {context.train_data.samples:,} training samples"
         if context.val_data and context.val_data.samples:
             sizes += f", {context.val_data.samples:,} to validate on"
-        steps = job.loop.describe_length() if job.loop else describe_epoch_steps(job, context.train_data)
+        steps = kind.describe_length() if kind.describe_length else describe_epoch_steps(job, context.train_data)
         batch = describe_global_batch(job, context.train_data)
         fixed = ""
         if job.config.ranks.fixed_micro_batches:
             micro_batch = job.config.ranks.micro_batch
             fixed = f"fixed micro-batches, so BatchNorm and padding see {micro_batch} samples at a time"
         name = adapter_of(context.module).display_name(job.builder.name)
-        if job.loop and job.loop.other_models:  # the count of parameters includes theirs
-            name += f" and {pluralize(job.loop.other_models, 'other model')}"
+        if kind.other_models:  # the count of parameters includes theirs
+            name += f" and {pluralize(kind.other_models, 'other model')}"
         parts = [f"{name}: {sizes}", ranks, batch, fixed, job.loss_rule.summary, steps, overlap]
-        is_notable = job.scheduler or job.loop or job.counts_batches or batch or fixed or job.loss_rule.summary
+        is_notable = job.scheduler or kind.is_loop or job.counts_batches or batch or fixed or job.loss_rule.summary
         announce("; ".join(filter(None, parts)), job.config.verbose and bool(is_notable or overlap))
         if not job.config.is_trial:  # a search says it once for all trials
             exchange = self._describe_exchange(job, context.plan, bool(assignment.gpu_models))
@@ -393,9 +393,9 @@ class Session:
         has_one_trainer = job.topology.workers == job.topology.processes == 1 and not job.has_server
         if has_one_trainer or isinstance(self.world, VirtualWorld):
             return ""
-        if job.loop and job.loop.has_wrappers and not plan.route.startswith("by "):
+        if job.kind.has_wrappers and not plan.route.startswith("by "):
             return "gradients by torch.distributed"
-        content = "gradients" if plan.sends_gradient or job.loop else "updates"
+        content = "gradients" if plan.sends_gradient or job.kind.is_loop else "updates"
         if plan.backend is not Backend.MESSAGES:
             return f"{content} through shared memory"
         return f"{content} {describe_carrier(plan.route, uses_gpus)}"
@@ -404,9 +404,7 @@ class Session:
         self, job: Job, peers: list[int], context: RankContext, hosts: list[str], threads: list[int], devices: list[str]
     ) -> History:
         files = self.reporting.files
-        arguments = {**self.job.config.arguments, **self.settings}
-        if self.job.loop:
-            arguments["batch"] = self.job.loop.batch_size or None
+        arguments = {**self.job.config.arguments, **self.settings, **job.kind.describe_arguments()}
         if job.seeds.is_from_script:
             arguments["seed"] = job.seeds.base
         history = begin_history(
@@ -423,7 +421,7 @@ class Session:
             parameters=context.optimized.layout.numel + context.layout.sharded,
             train_data=describe_file_list(self.train_list),
             val_data=describe_file_list(self.val_list),
-            train_samples=0 if self.job.loop and not self.job.loop.has_dataset else context.train_data.samples,
+            train_samples=context.train_data.samples if job.kind.has_dataset else 0,
             val_samples=context.val_data.samples if context.val_data else 0,
         )
         record_measured(history, job, context.module)

@@ -8,7 +8,6 @@ from typing import Any
 
 import torch
 from torch import nn
-from torch.nn.parameter import is_lazy
 
 from nnlo.comm.base import Transport, Waitable
 from nnlo.comm.torch_group import TorchGroup
@@ -112,11 +111,5 @@ class RankContext:
             same["digest"] = self.layout.earlier_digest or self.layout.digest
         if job.data.is_full_batch:  # a step is a whole epoch, whose micro-batches may get another size
             same["grain"] = ANY
-        if job.loop:  # its loaders hold their positions themselves
-            same |= dict.fromkeys(
-                ("grain", "files") if job.loop.has_dataset else ("grain", "files", "samples", "batch"), ANY
-            )
-            same["loop_workers"] = job.topology.workers
-            if job.loop.lazy_tensors:
-                same["lazy_shapes"] = [None if is_lazy(one) else list(one.shape) for one in job.loop.lazy_tensors]
+        same |= job.kind.describe_for_resume(job.topology.workers)
         return {**same, "provenance": self.provenance}

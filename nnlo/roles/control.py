@@ -26,7 +26,7 @@ from nnlo.roles.growing import count_kept
 from nnlo.storage.blob_channel import BlobChannel
 from nnlo.tensors.flat import HEADER_BYTES, Layout
 from nnlo.training.job import Job
-from nnlo.training.own_loop import Groups
+from nnlo.training.kind import Groups
 
 #: Room in a broadcast for each parameter, which may have a group of its own, and once more for all else.
 _BYTES_PER_PARAMETER = 512
@@ -63,8 +63,9 @@ class Control:
 
     def with_loop_settings(self, job: Job, groups: Groups) -> Control:
         """A copy of this control with the optimizer's settings from a custom loop."""
-        assert job.loop is not None
-        return replace(self, groups=groups, lr_ratio=job.loop.rate_ratio(groups))
+        initial = job.kind.largest_rate
+        ratio = float(max(group["lr"] for group in groups)) / initial if initial > 0 else 1.0
+        return replace(self, groups=groups, lr_ratio=ratio)
 
     def configure(self, state: State) -> None:
         """Set up the torch optimizer in an algorithm's state, if there is one."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 
 from nnlo.algos import Pattern
@@ -36,13 +37,11 @@ def make_coordinator(job: Job, context: RankContext, observers: Observers) -> Co
     """Build the role of rank 0; the arguments are those of `Coordinator`."""
     assert context.exchange_group is not None
     plan = context.plan
-    role: type[Master | PeerCoordinator]
-    if job.loop and plan.pattern is not Pattern.SERVER:
-        role = job.loop.choose_coordinator(plan.pattern)
-    elif plan.pattern is Pattern.GOSSIP:
-        role = GossipCoordinator
+    role: Callable[..., Coordinator]
+    if plan.pattern is Pattern.GOSSIP:
+        role = job.kind.make_peer_coordinator or GossipCoordinator
     elif plan.pattern is Pattern.COLLECTIVE:
-        role = PeerCoordinator
+        role = job.kind.make_peer_coordinator or PeerCoordinator
     elif context.slices:
         role = ShardedMaster
     elif plan.backend is Backend.MESSAGES:
@@ -81,7 +80,7 @@ async def _run_training(transport: Transport, job: Job, context: RankContext) ->
         await worker.run()
         return worker.reply_wait
     else:
-        await run_peer(job.loop.make_peer_worker if job.loop else _peer_worker_class(job, plan), group, job, context)
+        await run_peer(job.kind.make_peer_worker or _peer_worker_class(job, plan), group, job, context)
     return None
 
 

@@ -92,7 +92,7 @@ def fingerprint(
     # The steps of a single worker are not stale, so its recipe may go on with synchronous steps of several.
     is_undecided = job.auto_scale and job.auto_scale.is_for_recipe and job.topology.workers == 1 and not job.scale
     has_own_order = job.config.facts[OWN_ORDER] or not job.seeds_batches
-    may_gather_loss = job.loop is None and (job.splits_batches or job.data.is_full_batch)
+    may_gather_loss = not job.kind.own_loss and (job.splits_batches or job.data.is_full_batch)
     return {
         **_codec_fingerprint(algorithm.codec, "compress"),
         **_codec_fingerprint(getattr(algorithm, "down", None), "compress_down"),
@@ -224,7 +224,7 @@ class RestoredCheckpoint:
     def finished_reason(self, job: Job, rules: Collection[str]) -> str | None:
         """Why nothing is left to train with the job's epochs or rounds and its stopping rules; None if something is."""
         epochs = job.epochs
-        if job.loop and job.loop.is_finished(self.master["marks"].get("step", 0)):
+        if job.kind.has_all_steps(self.master["marks"].get("step", 0)):
             return "all steps are done: give run.steps() more to go on"
         if job.rounds is not None:
             if job.is_last_step(self.count_rounds(job)):

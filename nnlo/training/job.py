@@ -37,7 +37,7 @@ from nnlo.tensors.flat import Layout
 from nnlo.topology import Topology
 from nnlo.training.algo import Algo
 from nnlo.training.config.run_config import RunConfig
-from nnlo.training.own_loop import OwnLoop
+from nnlo.training.kind import TrainingKind
 from nnlo.training.scale import AutoScale, Scale
 from nnlo.training.seeds import JobSeeds, SeedPurpose, derive_seed
 from nnlo.training.snapshots import SnapshotKeeper
@@ -70,7 +70,7 @@ class Job:
         auto_scale: The request to fit the job to its number of workers; None if there is none.
         scale: What `scaled` has made of it; None if nothing has changed.
         seeds: What its random numbers follow from.
-        loop: A custom loop, if that computes the gradients.
+        kind: Answers what differs between `fit` and a custom loop.
         generator_state: The first state of the user's generator that orders split batches, in base64.
         loss_rule: Which samples the loss sees.
         earlier_loss: The `LossRule.decision` of the run that the job continues.
@@ -113,7 +113,7 @@ class Job:
     auto_scale: AutoScale | None = None
     scale: Scale | None = None
     snapshots_per_epoch: int = 0
-    loop: OwnLoop | None = None
+    kind: TrainingKind = field(default_factory=TrainingKind, compare=False)
     generator_state: str | None = None
     loss_rule: LossRule = field(default_factory=LossRule)
     earlier_loss: str = "none"
@@ -301,7 +301,7 @@ class Job:
     @property
     def weight_index(self) -> int | None:
         """Which of the sums is the weight of an update in means of gradients; None if that is its number of samples."""
-        return weight_index(self.sum_names) if self.loop or self.loss.weighs_batches else None
+        return weight_index(self.sum_names) if self.kind.is_loop or self.loss.weighs_batches else None
 
     @property
     def least_weight(self) -> float:
@@ -311,7 +311,7 @@ class Job:
     @property
     def sum_names(self) -> tuple[str, ...]:
         """The names of the sums that come with each update: `metric_names` and, with weights, internal ones."""
-        return self.loop.sum_names if self.loop else sum_names(self.loss, self.metrics)
+        return self.kind.sum_names or sum_names(self.loss, self.metrics)
 
     @property
     def server(self) -> ServerAlgorithm:

@@ -30,6 +30,7 @@ from nnlo.tensors.flat import Arena, count_elements
 from nnlo.tensors.gradients import GradientVector
 from nnlo.tensors.named import find_parameter
 from nnlo.training.job import Job
+from nnlo.training.kind import Groups
 
 
 class Activity(Enum):
@@ -67,6 +68,7 @@ class LoopEngine(GradientEngine):
         self._handover = handover
         self._state = state
         self._optimizers = optimizers
+        self._follow: Callable[[Groups], None] = lambda groups: None
         self.prefetcher = _MicroStepNumbers(transport, self.prefetcher.loader)
         slots = {find_parameter(context.module, slot.name): slot for slot in context.layout.parameters}
         self._gradients = GradientVector(slots, self._gradient)
@@ -86,8 +88,11 @@ class LoopEngine(GradientEngine):
     def trace(self) -> Trace:
         return self._transport.trace
 
-    def _make_step(self, job: Job, context: RankContext) -> Any:
+    def _prepare_step(self, job: Job, context: RankContext) -> Any:
         return _NoStep()
+
+    def pass_settings_to(self, follow: Callable[[Groups], None]) -> None:
+        self._follow = follow
 
     async def hand_over(self, stage: Stage) -> None:
         """Copy the current weights into the model, and pause the worker at `stage` until the script resumes it."""
@@ -219,7 +224,7 @@ class LoopEngine(GradientEngine):
     def _follow_settings(self) -> list[float]:
         """Pass the optimizer's current hyperparameters to the worker's algorithm, and return them as a flat list."""
         row = self._optimizers.settings.read()
-        self.follow_settings(self._optimizers.settings.decode(row))
+        self._follow(self._optimizers.settings.decode(row))
         return row
 
     @contextmanager
@@ -277,9 +282,12 @@ class LoopEngine(GradientEngine):
         with self._state.generators.use_workers():
             return {**await super().state_dict(), "loop": self._state.state_dict()}
 
+    def _restore_local_state(self, saved: dict[str, Any]) -> None:
+        self._local_state.restore(saved)  # and watches nothing: a loop looks for removed parameters before any gradient
+
     async def close(self) -> None:
         self._optimizers.stand_in.take_step = None
-        self.follow_settings = lambda groups: None
+        self._follow = lambda groups: None
         await super().close()
 
 

@@ -1,19 +1,21 @@
 """Sets up the roles for a custom loop, in which nnlo can neither try out the step nor read the data itself.
 
-The set-up of `fit` runs here too, and calls `LoopRoles` where a loop differs: `plan_data` instead of inspecting the
-data, `assume_changes` instead of trying a step, and at its end `connect`. Rank 0 then builds its coordinator with the
-parts that `connect` has given it, and each worker builds its role by `make_peer_worker` and `make_engine`.
+`LoopRoles` is the `TrainingKind` of a custom loop. The phases of `Session.train` call its `prepare_rank` in place of
+that of `fit`, and at their end its `connect`. Rank 0 then builds its coordinator with the parts that `connect` has
+given it, and each worker builds its role by `make_peer_worker` and `make_engine`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, ClassVar, NamedTuple
 
 import torch
 from torch import nn
+from torch.nn.parameter import is_lazy
 
 from nnlo.algos import Pattern
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
@@ -23,6 +25,7 @@ from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.loader import Batch, BatchLoader
 from nnlo.data.plan import BatchRange, TrainingDataPlan
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator
+from nnlo.data.sources import find_names
 from nnlo.errors import Finished
 from nnlo.loop.data.source import FIRST
 from nnlo.loop.distributed.checkpoints import check_shared_folder
@@ -38,10 +41,16 @@ from nnlo.loop.roles.resume import ScriptStates, load_script_state
 from nnlo.loop.roles.step_log import STEP_LOG_SUMS, LoopStepLog
 from nnlo.loop.roles.sync_points import Announcer, Follower, IdleSyncPoints
 from nnlo.loop.state import LoopState
+from nnlo.manager import preflight
 from nnlo.manager.data_probe import count_dataset
+from nnlo.manager.provenance import adopt_names
+from nnlo.manager.setup.agree import agree
+from nnlo.manager.setup.own_model import borrow_model, shape_and_place
+from nnlo.manager.setup.probe import ModelFacts
 from nnlo.model.inspect.state import list_declared
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.accounting import UpdateFilter
+from nnlo.roles.coordinator.base import Observers
 from nnlo.roles.coordinator.parts import CoordinatorParts
 from nnlo.roles.heartbeats import HeartbeatReceiver, HeartbeatSender
 from nnlo.roles.peers.coordinator import PeerCoordinator
@@ -52,8 +61,9 @@ from nnlo.tensors.named import find_owner
 from nnlo.tensors.ownership import ModelTurn
 from nnlo.text.formatting import pluralize
 from nnlo.torch_compat import non_persistent_buffers
+from nnlo.training.checkpoint_contents import ANY
 from nnlo.training.job import Job
-from nnlo.training.own_loop import Groups, OwnLoop
+from nnlo.training.kind import Groups, TrainingKind
 from nnlo.training.seeds import JobSeeds
 
 
@@ -74,8 +84,22 @@ class _EmptyLoader(BatchLoader):
         return None
 
 
+def _assume_changes(module: nn.Module) -> StateChanges:
+    """Return the state that training presumably changes: what the model declares, and its persistent buffers.
+
+    Buffers that look like masks (boolean, sparse or not finite) are left out.
+    """
+    changing = list_declared(module)
+    for name, buffer in module.named_buffers():
+        owner, leaf = find_owner(module, name)
+        is_mask = buffer.dtype is torch.bool or buffer.is_sparse or not is_all_finite(buffer)
+        if leaf not in non_persistent_buffers(owner) and not is_mask:
+            changing.add(name)
+    return StateChanges(frozenset(changing))
+
+
 @dataclass(eq=False)
-class LoopRoles(OwnLoop):
+class LoopRoles(TrainingKind):
     """Builds a custom loop's variants of this process's roles, and keeps the objects that the script calls.
 
     Each `Stepping` has a subclass, which chooses the classes.
@@ -89,6 +113,8 @@ class LoopRoles(OwnLoop):
         logs_steps: Whether the run has `log_every`.
 
     Attributes:
+        sends_settings: Whether the sums of an update end with the optimizer's settings.
+        finished_reason: On rank 0, why the checkpoint leaves nothing to train; None if it does.
         seeds: The seeds of the run, from the set-up on.
         batches: The number of batches in a pass over the first loader; 0 if it is not known.
         epoch_steps: How many of these batches, or slices of them, a worker gets.
@@ -103,23 +129,29 @@ class LoopRoles(OwnLoop):
     update_filter: ClassVar[type[UpdateFilter]] = UpdateFilter
     coordinator: ClassVar[type[PeerCoordinator]] = rank_zero.LoopPeerCoordinator
     sends_settings = False
+    is_loop = True
+    own_loss = "of the loop"
+    absent_data = "left to the custom loop"
+    where_to_evaluate = "in on_epoch_end or in the loop itself, since a custom loop has no validate_every"
 
     handover: Handover
     state: LoopState
     optimizers: OptimizerLink
     length: Length
-    has_dataset: bool
-    logs_steps: bool
+    has_dataset: bool = True
+    logs_steps: bool = False
+    monitored: list[str] = field(init=False, default_factory=LoggedNames)
     seeds: JobSeeds = field(init=False)
+    finished_reason: str | None = None
     restored: Tree | None = None
     follower: Follower | None = None
     claims: Claims | None = None
     allreduce: AllreduceWorker | None = None
 
     def __post_init__(self) -> None:
-        self.monitored = LoggedNames()
         self.initial_rate = self.optimizers.initial_rate
-        self.lazy_tensors = self.state.objects.lazy_tensors
+        self.largest_rate = self.optimizers.settings.largest_rate
+        self._lazy_tensors = self.state.objects.lazy_tensors
         self.has_shards = self.state.objects.distributed.mesh is not None
         self.has_wrappers = bool(self.state.objects.distributed.roots)
         self.optimizer = None if self.sends_settings else self.optimizers.stand_in
@@ -127,13 +159,28 @@ class LoopRoles(OwnLoop):
         self.sum_names = (*LOOP_SUMS, *(f"number {index}" for index in range(further)))
         self.batches = self.epoch_steps = 0
 
-    def decode_settings(self, sums: Sequence[float]) -> Groups:
-        return self.optimizers.settings.decode(sums)
+    async def prepare_rank(
+        self, transport: Transport, job: Job, device: str, loan: ExitStack
+    ) -> tuple[Job, RankContext]:
+        """Set up this rank, as the function of this name does for `fit`, but without running the model."""
+        place = torch.device(device)
+        plan, workers = await preflight.plan_exchange(transport, job, device)
+        job, train_data, val_data = await preflight.inspect_data(transport, job, self._plan_data)
+        with preflight.report_if_slow(transport, job, preflight.BUILDING):
+            module = await borrow_model(transport, job, loan, warns_of_modes=False)  # the script sets the modes
+            adopt_names(module, find_names(job.data), warns=transport.rank == 0)
+            await shape_and_place(transport, job, module, train_data.sample, place)
+        job = await preflight.adapt_job(transport, job, module, train_data, place)
+        with preflight.report_if_slow(transport, job, preflight.PROBING):
+            facts = ModelFacts(changes=await run_on_all(transport, partial(_assume_changes, module)))
+        with preflight.report_if_slow(transport, job, preflight.COMPARING):
+            agreement = await agree(transport, job, plan, module, facts)
+        with preflight.report_if_slow(transport, job, preflight.CONNECTING):
+            job, context = await preflight.build_rank(transport, agreement, module, train_data, val_data, place)
+        context = replace(context, plan=replace(context.plan, idles_at_sync_points=True))
+        return job, await preflight.place_centre(transport, job, context, workers, loan)
 
-    def rate_ratio(self, groups: Groups) -> float:
-        return self.optimizers.settings.rate_ratio(groups)
-
-    async def plan_data(self, transport: Transport, job: Job) -> TrainingDataPlan:
+    async def _plan_data(self, transport: Transport, job: Job) -> TrainingDataPlan:
         """Check that the ranks' first loaders agree, count their samples, and return a data plan that reads nothing."""
         self.seeds = job.seeds
         self.has_dataset = all(await all_gather_object(transport, self.has_dataset))
@@ -159,26 +206,31 @@ class LoopRoles(OwnLoop):
             size_gain=first.estimate_size_gain(job.seeds.training) if first else "",
         )
 
-    def assume_changes(self, module: nn.Module) -> StateChanges:
-        """Return the state that training presumably changes: what the model declares, and its persistent buffers.
-
-        Buffers that look like masks (boolean, sparse or not finite) are left out.
-        """
-        changing = list_declared(module)
-        for name, buffer in module.named_buffers():
-            owner, leaf = find_owner(module, name)
-            is_mask = buffer.dtype is torch.bool or buffer.is_sparse or not is_all_finite(buffer)
-            if leaf not in non_persistent_buffers(owner) and not is_mask:
-                changing.add(name)
-        return StateChanges(frozenset(changing))
-
     def describe_length(self) -> str:
         if self.length.steps is not None:
             return "" if self.length.steps == OPEN_END else pluralize(self.length.steps, "step")
         return f"{pluralize(self.epoch_steps, 'step')} an epoch" if self.batches else ""
 
-    def is_finished(self, step: int) -> bool:
+    def describe_arguments(self) -> dict[str, Any]:
+        return {"batch": self.batch_size or None}
+
+    def describe_for_resume(self, workers: int) -> dict[str, Any]:
+        # The script's loaders hold their positions themselves.
+        free = ("grain", "files") if self.has_dataset else ("grain", "files", "samples", "batch")
+        same: dict[str, Any] = {**dict.fromkeys(free, ANY), "loop_workers": workers}
+        if self._lazy_tensors:
+            same["lazy_shapes"] = [None if is_lazy(one) else list(one.shape) for one in self._lazy_tensors]
+        return same
+
+    def has_all_steps(self, step: int) -> bool:
         return self.length.steps is not None and step >= self.length.steps
+
+    def end_finished_run(self, reason: str) -> None:
+        """Put the end off until `connect`: the script goes on after its loop, and needs the checkpoint for that."""
+        self.finished_reason = reason
+
+    def read_settings(self, sums: Sequence[float]) -> Groups | None:
+        return self.optimizers.settings.decode(sums) if self.sends_settings else None
 
     async def connect(self, transport: Transport, job: Job, context: RankContext) -> RankContext:
         """Connect rank 0 with the workers' scripts, restore them from any checkpoint, and return the adapted context.
@@ -270,8 +322,11 @@ class LoopRoles(OwnLoop):
         await raise_on_all(transport, Finished(self.finished_reason) if announcer and self.finished_reason else None)
         return context
 
-    def choose_coordinator(self, pattern: Pattern) -> type[PeerCoordinator]:
-        return rank_zero.LoopGossipCoordinator if pattern is Pattern.GOSSIP else self.coordinator
+    def make_peer_coordinator(
+        self, transport: Transport, job: Job, context: RankContext, observers: Observers
+    ) -> PeerCoordinator:
+        role = rank_zero.LoopGossipCoordinator if context.plan.pattern is Pattern.GOSSIP else self.coordinator
+        return role(transport, job, context, observers)
 
     def make_peer_worker(
         self, transport: Transport, workers: CollectiveTransport, job: Job, context: RankContext

@@ -19,7 +19,7 @@ _LEAST_BUSY = 0.75
 
 def check_shards(job: Job, plan: ExchangePlan, data: TrainingDataPlan) -> None:
     """Warn if some workers run out of batches long before others, or if an epoch is too short for one round."""
-    if job.cycles_data or job.loop or job.data.is_full_batch or not job.trains:
+    if job.cycles_data or job.data.is_full_batch or not job.trains:
         return
     shards = _count_worker_batches(job, plan, data)
     if job.rounds and plan.is_synchronous and job.rounds * plan.sync_every <= min(shards):

@@ -46,7 +46,7 @@ async def prepare_shares(transport: Transport, job: Job, context: RankContext) -
     """
     if job.config.ranks.fixed_shares:
         await run_on_rank_zero(transport, partial(_check_share_count, job, context.resuming))
-    if job.loop or not job.config.ranks.has_automatic_shares:
+    if job.kind.is_loop or not job.config.ranks.has_automatic_shares:
         return context
     processes = job.data.processes.count if isinstance(job.data, DatasetData) else 0
     return replace(context, read_ahead=DEPTH + PREFETCH_FACTOR * max(await all_gather_object(transport, processes)))

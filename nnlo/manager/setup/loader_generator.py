@@ -28,7 +28,7 @@ async def align_generators(
         cleanup: Rewinds the generator after a trial, so that a search does not depend on the order of its trials.
     """
     generator = find_any_sampler_generator(job.data)
-    if generator is None or not job.splits_batches or job.loop:
+    if generator is None or not job.splits_batches or job.kind.is_loop:
         return job
     own_state = generator.get_state()
     if job.config.is_trial:

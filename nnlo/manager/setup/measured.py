@@ -14,7 +14,7 @@ def record_measured(history: History, job: Job, module: nn.Module) -> None:
     """Write into `history` the metrics that the run really measures, with their modes; drop an unused default loss."""
     arguments = history["arguments"]
     step = job.loss.step
-    if job.loop or step.training or step.label_name or adapter_of(module).computes_loss(job):
+    if job.kind.own_loss or step.training or step.label_name or adapter_of(module).computes_loss(job):
         arguments["loss"] = None
     arguments["metrics"] = [metric.name for metric in job.metrics]
     measured = MeasuredNames(job.metrics, True, step)

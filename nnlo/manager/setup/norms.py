@@ -49,7 +49,7 @@ def plan_norms(job: Job, plan: ExchangePlan, module: nn.Module, warns: bool) -> 
         if warns:
             LOG.warning("SyncBatchNorm normalises each rank's batch by itself here: to synchronise it, %s", fixes)
         return plan
-    if job.loop:  # `Run.prepare` has already set the layers up
+    if job.kind.is_loop:  # `Run.prepare` has already set the layers up
         return plan
     return replace(plan, syncs_norms=True)
 
@@ -71,7 +71,7 @@ def _check_micro_batches(job: Job, module: nn.Module, warns: bool) -> None:
 
 def _is_frozen(job: Job, layer: Any) -> bool:
     """Return whether a BatchNorm layer stays in eval mode, on running statistics; always False in a custom loop."""
-    return job.loop is None and not layer.training and getattr(layer, "running_mean", None) is not None
+    return not job.kind.is_loop and not layer.training and getattr(layer, "running_mean", None) is not None
 
 
 def _list_fixes(job: Job, plan: ExchangePlan, module: nn.Module) -> list[str]:

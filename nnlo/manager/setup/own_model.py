@@ -46,12 +46,12 @@ def build_model(job: Job) -> nn.Module:
     module = as_torch_module(job.builder.build_model())
     if not isinstance(module, nn.Module):
         raise OptionsError(f"build_model() must return a torch module, not {type(module).__name__}")
-    if has_shards(module) and not job.loop:
+    if has_shards(module) and not job.kind.is_loop:
         refuse(SHARDED_FIT)
     return module
 
 
-async def borrow_model(transport: Transport, job: Job, loan: ExitStack) -> nn.Module:
+async def borrow_model(transport: Transport, job: Job, loan: ExitStack, warns_of_modes: bool = True) -> nn.Module:
     """Build and return this rank's model. Closing `loan` gives its parameters their own memory back.
 
     Every rank must call this. A worker that runs in the process of rank 0 shares rank 0's model.
@@ -73,7 +73,7 @@ async def borrow_model(transport: Transport, job: Job, loan: ExitStack) -> nn.Mo
     module = await run_on_all(transport, build)  # `built` refers to it only weakly
     module = await run_on_all(transport, partial(_copy_if_taken, job, rank))
     loan.callback(BorrowedModel(module).give_back)
-    enter_training_mode(module, warns=rank == 0 and job.loop is None)  # a loop sets the modes itself
+    enter_training_mode(module, warns=rank == 0 and warns_of_modes)
     return module
 
 

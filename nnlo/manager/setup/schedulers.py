@@ -52,7 +52,7 @@ def adopt_schedulers(job: Job, module: nn.Module) -> Job:
 
 def _call_function(job: Job, spec: OptimizerSpec, module: nn.Module) -> tuple[list[Any], list[SchedulerConfig]]:
     function = spec.source or job.builder.get_optimizer
-    if function is None or job.loop or adapter_of(module).is_keras:
+    if function is None or job.kind.is_loop or adapter_of(module).is_keras:
         return [], []
     with explain_creation(spec.name), undo_changes(module), isolated_rng(job.seed):
         optimizers, configs = split_schedulers(spec.name, function(module))

@@ -40,9 +40,8 @@ class RunLogger(Callback):
         train_data = _describe_data(job.train_files, history["train_samples"])
         val_data = _describe_data(job.val_files, history["val_samples"])
         # The history has 0 samples for the data that a loop reads by itself.
-        absent = "left to the custom loop" if job.loop else "none"
-        LOG.info("training data: %s", train_data or absent, extra=DETAIL)
-        LOG.info("validation data: %s", val_data or absent, extra=DETAIL)
+        LOG.info("training data: %s", train_data or job.kind.absent_data, extra=DETAIL)
+        LOG.info("validation data: %s", val_data or job.kind.absent_data, extra=DETAIL)
 
     def on_test_begin(self, logs: Logs) -> None:
         LOG.debug("validation begins")

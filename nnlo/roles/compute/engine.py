@@ -43,7 +43,7 @@ from nnlo.tensors.gather.parts import ListMemory
 from nnlo.tensors.placement import HOST
 from nnlo.tensors.staging import StagedBatch, Staging
 from nnlo.training.job import Job
-from nnlo.training.own_loop import Groups
+from nnlo.training.kind import Groups
 
 if TYPE_CHECKING:
     from nnlo.model.micro_batches.step import AccumulationPlan
@@ -127,7 +127,6 @@ class GradientEngine:
         saved_buffers: The float buffers from before the last `compute`.
         missing: On a device, notes the parameters without a gradient for this rank's optimizer.
         before_discard: Called before the gradient of a batch without weight is overwritten with zeros.
-        follow_settings: Called with the settings that a custom loop gives its optimizer.
     """
 
     def __init__(
@@ -148,8 +147,6 @@ class GradientEngine:
         self._staged: tuple[Batch, StagedBatch] | None = None
         self._watchdog = context.watchdog
         self._progress: ClosureProgress | None = None
-        if context.plan.step is not StepKind.GRADIENT and not job.loop:
-            self._progress = ClosureProgress(transport, context.watchdog, job.config.fault_tolerance.stall_timeout)
         self._delay = job.config.delay
         self._skips_bad_batches = job.config.fault_tolerance.on_bad_file == "skip"
         self._waited_seconds = 0.0
@@ -158,12 +155,9 @@ class GradientEngine:
         self._warns_of_weightless = job.loss.has_weightless_terms
         adopts = context.shared is not None or context.common_weights is not None
         self.flat = FlatModel(context.module, context.layout, x, arena.buffers, adopts)
-        self._is_loop = bool(job.loop)
-        if not self._is_loop:
-            self.flat.allow_resizing_in_passes()
         self._lists = ListMemory(has_lists_of_fields(job.data))
-        self._accumulation = None if job.loop else _plan_accumulation(job, context, self._lists)
-        self._step = self._make_step(job, context)
+        self._accumulation: AccumulationPlan | None = None
+        self._step = self._prepare_step(job, context)
         self._has_whole_batches = job.batch_parts == 1
         self._joiner: LossJoiner | None = None
         if job.loss_rule.gathers and not self._has_whole_batches:
@@ -175,7 +169,6 @@ class GradientEngine:
         self.saved_buffers = arena.buffers.clone()
         self.missing = context.optimized.missing
         self.before_discard: Callable[[], None] = lambda: None
-        self.follow_settings: Callable[[Groups], None] = lambda groups: None
         self._local_state = context.local_state
         self._locator = context.train_data.locator
         self._epoch_starts = context.train_data.epoch_starts
@@ -189,7 +182,12 @@ class GradientEngine:
         numbers = SameNumbers(lambda: (job.seed, prefetcher.taken), lambda: True)
         self._same_numbers = numbers if job.splits_batches else nullcontext()
 
-    def _make_step(self, job: Job, context: RankContext) -> BatchGradient | ManualStep:
+    def _prepare_step(self, job: Job, context: RankContext) -> BatchGradient | ManualStep:
+        """Return what runs the forward and backward passes of a batch, and ready the engine for that."""
+        if context.plan.step is not StepKind.GRADIENT:
+            self._progress = ClosureProgress(self._transport, self._watchdog, job.config.fault_tolerance.stall_timeout)
+        self.flat.allow_resizing_in_passes()
+        self._accumulation = _plan_accumulation(job, context, self._lists)
         loss, metrics = job.loss, job.metrics
         if self._staging:
             loss, metrics = place_objective(loss, metrics, self._device)
@@ -220,6 +218,9 @@ class GradientEngine:
     def connect(self, workers: CollectiveTransport) -> None:
         """Name the workers that compute the other parts of each batch; again after one is lost."""
         self.calls = StepCalls(workers, _MOST_LOSS_BYTES)
+
+    def pass_settings_to(self, follow: Callable[[Groups], None]) -> None:
+        """Call `follow` with the settings that a custom loop gives its optimizer. In `fit`, there are none."""
 
     def assign(self, span: BatchSpan) -> None:
         """Add a span of batches to compute."""
@@ -466,12 +467,14 @@ class GradientEngine:
     async def load_state_dict(self, state: dict[str, Any]) -> None:
         RngState.from_state_dict(state["random"]).restore()
         self._step.load_state_dict(state["step"])
-        self._local_state.restore(state.get("local", {}))
-        if not self._is_loop:  # a loop looks for removed parameters before it has a gradient
-            self._local_state.watch_removed()
+        self._restore_local_state(state.get("local", {}))
         generator = device_generator(self._device)
         if generator and state.get("device") is not None and state["device"].shape == generator.get_state().shape:
             generator.set_state(state["device"])  # else it is from another kind of device
+
+    def _restore_local_state(self, saved: dict[str, Any]) -> None:
+        self._local_state.restore(saved)
+        self._local_state.watch_removed()
 
     async def close(self) -> None:
         """Called once there is nothing more to compute."""

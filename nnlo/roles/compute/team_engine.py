@@ -246,8 +246,8 @@ class TeamMember(TeamEngine):
 
 def choose_engine(job: Job, context: RankContext) -> Callable[..., GradientEngine]:
     """What builds the engine of a worker, which computes on this rank alone or as the leader of its team."""
-    if job.loop:
-        return job.loop.make_engine
+    if job.kind.make_engine:
+        return job.kind.make_engine
     if context.plan.step is StepKind.CLOSURE:
         return RepeatingEngine
     if context.plan.syncs_norms or context.plan.calls_gather or context.plan.shares_weights:

@@ -92,7 +92,8 @@ class Coordinator(ABC):
         self._failure_detector = parts.failure_detector(
             transport, job.config.fault_tolerance, self.plan.sync_every, history, seconds
         )
-        senders = () if job.loop or self.plan.step is StepKind.GRADIENT else job.topology.exchange_group.leads
+        has_long_steps = self.plan.step is not StepKind.GRADIENT and not parts.script_heartbeats
+        senders = job.topology.exchange_group.leads if has_long_steps else ()
         self._heartbeats = HeartbeatReceiver(transport, [transport.peers[rank] for rank in senders])
         self._counted_heartbeats = parts.script_heartbeats or self._heartbeats
         self._update_filter = parts.update_filter(
@@ -100,7 +101,7 @@ class Coordinator(ABC):
         )
         this = weakref.proxy(self)  # a reference cycle would keep shared memory open after the training
         self.controller = TrainingController(job, context, callbacks, lambda: this._lr_samples())
-        if context.checkpointing and not job.loop:
+        if context.checkpointing and not job.kind.is_loop:
             self.controller.note_schedule()
         if callbacks.may_change_steps:
             self._step_recorder.around_hooks = self.controller.attributes.watch
@@ -186,7 +187,7 @@ class Coordinator(ABC):
         self.controller.log_monitors()
         self.controller.warn_of_zero_rate()
         self.controller.publish()
-        if self._restored and not self.job.loop:  # whose first worker knows the rate
+        if self._restored and not self.job.kind.is_loop:  # whose first worker knows the rate
             self._announce_resume(self._restored)
         self.checkpointer.report_start(self.describe_progress())
         await self._serve()

@@ -333,6 +333,6 @@ def keep_best_monitor(job: Job, context: RankContext) -> MetricMonitor | None:
 
 def measured_names(job: Job, context: RankContext) -> list[str]:
     """The names of the losses and metrics that are measured, as in histories."""
-    if job.loop:
-        return job.loop.monitored
+    if job.kind.monitored is not None:
+        return job.kind.monitored
     return MeasuredNames(job.metrics, context.val_data is not None, job.loss.step)

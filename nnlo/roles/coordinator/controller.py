@@ -33,7 +33,7 @@ from nnlo.torch_compat import list_step_hooks
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.checkpoint_contents import RestoredCheckpoint
 from nnlo.training.job import Job
-from nnlo.training.own_loop import Groups
+from nnlo.training.kind import Groups
 from nnlo.training.stopping import StoppingRule
 
 _ONLY_NUMBERS = "only numbers can be changed, to values that are finite and not negative"
@@ -332,7 +332,7 @@ class TrainingController:
         slots = self._context.layout.parameters
         trainable = {name for name, parameter in self._parameters.items() if parameter.requires_grad}
         unknown = trainable.difference(slot.name for slot in slots)
-        if unknown and not self._job.loop:  # a loop may unfreeze them itself
+        if unknown and not self._job.kind.is_loop:  # a loop may unfreeze them itself
             raise TrainingError(
                 f"a callback has unfrozen '{min(unknown)}', which was frozen when the model was built: build it "
                 "trainable, and freeze it in on_train_begin"

@@ -239,7 +239,7 @@ class CollectiveWorker(PeerWorker):
 
     async def run(self) -> None:
         await super().run()
-        if not self._job.loop:  # makes room for the model's own weights
+        if not self._job.kind.is_loop:  # makes room for the model's own weights
             discard_shared_pages(self.model.gradient)
 
     # Batches.
@@ -378,7 +378,7 @@ class CollectiveWorker(PeerWorker):
             else:
                 await self._add_up(multiply_by_samples(buffers, samples[self._workers.rank]))
             divide_by_samples(buffers, sum(samples))
-        if self._cut and not self._job.loop and not all(samples) and self.model.arena.counters.numel():
+        if self._cut and not all(samples) and self.model.arena.counters.numel():
             await self._share_counters(samples)
         return await self._combine(stats)
 
@@ -395,7 +395,7 @@ class CollectiveWorker(PeerWorker):
         assert isinstance(self._reducer, Reducer)
         weights: list[Any] = [self._weigh(worker.samples, worker.sums) for worker in stats]
         merged = await self._reducer.reduce(self.model.update, weights, self.progress.version)
-        if Observer.current and not self._job.loop:
+        if Observer.current and not self._job.kind.is_loop:
             merged = merged.clone()  # the workers of a host may share its memory
             Observer.current.see_step([self.model.x], [merged])
         return merged
@@ -412,8 +412,9 @@ class CollectiveWorker(PeerWorker):
                 self._engine.restore_buffers()
             self._roll_back()
         else:
-            if (loop := self._job.loop) and loop.sends_settings:  # the loops may differ in their steps
-                self._follow_loop(loop.decode_settings(next(worker.sums for worker in stats if worker.samples)))
+            sums = next(worker.sums for worker in stats if worker.samples)  # custom loops may differ in their steps
+            if (groups := self._job.kind.read_settings(sums)) is not None:
+                self._follow_loop(groups)
             self._context.layout.apply_mutations(self.model.x, self.model.arena.buffers)
             self._job.collective.apply(self.model.x, merged, self.model.state)
             self.progress.version += 1

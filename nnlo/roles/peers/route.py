@@ -49,7 +49,7 @@ async def choose_route(world: World, transport: Transport, job: Job, context: Ra
         obstacle = _find_job_obstacle(world, transport, job)
     if obstacle is None and backend is None:
         obstacle = f"torch.distributed has no backend for {kind}"
-    if obstacle is None and job.loop:
+    if obstacle is None and job.kind.is_loop:
         place = (job.topology.nodes[transport.rank].worker - 1, job.topology.workers)
         if all(await all_gather_object(transport, not is_worker or has_place_in_group(*place, str(backend)))):
             group = TorchGroup(context.device, is_borrowed=True) if is_worker else None
@@ -77,7 +77,7 @@ def find_bucket_obstacle(job: Job, plan: ExchangePlan) -> str | None:
         return "a loss scale may repeat that pass: compute in bf16"
     if job.topology.processes > 1:
         return "a team adds them up first: drop --n-processes"
-    if plan.step is not StepKind.GRADIENT and not job.loop:
+    if plan.step is not StepKind.GRADIENT and not job.kind.is_loop:
         return "the step or the optimizer runs that pass itself"
     return None
 

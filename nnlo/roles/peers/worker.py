@@ -42,7 +42,7 @@ from nnlo.storage.blob_channel import BlobChannel
 from nnlo.storage.checkpoint.serialize import load_algorithm_state
 from nnlo.tensors.flat import Arena
 from nnlo.training.job import Job
-from nnlo.training.own_loop import Groups
+from nnlo.training.kind import Groups
 
 
 async def run_peer(
@@ -97,8 +97,7 @@ class PeerWorker(ABC):
         if transport.id in list_helpers(transport, job, context):
             spare = None if context.plan.step is StepKind.MANUAL else self.model.gradient  # which may outlast a round
             self._idle_wait = ValidationHelper(transport, job, context, self._engine.flat, spare, self._attributes).wait
-        if job.loop:
-            self._engine.follow_settings = self._follow_loop
+        self._engine.pass_settings_to(self._follow_loop)
 
     def _init_context(self) -> InitContext:
         """This worker's place among the current workers."""

@@ -175,8 +175,8 @@ class Master(Coordinator):
         return self.job.schedule_clock(self.samples_done, self._rounds, self._epoch_samples)
 
     def _begin_step(self, lr_samples: int, updates: Sequence[ReceivedUpdate] = ()) -> None:
-        if updates and (loop := self.job.loop) and loop.sends_settings:
-            self.controller.follow_loop(loop.decode_settings(updates[0].sums))
+        if updates and (groups := self.job.kind.read_settings(updates[0].sums)) is not None:
+            self.controller.follow_loop(groups)
         if not self._stopping:  # in shared memory, a step may be reported after the stop
             self.controller.check_step()
         if self._pacer and self._pacer.is_active:
@@ -238,7 +238,7 @@ class Master(Coordinator):
                     self._on_message(peer, self._deferred.pop(peer))
         if self._replies.requests_state:
             await self._complete_checkpoint()
-        if self.job.loop and not (self._pending or self._stopping):
+        if self.plan.idles_at_sync_points and not (self._pending or self._stopping):
             await self._pass_postponed_sync_point()
         self._flush_replies()
 
@@ -437,7 +437,7 @@ class Master(Coordinator):
 
     async def _run_sync_point(self) -> None:
         """Pass a sync point if one is due, perhaps left over from a checkpoint; training may stop there."""
-        if self.job.loop and (self._replies.requests_state or self._unregistered or self._stopping):
+        if self.plan.idles_at_sync_points and (self._replies.requests_state or self._unregistered or self._stopping):
             return  # not all loops could take part in it
         if self._sync_points.is_due(self.samples_done, self.batches_done, self.finished):
             await self._gather_centre()

@@ -316,8 +316,8 @@ class SyncSharedMemoryWorker(SharedMemoryWorker):
             header = Header.read(arena.memory)
             info = UpdateInfo(peer, header.version, 0, header.samples)
             updates.append(ReceivedUpdate(info, header, arena, list(arena.totals)))
-        if self._job.loop and self._job.loop.sends_settings:
-            self._follow_loop(self._job.loop.decode_settings(updates[0].sums))
+        if (groups := self._job.kind.read_settings(updates[0].sums)) is not None:
+            self._follow_loop(groups)
         self._step_store(updates)
         self._barrier.reset()
         for update in updates:

@@ -33,7 +33,7 @@ from nnlo.tensors.missing import mark_missing
 from nnlo.tensors.ops import divide_by_samples, flag_finite, samples_per_unit
 from nnlo.tensors.staging import Staging
 from nnlo.training.job import Job
-from nnlo.training.own_loop import Groups
+from nnlo.training.kind import Groups
 
 
 class PendingRequest(NamedTuple):
@@ -139,8 +139,8 @@ class Worker:
         self._share = 1  # the next update has so many times `sync_every` batches
         self._gradient_sum: Tensor | None = None  # of an update's batches so far, if the algorithm keeps none
         self._summed_weight = 0.0
-        if job.loop and plan.reply is not ReplyContent.MERGED_UPDATE:  # else it repeats the master's steps exactly
-            self._engine.follow_settings = self._follow_loop
+        if plan.reply is not ReplyContent.MERGED_UPDATE:  # else it repeats the master's steps exactly
+            self._engine.pass_settings_to(self._follow_loop)
 
     def _connect(self, context: RankContext, master: int) -> tuple[WireFormat, Channel]:
         """Open the channel to this worker's master, servers or aggregator; returns the format of its messages, too."""
@@ -159,7 +159,7 @@ class Worker:
         plan = self._plan
         if self._incoming is None or not (plan.gradient_is_update and plan.sends_gradient) or plan.pulls_first:
             return False
-        return not (self._compressor or context.team or self._job.loop or self._job.amp is torch.float16)
+        return not (self._compressor or context.team or self._job.kind.is_loop or self._job.amp is torch.float16)
 
     async def run(self) -> None:
         """Train until the master says stop, or this worker's aggregator is lost.
