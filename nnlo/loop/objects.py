@@ -21,7 +21,7 @@ from nnlo.model.local_state import refuse_parameters
 from nnlo.optim.use import OptimizerUse
 from nnlo.optim.wrappers import drives_any, list_states
 from nnlo.released.compiled_names import rename_late_modules
-from nnlo.storage.checkpoint.schedule_changes import Change, compare_torch_settings, describe_settings, describe_start
+from nnlo.resume.schedule_changes import Change, compare_torch_settings, describe_settings, describe_start
 from nnlo.storage.checkpoint.serialize import Tree, load_object_state
 from nnlo.storage.provenance import find_changed_params, format_params, read_literals, spell_value
 from nnlo.tensors import module_state

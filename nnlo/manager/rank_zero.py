@@ -22,9 +22,9 @@ from nnlo.manager.evaluation.trained_model import TrainedModel
 from nnlo.manager.guard import JobGuard
 from nnlo.manager.outputs import ResultWriter, draw_samples, record_failure, record_late_warnings
 from nnlo.manager.result import save_result, watch_all_tensors
+from nnlo.manager.resume.old_scores import review_old_scores, warn_of_fresh_starts
 from nnlo.manager.setup.instances import keep_trained_state, warn_of_separate_states
 from nnlo.manager.setup.lightning import list_stand_ins
-from nnlo.manager.setup.old_scores import review_old_scores, warn_of_fresh_starts
 from nnlo.manager.setup.own_model import collect_local_state
 from nnlo.model.local_state import LocalState
 from nnlo.reporting.advice import announce_server_wait
@@ -34,9 +34,10 @@ from nnlo.reporting.loggers.run_log import RunLogger
 from nnlo.reporting.profiling.session import ProfilingSession
 from nnlo.reporting.profiling.time_spent import describe_time, is_reading_long, is_validation_long
 from nnlo.reporting.tracking.callback import TrackingCallback
+from nnlo.resume.callback_states import load_callback_states
+from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Coordinator, Observers
-from nnlo.roles.coordinator.callback_states import load_callback_states
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.coordinator.parts import find_parts
 from nnlo.roles.dispatch import make_coordinator
@@ -47,7 +48,6 @@ from nnlo.storage.io.atomic import WriteError, merge_write_errors
 from nnlo.storage.io.export import ModelExporter
 from nnlo.training.best_weights import BestWeightsRestorer
 from nnlo.training.callbacks import Callback, CallbackList, OlderWeights
-from nnlo.training.checkpoint_contents import RestoredCheckpoint
 from nnlo.training.hazards import estimate_staleness, warn_of_coarse_codec, warn_of_stale_momentum
 from nnlo.training.history import History, describe_outcome
 from nnlo.training.job import Job

@@ -17,12 +17,12 @@ from nnlo.errors import DataError
 from nnlo.io_errors import is_file
 from nnlo.logs import LOG
 from nnlo.model.local_state import LocalState
+from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.roles.validation.model import ValidationModel
 from nnlo.storage.checkpoint.serialize import read_tree, write_tree
 from nnlo.storage.io.atomic import atomic_write
 from nnlo.tensors.flat import Layout
 from nnlo.training.best_weights import find_saved_best, restore_best
-from nnlo.training.checkpoint_contents import RestoredCheckpoint
 from nnlo.training.history import History
 
 RESULT_FILE = "result.safetensors"

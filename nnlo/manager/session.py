@@ -48,7 +48,7 @@ from nnlo.manager.outputs import prepare_exports, record_late_warnings
 from nnlo.manager.preflight import prepare_rank
 from nnlo.manager.provenance import describe_validation, fingerprint_training_data, with_provenance
 from nnlo.manager.rank_zero import Reporting, RunState, run_rank_zero
-from nnlo.manager.restore import earlier_fingerprint, is_restart, load_checkpoint, open_checkpoint_folder
+from nnlo.manager.resume.load import earlier_fingerprint, is_restart, load_checkpoint, open_checkpoint_folder
 from nnlo.manager.schedule_check import check_optimizer_schedule, check_scheduler, describe_epoch_steps
 from nnlo.manager.setup.batch_cut import prepare_shares, prepare_sizes
 from nnlo.manager.setup.generator_setup import follow_torch_group
@@ -59,6 +59,7 @@ from nnlo.manager.setup.own_model import collect_local_state
 from nnlo.optim.scheduler_length import SchedulerLength, find_length
 from nnlo.reporting.advice import describe_default_mode, describe_global_batch
 from nnlo.reporting.devices import describe_carrier, describe_computing
+from nnlo.resume.checkpoint import EXACT_VAL_BATCHES, SEEDED_BATCHES
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.checkpointer import keep_best_monitor, measured_names
 from nnlo.roles.coordinator.controller import TrainingController
@@ -82,7 +83,6 @@ from nnlo.tensors.flat import Layout
 from nnlo.text.formatting import pluralize
 from nnlo.topology import Role
 from nnlo.training.callbacks import CallbackList
-from nnlo.training.checkpoint_contents import EXACT_VAL_BATCHES, SEEDED_BATCHES
 from nnlo.training.history import History, begin_history, describe_file_list
 from nnlo.training.job import Job
 from nnlo.training.replay import flatten_settings

@@ -61,6 +61,7 @@ from nnlo.resolve.fit import plain_options
 from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.overrides import log_overrides
 from nnlo.resolve.training import ResolvedConfig, build_manager, may_compile_optimizer
+from nnlo.resume.checkpoint import EXACT_VAL_BATCHES, GROWING_BUFFER, SEEDED_BATCHES
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.scoped import collect_afterwards
 from nnlo.runtime.status import supervised_status
@@ -68,7 +69,6 @@ from nnlo.runtime.supervision import find_supervisor
 from nnlo.runtime.watchdog import Hung, interrupt_hangs, watched_build
 from nnlo.topology import Blocks
 from nnlo.training.algo import Algo
-from nnlo.training.checkpoint_contents import EXACT_VAL_BATCHES, GROWING_BUFFER, SEEDED_BATCHES
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import (
     ModelArguments,

@@ -16,10 +16,10 @@ from nnlo.manager.data_setup import DATASET_ORDER
 from nnlo.released.compiled_names import rename_modules
 from nnlo.released.passes import upgrade_pool
 from nnlo.released.schedules import infer_start, name_start
-from nnlo.storage.checkpoint.schedule_changes import find_other_rate, read_position
+from nnlo.resume.checkpoint import RestoredCheckpoint
+from nnlo.resume.schedule_changes import find_other_rate, read_position
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.torch_compat import BATCH_NORMS
-from nnlo.training.checkpoint_contents import RestoredCheckpoint
 
 _LATER_COUNTS = ("phase", "first_epoch", "first_step", "start", "backward_passes")
 

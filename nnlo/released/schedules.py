@@ -12,8 +12,8 @@ from typing import Any
 from nnlo.logs import LOG
 from nnlo.optim.optimizer_set import OptimizerSet
 from nnlo.optim.scheduler_config import SchedulerConfig
-from nnlo.roles.context import RankContext
-from nnlo.storage.checkpoint.schedule_changes import (
+from nnlo.resume.checkpoint import RestoredCheckpoint
+from nnlo.resume.schedule_changes import (
     NO_SETTINGS,
     Warn,
     compare_torch_settings,
@@ -22,8 +22,8 @@ from nnlo.storage.checkpoint.schedule_changes import (
     is_torchs,
     spell_state,
 )
+from nnlo.roles.context import RankContext
 from nnlo.storage.checkpoint.serialize import Tree
-from nnlo.training.checkpoint_contents import RestoredCheckpoint
 from nnlo.training.job import Job
 
 

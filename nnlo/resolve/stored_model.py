@@ -22,6 +22,7 @@ from nnlo.model.spec import ModelSpec
 from nnlo.model.weight_files import set_trained_names
 from nnlo.options import build_options
 from nnlo.released.digests import had_digest
+from nnlo.resume.checkpoint import MASTER_FILE, RECORD_FILE, RestoredCheckpoint, catch_malformed_checkpoint
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.rng import RngState
 from nnlo.storage.checkpoint.store import SHARDED_FORMAT, SavedCheckpoint, find_latest_checkpoint
@@ -38,7 +39,6 @@ from nnlo.tensors.flat import Layout, StateChanges
 from nnlo.tensors.named import named_tensors, saved_name
 from nnlo.text.redaction import is_redacted, to_snake_case
 from nnlo.training.best_weights import find_saved_best
-from nnlo.training.checkpoint_contents import MASTER_FILE, RECORD_FILE, RestoredCheckpoint, catch_malformed_checkpoint
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.weights import FROM_CHECKPOINT, WeightsArguments
 from nnlo.training.seeds import seed_construction

@@ -16,6 +16,7 @@ from nnlo.data.share_scheduler import EPOCH_SHARES
 from nnlo.logs import RunWarnings
 from nnlo.model.local_state import LocalState
 from nnlo.optim.groups import OptimizedModel
+from nnlo.resume.checkpoint import ANY, ORDER_SETTINGS, RestoredCheckpoint, fingerprint
 from nnlo.roles.common_weights import CommonWeights
 from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.replay import MessageOrder
@@ -27,7 +28,6 @@ from nnlo.tensors.flat import Layout
 from nnlo.tensors.ownership import ModelTurn
 from nnlo.tensors.placement import HOST
 from nnlo.tensors.slices import LayoutSlice
-from nnlo.training.checkpoint_contents import ANY, ORDER_SETTINGS, RestoredCheckpoint, fingerprint
 from nnlo.training.job import Job
 from nnlo.training.signals import SignalCatcher
 

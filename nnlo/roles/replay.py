@@ -11,10 +11,10 @@ import torch
 from nnlo.comm.base import Channel
 from nnlo.errors import OptionsError, TrainingError
 from nnlo.logs import LOG
+from nnlo.resume.checkpoint import ORDER_SETTINGS
 from nnlo.storage.provenance import check_provenance
 from nnlo.tensors.flat import Arena
 from nnlo.text.redaction import equal_but_for_secrets
-from nnlo.training.checkpoint_contents import ORDER_SETTINGS
 from nnlo.training.job import Job
 from nnlo.training.replay import CHECKPOINT_CODE, LOST_WORKER_CODE, RecordedRun, RecordedRunWriter, read_recorded_run
 

@@ -46,7 +46,7 @@ WALKERS = {
     "roles/attributes.py",
     "roles/coordinator/controller.py",
     "roles/validation/shared_pass.py",
-    "storage/checkpoint/schedule_changes.py",
+    "resume/schedule_changes.py",
 }
 
 

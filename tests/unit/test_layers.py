@@ -35,6 +35,7 @@ LAYERS = (
     ("storage",),
     ("evaluation",),
     ("training",),
+    ("resume",),
     ("reporting",),
     ("roles", "keras", "callbacks"),
     ("manager",),

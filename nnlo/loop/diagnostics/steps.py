@@ -16,9 +16,9 @@ from nnlo.loop.optimizers import read_rate
 from nnlo.loop.progress import Progress
 from nnlo.loop.roles.setup import Length
 from nnlo.reporting.tracking.client import has_open_run
+from nnlo.resume.checkpoint import describe_resume
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.torch_compat import has_scheduler
-from nnlo.training.checkpoint_contents import describe_resume
 
 #: After this many steps in a row, the script is assumed to do the same in every step.
 _STREAK = 10

@@ -32,12 +32,12 @@ from nnlo.loop.distributed.checkpoints import check_shared_folder
 from nnlo.loop.handover import OPEN_END, Handover
 from nnlo.loop.logs import LOOP_SUMS, LoggedNames
 from nnlo.loop.optimizers import OptimizerLink
+from nnlo.loop.resume.script_states import ScriptStates, load_script_state
 from nnlo.loop.roles import rank_zero
 from nnlo.loop.roles.dispatcher import BatchDispatcher, Claims
 from nnlo.loop.roles.engine import AllreduceEngine, GuidedEngine, LocalStepEngine, LoopEngine, SendingEngine
 from nnlo.loop.roles.peers import AllreduceWorker, EncodingWorker, LoopCollectiveWorker, LoopNode
 from nnlo.loop.roles.progress_line import LoopProgress
-from nnlo.loop.roles.resume import ScriptStates, load_script_state
 from nnlo.loop.roles.step_log import STEP_LOG_SUMS, LoopStepLog
 from nnlo.loop.roles.sync_points import Announcer, Follower, IdleSyncPoints
 from nnlo.loop.state import LoopState
@@ -48,6 +48,7 @@ from nnlo.manager.setup.agree import agree
 from nnlo.manager.setup.own_model import borrow_model, shape_and_place
 from nnlo.manager.setup.probe import ModelFacts
 from nnlo.model.inspect.state import list_declared
+from nnlo.resume.checkpoint import ANY
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.accounting import UpdateFilter
 from nnlo.roles.coordinator.base import Observers
@@ -61,7 +62,6 @@ from nnlo.tensors.named import find_owner
 from nnlo.tensors.ownership import ModelTurn
 from nnlo.text.formatting import pluralize
 from nnlo.torch_compat import non_persistent_buffers
-from nnlo.training.checkpoint_contents import ANY
 from nnlo.training.job import Job
 from nnlo.training.kind import Groups, TrainingKind
 from nnlo.training.seeds import JobSeeds

@@ -18,9 +18,9 @@ from nnlo.manager.data_probe import (
     read_on_all,
 )
 from nnlo.manager.setup.held_generators import find_generators
+from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.runtime.rng import isolated_rng
 from nnlo.storage.checkpoint.serialize import deserialize, serialize
-from nnlo.training.checkpoint_contents import RestoredCheckpoint
 from nnlo.training.job import Job
 from nnlo.training.seeds import GeneratorState, SeedPurpose, derive_seed
 

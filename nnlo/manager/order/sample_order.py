@@ -29,7 +29,7 @@ from nnlo.manager.order.read_factor import (
     describe_shared_shards,
     estimate_reads,
 )
-from nnlo.manager.order.stored_order import StoredOrder, read_order_entries, record_settings
+from nnlo.manager.resume.stored_order import StoredOrder, read_order_entries, record_settings
 from nnlo.model.sync_norm.layers import list_norms
 from nnlo.roles.context import RankContext
 from nnlo.training.job import Job

@@ -11,13 +11,13 @@ from nnlo.algos import Pattern
 from nnlo.comm.base import Transport
 from nnlo.logs import LOG
 from nnlo.manager.sharing import all_gather_tensors, can_pickle
+from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.roles.broadcast import broadcast_state
 from nnlo.roles.context import RankContext
 from nnlo.runtime.memory import discard_shared_pages
 from nnlo.storage.checkpoint.schedulers import SchedulerState, filter_entries
 from nnlo.tensors.outline import is_dense
 from nnlo.tensors.structure import map_tensors
-from nnlo.training.checkpoint_contents import RestoredCheckpoint
 from nnlo.training.job import Job
 
 

@@ -30,13 +30,13 @@ from nnlo.optimize.training.block import DispatcherLink, TrialTrainer, WeightsSe
 from nnlo.optimize.training.callbacks import FoldProgressCallback, ParameterCounter, TimeLimit, WeightKeeper
 from nnlo.optimize.training.trainer import TrainingRunner
 from nnlo.optimize.trial import TIMED_OUT, Metrics, Status
-from nnlo.roles.coordinator.callback_states import load_callback_states
+from nnlo.resume.callback_states import load_callback_states
+from nnlo.resume.checkpoint import RECORD_FILE
 from nnlo.runtime.scoped import collect_now
 from nnlo.runtime.watchdog import interrupt_hangs
 from nnlo.storage.checkpoint.store import find_latest_checkpoint
 from nnlo.topology import Topology
 from nnlo.training.callbacks import Callback
-from nnlo.training.checkpoint_contents import RECORD_FILE
 
 
 @dataclass(frozen=True)

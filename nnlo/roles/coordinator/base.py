@@ -11,6 +11,7 @@ from nnlo.adapter import adapter_of
 from nnlo.comm.base import Transport
 from nnlo.errors import NnloError
 from nnlo.logs import LOG, announce
+from nnlo.resume.checkpoint import RestoredCheckpoint, catch_malformed_checkpoint, describe_resume
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.coordinator.parts import find_parts
@@ -22,7 +23,6 @@ from nnlo.runtime.rng import RngState
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.flat import Arena
 from nnlo.training.callbacks import CallbackList
-from nnlo.training.checkpoint_contents import RestoredCheckpoint, catch_malformed_checkpoint, describe_resume
 from nnlo.training.history import History
 from nnlo.training.job import Job
 

@@ -25,14 +25,14 @@ from nnlo.errors import (
     Superseded,
 )
 from nnlo.logs import LOG
+from nnlo.resume.callback_states import save_callback_states
+from nnlo.resume.checkpoint import MASTER_FILE, RECORD_FILE, worker_file
 from nnlo.roles.context import RankContext
-from nnlo.roles.coordinator.callback_states import save_callback_states
 from nnlo.roles.validation.scheduler import ValidationScheduler
 from nnlo.storage.blob_channel import BlobChannel
 from nnlo.storage.checkpoint.history_log import HistoryLog
 from nnlo.storage.checkpoint.serialize import SerializedTree, Tree
 from nnlo.storage.checkpoint.store import CheckpointDraft, CheckpointStore
-from nnlo.training.checkpoint_contents import MASTER_FILE, RECORD_FILE, worker_file
 from nnlo.training.history import History
 from nnlo.training.job import Job
 from nnlo.training.metric_monitor import MeasuredNames, MetricMonitor, make_monitor

@@ -19,6 +19,8 @@ from nnlo.model.inspect.fingerprint import ModelFingerprint
 from nnlo.optim.scheduler_config import SchedulerConfig
 from nnlo.optim.schedules import Plateau
 from nnlo.released.schedules import upgrade_fit_schedule
+from nnlo.resume.checkpoint import RestoredCheckpoint
+from nnlo.resume.schedule_changes import Change, describe_changes, find_other_rate, list_scheduled_keys
 from nnlo.roles.attributes import AttributeWatcher
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control
@@ -27,11 +29,9 @@ from nnlo.roles.coordinator.idle_optimizer import AbsentState, IdleOptimizer, to
 from nnlo.roles.coordinator.schedulers import build_schedulers, track_schedulers
 from nnlo.roles.model_metrics import PartialMetrics
 from nnlo.roles.plan import Backend
-from nnlo.storage.checkpoint.schedule_changes import Change, describe_changes, find_other_rate, list_scheduled_keys
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.torch_compat import list_step_hooks
 from nnlo.training.callbacks import CallbackList
-from nnlo.training.checkpoint_contents import RestoredCheckpoint
 from nnlo.training.job import Job
 from nnlo.training.kind import Groups
 from nnlo.training.stopping import StoppingRule

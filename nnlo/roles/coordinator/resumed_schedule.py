@@ -13,16 +13,16 @@ from nnlo.optim import SCHEDULES
 from nnlo.optim.scheduler_config import SchedulerConfig
 from nnlo.optim.schedules import Constant
 from nnlo.optim.use import OptimizerUse, read_use
-from nnlo.roles.context import RankContext
-from nnlo.storage.checkpoint.schedule_changes import (
+from nnlo.resume.checkpoint import RestoredCheckpoint
+from nnlo.resume.schedule_changes import (
     Change,
     SavedScheduler,
     describe_start,
     find_other_count,
     read_position,
 )
+from nnlo.roles.context import RankContext
 from nnlo.storage.checkpoint.serialize import Tree
-from nnlo.training.checkpoint_contents import RestoredCheckpoint
 from nnlo.training.job import Job
 
 

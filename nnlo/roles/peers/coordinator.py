@@ -18,6 +18,7 @@ from nnlo.comm.base import Transport
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.errors import PeerLost, ProtocolError, RanksLost, TrainingError
 from nnlo.logs import announce
+from nnlo.resume.checkpoint import RestoredCheckpoint, worker_file
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import ControlSender
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
@@ -33,7 +34,6 @@ from nnlo.roles.sync_points import RUNAWAY_MESSAGE
 from nnlo.runtime.memory import release_freed_memory
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.flat import Arena
-from nnlo.training.checkpoint_contents import RestoredCheckpoint, worker_file
 from nnlo.training.job import Job
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.roles.peers.partition import Spans, split_evenly
 from nnlo.storage.blob_channel import BlobChannel
-from nnlo.training.checkpoint_contents import RestoredCheckpoint
 
 
 async def send_states(

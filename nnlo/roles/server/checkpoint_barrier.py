@@ -11,10 +11,10 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from nnlo.comm.base import Transport
 from nnlo.data.scheduler import BatchSpan
+from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.roles.coordinator.checkpointer import Checkpointer
 from nnlo.storage.blob_channel import BlobChannel, Timeout
 from nnlo.storage.checkpoint.serialize import Tree
-from nnlo.training.checkpoint_contents import RestoredCheckpoint
 
 
 class CheckpointBarrier:

@@ -14,6 +14,7 @@ from nnlo.data.scheduler import BatchSpan
 from nnlo.data.share_scheduler import ShareScheduler
 from nnlo.errors import PeerLost, Preempted, ProtocolError, RanksLost, TrainingError
 from nnlo.logs import LOG
+from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import ControlSender
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
@@ -31,7 +32,6 @@ from nnlo.roles.sync_points import NEVER, RUNAWAY_MESSAGE
 from nnlo.storage.checkpoint.serialize import Tree, split_replicated
 from nnlo.tensors.flat import Arena
 from nnlo.tensors.placement import HOST
-from nnlo.training.checkpoint_contents import RestoredCheckpoint
 from nnlo.training.job import Job
 
 

@@ -10,6 +10,7 @@ from nnlo.comm.messages import Header
 from nnlo.comm.trace import Mark
 from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import PeerLost
+from nnlo.resume.checkpoint import catch_malformed_checkpoint
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.server.master import Master
@@ -19,7 +20,6 @@ from nnlo.roles.shards.orders import OrderKind
 from nnlo.roles.shards.partition import norm_limit, sends_norm
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.flat import Arena
-from nnlo.training.checkpoint_contents import catch_malformed_checkpoint
 from nnlo.training.job import Job
 
 

@@ -19,7 +19,7 @@ from nnlo.logs import LOG
 from nnlo.loop.objects import LoopObjects, name_setting
 from nnlo.loop.optimizer_state import read_saved_groups
 from nnlo.optim.use import OptimizerUse
-from nnlo.storage.checkpoint.schedule_changes import (
+from nnlo.resume.schedule_changes import (
     Change,
     SavedScheduler,
     describe_changes,

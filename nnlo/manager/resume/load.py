@@ -14,16 +14,16 @@ from nnlo.logs import LOG
 from nnlo.manager.outputs import ResultWriter, draw_samples, prepare_exports
 from nnlo.manager.rank_zero import RunState
 from nnlo.manager.result import load_result
+from nnlo.manager.resume.old_scores import warn_of_outdated_stop
 from nnlo.manager.setup.instances import keep_finished_state
-from nnlo.manager.setup.old_scores import warn_of_outdated_stop
 from nnlo.reporting.files import OutputFiles
+from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.roles.attributes import AttributeWatcher
 from nnlo.roles.context import RankContext
 from nnlo.runtime.status import read_status
 from nnlo.storage.checkpoint.store import CheckpointStore, SavedCheckpoint
 from nnlo.storage.io.atomic import merge_write_errors
 from nnlo.training.best_weights import find_saved_best
-from nnlo.training.checkpoint_contents import RestoredCheckpoint
 from nnlo.training.history import History
 from nnlo.training.job import Job
 from nnlo.training.replay import read_recorded_run

@@ -36,7 +36,7 @@ SEEDED_BATCHES = "seeded_batches"
 EXACT_VAL_BATCHES = "exact_val_batches"
 #: In the files of a search or an experiment, the key that tells that its runs have `Job.grows_buffer`.
 GROWING_BUFFER = "growing_buffer"
-#: In a fingerprint, the key of the settings of the sample order (see `nnlo.manager.order.stored_order`).
+#: In a fingerprint, the key of the settings of the sample order (see `nnlo.manager.resume.stored_order`).
 ORDER_SETTINGS = "order_settings"
 
 #: The parts of the fingerprint, which must be the same when a job resumes, and what error messages call them.

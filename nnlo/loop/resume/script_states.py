@@ -18,17 +18,17 @@ from nnlo.combinations import DIVIDED_STATE, OTHER_CHECKPOINT, refuse
 from nnlo.logs import LOG
 from nnlo.loop.distributed.checkpoints import load_shards
 from nnlo.loop.optimizer_state import read_saved_groups
-from nnlo.loop.roles.resumed_schedule import follow_script
+from nnlo.loop.resume.schedule import follow_script
 from nnlo.loop.state import LoopState
 from nnlo.loop.values import digest_tree, has_changed_values
 from nnlo.released.added_parameters import check_optimized_names
 from nnlo.released.loop_state import WorkerReader, upgrade_script_state
+from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.roles.context import RankContext
 from nnlo.roles.validation.model import ValidationModel
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.storage.checkpoint.shards import index_shards
 from nnlo.tensors.named import as_real, find_parameter
-from nnlo.training.checkpoint_contents import RestoredCheckpoint
 
 _VALUES = "the dict run.state"
 

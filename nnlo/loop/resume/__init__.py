@@ -1,0 +1,1 @@
+"""What only the resume of a custom loop needs. `nnlo.resume` describes all steps in order."""
