@@ -41,7 +41,7 @@ def upgrade_fit_schedule(
         restored: The checkpoint.
         job: The job that resumes.
         context: Rank 0's model and data.
-        schedule: The result of `describe_schedule` for the job.
+        schedule: The job's own, as `TrainingController.note_schedule` keeps it.
         configs: The job's schedulers.
         groups: The parameter groups that they have been created for; empty without schedulers.
     """

@@ -67,10 +67,6 @@ class _SavedLoop:
         _class_name, state = self.objects["optimizers"][number]
         return read_saved_groups(state)
 
-    def read_use(self, number: int) -> Tree:
-        """Return the saved `OptimizerUse` of optimizer `number`: what it had been through before the saved run."""
-        return self.objects["optimizer_uses"][number]
-
     def list_schedulers(self, number: int) -> list[SavedScheduler]:
         """Return the schedulers of optimizer `number` that were prepared before the training."""
         pairs = zip(self.objects["others"], self.objects["schedulers"], strict=True)
@@ -134,7 +130,7 @@ class _Schedule:
         self.changes: list[Change] = []
         self.is_delayed = False
         self._needs_replay = False
-        first_use = objects.uses[self.optimizer].read_first(saved.read_use(number))
+        first_use = objects.uses[self.optimizer].read_first(saved.objects["optimizer_uses"][number])
         is_used = objects.uses[self.optimizer].is_since(first_use)
         if self._has_trained_rates(first_use, is_used):
             self._new_rates = self._old_rates

@@ -9,7 +9,7 @@ A script's optimizer and scheduler objects become a function that copies them (`
 trained state at the end (`manager/setup/instances.py`). That state, like a checkpoint, is loaded in place, also into
 inner optimizers (`optim/saved_state.py`) and nested schedulers (`storage/checkpoint/schedulers.py`). If a resumed
 script has another schedule (`resume/schedule_changes.py`), the saved state is first rewritten to that of
-the new one, by `roles/coordinator/resumed_schedule.py` or `loop/resume/schedule.py`. `optim/use.py` tells a rate
+the new one, by `resume/fit_schedule.py` or `loop/resume/schedule.py`. `optim/use.py` tells a rate
 that the script has changed from one that a training has left in its optimizer. A Lightning module has a
 `TrainerStandIn` during the run (`manager/setup/lightning.py`).
 

@@ -13,18 +13,19 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from nnlo.adapter import adapter_of
 from nnlo.errors import OptionsError, TrainingError, describe_error
 from nnlo.logs import LOG
 from nnlo.model.inspect.fingerprint import ModelFingerprint
 from nnlo.optim.scheduler_config import SchedulerConfig
 from nnlo.optim.schedules import Plateau
 from nnlo.released.schedules import upgrade_fit_schedule
+from nnlo.resume import fit_schedule
 from nnlo.resume.checkpoint import RestoredCheckpoint
-from nnlo.resume.schedule_changes import Change, describe_changes, find_other_rate, list_scheduled_keys
+from nnlo.resume.schedule_changes import Change, describe_changes, describe_start, list_scheduled_keys
 from nnlo.roles.attributes import AttributeWatcher
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control
-from nnlo.roles.coordinator import resumed_schedule
 from nnlo.roles.coordinator.idle_optimizer import AbsentState, IdleOptimizer, to_plain_setting
 from nnlo.roles.coordinator.schedulers import build_schedulers, track_schedulers
 from nnlo.roles.model_metrics import PartialMetrics
@@ -75,7 +76,7 @@ class TrainingController:
         self.attributes = AttributeWatcher(job, context)
         workers = job.topology.workers * job.topology.processes
         self._partial_metrics = PartialMetrics(context.module, context.turn is not None, workers, lr_samples)
-        self._use = resumed_schedule.read_optimizer_use(job, context)
+        self._use = fit_schedule.read_optimizer_use(job, context.optimized)
         self._first_use = self._use  # when the training began, perhaps before a checkpoint
         self._saved_start = self._find_saved_start()
         if self._saved_start:
@@ -358,18 +359,26 @@ class TrainingController:
         if restored is None or "control" not in restored.master:
             return []
         may_change_rates = self._watches_callbacks or self._job.scheduler is not None
-        if not resumed_schedule.has_trained_rates(self._job, restored, self._use, may_change_rates):
+        if not fit_schedule.has_trained_rates(self._job, restored, self._use, may_change_rates):
             return []
         rates: list[Any] = restored.master["control"]["initial_lrs"]
         own = [group.get("lr") for group in self.idle.optimizer.param_groups]
         return rates if len(rates) == len(own) and None not in (*rates, *own) else []
 
     def note_schedule(self) -> None:
-        """Keep the schedule as it is before the training, by which a resumed run tells what has changed."""
+        """Keep the schedule as it is before the training, by which a resumed run tells what has changed.
+
+        The keys are part of the file format.
+        """
         groups = self.idle.initial or self.idle.build().param_groups
         rates = [to_plain_setting(group.get("lr")) for group in groups]
         states = [state.state_dict() for state in self._scheduler_states]
-        self._schedule = resumed_schedule.describe_schedule(self._job, self._context, rates, self.schedulers, states)
+        starts = [
+            describe_start(one.scheduler, state, interval=one.interval, frequency=one.frequency, monitor=one.monitor)
+            for one, state in zip(self.schedulers, states, strict=True)
+        ]
+        in_optimizer = adapter_of(self._context.module).describe_rate_schedule(self._job)
+        self._schedule = {"rates": rates, "schedulers": starts, "in_optimizer": in_optimizer}
 
     def state_dict(self) -> Tree:
         """The controller's part of a checkpoint. The keys are part of the file format."""
@@ -421,9 +430,11 @@ class TrainingController:
             return
         groups = self.idle.optimizer.param_groups if self.schedulers else []
         upgrade_fit_schedule(restored, self._job, self._context, self._schedule, self.schedulers, groups)
-        resumed_schedule.check_scaled_rate(restored, self._schedule)
-        is_used = self._job.instances is not None and resumed_schedule.has_used_scheduler(state, self._schedule)
-        changes = self._find_changes(restored, is_used)
+        fit_schedule.check_scaled_rate(restored, self._schedule)
+        is_used = self._job.instances is not None and fit_schedule.has_used_scheduler(state, self._schedule)
+        changes = fit_schedule.find_changes(
+            self._job, state, self._schedule, self.schedulers, self._watches_callbacks, is_used
+        )
         first_use = self._use.read_first(state["optimizer_use"])
         if self._use.is_since(first_use) and (self._saved_start or not changes):
             self._first_use = first_use  # for later checkpoints, with which the script may have new objects again
@@ -435,55 +446,29 @@ class TrainingController:
             if not (is_used or any("initial_lr" in group for group in groups)):
                 self.idle.start_from(self._saved_start)  # a new plateau scheduler has brought the used rates back
         if changes and (self.schedulers or state["groups"]):
-            self._start_new_schedule(state, changes, needs_replay=not is_used)
+            self._start_new_schedule(restored, changes, needs_replay=not is_used)
         else:
             self.load_state_dict(state)
-        if changes := changes + resumed_schedule.find_formula_changes(self._job, restored, self._schedule):
+        if changes := changes + fit_schedule.find_formula_changes(self._job, restored, self._schedule):
             outcome = f"the new schedule goes on from step {restored.count_rounds(self._job)}"
             if self.schedulers and self._watches_callbacks:
                 outcome += ", without any change that a callback has made to the rate until then"
             LOG.warning("--restore: %s: %s", describe_changes(changes), outcome)
 
-    def _find_changes(self, restored: RestoredCheckpoint, is_used: bool) -> list[Change]:
-        """What makes the saved rates void; `is_used` if the script's scheduler objects have taken steps since."""
+    def _start_new_schedule(self, restored: RestoredCheckpoint, changes: list[Change], needs_replay: bool) -> None:
+        """Load the saved state but for its schedule, and put this job's schedule there, as it is at the saved step."""
         state = restored.master["control"]
-        schedule: Tree = self._schedule
-        rate_change = None if is_used else find_other_rate(state["schedule"]["rates"], schedule["rates"])
-        changes = resumed_schedule.find_scheduler_changes(
-            state, schedule, self.schedulers, rate_change is not None, self._watches_callbacks
-        )
-        saved_rates = [group["lr"] for group in state["groups"]]
-        has_moved = resumed_schedule.have_rates_moved(state)
-        is_set_by_callback = has_moved and state["scheduler"] is None
-        if is_set_by_callback and not self._watches_callbacks:
-            changes.append(Change("a callback that set the learning rate", "no such callback"))
-        if rate_change is None:
-            return changes
-        if self._job.instances and has_moved and schedule["rates"] == saved_rates:
-            raise OptionsError(
-                f"--restore: the optimizer has the learning rate with which the saved run ended, {saved_rates[0]:g}: "
-                f"create it anew with the rate at which the schedule begins, which was {state['initial_lrs'][0]:g}"
-            )
-        if is_set_by_callback and not changes:
-            raise OptionsError(
-                f"--restore: a callback of the saved run has changed the learning rate, which began at "
-                f"{state['initial_lrs'][0]:g}: give the same --lr, or start from its weights with --weights"
-            )
-        return [rate_change, *changes]
-
-    def _start_new_schedule(self, state: Tree, changes: list[Change], needs_replay: bool) -> None:
-        """Load `state` but for its schedule, and put this job's schedule there, as it is at the saved step."""
         groups = self.idle.optimizer.param_groups
         try:
             if needs_replay:
-                resumed_schedule.replay_schedulers(self._job, self._context, self.schedulers)
+                fit_schedule.replay_schedulers(self._job, restored, self.schedulers, self._context.train_data.batches)
         except Exception as error:
             raise OptionsError(
                 f"--restore: {describe_changes(changes)}: the scheduler cannot take the steps of the saved run "
                 f"({describe_error(error)}): make it as long as the whole run"
             ) from error
         kept_groups = []
-        has_cycled = any(each.cycles_momentum for each in resumed_schedule.list_saved_schedulers(state))
+        has_cycled = any(each.cycles_momentum for each in fit_schedule.list_saved_schedulers(state))
         for group, initial, saved in zip(groups, self.idle.initial, state["groups"] or [{}] * len(groups), strict=True):
             scheduled = list_scheduled_keys(has_cycled or "max_momentum" in group)
             own = {name: to_plain_setting(group[name]) for name in initial}

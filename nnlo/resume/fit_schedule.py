@@ -1,4 +1,4 @@
-"""Compares the learning rate schedule of a job with that of its checkpoint, and takes a new one to the saved step."""
+"""Compares the learning rate schedule of `fit` with that of its checkpoint, and takes a new one to the saved step."""
 
 from __future__ import annotations
 
@@ -6,10 +6,11 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-from nnlo.adapter import WrappedOptimizer, adapter_of
+from nnlo.adapter import WrappedOptimizer
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.optim import SCHEDULES
+from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.scheduler_config import SchedulerConfig
 from nnlo.optim.schedules import Constant
 from nnlo.optim.use import OptimizerUse, read_use
@@ -17,45 +18,20 @@ from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.resume.schedule_changes import (
     Change,
     SavedScheduler,
-    describe_start,
     find_other_count,
+    find_other_rate,
     read_position,
 )
-from nnlo.roles.context import RankContext
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.training.job import Job
 
 
-def describe_schedule(
-    job: Job, context: RankContext, rates: list[Any], schedulers: Sequence[SchedulerConfig], states: Sequence[Tree]
-) -> Tree:
-    """What a checkpoint keeps of the schedule as it is before the training. The keys are part of the file format.
-
-    Args:
-        job: The job.
-        context: Rank 0's model and data.
-        rates: The initial rate of each group.
-        schedulers: The job's schedulers.
-        states: The state of each scheduler.
-    """
-    return {
-        "rates": rates,
-        "schedulers": [
-            describe_start(
-                each.scheduler, state, interval=each.interval, frequency=each.frequency, monitor=each.monitor
-            )
-            for each, state in zip(schedulers, states, strict=True)
-        ],
-        "in_optimizer": adapter_of(context.module).describe_rate_schedule(job),
-    }
-
-
-def read_optimizer_use(job: Job, context: RankContext) -> OptimizerUse:
+def read_optimizer_use(job: Job, model: OptimizedModel) -> OptimizerUse:
     """What the script's optimizer and scheduler objects have been through; nothing if nnlo creates the optimizer."""
     spec = job.torch_optimizer
     if spec is None or spec.kind is not None:
         return OptimizerUse()
-    if isinstance(source := spec.source or context.optimized.get_optimizer, WrappedOptimizer):
+    if isinstance(source := spec.source or model.get_optimizer, WrappedOptimizer):
         return OptimizerUse(steps=source.count_steps(), has_default_rates=False)  # Keras keeps only the present rate
     if job.instances is None:
         return OptimizerUse()
@@ -82,13 +58,13 @@ def has_trained_rates(job: Job, restored: RestoredCheckpoint, use: OptimizerUse,
         return False  # from which nnlo starts, and which no training changes
     if use.position not in (0, first.position):
         return True
-    have_moved = have_rates_moved(control)
+    have_moved = _have_rates_moved(control)
     if not (have_moved or may_change_rates):
         return False
     return not use.has_scripts_rates(first, restored.count_rounds(job), have_moved)
 
 
-def have_rates_moved(control: Tree) -> bool:
+def _have_rates_moved(control: Tree) -> bool:
     """Whether a scheduler or a callback of the saved run has changed the learning rates."""
     return bool(control["groups"]) and [group["lr"] for group in control["groups"]] != control["initial_lrs"]
 
@@ -119,21 +95,45 @@ def check_scaled_rate(restored: RestoredCheckpoint, schedule: Tree) -> None:
         )
 
 
-def find_scheduler_changes(
-    control: Tree, schedule: Tree, schedulers: Sequence[SchedulerConfig], has_other_rate: bool, has_callbacks: bool
+def find_changes(
+    job: Job, control: Tree, schedule: Tree, schedulers: Sequence[SchedulerConfig], has_callbacks: bool, is_used: bool
 ) -> list[Change]:
-    """How the job's schedulers differ from the saved ones; `has_callbacks` if callbacks may change the rates too."""
+    """What makes the saved rates void. Raises OptionsError for a new rate that the run cannot go on with.
+
+    `has_callbacks` if callbacks may change the rates too; `is_used` is the result of `has_used_scheduler`.
+    """
+    rate_change = None if is_used else find_other_rate(control["schedule"]["rates"], schedule["rates"])
+    has_other_rate = rate_change is not None
     saved = list_saved_schedulers(control)
     current = [config.scheduler for config in schedulers]
     if change := find_other_count(saved, current):
-        return [change]
-    is_sole_writer = len(current) == 1 and not has_callbacks
-    pairs = zip(saved, current, schedule["schedulers"], strict=False)
-    changes = [
-        old.find_change(new, start, LOG.warning, has_other_rate=has_other_rate, is_sole_writer=is_sole_writer)
-        for old, new, start in pairs
-    ]
-    return list(filter(None, changes))
+        changes = [change]
+    else:
+        is_sole_writer = len(current) == 1 and not has_callbacks
+        found = [
+            old.find_change(new, start, LOG.warning, has_other_rate=has_other_rate, is_sole_writer=is_sole_writer)
+            for old, new, start in zip(saved, current, schedule["schedulers"], strict=False)
+        ]
+        changes = list(filter(None, found))
+
+    saved_rates = [group["lr"] for group in control["groups"]]
+    has_moved = _have_rates_moved(control)
+    is_set_by_callback = has_moved and control["scheduler"] is None
+    if is_set_by_callback and not has_callbacks:
+        changes.append(Change("a callback that set the learning rate", "no such callback"))
+    if rate_change is None:
+        return changes
+    if job.instances and has_moved and schedule["rates"] == saved_rates:
+        raise OptionsError(
+            f"--restore: the optimizer has the learning rate with which the saved run ended, {saved_rates[0]:g}: "
+            f"create it anew with the rate at which the schedule begins, which was {control['initial_lrs'][0]:g}"
+        )
+    if is_set_by_callback and not changes:
+        raise OptionsError(
+            f"--restore: a callback of the saved run has changed the learning rate, which began at "
+            f"{control['initial_lrs'][0]:g}: give the same --lr, or start from its weights with --weights"
+        )
+    return [rate_change, *changes]
 
 
 def find_formula_changes(job: Job, restored: RestoredCheckpoint, schedule: Tree) -> list[Change]:
@@ -157,13 +157,13 @@ def _name_schedule(recorded: dict[str, Any]) -> str:
     return f"the schedule {recorded['name']}" + (f" ({', '.join(values)})" if values else "")
 
 
-def replay_schedulers(job: Job, context: RankContext, schedulers: Sequence[SchedulerConfig]) -> None:
+def replay_schedulers(
+    job: Job, restored: RestoredCheckpoint, schedulers: Sequence[SchedulerConfig], epoch_batches: int
+) -> None:
     """Step new schedulers as the saved run would have; a plateau scheduler gets the values of the saved history."""
-    restored = context.restored
-    assert restored is not None
     entries = restored.history["epochs"]
     stepwise = [config for config in schedulers if config.interval == "step"]
-    steps = _count_steps(job, context, restored) if stepwise else 0
+    steps = _count_steps(job, restored, epoch_batches) if stepwise else 0
     taken = 0
     for epoch in range(restored.epochs_closed + 1):
         entry = entries[epoch] if epoch < len(entries) else {}
@@ -189,12 +189,11 @@ def _has_extra_validation(job: Job, restored: RestoredCheckpoint, entry: Tree) -
     return entry["samples"] in job_ends
 
 
-def _count_steps(job: Job, context: RankContext, restored: RestoredCheckpoint) -> int:
+def _count_steps(job: Job, restored: RestoredCheckpoint, batches: int) -> int:
     """The steps of a scheduler until the checkpoint, as a run with this job's workers would have counted them."""
     history = restored.history
     ranks = {part["ranks"] for part in (history, *history.get("restored", ()))}
     if job.rounds is not None or job.splits_batches or job.data.is_full_batch or ranks == {job.topology.size}:
         return restored.count_rounds(job)
-    batches = context.train_data.batches
     within_epoch = max(0, restored.master["batches"] - restored.epochs_closed * batches)
     return int(restored.epochs_closed * math.ceil(batches / job.round_batches) + within_epoch // job.round_batches)
