@@ -37,7 +37,7 @@ from nnlo.lidar import LidarOptions, Survey
 from nnlo.model import load_model
 from nnlo.model.user_code import FILE_MODULE_PREFIX
 from nnlo.reporting.plots.style import try_drawing
-from nnlo.resume.checkpoint import GROWING_BUFFER
+from nnlo.resume.fingerprint import GROWING_BUFFER
 from nnlo.storage.io.atomic import atomic_write
 from nnlo.text.encoding import as_file_name
 from nnlo.text.redaction import redact

@@ -1,8 +1,4 @@
-"""Finds out the provenance of a training, which its checkpoints and weights store.
-
-Sums over all validation samples are taken of up to `_MOST_SUMMED_BYTES` in arrays, a `TensorDataset`, or HDF5 files
-that no code of the user's reads.
-"""
+"""Finds out the provenance of a training, which its checkpoints and weights store."""
 
 from __future__ import annotations
 
@@ -11,10 +7,8 @@ from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 from typing import Any
 
-import numpy as np
 from torch import Tensor, nn
 
 from nnlo.comm.base import Transport
@@ -24,11 +18,9 @@ from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.fold import Fold
 from nnlo.data.index import SampleIndex
-from nnlo.data.plan import TrainingDataPlan, ValidationDataPlan
-from nnlo.data.sample_sums import sum_samples
+from nnlo.data.plan import TrainingDataPlan
 from nnlo.data.split import split_index
 from nnlo.errors import OptionsError
-from nnlo.io_errors import suppress_unless_io_error
 from nnlo.logs import LOG
 from nnlo.manager.data_probe import read_first_batch, reads_with_rank_zero
 from nnlo.manager.data_setup import unsharded_copy
@@ -51,19 +43,15 @@ from nnlo.storage.provenance import (
     spell_value,
     take_stable_fingerprint,
 )
-from nnlo.tensors.structure import list_arrays
 from nnlo.text.redaction import mask
 from nnlo.training.job import Job
 from nnlo.training.seeds import SeedPurpose, derive_seed
 
 #: The fingerprint of files and arrays is taken at so many places, from about so many bytes at each.
-_PLACES = 16
+PLACES = 16
 _PLACE_BYTES = 16 << 10
 #: Weights do not store which fold they are of, so each of up to so many is tried.
 _MOST_FOLDS = 20
-#: Validation data up to this size are summed up as a whole, in pieces of the second size.
-_MOST_SUMMED_BYTES = 128 << 20
-_SUMMED_PIECE_BYTES = 1 << 20
 
 
 def with_provenance(
@@ -212,7 +200,7 @@ def _fingerprint_as_trained(
     elif split["held_out"] and 2 <= (folds := round(whole.samples / split["held_out"])) <= _MOST_FOLDS:
         indexes = [Fold(number, folds).split(whole, seed)[0] for number in range(folds)]
     for index in indexes:
-        yield _fingerprint_files(plan.source.data, index, plan.sample.bytes_per_sample)
+        yield fingerprint_files(plan.source.data, index, plan.sample.bytes_per_sample)
 
 
 def _fingerprint_samples(job: Job, plan: TrainingDataPlan) -> DataFingerprint:
@@ -220,100 +208,15 @@ def _fingerprint_samples(job: Job, plan: TrainingDataPlan) -> DataFingerprint:
     sample = plan.sample
     if plan.source is None or plan.index is None or sample is None:
         return fingerprint_data(data)
-    return _fingerprint_files(plan.source.data, plan.index, sample.bytes_per_sample)
+    return fingerprint_files(plan.source.data, plan.index, sample.bytes_per_sample)
 
 
-def describe_validation(transport: Transport, job: Job, plan: ValidationDataPlan | None) -> Provenance | None:
-    """On rank 0 of a run with checkpoints, what tells its validation from another. Every rank must call this."""
-    checkpoints = job.config.checkpoints
-    is_compared = (checkpoints.checkpoint or checkpoints.source) and not job.config.is_trial  # a search compares data
-    if not is_compared or plan is None or plan.source is None:
-        return None
-    data, index, batch, sample_bytes = plan.source
-    if not (reads_with_rank_zero(transport) if isinstance(data, DatasetData) else transport.rank == 0):
-        return None
-    if index is None:
-        fingerprints = [fingerprint_data(data)]
-    elif isinstance(data, DatasetData):
-        fingerprints = [take_stable_fingerprint(partial(data.fingerprint_samples, _choose_keys(data, index)))]
-    else:
-        fingerprints = [_fingerprint_files(data, order, sample_bytes) for order in _list_file_orders(index)]
-    size = None if data.is_full_batch and not job.config.data.val_batch else min(batch, plan.samples or batch)
-    description: dict[str, Any] = {"samples": plan.samples, "batch": size, "data": fingerprints}
-    if isinstance(data, DatasetData) and index and plan.samples and data.drop_last and not data.sampler:
-        description["dropped"] = index.samples - plan.samples
-    if transport.rank == 0 and (sums := _sum_validation(plan)):
-        description["all_samples"] = sums
-    return description
-
-
-def _sum_validation(plan: ValidationDataPlan) -> dict[str, Any] | None:
-    """The `sum_samples` of validation data that are small, and that no code of the user's reads; else None.
-
-    Such code might add noise or padding that depends on the order, and it may take long.
-    """
-    assert plan.source is not None
-    data, index, _, _ = plan.source
-    if index is None or plan.sample is None:
-        return None
-    probed = list_arrays([plan.sample.x, plan.sample.y])
-    sample_bytes = sum(array[:1].nbytes for array in probed if array.ndim)
-    if sample_bytes * index.samples > _MOST_SUMMED_BYTES:
-        return None
-    step = max(1, _SUMMED_PIECE_BYTES // max(1, sample_bytes))
-    if isinstance(data, DatasetData) and data.indexes_arrays and not data.takes_batches:
-        keys = np.asarray(_list_keys(data, index))
-        pieces = (keys[start : start + step] for start in range(0, len(keys), step))
-        batches: Iterator[tuple[Any, int]] = ((data.read_batch(rows), len(rows)) for rows in pieces)
-    elif is_plain_h5(data):
-        reader = copy.copy(data)
-        spans = ((start, min(start + step, index.samples)) for start in range(0, index.samples, step))
-        batches = ((index.read(reader, start, stop), stop - start) for start, stop in spans)
-    else:
-        return None
-    with suppress_unless_io_error("reading the validation data"):  # a validation reports what is wrong
-        return sum_samples(batches)
-    return None
-
-
-def _choose_keys(data: DatasetData, index: SampleIndex) -> list[Any]:
-    """The keys of a few validated samples at each of some places, whatever the order and the size of the batches."""
-    keys = _list_keys(data, index)
-    starts = sorted({place * len(keys) // _PLACES for place in range(_PLACES)})
-    length = _PLACES if data.indexes_arrays else 1
-    return [keys[start : start + length] for start in starts]
-
-
-def _list_keys(data: DatasetData, index: SampleIndex) -> Any:
-    """The keys of all validated samples, in the order in which the underlying dataset has them."""
-    keys: Any = rows_of(index.spans(0))
-    if data.sampler:
-        batches = (rows.tolist() if isinstance(rows, np.ndarray) else rows for rows in data.sampler.batches(0))
-        keys = [key for rows in batches for key in rows]
-        with suppress(TypeError, ValueError, RuntimeError):  # a sampler's keys may be any objects
-            keys = sorted(keys)
-    elif data.subset_rows is not None:
-        keys = keys[np.argsort(data.subset_rows[keys])]
-    return keys
-
-
-def _list_file_orders(index: SampleIndex) -> list[SampleIndex]:
-    """The files as they are listed and, if all their rows count, by name: their order does not change the data."""
-    if type(index) is not SampleIndex:
-        return [index]
-    listed = list(zip(index.files, np.diff([0, *index.ends]).tolist(), strict=True))
-    by_name = sorted(listed, key=lambda entry: Path(entry[0]).parts[::-1])
-    if by_name == listed:
-        return [index]
-    return [index, SampleIndex.of([file for file, _ in by_name], [samples for _, samples in by_name])]
-
-
-def _fingerprint_files(data: Data, index: SampleIndex, sample_bytes: int) -> DataFingerprint:
+def fingerprint_files(data: Data, index: SampleIndex, sample_bytes: int) -> DataFingerprint:
     if data.whole_files:  # which take too long to load again
         first = SampleIndex.of(index.files[:1], index.ends[:1])
         return take_stable_fingerprint(partial(_read_places, copy.copy(data), first, _PLACE_BYTES, 1))
     rows = _PLACE_BYTES // max(1, sample_bytes)
-    return take_stable_fingerprint(partial(_read_places, copy.copy(data), index, rows, _PLACES))
+    return take_stable_fingerprint(partial(_read_places, copy.copy(data), index, rows, PLACES))
 
 
 def fingerprint_data(data: Data) -> DataFingerprint:
@@ -322,7 +225,7 @@ def fingerprint_data(data: Data) -> DataFingerprint:
         return take_stable_fingerprint(data.take_fingerprints)
     if isinstance(data, DatasetData):
         index = SampleIndex.of(["arrays"], [len(data.dataset)])
-        return take_stable_fingerprint(partial(_read_places, data, index, _PLACES, _PLACES))
+        return take_stable_fingerprint(partial(_read_places, data, index, PLACES, PLACES))
 
     def read() -> list[list[float]]:
         with isolated_rng(0, as_stored=True), WorkerContext(WorkerInfo):

@@ -46,9 +46,10 @@ from nnlo.manager.order.generator_state import start_generator
 from nnlo.manager.order.sample_order import choose_order
 from nnlo.manager.outputs import prepare_exports, record_late_warnings
 from nnlo.manager.preflight import prepare_rank
-from nnlo.manager.provenance import describe_validation, fingerprint_training_data, with_provenance
+from nnlo.manager.provenance import fingerprint_training_data, with_provenance
 from nnlo.manager.rank_zero import Reporting, RunState, run_rank_zero
 from nnlo.manager.resume.load import earlier_fingerprint, is_restart, load_checkpoint, open_checkpoint_folder
+from nnlo.manager.resume.validation_data import describe_validation
 from nnlo.manager.schedule_check import check_optimizer_schedule, check_scheduler, describe_epoch_steps
 from nnlo.manager.setup.batch_cut import prepare_shares, prepare_sizes
 from nnlo.manager.setup.generator_setup import follow_torch_group
@@ -59,7 +60,7 @@ from nnlo.manager.setup.own_model import collect_local_state
 from nnlo.optim.scheduler_length import SchedulerLength, find_length
 from nnlo.reporting.advice import describe_default_mode, describe_global_batch
 from nnlo.reporting.devices import describe_carrier, describe_computing
-from nnlo.resume.checkpoint import EXACT_VAL_BATCHES, SEEDED_BATCHES
+from nnlo.resume.fingerprint import EXACT_VAL_BATCHES, SEEDED_BATCHES, fingerprint
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.checkpointer import keep_best_monitor, measured_names
 from nnlo.roles.coordinator.controller import TrainingController
@@ -224,9 +225,8 @@ class Session:
             if folder is not None:
                 await run_on_rank_zero(transport, partial(open_checkpoint_folder, folder, source, overwrite))
             if source is not None:
-                rules = [f"{rule.flag} {rule}" for rule in self.job.config.rules]
-                load = partial(load_checkpoint, source, job, context, rules, self.reporting.files, overwrite)
-                restored = await run_on_rank_zero(transport, partial(load, state=self.state))
+                load = partial(load_checkpoint, source, job, context, self.reporting.files, overwrite, self.state)
+                restored = await run_on_rank_zero(transport, load)
                 resuming = (await all_gather_object(transport, restored is not None))[0]
                 context = replace(context, resuming=resuming, restored=restored)
         return replace(context, checkpointing=context.resuming or folder is not None, signals=self.signals)
@@ -306,7 +306,7 @@ class Session:
         device_options = self.job.config.devices.recorded()
         header = flatten_settings({name: value for name, value in self.settings.items() if name not in device_options})
         header |= {"ranks": ranks, "threads": threads, "checkpoints": str(context.checkpointing)}
-        return header | context.fingerprint(job, as_earlier=True)
+        return header | fingerprint(job, context.layout, context.train_data, context.provenance, as_earlier=True)
 
     async def _run_rank_zero(
         self, transport: Transport, job: Job, context: RankContext, exports: ModelExporter | None, history: History

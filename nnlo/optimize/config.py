@@ -61,7 +61,7 @@ from nnlo.resolve.fit import plain_options
 from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.overrides import log_overrides
 from nnlo.resolve.training import ResolvedConfig, build_manager, may_compile_optimizer
-from nnlo.resume.checkpoint import EXACT_VAL_BATCHES, GROWING_BUFFER, SEEDED_BATCHES
+from nnlo.resume.fingerprint import EXACT_VAL_BATCHES, GROWING_BUFFER, SEEDED_BATCHES
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.scoped import collect_afterwards
 from nnlo.runtime.status import supervised_status

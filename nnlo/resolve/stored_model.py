@@ -22,10 +22,16 @@ from nnlo.model.spec import ModelSpec
 from nnlo.model.weight_files import set_trained_names
 from nnlo.options import build_options
 from nnlo.released.digests import had_digest
-from nnlo.resume.checkpoint import MASTER_FILE, RECORD_FILE, RestoredCheckpoint, catch_malformed_checkpoint
+from nnlo.resume.checkpoint import RestoredCheckpoint, catch_malformed_checkpoint
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.rng import RngState
-from nnlo.storage.checkpoint.store import SHARDED_FORMAT, SavedCheckpoint, find_latest_checkpoint
+from nnlo.storage.checkpoint.store import (
+    MASTER_FILE,
+    RECORD_FILE,
+    SHARDED_FORMAT,
+    SavedCheckpoint,
+    find_latest_checkpoint,
+)
 from nnlo.storage.provenance import (
     find_changed_layer,
     find_changed_params,

@@ -12,11 +12,10 @@ from torch import nn
 from nnlo.comm.base import Transport, Waitable
 from nnlo.comm.torch_group import TorchGroup
 from nnlo.data.plan import TrainingDataPlan, ValidationDataPlan
-from nnlo.data.share_scheduler import EPOCH_SHARES
 from nnlo.logs import RunWarnings
 from nnlo.model.local_state import LocalState
 from nnlo.optim.groups import OptimizedModel
-from nnlo.resume.checkpoint import ANY, ORDER_SETTINGS, RestoredCheckpoint, fingerprint
+from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.roles.common_weights import CommonWeights
 from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.replay import MessageOrder
@@ -28,7 +27,6 @@ from nnlo.tensors.flat import Layout
 from nnlo.tensors.ownership import ModelTurn
 from nnlo.tensors.placement import HOST
 from nnlo.tensors.slices import LayoutSlice
-from nnlo.training.job import Job
 from nnlo.training.signals import SignalCatcher
 
 #: Waits as `Transport.wait` of the given group does, without a deadline.
@@ -98,18 +96,3 @@ class RankContext:
     read_ahead: int = 0
     warnings: RunWarnings = field(default_factory=RunWarnings)
     idle_wait: IdleWait = field(default=lambda transport, sources: transport.wait(sources))
-
-    def fingerprint(self, job: Job, as_earlier: bool = False) -> dict[str, Any]:
-        """What a checkpoint or a record stores to recognise the job that wrote it; `as_earlier`, to compare them."""
-        data = self.train_data
-        same = fingerprint(job, self.layout, data.samples, data.batches_per_assignment, data.files_digest, data.order)
-        if data.locator.share:
-            same[EPOCH_SHARES] = True
-        if data.order_settings:
-            same[ORDER_SETTINGS] = data.order_settings
-        if as_earlier:
-            same["digest"] = self.layout.earlier_digest or self.layout.digest
-        if job.data.is_full_batch:  # a step is a whole epoch, whose micro-batches may get another size
-            same["grain"] = ANY
-        same |= job.kind.describe_for_resume(job.topology.workers)
-        return {**same, "provenance": self.provenance}

@@ -11,8 +11,7 @@ import torch
 from nnlo.comm.base import Channel
 from nnlo.errors import OptionsError, TrainingError
 from nnlo.logs import LOG
-from nnlo.resume.checkpoint import ORDER_SETTINGS
-from nnlo.storage.provenance import check_provenance
+from nnlo.resume.fingerprint import ORDER_SETTINGS, check_provenance
 from nnlo.tensors.flat import Arena
 from nnlo.text.redaction import equal_but_for_secrets
 from nnlo.training.job import Job

@@ -6,16 +6,13 @@ A provenance is a dict of JSON values, each of which may be missing; docs/refere
 from __future__ import annotations
 
 import ast
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from enum import Enum, auto
+from collections.abc import Callable, Mapping, Sequence
 from itertools import zip_longest
 from typing import Any, TypeAlias
 
 import numpy as np
 from torch import nn
 
-from nnlo.data.arrays.names import find_difference
-from nnlo.errors import OptionsError
 from nnlo.io_errors import raise_if_io_error
 from nnlo.logs import LOG
 from nnlo.options import to_plain_value, to_python_number
@@ -25,7 +22,7 @@ Provenance: TypeAlias = Mapping[str, Any]
 #: For each of a few samples, a number for each of its parts; None for a part that changes each time it is read.
 DataFingerprint: TypeAlias = list[list[float | None]]
 #: What rounding on another machine may change in such a number.
-_TOLERANCE = 1e-5
+TOLERANCE = 1e-5
 #: The defaults of this process's models by their stored form, so that a message can name a default that is unchanged.
 _DEFAULTS: dict[str, str] = {}
 
@@ -123,7 +120,7 @@ def take_stable_fingerprint(read: Callable[[], list[list[float]]]) -> DataFinger
         raise_if_io_error("reading the data", error)
         LOG.debug("the data have no fingerprint: %s", error)
         return []
-    is_stable = (np.isfinite(first) & np.isclose(first, second, rtol=_TOLERANCE)).all(axis=0)
+    is_stable = (np.isfinite(first) & np.isclose(first, second, rtol=TOLERANCE)).all(axis=0)
     return [
         [float(f"{number:.7g}") if stable else None for number, stable in zip(row, is_stable, strict=True)]
         for row in first
@@ -135,104 +132,4 @@ def has_other_samples(saved: DataFingerprint | None, current: DataFingerprint | 
     if not saved or not current or len(saved) != len(current):
         return False
     old, new = np.array([saved, current], dtype=float)
-    return not (np.isclose(old, new, rtol=_TOLERANCE) | np.isnan(old) | np.isnan(new)).all()
-
-
-class ValidationChange(Enum):
-    """What is known of a difference between the validation data of two runs."""
-
-    #: Nothing shows a difference.
-    NONE = auto()
-    #: Something differs, but the same samples in another order or container would explain that.
-    POSSIBLE = auto()
-    PROVEN = auto()
-
-
-def compare_validation(saved: Provenance, current: Provenance) -> ValidationChange:
-    """Whether two runs validate on different samples.
-
-    The fingerprints go by the places of the samples, so they only raise the question. The number of the samples and
-    the sums over all of them can answer it.
-    """
-    old = saved.get("validation")
-    new = current.get("validation")
-    if new is None:
-        return ValidationChange.NONE
-    if old is None:  # releases up to 0.9.0 describe only the training data, on which a split depends
-        may_differ = current["split"]["held_out"] and has_other_samples(saved.get("data"), current["data"])
-        return ValidationChange.POSSIBLE if may_differ else ValidationChange.NONE
-    if None in (old["samples"], new["samples"]):  # the fingerprint of a stream is that of its first batch
-        if (old["samples"], old["batch"]) != (new["samples"], new["batch"]):
-            return ValidationChange.NONE
-    elif old["samples"] != new["samples"]:
-        return _compare_counts(old, new)
-    if not all(has_other_samples(first, second) for first in old["data"] for second in new["data"]):
-        return ValidationChange.NONE
-    return _compare_sums(old.get("all_samples"), new.get("all_samples"))
-
-
-def _compare_counts(old: Provenance, new: Provenance) -> ValidationChange:
-    """Judge two numbers of samples that differ. A loader may have dropped its last batch."""
-    old_counts = {old["samples"], old["samples"] + old.get("dropped", 0)}
-    new_counts = {new["samples"], new["samples"] + new.get("dropped", 0)}
-    return ValidationChange.POSSIBLE if old_counts & new_counts else ValidationChange.PROVEN
-
-
-def _compare_sums(old: Provenance | None, new: Provenance | None) -> ValidationChange:
-    """Judge two results of `sum_samples`."""
-    if not (old and new and old["form"] == new["form"]):
-        return ValidationChange.POSSIBLE
-    is_same = np.allclose(old["sums"], new["sums"], rtol=_TOLERANCE, atol=0)
-    return ValidationChange.NONE if is_same else ValidationChange.PROVEN
-
-
-def check_provenance(subject: str, saved: Provenance, current: Provenance) -> None:
-    """Warn of each difference between a stored run and the one that goes on from it.
-
-    Args:
-        subject: What messages begin with, such as the flag and the folder.
-        saved: The provenance of the stored run; empty if it has none.
-        current: That of this run.
-
-    Raises:
-        OptionsError: If the model has other parameters, or another of torch's layers.
-    """
-    for old, new, is_allowed in _list_changes(saved, current):
-        difference = f"{subject}: the saved run had {old}, and this run has {new}"
-        if not is_allowed:
-            raise OptionsError(f"{difference}: give the same model, or begin a new run from its weights (--weights)")
-        LOG.warning("%s", difference)
-    if renamed := find_difference(current.get("names", {}), saved.get("names", {}), subject, "the saved run"):
-        LOG.warning("%s", renamed.message)
-
-
-def _list_changes(saved: Provenance, current: Provenance) -> Iterator[tuple[str, str, bool]]:
-    """Each difference: what was, what is, and whether a run may go on with it."""
-    if not saved or not current:
-        return
-    old, new = saved["model_params"], current["model_params"]
-    if names := find_changed_params(old, new):
-        yield f"--model-params {format_params(old, names)}", format_params(new, names), False
-    if names := find_changed_secrets(old, new):
-        yield f"one value of {', '.join(names)}", "another", True
-    if saved["model"] == current["model"] and (names := sorted(old.keys() ^ new.keys())):
-        yield f"--model-params {format_params(old, names)}", format_params(new, names), True
-    pairs = zip_longest(saved["layers"], current["layers"], fillvalue="none")
-    # A lazy layer that has its weights from a checkpoint changes its class only in its first forward pass.
-    layers = [(old, new) for old, new in pairs if old != new and not (old.startswith("Lazy") or new.startswith("Lazy"))]
-    replaced = []
-    if len(saved["layers"]) == len(current["layers"]):
-        replaced = [pair for pair in layers if _is_replacement(*pair)]
-    if layers:
-        old, new = (replaced or layers)[0]
-        yield f"another model, with the layer {old}", new, not replaced
-    if saved["loss"] != current["loss"]:
-        yield f"the loss {saved['loss']}", current["loss"], True
-    if has_other_samples(saved["data"], current["data"]):
-        yield "other training data", "as many samples with other values, or in another order", True
-
-
-def _is_replacement(old: str, new: str) -> bool:
-    """Whether two layers are of different classes of torch. SyncBatchNorm may come and go with the number of ranks."""
-    kinds = {layer.partition("(")[0] for layer in (old, new)} - {"SyncBatchNorm"}
-    return len(kinds & vars(nn).keys()) == 2
+    return not (np.isclose(old, new, rtol=TOLERANCE) | np.isnan(old) | np.isnan(new)).all()

@@ -13,7 +13,7 @@ import yaml
 from nnlo.errors import DataError
 from nnlo.experiments.results import RunResult, read_result
 from nnlo.experiments.reuse.user_modules import ModuleHashes, find_changed_files
-from nnlo.resume.checkpoint import GROWING_BUFFER
+from nnlo.resume.fingerprint import GROWING_BUFFER
 
 DESCRIPTION = "experiment.yaml"
 INPUTS = "inputs.json"

@@ -48,7 +48,7 @@ from nnlo.manager.setup.agree import agree
 from nnlo.manager.setup.own_model import borrow_model, shape_and_place
 from nnlo.manager.setup.probe import ModelFacts
 from nnlo.model.inspect.state import list_declared
-from nnlo.resume.checkpoint import ANY
+from nnlo.resume.fingerprint import ANY
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.accounting import UpdateFilter
 from nnlo.roles.coordinator.base import Observers

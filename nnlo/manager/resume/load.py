@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from nnlo.errors import OptionsError, TrainingError
+from nnlo.errors import DataError, OptionsError, TrainingError
 from nnlo.io_errors import suppress_bad_file
 from nnlo.logs import LOG
 from nnlo.manager.outputs import ResultWriter, draw_samples, prepare_exports
@@ -17,11 +16,12 @@ from nnlo.manager.result import load_result
 from nnlo.manager.resume.old_scores import warn_of_outdated_stop
 from nnlo.manager.setup.instances import keep_finished_state
 from nnlo.reporting.files import OutputFiles
-from nnlo.resume.checkpoint import RestoredCheckpoint
+from nnlo.resume.checkpoint import RestoredCheckpoint, catch_malformed_checkpoint
+from nnlo.resume.fingerprint import check_fingerprint, fingerprint
 from nnlo.roles.attributes import AttributeWatcher
 from nnlo.roles.context import RankContext
 from nnlo.runtime.status import read_status
-from nnlo.storage.checkpoint.store import CheckpointStore, SavedCheckpoint
+from nnlo.storage.checkpoint.store import CheckpointStore, SavedCheckpoint, find_latest_checkpoint
 from nnlo.storage.io.atomic import merge_write_errors
 from nnlo.training.best_weights import find_saved_best
 from nnlo.training.history import History
@@ -79,13 +79,7 @@ def open_checkpoint_folder(folder: Path, source: Path | None, overwrite: bool) -
 
 
 def load_checkpoint(
-    source: Path,
-    job: Job,
-    context: RankContext,
-    rules: Sequence[str],
-    files: OutputFiles | None,
-    overwrite: bool,
-    state: RunState,
+    source: Path, job: Job, context: RankContext, files: OutputFiles | None, overwrite: bool, state: RunState
 ) -> RestoredCheckpoint | None:
     """Read the checkpoint to resume from, on rank 0.
 
@@ -93,7 +87,6 @@ def load_checkpoint(
         source: The checkpoint, or the folder whose last one to read.
         job: The job that resumes.
         context: Rank 0's model and data.
-        rules: The job's stopping rules, as flags.
         files: The job's output files.
         overwrite: Whether the user allows it to replace the files of another run.
         state: The manager. With `keeps_result`, it gets a finished training's history, and the model its weights.
@@ -102,17 +95,23 @@ def load_checkpoint(
         The checkpoint; None if `--restore auto` finds none.
 
     Raises:
+        DataError: If there is no checkpoint that can be read.
         Finished: If there is nothing left to train.
         OptionsError: If the checkpoint is that of another job, or the output files are those of another run.
     """
-    fingerprint = context.fingerprint(job, as_earlier=True)
-    fingerprint["shuffle_buffer"] = job.config.data.shuffle_buffer  # to compare with the settings of the stored order
-    restored = RestoredCheckpoint.load(source, fingerprint, fresh=job.config.checkpoints.is_auto_restore)
-    if restored is None:
+    saved = find_latest_checkpoint(source)
+    if saved is None and job.config.checkpoints.is_auto_restore:
         LOG.info("--restore auto: no checkpoint in %s yet, training begins", source)
         return None
+    if saved is None:
+        raise DataError(f"--restore {source}: no checkpoint there: name another folder, or train without --restore")
+    own = fingerprint(job, context.layout, context.train_data, context.provenance, as_earlier=True)
+    own["shuffle_buffer"] = job.config.data.shuffle_buffer  # to compare with the settings of the stored order
+    with catch_malformed_checkpoint(saved.folder):
+        check_fingerprint(source, saved.manifest["job"], own)
+        restored = RestoredCheckpoint.read(saved)
     state.warnings.prepend(restored.read_warnings())
-    if reason := restored.finished_reason(job, rules):
+    if reason := restored.finished_reason(job):
         warn_of_outdated_stop(restored, context.provenance)
         if job.config.training.restore_best_weights and not (job.config.is_trial or find_saved_best(restored.record)):
             LOG.warning("--restore-best-weights has no effect, since the finished run has not kept its best weights")
@@ -129,8 +128,8 @@ def load_checkpoint(
             reason = f"{reason}; its results, which were missing, are now in {files.folder}"
         if is_own:
             outcome = "stopped" if restored.record["stopping"] else "done"
-            state.guard.report(state=outcome, checkpoint=restored.checkpoint.folder.name, exit_code=0)
-        job.kind.end_finished_run(f"{restored.checkpoint.folder}: {reason}")
+            state.guard.report(state=outcome, checkpoint=saved.folder.name, exit_code=0)
+        job.kind.end_finished_run(f"{saved.folder}: {reason}")
         return restored
     if files and not overwrite and restored.history.get("trial") != files.trial_name:
         files.overwrite = False

@@ -11,12 +11,13 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from nnlo.logs import LOG
 from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.resume.checkpoint import RestoredCheckpoint
+from nnlo.resume.fingerprint import ValidationChange, compare_validation
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Coordinator
 from nnlo.roles.coordinator.checkpointer import keep_best_monitor
 from nnlo.storage.checkpoint.store import CheckpointStore
 from nnlo.storage.io.earlier_best import keep_earlier_best
-from nnlo.storage.provenance import Provenance, ValidationChange, compare_validation
+from nnlo.storage.provenance import Provenance
 from nnlo.training.callbacks import Callback
 from nnlo.training.job import Job
 from nnlo.training.score_rules import FreshStart, ScoreKeeper, ScoreRule, find_scored_metrics

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from nnlo.data.order.stretches import MixingLevel
 from nnlo.errors import DataError
 from nnlo.manager.order.order_choices import OrderChoice
-from nnlo.resume.checkpoint import ORDER_SETTINGS
+from nnlo.resume.fingerprint import ORDER_SETTINGS
 from nnlo.roles.context import RankContext
 from nnlo.training.job import Job
 from nnlo.training.replay import read_recorded_run

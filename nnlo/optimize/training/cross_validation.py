@@ -31,10 +31,9 @@ from nnlo.optimize.training.callbacks import FoldProgressCallback, ParameterCoun
 from nnlo.optimize.training.trainer import TrainingRunner
 from nnlo.optimize.trial import TIMED_OUT, Metrics, Status
 from nnlo.resume.callback_states import load_callback_states
-from nnlo.resume.checkpoint import RECORD_FILE
 from nnlo.runtime.scoped import collect_now
 from nnlo.runtime.watchdog import interrupt_hangs
-from nnlo.storage.checkpoint.store import find_latest_checkpoint
+from nnlo.storage.checkpoint.store import RECORD_FILE, find_latest_checkpoint
 from nnlo.topology import Topology
 from nnlo.training.callbacks import Callback
 

@@ -26,13 +26,13 @@ from nnlo.errors import (
 )
 from nnlo.logs import LOG
 from nnlo.resume.callback_states import save_callback_states
-from nnlo.resume.checkpoint import MASTER_FILE, RECORD_FILE, worker_file
+from nnlo.resume.fingerprint import fingerprint
 from nnlo.roles.context import RankContext
 from nnlo.roles.validation.scheduler import ValidationScheduler
 from nnlo.storage.blob_channel import BlobChannel
 from nnlo.storage.checkpoint.history_log import HistoryLog
 from nnlo.storage.checkpoint.serialize import SerializedTree, Tree
-from nnlo.storage.checkpoint.store import CheckpointDraft, CheckpointStore
+from nnlo.storage.checkpoint.store import MASTER_FILE, RECORD_FILE, CheckpointDraft, CheckpointStore, worker_file
 from nnlo.training.history import History
 from nnlo.training.job import Job
 from nnlo.training.metric_monitor import MeasuredNames, MetricMonitor, make_monitor
@@ -167,7 +167,7 @@ class Checkpointer:
             "epoch": samples / self.validation.epoch_samples,
             "rounds": steps,
             "over": over,
-            "job": self.context.fingerprint(self.job),
+            "job": fingerprint(self.job, self.context.layout, self.context.train_data, self.context.provenance),
         }
 
     async def collect(self, numbered: Sequence[tuple[int, BlobChannel]], require_all: bool = False) -> bool:

@@ -18,7 +18,7 @@ from nnlo.comm.base import Transport
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.errors import PeerLost, ProtocolError, RanksLost, TrainingError
 from nnlo.logs import announce
-from nnlo.resume.checkpoint import RestoredCheckpoint, worker_file
+from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import ControlSender
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
@@ -33,6 +33,7 @@ from nnlo.roles.peers.stats import SIGNALLED, RoundStats, row_size
 from nnlo.roles.sync_points import RUNAWAY_MESSAGE
 from nnlo.runtime.memory import release_freed_memory
 from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.checkpoint.store import worker_file
 from nnlo.tensors.flat import Arena
 from nnlo.training.job import Job
 

@@ -49,6 +49,8 @@ FORMAT = 2
 #: The format of a checkpoint that has shards, and is otherwise the same.
 SHARDED_FORMAT = 3
 MANIFEST_FILE = "manifest.json"
+MASTER_FILE = "master.safetensors"
+RECORD_FILE = "record.safetensors"
 BEST_FILE = "best"
 _NAME_PATTERN = re.compile(r"\d{6,}")
 #: How the names of checkpoints begin while they are written or deleted.
@@ -458,6 +460,10 @@ class SavedCheckpoint:
                 ((kind, entry),) = json.loads(line).items()
                 tree["history"][kind].append(entry)
         return tree
+
+
+def worker_file(number: int | str) -> str:
+    return f"worker-{number}.safetensors"
 
 
 def _read_manifest(folder: Path) -> dict[str, Any]:

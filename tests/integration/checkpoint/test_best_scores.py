@@ -188,7 +188,7 @@ def test_another_count_or_other_sums_prove_other_data(other, caplog):
 
 
 def test_large_data_are_not_read_for_a_proof(caplog, monkeypatch):
-    monkeypatch.setattr("nnlo.manager.provenance._MOST_SUMMED_BYTES", 40 * 5 * 4 - 1)
+    monkeypatch.setattr("nnlo.manager.resume.validation_data._MOST_SUMMED_BYTES", 40 * 5 * 4 - 1)
     assert resume_with((X, -Y), (X, -2 * Y)) == 1
     assert MAY_DIFFER in caplog.text
 

@@ -11,11 +11,16 @@ import pytest
 
 from nnlo import Algo, Callback
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.resume.checkpoint import RECORD_FILE
 from nnlo.storage.checkpoint import store as store_module
 from nnlo.storage.checkpoint.history_log import HistoryLog
 from nnlo.storage.checkpoint.serialize import serialize
-from nnlo.storage.checkpoint.store import HISTORY_FILE, CheckpointStore, SavedCheckpoint, find_latest_checkpoint
+from nnlo.storage.checkpoint.store import (
+    HISTORY_FILE,
+    RECORD_FILE,
+    CheckpointStore,
+    SavedCheckpoint,
+    find_latest_checkpoint,
+)
 from tests.support.histories import history
 from tests.support.jobs import Rows, labelled, train_here
 from tests.support.resuming import network

@@ -1,0 +1,262 @@
+"""What a job must share with the run that it resumes, and which differences only give a warning."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from enum import Enum, auto
+from itertools import zip_longest
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+from torch import nn
+
+from nnlo.algos import Pattern
+from nnlo.combinations import OWN_ORDER
+from nnlo.compress import CodecSpec
+from nnlo.data.arrays.names import find_difference
+from nnlo.data.datasets.batches import PyDatasetData
+from nnlo.data.plan import TrainingDataPlan
+from nnlo.data.share_scheduler import EPOCH_SHARES
+from nnlo.errors import OptionsError
+from nnlo.logs import LOG
+from nnlo.optim.spec import optimizer_name
+from nnlo.storage.provenance import (
+    TOLERANCE,
+    Provenance,
+    find_changed_params,
+    find_changed_secrets,
+    format_params,
+    has_other_samples,
+)
+from nnlo.tensors.flat import Layout
+from nnlo.training.job import Job
+
+#: In the fingerprint of a job, a part that fits that of any checkpoint.
+ANY = "any"
+#: In a fingerprint or the settings of a search, the key that tells that a `PyDataset` is shuffled by the seed.
+SEEDED_BATCHES = "seeded_batches"
+#: In the same places, the key that tells that files are validated in batches of the size that the user has given.
+EXACT_VAL_BATCHES = "exact_val_batches"
+#: In the files of a search or an experiment, the key that tells that its runs have `Job.grows_buffer`.
+GROWING_BUFFER = "growing_buffer"
+#: In a fingerprint, the key of the settings of the sample order (see `nnlo.manager.resume.stored_order`).
+ORDER_SETTINGS = "order_settings"
+
+#: The parts of the fingerprint, which must be the same when a job resumes, and what error messages call them.
+_FINGERPRINT_LABELS = {
+    "sharded": "fully_shard: {}",
+    "digest": "another model",
+    "split_batches": "--split-batches: {}",
+    "mode": "--mode {}",
+    "optimizer": "--optimizer {}",
+    "drop_last": "--drop-last: {}",
+    "cycle_data": "--cycle-data: {}",
+    "samples": "{} training samples",
+    "split": "{}",
+    "batch": "--batch {}",
+    "in_order": "the samples in their order (--no-shuffle): {}",
+    "grain": "another --shuffle-buffer ({} batches)",
+    "seed": "--seed {}",
+    "compress": "--compress {}",
+    "compress_down": "--compress-down {}",
+    "worker_optimizer": "--worker-optimizer {}",
+    "amp": "--amp {}",
+    "pipeline": "pipeline: {}",
+    "synchronous": "synchronous: {}",
+    "feedback": "error feedback: {}",
+    "elastic": "elastic momentum: {}",
+    "gem_adaptive": "--gem-adaptive: {}",
+    "exchange": "exchanges by way of {}",
+    "graph": "the graph {}",
+}
+
+
+def fingerprint(
+    job: Job, layout: Layout, data: TrainingDataPlan, provenance: Provenance, as_earlier: bool = False
+) -> dict[str, Any]:
+    """What a checkpoint or a record stores to recognise the job that wrote it; `as_earlier`, to compare them."""
+    algorithm = job.algorithm
+    server = job.algorithm.pattern is Pattern.SERVER
+    worker_optimizer = getattr(getattr(algorithm, "options", None), "worker_optimizer", None)
+    classes = job.config.data_loading.classes or "all"
+    # The steps of a single worker are not stale, so its recipe may go on with synchronous steps of several.
+    is_undecided = job.auto_scale and job.auto_scale.is_for_recipe and job.topology.workers == 1 and not job.scale
+    has_own_order = job.config.facts[OWN_ORDER] or not job.seeds_batches
+    may_gather_loss = not job.kind.own_loss and (job.splits_batches or job.data.is_full_batch)
+    return {
+        **_codec_fingerprint(algorithm.codec, "compress"),
+        **_codec_fingerprint(getattr(algorithm, "down", None), "compress_down"),
+        "worker_optimizer": worker_optimizer and optimizer_name(worker_optimizer),
+        "amp": job.amp and str(job.amp).removeprefix("torch."),
+        "pipeline": server and job.server.pipelined,
+        **({} if is_undecided else {"synchronous": algorithm.synchronous}),
+        "feedback": algorithm.codec is not None and algorithm.feedback,
+        "elastic": bool(getattr(getattr(algorithm, "options", None), "elastic_momentum", False)),
+        "exchange": algorithm.pattern.value,
+        "graph": algorithm.pattern is Pattern.GOSSIP and job.gossip.is_tied_to_graph and str(job.gossip.graph),
+        "digest": layout.earlier_digest if as_earlier and layout.earlier_digest else layout.digest,
+        **({"sharded": True} if layout.sharded else {}),
+        **({"split_batches": True} if job.config.ranks.split_batches else {}),
+        **({"may_gather_loss": True, "loss_gets": job.loss_rule.decision} if may_gather_loss else {}),
+        "mode": type(job.algorithm).__name__.lower(),
+        "optimizer": job.optimizer and job.optimizer.name,
+        **({"drop_last": True} if job.config.data.drop_last else {}),
+        **({"cycle_data": True} if job.config.data.cycle_data else {}),
+        "samples": data.samples,
+        "split": f"data_split: {job.data_split or 'as the mode says'}, classes: {classes}",
+        "batch": job.data.requested_batch,
+        **({"in_order": True} if job.config.keeps_order and not has_own_order else {}),
+        **({SEEDED_BATCHES: True} if isinstance(job.data, PyDatasetData) and job.seeds_batches else {}),
+        **({} if job.enlarges_val_batches else {EXACT_VAL_BATCHES: True}),
+        # A full-batch step is a whole epoch, whose micro-batches may get another size.
+        "grain": ANY if job.data.is_full_batch else data.batches_per_assignment,
+        **job.seeds.recorded(),
+        "files": data.files_digest,  # a difference gives only a warning
+        "order": data.order,  # which a job takes over from its checkpoint
+        **({"generator": job.generator_state} if job.generator_state else {}),
+        **({"gem_adaptive": True} if getattr(getattr(algorithm, "options", None), "gem_adaptive", False) else {}),
+        **({"scale": job.scale.recorded()} if job.scale else {}),
+        **({EPOCH_SHARES: True} if data.locator.share else {}),
+        **({ORDER_SETTINGS: data.order_settings} if data.order_settings else {}),
+        **job.kind.describe_for_resume(job.topology.workers),
+        "provenance": provenance,
+    }
+
+
+def _codec_fingerprint(codec: CodecSpec | None, key: str) -> dict[str, str]:
+    return {key: "none" if codec is None else f"{codec.name}:{codec.settings.recorded()}"}
+
+
+def check_fingerprint(base: Path, saved: Mapping[str, Any], current: Mapping[str, Any]) -> None:
+    """Raise OptionsError if the checkpoint in `base` is that of another job; warn of what may differ."""
+    saved = {**dict.fromkeys(("sharded", "split_batches", "in_order", "drop_last", "cycle_data"), False), **saved}
+    if _has_rebatched(saved, current) and not saved["split_batches"]:
+        current = {**current, "batch": ANY, "samples": ANY}
+    order = saved.get(ORDER_SETTINGS)
+    if isinstance(order, dict) and order.get("shuffle_buffer") == current.get("shuffle_buffer"):
+        current = {**current, "grain": ANY}  # the run takes over the stored buffer, whatever the default is now
+    for name, template in _FINGERPRINT_LABELS.items():
+        if name in saved and current.get(name, False) not in (saved[name], ANY):
+            old, new = (template.format(value) for value in (saved[name], current.get(name, False)))
+            difference = (
+                f"the saved run had {old}, and this run has {new}" if old != new else f"the saved run trained {old}"
+            )
+            raise OptionsError(f"--restore {base}: {difference}: give the same settings, or train without --restore")
+    earlier = saved.get("provenance", {})
+    provenance = current.get("provenance", {})
+    check_provenance(f"--restore {base}", earlier, provenance)
+    if current["files"] not in (saved.get("files", current["files"]), ANY):
+        danger = "samples of this epoch may count twice"
+        is_split = provenance.get("split", {}).get("held_out")
+        if is_split and compare_validation(earlier, provenance) is ValidationChange.NONE:  # a change has its warning
+            danger += ", and --train-split may hold out samples that were trained on"
+        LOG.warning("--restore %s: other training files or another order: %s", base, danger)
+
+
+def _has_rebatched(saved: Mapping[str, Any], current: Mapping[str, Any]) -> bool:
+    """Whether a custom loop has changed its batch size with its workers; `drop_last` then leaves other samples."""
+    is_resized = saved.get("loop_workers") not in (None, current.get("loop_workers"))
+    if not is_resized or ANY in (saved["batch"], current["batch"]) or saved["batch"] == current["batch"]:
+        return False
+    return bool(abs(saved["samples"] - current["samples"]) < max(saved["batch"], current["batch"]))
+
+
+def check_provenance(subject: str, saved: Provenance, current: Provenance) -> None:
+    """Warn of each difference between a stored run and the one that goes on from it.
+
+    Args:
+        subject: What messages begin with, such as the flag and the folder.
+        saved: The provenance of the stored run; empty if it has none.
+        current: That of this run.
+
+    Raises:
+        OptionsError: If the model has other parameters, or another of torch's layers.
+    """
+    for old, new, is_allowed in _list_changes(saved, current):
+        difference = f"{subject}: the saved run had {old}, and this run has {new}"
+        if not is_allowed:
+            raise OptionsError(f"{difference}: give the same model, or begin a new run from its weights (--weights)")
+        LOG.warning("%s", difference)
+    if renamed := find_difference(current.get("names", {}), saved.get("names", {}), subject, "the saved run"):
+        LOG.warning("%s", renamed.message)
+
+
+def _list_changes(saved: Provenance, current: Provenance) -> Iterator[tuple[str, str, bool]]:
+    """Each difference: what was, what is, and whether a run may go on with it."""
+    if not saved or not current:
+        return
+    old, new = saved["model_params"], current["model_params"]
+    if names := find_changed_params(old, new):
+        yield f"--model-params {format_params(old, names)}", format_params(new, names), False
+    if names := find_changed_secrets(old, new):
+        yield f"one value of {', '.join(names)}", "another", True
+    if saved["model"] == current["model"] and (names := sorted(old.keys() ^ new.keys())):
+        yield f"--model-params {format_params(old, names)}", format_params(new, names), True
+    pairs = zip_longest(saved["layers"], current["layers"], fillvalue="none")
+    # A lazy layer that has its weights from a checkpoint changes its class only in its first forward pass.
+    layers = [(old, new) for old, new in pairs if old != new and not (old.startswith("Lazy") or new.startswith("Lazy"))]
+    replaced = []
+    if len(saved["layers"]) == len(current["layers"]):
+        replaced = [pair for pair in layers if _is_replacement(*pair)]
+    if layers:
+        old, new = (replaced or layers)[0]
+        yield f"another model, with the layer {old}", new, not replaced
+    if saved["loss"] != current["loss"]:
+        yield f"the loss {saved['loss']}", current["loss"], True
+    if has_other_samples(saved["data"], current["data"]):
+        yield "other training data", "as many samples with other values, or in another order", True
+
+
+def _is_replacement(old: str, new: str) -> bool:
+    """Whether two layers are of different classes of torch. SyncBatchNorm may come and go with the number of ranks."""
+    kinds = {layer.partition("(")[0] for layer in (old, new)} - {"SyncBatchNorm"}
+    return len(kinds & vars(nn).keys()) == 2
+
+
+class ValidationChange(Enum):
+    """What is known of a difference between the validation data of two runs."""
+
+    #: Nothing shows a difference.
+    NONE = auto()
+    #: Something differs, but the same samples in another order or container would explain that.
+    POSSIBLE = auto()
+    PROVEN = auto()
+
+
+def compare_validation(saved: Provenance, current: Provenance) -> ValidationChange:
+    """Whether two runs validate on different samples.
+
+    The fingerprints go by the places of the samples, so they only raise the question. The number of the samples and
+    the sums over all of them can answer it.
+    """
+    old = saved.get("validation")
+    new = current.get("validation")
+    if new is None:
+        return ValidationChange.NONE
+    if old is None:  # releases up to 0.9.0 describe only the training data, on which a split depends
+        may_differ = current["split"]["held_out"] and has_other_samples(saved.get("data"), current["data"])
+        return ValidationChange.POSSIBLE if may_differ else ValidationChange.NONE
+    if None in (old["samples"], new["samples"]):  # the fingerprint of a stream is that of its first batch
+        if (old["samples"], old["batch"]) != (new["samples"], new["batch"]):
+            return ValidationChange.NONE
+    elif old["samples"] != new["samples"]:
+        return _compare_counts(old, new)
+    if not all(has_other_samples(first, second) for first in old["data"] for second in new["data"]):
+        return ValidationChange.NONE
+    return _compare_sums(old.get("all_samples"), new.get("all_samples"))
+
+
+def _compare_counts(old: Provenance, new: Provenance) -> ValidationChange:
+    """Judge two numbers of samples that differ. A loader may have dropped its last batch."""
+    old_counts = {old["samples"], old["samples"] + old.get("dropped", 0)}
+    new_counts = {new["samples"], new["samples"] + new.get("dropped", 0)}
+    return ValidationChange.POSSIBLE if old_counts & new_counts else ValidationChange.PROVEN
+
+
+def _compare_sums(old: Provenance | None, new: Provenance | None) -> ValidationChange:
+    """Judge two results of `sum_samples`."""
+    if not (old and new and old["form"] == new["form"]):
+        return ValidationChange.POSSIBLE
+    is_same = np.allclose(old["sums"], new["sums"], rtol=TOLERANCE, atol=0)
+    return ValidationChange.NONE if is_same else ValidationChange.PROVEN
