@@ -36,8 +36,8 @@ from nnlo.experiments.summary import format_csv, format_means_csv
 from nnlo.lidar import LidarOptions, Survey
 from nnlo.model import load_model
 from nnlo.model.user_code import FILE_MODULE_PREFIX
+from nnlo.released.earlier_run import GROWING_BUFFER
 from nnlo.reporting.plots.style import try_drawing
-from nnlo.resume.fingerprint import GROWING_BUFFER
 from nnlo.storage.io.atomic import atomic_write
 from nnlo.text.encoding import as_file_name
 from nnlo.text.redaction import redact
@@ -103,7 +103,7 @@ class ExperimentFiles:
         earlier: Compares the experiment with the earlier folders of its name.
         copied: The results that `create` copies from other folders, by the names of the runs.
         first_version: The version of nnlo that began the folder; empty if that was 0.9.0 or earlier.
-        grows_buffer: The `Job.grows_buffer` of the folder's runs.
+        grows_buffer: The `EarlierRun.grows_buffer` of the folder's runs.
         unverified_code: The user's files of which the release that has trained the reused runs kept no hash.
     """
 

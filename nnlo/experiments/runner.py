@@ -31,6 +31,7 @@ from nnlo.experiments.trained import add_weights_and_test
 from nnlo.lidar.maps import MapRecorder
 from nnlo.logs import LOG
 from nnlo.manager import MPIManager
+from nnlo.released.earlier_run import EarlierRun
 from nnlo.resolve.held_out import may_lose_ranks
 from nnlo.runtime.threads import allowed_cores
 from nnlo.storage.checkpoint.serialize import save_to_bytes
@@ -97,13 +98,11 @@ class _ResultRecorder:
                 files.path / "runs",
             )
 
-    def enlarges_val_batches(self) -> bool:
-        """Whether the folder was begun with larger validation batches, which keep its runs comparable."""
-        return self.files is not None and not self.files.first_version
-
-    def grows_buffer(self) -> bool:
-        """Whether the shuffle buffer of a run may grow, as it does unless the folder was begun without that."""
-        return self.files is None or self.files.grows_buffer
+    def read_earlier(self) -> EarlierRun:
+        """What the runs keep of the release with which the folder was begun, so that they stay comparable."""
+        if self.files is None:
+            return EarlierRun()
+        return EarlierRun(enlarges_val_batches=not self.files.first_version, grows_buffer=self.files.grows_buffer)
 
     def _load_result(self, run: RunSpec) -> RunResult | None:
         return self.files.load_result(run) if self.files else None
@@ -141,7 +140,7 @@ def train_all_runs(
     Args:
         planner: The checked experiment.
         on_rank_zero: Calls a function on rank 0 for all ranks.
-        train_by_name: Trains the run of that name in another process, given the last arguments of `train_run`.
+        train_by_name: Trains the run of that name in another process, given the last argument of `train_run`.
         processes: How many runs train at the same time on the virtual clock; None for one per core.
 
     Raises:
@@ -150,28 +149,26 @@ def train_all_runs(
     """
     recorder = _ResultRecorder(planner)
     complete = set(on_rank_zero(recorder.begin))
-    enlarges_val_batches = on_rank_zero(recorder.enlarges_val_batches)
-    grows_buffer = on_rank_zero(recorder.grows_buffer)
-    train_elsewhere = partial(train_by_name, enlarges_val_batches, grows_buffer=grows_buffer)
+    earlier = EarlierRun(*on_rank_zero(recorder.read_earlier))
     pending = deque(run for run in planner.runs if run.name not in complete)
     parallel = (processes or len(allowed_cores())) if planner.virtual else 1
-    with RunPool(max(0, min(parallel, len(pending)) - 1), pending, train_elsewhere, recorder.add_result):
+    with RunPool(
+        max(0, min(parallel, len(pending)) - 1), pending, partial(train_by_name, earlier), recorder.add_result
+    ):
         for run in take_runs(pending):
-            if (outcome := train_run(planner, run, enlarges_val_batches, grows_buffer)) is not None:
+            if (outcome := train_run(planner, run, earlier)) is not None:
                 recorder.add_result(run, *outcome)
     # All ranks wait here: one that left early would keep a core busy in MPI_Finalize until the others arrive.
     on_rank_zero(recorder.end)
 
 
-def train_run(
-    planner: ExperimentPlanner, run: RunSpec, enlarges_val_batches: bool = False, grows_buffer: bool = True
-) -> RunOutput | None:
+def train_run(planner: ExperimentPlanner, run: RunSpec, earlier: EarlierRun | None = None) -> RunOutput | None:
     """Train one run on its ranks; None on all but rank 0. A failure, such as divergence, is a result too."""
     world = planner.create_world(run)
     if world is None:
         return None
     manager = planner.build_manager(run, world)
-    manager.job = replace(manager.job, enlarges_val_batches=enlarges_val_batches, grows_buffer=grows_buffer)
+    manager.job = replace(manager.job, earlier=earlier or EarlierRun())
     update_log = UpdateLog() if planner.experiment.options.keep_batches else None
     manager.callbacks += [update_log] if update_log else []
     survey = planner.survey

@@ -19,7 +19,7 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
-from dataclasses import asdict, dataclass, replace
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, cast
@@ -31,7 +31,6 @@ from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all, run
 from nnlo.comm.base import Transport, World
 from nnlo.comm.virtual.local import LocalWorld
 from nnlo.comm.virtual.world import VirtualWorld
-from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.h5 import H5Data
 from nnlo.data.lists import FileList
 from nnlo.errors import OptionsError
@@ -48,19 +47,23 @@ from nnlo.manager.outputs import prepare_exports, record_late_warnings
 from nnlo.manager.preflight import prepare_rank
 from nnlo.manager.provenance import fingerprint_training_data, with_provenance
 from nnlo.manager.rank_zero import Reporting, RunState, run_rank_zero
-from nnlo.manager.resume.load import earlier_fingerprint, is_restart, load_checkpoint, open_checkpoint_folder
+from nnlo.manager.resume.load import (
+    follow_earlier_run,
+    is_restart,
+    load_checkpoint,
+    open_checkpoint_folder,
+)
 from nnlo.manager.resume.validation_data import describe_validation
 from nnlo.manager.schedule_check import check_optimizer_schedule, check_scheduler, describe_epoch_steps
 from nnlo.manager.setup.batch_cut import prepare_shares, prepare_sizes
 from nnlo.manager.setup.generator_setup import follow_torch_group
 from nnlo.manager.setup.instances import keep_trained_state
-from nnlo.manager.setup.loader_generator import align_generators
 from nnlo.manager.setup.measured import record_measured
 from nnlo.manager.setup.own_model import collect_local_state
 from nnlo.optim.scheduler_length import SchedulerLength, find_length
 from nnlo.reporting.advice import describe_default_mode, describe_global_batch
 from nnlo.reporting.devices import describe_carrier, describe_computing
-from nnlo.resume.fingerprint import EXACT_VAL_BATCHES, SEEDED_BATCHES, fingerprint
+from nnlo.resume.fingerprint import fingerprint
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.checkpointer import keep_best_monitor, measured_names
 from nnlo.roles.coordinator.controller import TrainingController
@@ -87,7 +90,7 @@ from nnlo.training.callbacks import CallbackList
 from nnlo.training.history import History, begin_history, describe_file_list
 from nnlo.training.job import Job
 from nnlo.training.replay import flatten_settings
-from nnlo.training.seeds import JobSeeds, seeds_by_purpose
+from nnlo.training.seeds import seeds_by_purpose
 from nnlo.training.signals import SignalCatcher
 from nnlo.version import __version__
 
@@ -204,7 +207,7 @@ class Session:
         if (transport.rank == 0 or self.job.topology.nodes[transport.rank].worker) and not self.job.kind.is_loop:
             loan.enter_context(redirect_default_device(device))
         with announce_if_slow("copying the data files", rank=transport.rank, verbose=self.job.config.verbose):
-            job = await _follow_earlier_run(transport, await cache.copy_files(transport), loan)
+            job = await follow_earlier_run(transport, await cache.copy_files(transport), loan)
         job, context = await (job.kind.prepare_rank or prepare_rank)(transport, job, device, loan)
         if self.state.to_test and (transport.rank == 0 or self.world.hosts_coordinator):
             self.state.to_test.module = context.module
@@ -459,22 +462,3 @@ def _try_scheduler(job: Job, context: RankContext) -> SchedulerLength | None:
         if config.interval == job.config.scheduler_interval and config.frequency == 1:
             return find_length(config.scheduler)
     return None
-
-
-async def _follow_earlier_run(transport: Transport, job: Job, cleanup: ExitStack) -> Job:
-    """The job with the seed and the scale of the run that it resumes or repeats, or else with rank 0's own."""
-    read_earlier = partial(earlier_fingerprint, job.config.checkpoints.source, job.config.replay.replay)
-    earlier = await run_on_rank_zero(transport, read_earlier)
-    earlier, first_seeds = (await all_gather_object(transport, [earlier, asdict(job.seeds)]))[0]
-    seeds = JobSeeds(**first_seeds) if job.seeds.is_from_script else job.seeds
-    job = replace(job, seeds=seeds.continuing(earlier) if earlier else seeds)
-    if earlier:
-        job = replace(job, earlier_digest=earlier.get("digest"), enlarges_val_batches=EXACT_VAL_BATCHES not in earlier)
-    if earlier and (job.splits_batches or job.data.is_full_batch):
-        # Releases before 0.4.0 stored neither key, and gathered no loss. 0.4.0 stored no decision.
-        decision = earlier.get("loss_gets", "none") if "may_gather_loss" in earlier else "part"
-        job = replace(job, earlier_loss=decision)
-    if earlier and isinstance(job.data, PyDatasetData):
-        job = replace(job, seeds_batches=SEEDED_BATCHES in earlier)
-    job = await align_generators(transport, job, earlier, cleanup)
-    return await run_on_all(transport, partial(job.scaled, earlier))

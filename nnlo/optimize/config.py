@@ -54,6 +54,7 @@ from nnlo.optimize.training.stored import (
 from nnlo.optimize.training.trial_checks import TrialChecks, build_algo
 from nnlo.optimize.trial import Parameters, Trial
 from nnlo.options import build_options, flag_of, to_plain_value
+from nnlo.released.earlier_run import GROWING_BUFFER, EarlierRun
 from nnlo.released.option_names import NEWER_OPTIONS
 from nnlo.released.search_sizes import keep_stored_sizes
 from nnlo.resolve.compiled import select_compiled_optimizer
@@ -61,7 +62,6 @@ from nnlo.resolve.fit import plain_options
 from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.overrides import log_overrides
 from nnlo.resolve.training import ResolvedConfig, build_manager, may_compile_optimizer
-from nnlo.resume.fingerprint import EXACT_VAL_BATCHES, GROWING_BUFFER, SEEDED_BATCHES
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.scoped import collect_afterwards
 from nnlo.runtime.status import supervised_status
@@ -362,20 +362,13 @@ class SearchConfig:
             return False
         return self._resumed_settings is None or KEEPS_OPTIONS in self._resumed_settings
 
-    def _seeds_batches(self) -> bool:
-        """Whether trials shuffle a `PyDataset` by their seed, as they do unless the search began without that."""
-        is_new = self._resumed_settings is None or SEEDED_BATCHES in self._resumed_settings
-        return is_new and is_keras(self.resolved.train_set, "PyDataset")
-
     @property
-    def _enlarges_val_batches(self) -> bool:
-        """Whether the search began with a release that validated files in larger batches."""
-        return self._resumed_settings is not None and EXACT_VAL_BATCHES not in self._resumed_settings
-
-    @property
-    def _grows_buffer(self) -> bool:
-        """Whether the shuffle buffer of a trial may grow, as it does unless the search began without that."""
-        return self._resumed_settings is None or GROWING_BUFFER in self._resumed_settings
+    def _earlier(self) -> EarlierRun:
+        """What the trials keep of the release with which the search began."""
+        if self._resumed_settings is None:
+            return EarlierRun()
+        earlier = EarlierRun(grows_buffer=GROWING_BUFFER in self._resumed_settings)
+        return earlier.follow(self._resumed_settings, is_keras(self.resolved.train_set, "PyDataset"))
 
     def _takes_seed_of_build(self) -> bool:
         """Whether a trial trains with the seed that the user's function has given torch while it built the model."""
@@ -386,11 +379,7 @@ class SearchConfig:
         self._shared.begin_trial()
         manager = self._create_manager(comm, parameters, self._manager_arguments(options))
         manager.after_trial.callback(self._shared.restore)
-        manager.job = replace(
-            manager.job, enlarges_val_batches=self._enlarges_val_batches, grows_buffer=self._grows_buffer
-        )
-        if is_keras(self.resolved.train_set, "PyDataset"):
-            manager.job = replace(manager.job, seeds_batches=self._seeds_batches())
+        manager.job = replace(manager.job, earlier=self._earlier)
         if costs := self._choose_costs():
             manager.callbacks.append(CostMeter(costs))
         return manager
@@ -501,9 +490,8 @@ class SearchConfig:
                 **({} if self._began_without_recipes else {SYNCHRONOUS_RECIPES: True}),
                 **({KEEPS_OPTIONS: True} if self._keeps_options else {}),
                 **({COMPILED_OPTIMIZER: True} if self._selects_compiled else {}),
-                **({SEEDED_BATCHES: True} if self._seeds_batches() else {}),
-                **({} if self._enlarges_val_batches else {EXACT_VAL_BATCHES: True}),
-                **({GROWING_BUFFER: True} if self._grows_buffer else {}),
+                **self._earlier.mark(is_keras(self.resolved.train_set, "PyDataset")),
+                **({GROWING_BUFFER: True} if self._earlier.grows_buffer else {}),
                 **({SEED_OF_BUILD: True} if self._takes_seed_of_build() else {}),
                 "of the model": to_plain_value(self.source.defaults),
                 **(summarize_data_files(self.resolved) if has_journal else {}),

@@ -27,6 +27,6 @@ such step, it assumes so if the call mixes tensors with and without gradients. U
 scalar needs no gradient, and is gathered into a vector.
 
 A checkpoint is upgraded as it is read (`released/master_state.py`, `released/loop_state.py`), or by one call once the
-model, the schedulers or the length of a pass are known. The other packages make these calls, and keep a few switches so
-that a resumed run behaves as it began.
+model, the schedulers or the length of a pass are known. The other packages make these calls, and ask `job.earlier`
+(`released/earlier_run.py`) so that a resumed run behaves as it began.
 """

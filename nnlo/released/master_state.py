@@ -1,8 +1,12 @@
-"""Upgrades rank 0's part of a checkpoint, as far as that needs nothing of the resuming job."""
+"""Reads rank 0's part of a checkpoint of an earlier release: its training state and its record."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.training.scale import Scale
+from nnlo.training.score_rules import KERAS_CALLBACKS, ScoreRule, find_scored_metrics
 
 
 def upgrade_master(master: Tree, history: Tree) -> None:
@@ -13,3 +17,28 @@ def upgrade_master(master: Tree, history: Tree) -> None:
     if "control" in master:
         defaults: Tree = {"further_schedulers": [], "schedulers_waited": [], "attributes": {}}
         master["control"] = {**defaults, "optimizer_use": None, **master["control"]}
+
+
+def began_without_pacer(master: Tree, scale: Scale) -> bool:
+    """Whether the saved run began in a release without paced steps, and so goes on without them."""
+    return "unequal" not in master and not scale.is_for_recipe
+
+
+def add_score_rules(record: Tree) -> None:
+    """Give a record, and the state of Keras' callbacks in it, the "rules" that they lack up to version 0.10.0.
+
+    A saved score is a value in the history, and that names its metric. The direction stays unknown.
+    """
+    if "rules" in record:
+        return
+    keras_states = [state for name, state in record["callbacks"] if name in KERAS_CALLBACKS]
+    for saved in (record, *keras_states):
+        saved["rules"] = [_infer_rule(name, state, record["history"]).save() for name, state in saved["callbacks"]]
+
+
+def _infer_rule(name: str, state: object, history: Tree) -> ScoreRule:
+    if not isinstance(state, Mapping):
+        return ScoreRule(name)
+    latest_scores = state.get("seen")  # of an `EarlyStopping` that compares means
+    scores = [state.get("best"), *(latest_scores if isinstance(latest_scores, list) else ())]
+    return ScoreRule(name, find_scored_metrics(scores, history))

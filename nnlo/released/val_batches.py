@@ -19,7 +19,7 @@ def choose_val_batch(job: Job, batch: int, samples: int, bytes_per_sample: int, 
     enlarged = max(batch, min(_SAMPLES, _BYTES // max(1, bytes_per_sample)))
     if job.config.data.val_batch is not None or enlarged == batch:
         return batch
-    if job.enlarges_val_batches:
+    if job.earlier.enlarges_val_batches:
         return enlarged
     if samples <= batch:
         return batch

@@ -11,8 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from nnlo.errors import DataError
-from nnlo.released.master_state import upgrade_master
-from nnlo.released.score_rules import add_score_rules
+from nnlo.released.master_state import add_score_rules, upgrade_master
 from nnlo.storage.checkpoint.serialize import Tree, read_outline
 from nnlo.storage.checkpoint.store import MASTER_FILE, RECORD_FILE, SavedCheckpoint, worker_file
 from nnlo.storage.provenance import Provenance

@@ -34,12 +34,6 @@ from nnlo.training.job import Job
 
 #: In the fingerprint of a job, a part that fits that of any checkpoint.
 ANY = "any"
-#: In a fingerprint or the settings of a search, the key that tells that a `PyDataset` is shuffled by the seed.
-SEEDED_BATCHES = "seeded_batches"
-#: In the same places, the key that tells that files are validated in batches of the size that the user has given.
-EXACT_VAL_BATCHES = "exact_val_batches"
-#: In the files of a search or an experiment, the key that tells that its runs have `Job.grows_buffer`.
-GROWING_BUFFER = "growing_buffer"
 #: In a fingerprint, the key of the settings of the sample order (see `nnlo.manager.resume.stored_order`).
 ORDER_SETTINGS = "order_settings"
 
@@ -82,7 +76,7 @@ def fingerprint(
     classes = job.config.data_loading.classes or "all"
     # The steps of a single worker are not stale, so its recipe may go on with synchronous steps of several.
     is_undecided = job.auto_scale and job.auto_scale.is_for_recipe and job.topology.workers == 1 and not job.scale
-    has_own_order = job.config.facts[OWN_ORDER] or not job.seeds_batches
+    has_own_order = job.config.facts[OWN_ORDER] or not job.earlier.seeds_batches
     may_gather_loss = not job.kind.own_loss and (job.splits_batches or job.data.is_full_batch)
     return {
         **_codec_fingerprint(algorithm.codec, "compress"),
@@ -107,8 +101,7 @@ def fingerprint(
         "split": f"data_split: {job.data_split or 'as the mode says'}, classes: {classes}",
         "batch": job.data.requested_batch,
         **({"in_order": True} if job.config.keeps_order and not has_own_order else {}),
-        **({SEEDED_BATCHES: True} if isinstance(job.data, PyDatasetData) and job.seeds_batches else {}),
-        **({} if job.enlarges_val_batches else {EXACT_VAL_BATCHES: True}),
+        **job.earlier.mark(isinstance(job.data, PyDatasetData)),
         # A full-batch step is a whole epoch, whose micro-batches may get another size.
         "grain": ANY if job.data.is_full_batch else data.batches_per_assignment,
         **job.seeds.recorded(),

@@ -33,6 +33,7 @@ from nnlo.optim import OptimizerSpec
 from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.instances import OptimizerInstances
 from nnlo.optim.schedules import SchedulerFunction, choose_scheduler, factor_by_steps
+from nnlo.released.earlier_run import EarlierRun
 from nnlo.tensors.flat import Layout
 from nnlo.topology import Topology
 from nnlo.training.algo import Algo
@@ -73,12 +74,7 @@ class Job:
         kind: Answers what differs between `fit` and a custom loop.
         generator_state: The first state of the user's generator that orders split batches, in base64.
         loss_rule: Which samples the loss sees.
-        earlier_loss: The `LossRule.decision` of the run that the job continues.
-        earlier_digest: The `Layout.digest` of the run that the job continues or repeats, if any.
-        seeds_batches: Whether a `PyDataset` is shuffled by the seed; False if the run began with 0.4.0 or earlier.
-        enlarges_val_batches: Whether the run began with 0.9.0 or earlier, which validated files in larger batches.
-        grows_buffer: Whether the default shuffle buffer may grow for long stretches. False in a search or an experiment
-            that began with 0.11.0 or earlier, so that its remaining runs get the order that they would have had.
+        earlier: What it keeps of the run that it continues or repeats, which may have begun with an earlier release.
         takes_val_batch: Whether the user can give --val-batch. An experiment's `val_batch` is an older setting.
         tested_rank_batch: In the test after a training, a rank's part of that training's split batches.
         kept_val_batch: In such a test, the size on which the validations of that training have fallen back.
@@ -116,11 +112,7 @@ class Job:
     kind: TrainingKind = field(default_factory=TrainingKind, compare=False)
     generator_state: str | None = None
     loss_rule: LossRule = field(default_factory=LossRule)
-    earlier_loss: str = "none"
-    earlier_digest: str | None = None
-    seeds_batches: bool = True
-    enlarges_val_batches: bool = False
-    grows_buffer: bool = True
+    earlier: EarlierRun = field(default_factory=EarlierRun)
     takes_val_batch: bool = True
     tested_rank_batch: int | None = None
     kept_val_batch: int | None = None

@@ -13,7 +13,7 @@ import yaml
 from nnlo.errors import DataError
 from nnlo.experiments.results import RunResult, read_result
 from nnlo.experiments.reuse.user_modules import ModuleHashes, find_changed_files
-from nnlo.resume.fingerprint import GROWING_BUFFER
+from nnlo.released.earlier_run import GROWING_BUFFER
 
 DESCRIPTION = "experiment.yaml"
 INPUTS = "inputs.json"
@@ -32,7 +32,7 @@ class StoredFolder:
         inputs: The hashes of the model and data.
         modules: The hashes of the user's code; None if the folder has no record of that.
         first_version: The version of nnlo that began the folder; empty if that was 0.9.0 or earlier.
-        grows_buffer: The `Job.grows_buffer` of the folder's runs.
+        grows_buffer: The `EarlierRun.grows_buffer` of the folder's runs.
     """
 
     def __init__(self, path: Path) -> None:

@@ -139,8 +139,8 @@ async def _agree_on_layout(
     sends_mutations = (plan.sends_gradient or plan.mirrors_centre) and not plan.is_in_place
     changes = StateChanges(changing, exact, mutated, sends_mutations)
     layout = await run_on_all(transport, partial(Layout.of, module, changes))
-    if job.earlier_digest and job.earlier_digest != layout.digest:
-        layout = adopt_earlier_layout(module, changes, layout, job.earlier_digest, warns=transport.rank == 0)
+    if job.earlier.digest and job.earlier.digest != layout.digest:
+        layout = adopt_earlier_layout(module, changes, layout, job.earlier.digest, warns=transport.rank == 0)
     digests = await all_gather_object(transport, [layout.digest, len(job.sum_names)])
     differing = [rank for rank, other in zip(transport.job_ranks, digests, strict=True) if other != digests[0]]
     if mutated:

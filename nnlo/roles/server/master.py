@@ -14,6 +14,7 @@ from nnlo.data.scheduler import BatchSpan
 from nnlo.data.share_scheduler import ShareScheduler
 from nnlo.errors import PeerLost, Preempted, ProtocolError, RanksLost, TrainingError
 from nnlo.logs import LOG
+from nnlo.released.master_state import began_without_pacer
 from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import ControlSender
@@ -134,11 +135,10 @@ class Master(Coordinator):
         return MasterStore(job.server, plan, wire, init, transport.alloc, shared_weights)
 
     def _make_pacer(self) -> Pacer | None:
-        """A run that began in a release without paced steps goes on without them."""
         if not self.plan.may_pace:
             return None
         assert self.job.scale is not None
-        if self._restored and "unequal" not in self._restored.master and not self.job.scale.is_for_recipe:
+        if self._restored and began_without_pacer(self._restored.master, self.job.scale):
             return None
         pacer = Pacer(self.transport, self.job.scale, self._scheduler, self.job.config.verbose)
         if self._restored:

@@ -92,7 +92,7 @@ def test_a_search_shuffles_a_py_dataset_unless_it_began_with_a_release(settings)
     Path("net.py").write_text(f"{MODEL_FILE}{datasets}get_model.parameter_range = {{'pace': [0.1]}}")
     config = SearchConfig(search_options(), {"model": "net.py", "opt_restore": True}, None)
     config.load_space()
-    assert config.build_manager(None, {"pace": 0.1}).job.seeds_batches == bool(settings)
+    assert config.build_manager(None, {"pace": 0.1}).job.earlier.seeds_batches == bool(settings)
 
 
 def build():
