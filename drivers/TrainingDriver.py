@@ -19,7 +19,7 @@ from nnlo.comm.agreement import all_gather_sync, broadcast_result, run_on_all_sy
 from nnlo.errors import OptionsError
 from nnlo.logs import RunWarnings, configure_logging
 from nnlo.manager.guard import watch_for_hangs
-from nnlo.manager.resume.load import earlier_fingerprint
+from nnlo.manager.resume.take_over import earlier_fingerprint
 from nnlo.optim.spec import MODEL_OPTIMIZER
 from nnlo.options import build_options, flag_of
 from nnlo.reporting.loggers.run_log import log_command

@@ -11,7 +11,7 @@ from nnlo.comm import world_comm
 from nnlo.comm.agreement import broadcast_result
 from nnlo.logs import LOG, announce
 from nnlo.manager import MPIManager
-from nnlo.manager.resume.load import earlier_fingerprint
+from nnlo.manager.resume.take_over import earlier_fingerprint
 from nnlo.model.losses import Loss
 from nnlo.model.weight_files import read_provenance
 from nnlo.options import build_options

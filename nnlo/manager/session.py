@@ -47,12 +47,8 @@ from nnlo.manager.outputs import prepare_exports, record_late_warnings
 from nnlo.manager.preflight import prepare_rank
 from nnlo.manager.provenance import fingerprint_training_data, with_provenance
 from nnlo.manager.rank_zero import Reporting, RunState, run_rank_zero
-from nnlo.manager.resume.load import (
-    follow_earlier_run,
-    is_restart,
-    load_checkpoint,
-    open_checkpoint_folder,
-)
+from nnlo.manager.resume.load import is_restart, load_checkpoint, open_checkpoint_folder
+from nnlo.manager.resume.take_over import follow_earlier_run
 from nnlo.manager.resume.validation_data import describe_validation
 from nnlo.manager.schedule_check import check_optimizer_schedule, check_scheduler, describe_epoch_steps
 from nnlo.manager.setup.batch_cut import prepare_shares, prepare_sizes

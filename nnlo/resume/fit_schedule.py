@@ -44,11 +44,7 @@ def read_optimizer_use(job: Job, model: OptimizedModel) -> OptimizerUse:
 def has_trained_rates(job: Job, restored: RestoredCheckpoint, use: OptimizerUse, may_change_rates: bool) -> bool:
     """Whether a training has left the rates in the script's optimizer, so that they are not the initial ones.
 
-    Args:
-        job: The job.
-        restored: The checkpoint.
-        use: The result of `read_optimizer_use`.
-        may_change_rates: Whether the job has a scheduler, or a callback that may change the training.
+    `may_change_rates` if the job has a scheduler, or a callback that may change the training.
     """
     control = restored.master["control"]
     first = use.read_first(control["optimizer_use"])

@@ -59,9 +59,6 @@ class _SavedLoop:
         settings: dict[str, str] = self.objects["initial_settings"]
         return settings
 
-    def list_optimizer_classes(self) -> list[str]:
-        return [class_name for class_name, _ in self.objects["optimizers"]]
-
     def read_groups(self, number: int) -> list[dict[str, Any]]:
         """Return the parameter groups of optimizer `number`."""
         _class_name, state = self.objects["optimizers"][number]
@@ -307,7 +304,8 @@ def follow_script(objects: LoopObjects, saved: Tree) -> None:
         OptionsError: If a new schedule cannot be taken to the saved step.
     """
     loop = _SavedLoop(saved)
-    if loop.list_optimizer_classes() != [type(optimizer).__name__ for optimizer in objects.first_optimizers]:
+    saved_classes = [class_name for class_name, _ in loop.objects["optimizers"]]
+    if saved_classes != [type(optimizer).__name__ for optimizer in objects.first_optimizers]:
         return  # loading refuses other optimizers
     schedules = [_Schedule(objects, loop, number) for number in range(len(objects.first_optimizers))]
     changed = [schedule for schedule in schedules if schedule.changes]

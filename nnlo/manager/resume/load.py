@@ -2,24 +2,16 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack, suppress
-from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
-from typing import Any
 
-from nnlo.comm.agreement import all_gather_object, run_on_all, run_on_rank_zero
-from nnlo.comm.base import Transport
-from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.errors import DataError, OptionsError, TrainingError
-from nnlo.io_errors import suppress_bad_file
 from nnlo.logs import LOG
 from nnlo.manager.outputs import ResultWriter, draw_samples, prepare_exports
 from nnlo.manager.rank_zero import RunState
 from nnlo.manager.result import load_result
 from nnlo.manager.resume.old_scores import warn_of_outdated_stop
 from nnlo.manager.setup.instances import keep_finished_state
-from nnlo.manager.setup.loader_generator import align_generators
 from nnlo.reporting.files import OutputFiles
 from nnlo.resume.checkpoint import RestoredCheckpoint, catch_malformed_checkpoint
 from nnlo.resume.fingerprint import check_fingerprint, fingerprint
@@ -31,8 +23,6 @@ from nnlo.storage.io.atomic import merge_write_errors
 from nnlo.training.best_weights import find_saved_best
 from nnlo.training.history import History
 from nnlo.training.job import Job
-from nnlo.training.replay import read_recorded_run
-from nnlo.training.seeds import JobSeeds
 
 
 def is_restart(source: Path | None, files: OutputFiles | None) -> bool:
@@ -48,40 +38,6 @@ def is_restart(source: Path | None, files: OutputFiles | None) -> bool:
         or bool(store.list_names())
         or (files is not None and read_status(source).get("output") == files.prefix)
     )
-
-
-def earlier_fingerprint(source: Path | None, replay: Path | None) -> dict[str, Any] | None:
-    """The fingerprint of the run that a job resumes from `source` or repeats from `replay`.
-
-    It is None if there is no such run, or it cannot be read. What is wrong with a checkpoint or a record is reported
-    when it is loaded.
-    """
-    folders = []
-    if source is not None and SavedCheckpoint.is_checkpoint(source):
-        folders = [source]
-    elif source is not None:
-        folders = [source / name for name in CheckpointStore(source).list_names()]
-    for folder in reversed(folders):
-        with suppress_bad_file(folder), suppress(KeyError, TypeError, ValueError):
-            return dict(SavedCheckpoint(folder).manifest["job"])
-    if replay:
-        with suppress_bad_file(replay):
-            return read_recorded_run(replay).job_info
-    return None
-
-
-async def follow_earlier_run(transport: Transport, job: Job, cleanup: ExitStack) -> Job:
-    """The job with the seed and the scale of the run that it resumes or repeats, or else with rank 0's own."""
-    read_earlier = partial(earlier_fingerprint, job.config.checkpoints.source, job.config.replay.replay)
-    earlier = await run_on_rank_zero(transport, read_earlier)
-    earlier, first_seeds = (await all_gather_object(transport, [earlier, asdict(job.seeds)]))[0]
-    seeds = JobSeeds(**first_seeds) if job.seeds.is_from_script else job.seeds
-    job = replace(job, seeds=seeds.continuing(earlier) if earlier else seeds)
-    if earlier:
-        has_global_batch = job.splits_batches or job.data.is_full_batch
-        job = replace(job, earlier=job.earlier.follow(earlier, isinstance(job.data, PyDatasetData), has_global_batch))
-    job = await align_generators(transport, job, earlier, cleanup)
-    return await run_on_all(transport, partial(job.scaled, earlier))
 
 
 def open_checkpoint_folder(folder: Path, source: Path | None, overwrite: bool) -> None:

@@ -62,11 +62,22 @@ def review_old_scores(coordinator: Coordinator, context: RankContext, callbacks:
     if change is ValidationChange.NONE:
         return
     keepers = [callback for callback in callbacks if isinstance(callback, ScoreKeeper)]
+    keeps_best_by_validation = (restored.record["keep_best"] or "").startswith("val_")
+    best_files = _list_best_checkpoint(coordinator.job) if keeps_best_by_validation else []
+    for keeper in keepers:
+        best_files += keeper.list_best_files()
     # Also if the scores are kept: on other data, a better score need not mean better weights.
-    copies = keep_earlier_best(_list_best_files(coordinator.job, restored, keepers))
+    copies = keep_earlier_best(best_files)
+
     if change is ValidationChange.PROVEN:
         parts = ["the saved run had other validation data, so the best score and the patience start anew"]
-        _forget_validation_scores(coordinator, restored, keepers)
+        if keeps_best_by_validation:
+            coordinator.checkpointer.best = math.nan
+        for keeper in keepers:
+            keeper.forget_validation_scores()
+        for config in coordinator.controller.schedulers:
+            if isinstance(config.scheduler, ReduceLROnPlateau) and config.follows_validation:
+                _reset_plateau(config.scheduler)
     else:
         parts = [
             "the validation data may differ from those of the saved run, or only have another order or container, so "
@@ -107,32 +118,6 @@ def _review_plateaus(coordinator: Coordinator, restored: RestoredCheckpoint) -> 
             _reset_plateau(scheduler)
             fresh_starts.append(FreshStart(rule, earlier))
     return fresh_starts
-
-
-def _keeps_best_by_validation(restored: RestoredCheckpoint) -> bool:
-    metric: str = restored.record["keep_best"] or ""
-    return metric.startswith("val_")
-
-
-def _list_best_files(job: Job, restored: RestoredCheckpoint, keepers: Sequence[ScoreKeeper]) -> list[Path]:
-    """The checkpoint and the files that new best scores of validations would replace."""
-    best_files = _list_best_checkpoint(job) if _keeps_best_by_validation(restored) else []
-    for keeper in keepers:
-        best_files += keeper.list_best_files()
-    return best_files
-
-
-def _forget_validation_scores(
-    coordinator: Coordinator, restored: RestoredCheckpoint, keepers: Sequence[ScoreKeeper]
-) -> None:
-    """Reset all that follows validations."""
-    if _keeps_best_by_validation(restored):
-        coordinator.checkpointer.best = math.nan
-    for keeper in keepers:
-        keeper.forget_validation_scores()
-    for config in coordinator.controller.schedulers:
-        if isinstance(config.scheduler, ReduceLROnPlateau) and config.follows_validation:
-            _reset_plateau(config.scheduler)
 
 
 def _reset_plateau(scheduler: ReduceLROnPlateau) -> None:

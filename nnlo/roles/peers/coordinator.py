@@ -298,7 +298,7 @@ class PeerCoordinator(Coordinator):
         """
         state = restored.master
         for number in range(1, state["workers"] + 1):
-            if worker_file(number) not in restored.checkpoint.manifest["files"]:
+            if not restored.has_worker(number):
                 raise KeyError(worker_file(number))
         for name, memory in self._model_parts().items():
             memory.copy_(state[name])

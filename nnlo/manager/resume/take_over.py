@@ -1,0 +1,81 @@
+"""What a job takes over from an earlier run before its model is built: the seed, the scale and a loader's generator."""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Mapping
+from contextlib import ExitStack, suppress
+from dataclasses import asdict, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from nnlo.comm.agreement import all_gather_object, run_and_broadcast, run_on_all, run_on_rank_zero
+from nnlo.comm.base import Transport
+from nnlo.data.datasets.batches import PyDatasetData
+from nnlo.data.datasets.seeded_order import find_any_sampler_generator
+from nnlo.io_errors import suppress_bad_file
+from nnlo.storage.checkpoint.store import CheckpointStore, SavedCheckpoint
+from nnlo.training.job import Job
+from nnlo.training.replay import read_recorded_run
+from nnlo.training.seeds import JobSeeds
+
+
+def earlier_fingerprint(source: Path | None, replay: Path | None) -> dict[str, Any] | None:
+    """The fingerprint of the run that a job resumes from `source` or repeats from `replay`.
+
+    It is None if there is no such run, or it cannot be read. What is wrong with a checkpoint or a record is reported
+    when it is loaded.
+    """
+    folders = []
+    if source is not None and SavedCheckpoint.is_checkpoint(source):
+        folders = [source]
+    elif source is not None:
+        folders = [source / name for name in CheckpointStore(source).list_names()]
+    for folder in reversed(folders):
+        with suppress_bad_file(folder), suppress(KeyError, TypeError, ValueError):
+            return dict(SavedCheckpoint(folder).manifest["job"])
+    if replay:
+        with suppress_bad_file(replay):
+            return read_recorded_run(replay).job_info
+    return None
+
+
+async def follow_earlier_run(transport: Transport, job: Job, cleanup: ExitStack) -> Job:
+    """The job with the seed and the scale of the run that it resumes or repeats, or else with rank 0's own."""
+    read_earlier = partial(earlier_fingerprint, job.config.checkpoints.source, job.config.replay.replay)
+    earlier = await run_on_rank_zero(transport, read_earlier)
+    earlier, first_seeds = (await all_gather_object(transport, [earlier, asdict(job.seeds)]))[0]
+    seeds = JobSeeds(**first_seeds) if job.seeds.is_from_script else job.seeds
+    job = replace(job, seeds=seeds.continuing(earlier) if earlier else seeds)
+    if earlier:
+        has_global_batch = job.splits_batches or job.data.is_full_batch
+        job = replace(job, earlier=job.earlier.follow(earlier, isinstance(job.data, PyDatasetData), has_global_batch))
+    job = await _align_generators(transport, job, earlier, cleanup)
+    return await run_on_all(transport, partial(job.scaled, earlier))
+
+
+async def _align_generators(
+    transport: Transport, job: Job, earlier: Mapping[str, Any] | None, cleanup: ExitStack
+) -> Job:
+    """With `split_batches`, give the DataLoader's `generator` one state on all ranks; return the job with it.
+
+    Args:
+        transport: All ranks of the job. Their generators get the state of rank 0's.
+        job: The job.
+        earlier: The stored settings of the run to resume, if any. Its initial generator state takes precedence.
+        cleanup: Rewinds the generator after a trial, so that a search does not depend on the order of its trials.
+    """
+    generator = find_any_sampler_generator(job.data)
+    if generator is None or not job.splits_batches or job.kind.is_loop:
+        return job
+    own_state = generator.get_state()
+    if job.config.is_trial:
+        cleanup.callback(generator.set_state, own_state)
+    own_text = base64.b64encode(own_state.numpy().tobytes()).decode()
+    text = await run_and_broadcast(transport, lambda: (earlier or {}).get("generator", own_text))
+    state = torch.frombuffer(bytearray(base64.b64decode(text)), dtype=torch.uint8)
+    await run_on_all(transport, lambda: generator.set_state(state))
+    return replace(job, generator_state=text)
