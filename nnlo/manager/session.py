@@ -5,7 +5,7 @@
 - `_start` compares the versions of nnlo, reserves the output names, and takes the devices.
 - `_prepare` caches the files, adopts the seed and scale of an earlier run, calls `prepare_rank`, and checks the
   callbacks and schedulers.
-- `_restore` reads the checkpoint to resume from.
+- `_restore` reads the checkpoint to resume from (see `nnlo.resume`).
 - `_plan_batches` chooses the order of the samples, and each worker's part of a batch.
 - `_try_exports` tries each format of `--export` on rank 0.
 - `_connect` sets the threads, opens the file of `--record` or `--replay`, chooses the route of the collectives, and

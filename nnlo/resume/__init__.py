@@ -1,1 +1,35 @@
-"""The rules of resuming: what must agree with a checkpoint, what may change, and what is converted."""
+"""Resuming lets a job go on from a checkpoint as if its run had never stopped.
+
+The job may differ from the saved run, so rules say what must agree, what may change, and what is converted. This
+package has the rules that the roles need too. `manager/resume/` has those that need the set-up, and `loop/resume/`
+those of a custom loop. `storage/` reads the files, and `released/` gives what an earlier release stored today's form.
+
+`fit` takes these steps, of which `Session.train` (`manager/session.py`) calls the first five:
+
+1. `--restore` names a folder. Before the model is built, `follow_earlier_run` (`manager/resume/take_over.py`) reads the
+   newest manifest there. Every rank takes over the saved run's seed and scale.
+2. Once the model and the data are known, `load_checkpoint` (`manager/resume/load.py`) finds the latest intact
+   checkpoint on rank 0. If there is none, `--restore auto` begins a new run.
+3. `check_fingerprint` (`resume/fingerprint.py`) refuses the checkpoint of another job, such as one with another model,
+   mode or batch size. Another loss or other training files only give a warning.
+4. Rank 0 reads its part as a `RestoredCheckpoint` (`resume/checkpoint.py`). If `finished_reason` finds nothing left to
+   train, the job writes any results that are missing, and ends.
+5. The samples keep their order, which `read_order_entries` (`manager/resume/stored_order.py`) finds in the manifest.
+6. `Coordinator._restore` (`roles/coordinator/base.py`) loads the weights and the counters. If the job has another
+   learning rate or scheduler, `find_changes` (`resume/fit_schedule.py`) notices that, and `replay_schedulers` takes the
+   new schedule to the saved step. `optim/use.py` tells an edited rate from one that a training has left behind.
+7. After `on_train_begin`, `load_callback_states` (`resume/callback_states.py`) gives each callback its saved state.
+8. `review_old_scores` (`manager/resume/old_scores.py`) forgets best scores of another metric or other validation data.
+9. `send_states` sends each worker its state and its remaining batches: that of `roles/peers/restore.py` between peers,
+   and that of `roles/server/checkpoint_barrier.py` with a server. The number of workers may have changed. The workers
+   then take the first step.
+
+A custom loop resumes when the script enters `run.epochs` or `run.steps`. The script has the model, the optimizers and
+the loaders, so it gets their state between steps 5 and 6, even if step 4 has found the run finished:
+
+a. On rank 0, `ScriptStates` (`loop/resume/script_states.py`) reads each worker's state. A new worker gets the first's.
+b. On each worker, `load_script_state` loads it into the script's objects. Its call of `follow_script`
+   (`loop/resume/schedule.py`) converts a changed schedule, in place of step 6.
+
+Both kinds of training compare a scheduler with a saved one by `resume/schedule_changes.py`.
+"""

@@ -7,11 +7,8 @@ for files of weights, and for entries that are no parameters or buffers. Stored 
 
 A script's optimizer and scheduler objects become a function that copies them (`optim/instances.py`), and get the
 trained state at the end (`manager/setup/instances.py`). That state, like a checkpoint, is loaded in place, also into
-inner optimizers (`optim/saved_state.py`) and nested schedulers (`storage/checkpoint/schedulers.py`). If a resumed
-script has another schedule (`resume/schedule_changes.py`), the saved state is first rewritten to that of
-the new one, by `resume/fit_schedule.py` or `loop/resume/schedule.py`. `optim/use.py` tells a rate
-that the script has changed from one that a training has left in its optimizer. A Lightning module has a
-`TrainerStandIn` during the run (`manager/setup/lightning.py`).
+inner optimizers (`optim/saved_state.py`) and nested schedulers (`storage/checkpoint/schedulers.py`). A Lightning
+module has a `TrainerStandIn` during the run (`manager/setup/lightning.py`).
 
 A worker's probe and its trials of the loss return to one copy of the model (`SavedState` in `model/inspect/state.py`),
 and of the variables that its code reads (`manager/setup/reachable.py`). If one of these could not be restored, nnlo
