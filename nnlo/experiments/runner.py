@@ -149,12 +149,11 @@ def train_all_runs(
     """
     recorder = _ResultRecorder(planner)
     complete = set(on_rank_zero(recorder.begin))
-    earlier = EarlierRun(*on_rank_zero(recorder.read_earlier))
+    earlier = EarlierRun(*on_rank_zero(recorder.read_earlier))  # which other ranks get as a list
+    train_elsewhere = partial(train_by_name, earlier)
     pending = deque(run for run in planner.runs if run.name not in complete)
     parallel = (processes or len(allowed_cores())) if planner.virtual else 1
-    with RunPool(
-        max(0, min(parallel, len(pending)) - 1), pending, partial(train_by_name, earlier), recorder.add_result
-    ):
+    with RunPool(max(0, min(parallel, len(pending)) - 1), pending, train_elsewhere, recorder.add_result):
         for run in take_runs(pending):
             if (outcome := train_run(planner, run, earlier)) is not None:
                 recorder.add_result(run, *outcome)

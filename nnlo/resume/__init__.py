@@ -1,4 +1,4 @@
-"""Resuming lets a job go on from a checkpoint as if its run had never stopped.
+"""Resuming lets a job go on from a checkpoint, at the step where an earlier run has saved it.
 
 The job may differ from the saved run, so rules say what must agree, what may change, and what is converted. This
 package has the rules that the roles need too. `manager/resume/` has those that need the set-up, and `loop/resume/`
@@ -29,7 +29,7 @@ the loaders, so it gets their state between steps 5 and 6, even if step 4 has fo
 
 a. On rank 0, `ScriptStates` (`loop/resume/script_states.py`) reads each worker's state. A new worker gets the first's.
 b. On each worker, `load_script_state` loads it into the script's objects. Its call of `follow_script`
-   (`loop/resume/schedule.py`) converts a changed schedule, in place of step 6.
+   (`loop/resume/schedule.py`) converts a changed schedule, which step 6 then leaves alone.
 
 Both kinds of training compare a scheduler with a saved one by `resume/schedule_changes.py`.
 """

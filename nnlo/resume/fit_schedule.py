@@ -15,13 +15,7 @@ from nnlo.optim.scheduler_config import SchedulerConfig
 from nnlo.optim.schedules import Constant
 from nnlo.optim.use import OptimizerUse, read_use
 from nnlo.resume.checkpoint import RestoredCheckpoint
-from nnlo.resume.schedule_changes import (
-    Change,
-    SavedScheduler,
-    find_other_count,
-    find_other_rate,
-    read_position,
-)
+from nnlo.resume.schedule_changes import Change, SavedScheduler, find_other_count, find_other_rate, read_position
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.training.job import Job
 

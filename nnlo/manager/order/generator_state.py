@@ -14,9 +14,7 @@ from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.datasets.wrappers import IterableData
 from nnlo.data.order.epoch_starts import EpochStarts
 from nnlo.data.plan import TrainingDataPlan
-from nnlo.manager.data_probe import (
-    read_on_all,
-)
+from nnlo.manager.data_probe import read_on_all
 from nnlo.manager.setup.held_generators import find_generators
 from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.runtime.rng import isolated_rng

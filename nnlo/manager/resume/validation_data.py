@@ -24,10 +24,7 @@ from nnlo.io_errors import suppress_unless_io_error
 from nnlo.manager.data_probe import reads_with_rank_zero
 from nnlo.manager.evaluation.split_files import is_plain_h5
 from nnlo.manager.provenance import PLACES, fingerprint_data, fingerprint_files
-from nnlo.storage.provenance import (
-    Provenance,
-    take_stable_fingerprint,
-)
+from nnlo.storage.provenance import Provenance, take_stable_fingerprint
 from nnlo.tensors.structure import list_arrays
 from nnlo.training.job import Job
 
