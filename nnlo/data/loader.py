@@ -2,8 +2,8 @@
 
 A background thread can read them ahead of training.
 
-A `generate_data` whose batches the workers share runs on the training thread, since the model draws from the same
-global generators.
+A `generate_data` whose batches the workers share never runs during a step, since the model draws from the same global
+generators.
 """
 
 from __future__ import annotations
@@ -48,14 +48,7 @@ from nnlo.data.order.epoch_starts import EpochStarts
 from nnlo.data.order.first_pass import PassWatcher
 from nnlo.data.scheduler import BatchLocator, BatchSpan
 from nnlo.runtime.rng import RNG_LOCK, RngState, derive_numpy_seed, isolated_rng
-from nnlo.tensors.structure import (
-    clone_batch,
-    count_samples,
-    is_array,
-    is_differentiable_input,
-    isolate_batch,
-    map_leaves,
-)
+from nnlo.tensors.structure import count_samples, is_array, isolate_batch, map_leaves
 
 __all__ = [
     "EMPTY_PART",
@@ -93,6 +86,8 @@ class GeneratorLoader(BatchLoader):
         starts: Keeps the order of the files and the random generators of `data`, so that an epoch can begin again.
         watchers: Are shown all batches of the first epoch, also those of other workers.
         end_watcher: Is shown the batches of all epochs.
+        keeps_reading_thread: With `epoch_seed`, whether the generator runs on the background thread while training
+            waits. A `torch.no_grad()` or `torch.autocast` around its `yield` then stays out of the step.
     """
 
     data: Data
@@ -106,6 +101,7 @@ class GeneratorLoader(BatchLoader):
     starts: EpochStarts | None = None
     watchers: Sequence[PassWatcher] = ()
     end_watcher: PassWatcher | None = None
+    keeps_reading_thread: bool = False
 
     def __post_init__(self) -> None:
         self.draws_random_numbers = self.epoch_seed is not None
@@ -115,6 +111,11 @@ class GeneratorLoader(BatchLoader):
     def read(self, epoch: int, k: int) -> Batch | None:
         with self._worker_context(epoch, k):
             return self._read_next(epoch, k)
+
+    def read_ahead(self, epoch: int, k: int, upcoming: Sequence[BatchSpan], submit: Submit) -> PendingBatch | None:
+        if self.draws_random_numbers and self.keeps_reading_thread:
+            return PendingBatch([], lambda: submit(partial(self.read, epoch, k)).result())
+        return super().read_ahead(epoch, k, upcoming, submit)
 
     def _read_next(self, epoch: int, k: int) -> Batch | None:
         if epoch != self._epoch:
@@ -254,18 +255,10 @@ def as_batch(x: Any, y: Arrays | None, dtype: torch.dtype) -> Batch:
         whole = map_leaves(x, is_array, lambda a: a.clone() if isinstance(a, Tensor) else copy_to_tensor(a, dtype))
         return Batch(isolate_batch(whole), None, count_samples(whole))
     return pair_batch(
-        map_arrays(x, lambda a: _copy_input(a, dtype)),
-        map_arrays(y, lambda a: _copy_input(a, labels_dtype(dtype))),
+        map_arrays(x, lambda a: copy_to_tensor(a, dtype)),
+        map_arrays(y, lambda a: copy_to_tensor(a, labels_dtype(dtype))),
         count_rows(y),
     )
-
-
-def _copy_input(array: Any, dtype: torch.dtype) -> Tensor:
-    """As `copy_to_tensor`, but a step can still take derivatives by a tensor that requires a gradient."""
-    copied = copy_to_tensor(array, dtype)
-    if isinstance(array, Tensor) and is_differentiable_input(array):
-        copied = clone_batch(copied.requires_grad_())  # a step could not write to a leaf
-    return copied
 
 
 def adopt_batch(batch: Any, samples: int | None = None) -> Batch:

@@ -158,3 +158,23 @@ def body_workers_that_resume_in_different_epochs_keep_one_order(comm: MPI.Intrac
         train(comm, data, **options)
     assert_same_orders(comm, data, [4])
     assert [text for text in gather(comm, texts) if "loses samples" in text] == []
+
+
+class Teacher(CountedShuffler):
+    """Yields within the contexts in which a teacher model would label its batches."""
+
+    def generate_data(self):
+        with torch.no_grad(), torch.autocast("cpu", torch.bfloat16):
+            yield from super().generate_data()
+
+
+@pytest.mark.parametrize("mode", ["synchronous", "split"])
+def body_a_context_around_yield_stays_out_of_the_step(comm: MPI.Intracomm, mode) -> None:
+    seen = set()
+
+    def step(model, batch):
+        seen.add((torch.is_grad_enabled(), torch.is_autocast_enabled("cpu")))
+        return torch.nn.functional.cross_entropy(model(batch[0]), batch[1])
+
+    train(comm, Teacher("numpy", "after"), files=[], step=step, loss=None, **MODES[mode])
+    assert set(gather(comm, seen)) == {(True, False)}

@@ -35,6 +35,12 @@ def residual(model, batch):
     return (slope - u).square().mean() + (u - measured).square().mean()
 
 
+def own_residual(model, batch):
+    """For batches that nnlo converts, and so detaches. Released steps set the flag, which only a leaf allows."""
+    batch[0].requires_grad = True
+    return residual(model, batch)
+
+
 def gathered_residual(model, batch):
     x, measured = batch
     u = model(x)
@@ -136,7 +142,7 @@ def check_loop(comm, source, make_optimizer, is_leaf, **options):
 PATHS = {
     "fit, L-BFGS": partial(check_fit, source="tensors", make_optimizer=lbfgs, is_leaf=True),
     "fit, no leaf": partial(check_fit, source="loader", make_optimizer=lbfgs, is_leaf=False),
-    "fit, numpy": partial(check_fit, source="beside numpy", make_optimizer=lbfgs, is_leaf=False),
+    "fit, numpy": partial(check_fit, source="beside numpy", make_optimizer=lbfgs, is_leaf=False, step=own_residual),
     "fit, samples": partial(check_fit, source="samples", make_optimizer=sgd, is_leaf=False),
     "fit, stream": partial(check_fit, source="stream", make_optimizer=lbfgs, is_leaf=False),
     "fit, micro-batches": partial(check_fit, source="tensors", make_optimizer=lbfgs, is_leaf=False, micro_batch=2),

@@ -135,7 +135,7 @@ def test_odd_arrays(container):
     frozen.flags.writeable = False
     batch = as_batch(container([strided, torch.arange(4.0, requires_grad=True)]), frozen, torch.float32)
     assert batch.x[0].tolist() == strided.tolist() and batch.x[0].is_contiguous()
-    assert batch.x[1].tolist() == [0, 1, 2, 3] and batch.x[1].requires_grad
+    assert batch.x[1].tolist() == [0, 1, 2, 3] and not batch.x[1].requires_grad
     assert batch.samples == 4 and batch.y.tolist() == [0, 1, 2, 3]
 
 
