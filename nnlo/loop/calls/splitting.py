@@ -14,7 +14,7 @@ from nnlo.loop.data.queue import BatchQueue
 from nnlo.loop.data.split import Splitter, count_rows
 from nnlo.loop.generators import LOOSE_PART
 from nnlo.loop.handover import Stage
-from nnlo.tensors.structure import map_tensors
+from nnlo.tensors.structure import clone_batch, map_tensors
 
 
 class DrawnBatches:
@@ -47,10 +47,10 @@ class DrawnBatches:
     def _broadcast_batch(self, batch: Any) -> Any:
         """Return the first worker's batch; tensors that were on its GPU are moved to this worker's device."""
         call = "calls run.split()"
-        traits: list[tuple[bool, bool]] = []  # whether each tensor is on the CPU, and whether it requires a gradient
+        traits: list[tuple[bool, bool, bool]] = []  # what the copy of each tensor does not show
 
         def download(tensor: Tensor) -> Tensor:
-            traits.append((tensor.is_cpu, tensor.requires_grad))
+            traits.append((tensor.is_cpu, tensor.requires_grad, tensor.is_leaf))
             return tensor.detach().to("cpu", copy=True)  # a view would travel with all of its storage
 
         if self._driver.worker.rank == 0:
@@ -62,9 +62,10 @@ class DrawnBatches:
         remaining = iter(first_traits)
 
         def restore(tensor: Tensor) -> Tensor:
-            is_on_host, requires_grad = next(remaining)
+            is_on_host, requires_grad, is_leaf = next(remaining)
             placed = tensor if is_on_host else tensor.to(self._driver.device)
-            return placed.requires_grad_(requires_grad)
+            placed.requires_grad_(requires_grad)
+            return placed if is_leaf else clone_batch(placed)  # the script could not write to a leaf
 
         return map_tensors(first, restore)
 
