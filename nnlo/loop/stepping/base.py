@@ -152,6 +152,8 @@ class Stepping(ABC):
         batches = self.state.iterators.select(batch, samples)._replace(is_summed=reduction == "sum")
         is_evaluated_again = Within.STEP in self._within and self.state.has_pending_gradients  # by a closure
         micro_step = self._add_gradient(loss, batches, keywords, differentiate or loss.backward)
+        if Within.STEP in self._within and self.handover.stage is Stage.TRAINING:
+            self._driver.engine.note_evaluation()  # of a closure, so that a long step is no stall
         if micro_step is None or self._progress.is_halted:
             self._drop_step()
             return
@@ -233,20 +235,7 @@ class Stepping(ABC):
         if self._has_foreign_gradients and closure is None:
             refuse(OWN_BACKWARD)
         self._has_foreign_gradients = False
-        if callable(closure):
-            closure = functools.partial(self._evaluate, closure)
-            if args:
-                args = (closure, *args[1:])
-            else:
-                kwargs["closure"] = closure
         return self._take_step(optimizer, functools.partial(original, *args, **kwargs), closure)
-
-    def _evaluate(self, closure: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Call the script's closure. Each evaluation counts as progress, so that a long step is no stall."""
-        loss = closure(*args, **kwargs)
-        if self.handover.stage is Stage.TRAINING:
-            self._driver.engine.note_evaluation()
-        return loss
 
     def _take_step(self, optimizer: Optimizer, step: functools.partial[Any], closure: Any) -> Any:
         """Perform `optimizer.step()` as this mode defines it; `step` is the original with the script's arguments."""

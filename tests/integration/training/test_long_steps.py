@@ -3,12 +3,14 @@
 from functools import partial
 
 import pytest
+import torch
 
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.runtime import watchdog
-from tests.support.input_gradients import residual
+from tests.support import loops
+from tests.support.input_gradients import draw, network, residual
 from tests.support.long_steps import EVALUATIONS, LIMIT, fit, fit_with_own_optimizer, train_in_a_loop
 
 
@@ -49,3 +51,18 @@ def test_the_default_mode_advises_split_batches(train):
     with pytest.raises(OptionsError, match="does not work in this mode: give `split_batches` and no `mode`"):
         train(residual, comm=VirtualWorld(3))
     assert len(train(residual, comm=VirtualWorld(3), split_batches=True)["epochs"]) == 1
+
+
+def test_the_optimizer_of_a_loop_gets_the_argument_of_the_script():
+    class Curious(torch.optim.SGD):
+        def step(self, model):
+            self.argument = model
+            super().step()
+
+    model = network()
+    with loops.running(mode="local") as run:
+        model, optimizer = run.prepare(model, Curious(model.parameters(), lr=0.1))
+        for _ in run.steps(1):
+            run.backward(residual(model, draw(is_leaf=True)[1:]))
+            optimizer.step(model)
+    assert optimizer.argument is model
