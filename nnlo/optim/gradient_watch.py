@@ -7,7 +7,9 @@ from __future__ import annotations
 
 import math
 import weakref
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -19,14 +21,21 @@ from nnlo.torch_compat import is_in_backward_pass
 
 #: Changes are looked for in this many batches, so that a long training does not pay for the norms.
 _WATCHED_BATCHES = 100
-#: Two factors that agree to this share are the same factor, rounded differently.
+#: Two norms that agree to this share are the same norm, rounded differently.
 _TOLERANCE = 1e-4
+#: Two norms that differ by this share are clearly different.
+_DISTINCT = 0.01
+#: So many different norms in a row must shrink to one value. With fewer, that could be chance.
+_CLIPPED_NORMS = 3
 #: A factor below this is taken for that of a `GradScaler`, with which one worker alone may skip a step.
 _LOSS_SCALE = 2.0**-10
 _WARNING = (
     "the step changes its gradients between backward() and step(), so each worker clips or scales only the gradient "
     "of its own samples: call nnlo.average_gradients(optimizer) right after backward()"
 )
+
+#: The two results of `_compute_norms` for a gradient: after the backward pass, and before it is averaged.
+_Change = tuple[list[float], list[float]]
 
 
 class _BackwardHooks:
@@ -80,11 +89,50 @@ class AveragedGradients:
         self._gradients.pop(parameter, None)
 
 
+class _Ceiling:
+    """Notices that different norms always shrink to the same value, which is the mark of clipping."""
+
+    def __init__(self) -> None:
+        self._limit = math.nan
+        self._last_norm = math.nan
+        self._count = 0
+
+    def observe(self, old: float, new: float) -> bool:
+        """Take a norm from before and after the step's change; return whether it has been clipped often enough."""
+        if new >= old * (1 - _TOLERANCE):
+            return False
+        if not math.isclose(new, self._limit, rel_tol=_TOLERANCE):
+            self._limit = new
+            self._last_norm = old
+            self._count = 1
+        elif not math.isclose(old, self._last_norm, rel_tol=_DISTINCT):
+            self._last_norm = old
+            self._count += 1
+        return self._count >= _CLIPPED_NORMS
+
+
+class _Norms(NamedTuple):
+    """The norms of some gradients, each of which one way of clipping limits."""
+
+    total: float
+    largest_tensor: float
+    largest_element: float
+
+    @classmethod
+    def of(cls, tensors: Sequence[Sequence[float]]) -> _Norms:
+        """Combine the results of `_compute_norms` for one or more tensors."""
+        lengths, elements = zip(*tensors, strict=True)
+        return cls(math.hypot(*lengths), max(lengths), max(elements))
+
+
 class GradientChanges:
-    """Warns once if a step changes its gradients before they are averaged, as by clipping.
+    """Warns once if a step clips its gradients before they are averaged, or removes a loss scale from them.
+
+    Other changes get no warning, since most commute with the mean, as a mask, a factor and a weight decay do.
+    `nnlo check` is told of every change.
 
     It compares norms, and not the tensors' versions: a write to `.grad.data` changes no version, and reading a norm by
-    `clip_grad_norm_(parameters, inf)` does. Zeroing and a constant factor commute with the mean, and get no warning.
+    `clip_grad_norm_(parameters, inf)` does.
 
     Args:
         warns: Whether this worker shows the warning. The other workers watch only for `nnlo check`.
@@ -95,7 +143,7 @@ class GradientChanges:
         self._batches = 0
         self._norms: dict[Tensor, Tensor] = {}  # after the last backward pass
         self._left_over: dict[Tensor, weakref.ref[Tensor]] = {}  # the gradients that another optimizer's step has left
-        self._first_factors: dict[int, float] = {}  # by the number of the optimizer
+        self._ceilings: defaultdict[tuple[int, str], _Ceiling] = defaultdict(_Ceiling)  # by optimizer and kind of norm
         self._hooks = _BackwardHooks(self._note_norm)
 
     def begin_batch(self, parameters: Iterable[nn.Parameter]) -> None:
@@ -112,41 +160,49 @@ class GradientChanges:
 
     def check(self, optimizer: int, parameters: Sequence[nn.Parameter]) -> None:
         """Call this right before the gradients of the optimizer with this number and these parameters are averaged."""
-        factor = self._measure_factor(parameters)
+        pairs = self._measure_changes(parameters)
         self._left_over |= {other: weakref.ref(other.grad) for other in self._norms if other.grad is not None}
-        if factor is None:
+        if not pairs:
             return
-        if Observer.current and factor != 1:
+        before, after = map(_Norms.of, zip(*pairs, strict=True))
+        if not math.isfinite(before.total + after.total):
+            return
+        if Observer.current and after.total != before.total:
             Observer.current.see_changed_gradients()
-        is_constant = math.isclose(factor, self._first_factors.setdefault(optimizer, factor), rel_tol=_TOLERANCE)
-        if self._warns and (factor < _LOSS_SCALE or not is_constant):
+        if self._warns and (after.total < _LOSS_SCALE * before.total or self._is_clipped(optimizer, pairs)):
             LOG.warning(_WARNING)
             self._warns = False
 
+    def _is_clipped(self, optimizer: int, pairs: Sequence[_Change]) -> bool:
+        changed = [(old, new) for old, new in pairs if new != old]  # the step may clip only some of the parameters
+        if not changed:
+            return False
+        before, after = map(_Norms.of, zip(*changed, strict=True))
+        kinds = zip(_Norms._fields, before, after, strict=True)
+        return any(self._ceilings[optimizer, kind].observe(old, new) for kind, old, new in kinds)
+
     def _note_norm(self, parameter: Tensor) -> None:
         if parameter.grad is not None:
-            self._norms[parameter] = _compute_norm(parameter.grad)
+            self._norms[parameter] = _compute_norms(parameter.grad)
             self._left_over.pop(parameter, None)
 
-    def _measure_factor(self, parameters: Sequence[nn.Parameter]) -> float | None:
-        """Return by which factor the norm has changed since the backward pass; None if that cannot be told."""
+    def _measure_changes(self, parameters: Sequence[nn.Parameter]) -> list[_Change]:
+        """Return the norms of each gradient after the backward pass and now, unless it is or was zero."""
         norms = []
         for parameter in parameters:
             before = self._norms.pop(parameter, None)
             # A GAN's generator loss leaves gradients in the critic. To assign others in their place is no change.
             is_replaced = parameter in self._left_over and self._left_over[parameter]() is not parameter.grad
             if before is not None and parameter.grad is not None and not is_replaced:
-                norms += [before, _compute_norm(parameter.grad)]
+                norms += [before, _compute_norms(parameter.grad)]
         if not norms or is_in_backward_pass():  # an optimizer that steps in a hook comes before our hook
-            return None
-        pairs = [(old, new) for old, new in torch.stack(norms).view(-1, 2).tolist() if old and new]
-        if not pairs:
-            return None
-        old_norm, new_norm = (math.hypot(*column) for column in zip(*pairs, strict=True))
-        return new_norm / old_norm if math.isfinite(old_norm + new_norm) else None
+            return []
+        return [(old, new) for old, new in torch.stack(norms).view(-1, 2, 2).tolist() if old[0] and new[0]]
 
 
-def _compute_norm(gradient: Tensor) -> Tensor:
+def _compute_norms(gradient: Tensor) -> Tensor:
+    """The length of a gradient, and the magnitude of its largest element."""
     values = gradient.detach()
-    norm: Tensor = torch.linalg.vector_norm(values.coalesce().values() if values.is_sparse else values)
-    return norm
+    values = values.coalesce().values() if values.is_sparse else values
+    length = torch.linalg.vector_norm(values)
+    return torch.stack([length, torch.linalg.vector_norm(values, math.inf) if values.numel() else length])

@@ -59,6 +59,8 @@ def test_a_worker_that_steps_by_itself_keeps_its_gradient():
 WRONG = {
     "norm": lambda model, x, optimizer: steps.clip(optimizer),
     "data": lambda model, x, optimizer: [p.grad.data.clamp_(-0.005, 0.005) for p in model.parameters()],
+    "each tensor": lambda model, x, optimizer: [nn.utils.clip_grad_norm_(p, 0.005) for p in model.parameters()],
+    "one layer": lambda model, x, optimizer: nn.utils.clip_grad_norm_(model[1].parameters(), 0.005),
     "loss scale": lambda model, x, optimizer: [p.grad.div_(2**16) for p in model.parameters()],
     "too late": lambda model, x, optimizer: (steps.clip(optimizer), nnlo.average_gradients(optimizer)),
 }
@@ -75,6 +77,10 @@ RIGHT = {
     "reading": lambda model, x, optimizer: nn.utils.clip_grad_norm_(model.parameters(), math.inf),
     "weights": lambda model, x, optimizer: [p.data.clamp_(-0.3, 0.3) for p in model.parameters()],
     "constant": lambda model, x, optimizer: [p.grad.div_(3) for p in optimizer.param_groups[0]["params"]],
+    "mask": lambda model, x, optimizer: [p.grad.view(-1)[::2].zero_() for p in model.parameters()],
+    "decay": lambda model, x, optimizer: [p.grad.add_(p.detach(), alpha=0.1) for p in model.parameters()],
+    "factor of a layer": lambda model, x, optimizer: model[0].weight.grad.mul_(0.1),
+    "ramp": lambda model, x, optimizer: [p.grad.div_(2 + nnlo.get_worker_info().step) for p in model.parameters()],
 }
 
 
