@@ -110,8 +110,8 @@ class H5Data(Data):
     needs_labels = True
     #: How the flags begin for the names that `with_validation_names` gets.
     names_flag_prefix = "--val-"
-    #: The default also serves objects that were pickled without the attribute.
-    read_threads: int | None = None
+    #: Private, since a subclass may have a `read_threads` of its own. The default serves older pickles too.
+    __read_threads: int | None = None
 
     def __init__(
         self,
@@ -137,10 +137,9 @@ class H5Data(Data):
             raise OptionsError(f"--sample-axis must be first or last, not {sample_axis!r}")
         if not isinstance(sample_weights_name, str | None):
             raise OptionsError(f"{WEIGHTS_FLAG} must be a name, not {sample_weights_name!r}")
-        if read_threads is not None:  # otherwise a subclass may have set it
-            if not isinstance(read_threads, int) or read_threads < 0:
-                raise OptionsError(f"--read-threads must be a whole number, at least 0, not {read_threads!r}")
-            self.read_threads = read_threads
+        if read_threads is not None and (not isinstance(read_threads, int) or read_threads < 0):
+            raise OptionsError(f"--read-threads must be a whole number, at least 0, not {read_threads!r}")
+        self.__read_threads = read_threads
         self.preloading = preloading
         self.sample_axis = sample_axis
         self.sample_weights_name = sample_weights_name
@@ -185,6 +184,10 @@ class H5Data(Data):
             "sample_axis": self.sample_axis,
         }
 
+    def get_decoding_threads(self) -> int | None:
+        """The argument `read_threads`."""
+        return self.__read_threads
+
     def with_hdf5_options(self, options: Mapping[str, Any]) -> H5Data:
         """A copy with other values for `read_threads` or some of `list_hdf5_options`. It keeps the user's functions."""
         values = self.list_hdf5_options() | {name: value for name, value in options.items() if value is not None}
@@ -195,7 +198,7 @@ class H5Data(Data):
         clone.__labels_spec = replace(self.__labels_spec, name=values["labels_name"], columns=values["label_columns"])
         clone.sample_axis = values["sample_axis"]
         if "read_threads" in values:
-            clone.read_threads = values["read_threads"]
+            clone.__read_threads = values["read_threads"]
         if values["sample_weights_name"] != self.sample_weights_name:
             clone.sample_weights_name = values["sample_weights_name"]
             clone.__weights_specs = [ArraySpec.of(values["sample_weights_name"], WEIGHTS_FLAG)]
@@ -318,7 +321,7 @@ class H5Data(Data):
         with self.__open_files.use(file, self.schema) as handle:
             samples_last = self.sample_axis == "last"
             sizes = select_sizes(
-                file, handle, name, self.__features_spec, self.__labels_spec, samples_last, self.read_threads
+                file, handle, name, self.__features_spec, self.__labels_spec, samples_last, self.__read_threads
             )
             return read_arrays(sizes.arrays, [(0, sys.maxsize)])[0]
 
@@ -424,7 +427,7 @@ class H5Data(Data):
             if may_lack_labels and self.labels_name not in handle:
                 specs = [self.__features_spec]
             samples_last = self.sample_axis == "last"
-            selections = select_arrays(file, handle, specs, samples_last, self.ignore_label, self.read_threads)
+            selections = select_arrays(file, handle, specs, samples_last, self.ignore_label, self.__read_threads)
             self.__open_files.keep_selections(file, handle, selections)
         return self.__open_files.selections[file]
 

@@ -41,7 +41,9 @@ def open_inputs(files: FileList, reader: Data) -> list[FileInputs]:
     if isinstance(reader, H5Data):
         if not reader.whole_files:  # no `load_data` of the user's has to run, so a file need not fit into memory
             samples_last = reader.sample_axis == "last"
-            return [FileInputs(name, reader.features_spec, samples_last, reader.read_threads) for name in names]
+            return [
+                FileInputs(name, reader.features_spec, samples_last, reader.get_decoding_threads()) for name in names
+            ]
         reader = copy.copy(reader)  # the user's object may still be used for training, which needs the labels
         reader.needs_labels = False
     return [LoadedInputs(name, reader) for name in names]

@@ -9,4 +9,5 @@ NEWER_OPTIONS = (
     "shuffle_shards",
     "drop_last",
     "cycle_data",
+    "read_threads",
 )

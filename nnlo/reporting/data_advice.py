@@ -33,33 +33,38 @@ def _advise_on_file(data: H5Data, file: str) -> str:
     """The advice for HDF5 files, of which `file` stands for all."""
     decoding = data.describe_decoding(file)
     compressions = [name for name in decoding.filters if name not in _LIGHT_FILTERS]
-    if not compressions:
-        return _advise_on_plain_file(data, file)
-    if decoding.threads:
-        return f"{_suggest_threads(data, decoding.threads)}, or {_STORE_PLAIN}"
+    fixes = ["move the work of the function for features or labels into the model"] if data.applies_functions() else []
+    if compressions:
+        fixes.append(_advise_on_compression(data, file, compressions, decoding.threads))
+    else:
+        fixes += _advise_on_plain_file(data, file)
+    return ", or ".join(fixes) or "give each rank more cores"
+
+
+def _advise_on_compression(data: H5Data, file: str, compressions: list[str], threads: int) -> str:
+    if threads:
+        return f"{_suggest_threads(data, threads)}, or {_STORE_PLAIN}"
     if compressions != ["deflate"]:
         cause = f"HDF5 decodes {compressions[0]} on one core"
         return f"{_STORE_PLAIN}, or with gzip, which nnlo decodes on all cores ({cause})"
-    if data.read_threads == 0:
+    if data.get_decoding_threads() == 0:
         return f"leave out --read-threads 0, so that all cores decode, or {_STORE_PLAIN}"
     chunks = data.suggest_chunks(file, sys.maxsize)
     return f"{_STORE_PLAIN}, or store {chunks} (small chunks are decoded on one core)"
 
 
 def _suggest_threads(data: H5Data, threads: int) -> str:
-    fix = "raise --read-threads" if data.read_threads else "give each rank more cores"
+    fix = "raise --read-threads" if data.get_decoding_threads() else "give each rank more cores"
     return f"{fix} (gzip was decoded by {threads} {'thread' if threads == 1 else 'threads'})"
 
 
-def _advise_on_plain_file(data: H5Data, file: str) -> str:
+def _advise_on_plain_file(data: H5Data, file: str) -> list[str]:
     fixes = []
-    if data.applies_functions():
-        fixes.append("move the work of the function for features or labels into the model")
     if not data.cached:
         fixes.append("copy the files to a local disk with --cache-data")
     if data.chunk_rows(file) > 1:
         fixes.append("store the files without chunks")
-    return ", or ".join(fixes) or "give each rank more cores"
+    return fixes
 
 
 def _advise_on_own_code(data: Data) -> str:

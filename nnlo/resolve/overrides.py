@@ -96,7 +96,7 @@ def _find_reader_settings(resolved: ResolvedConfig) -> Iterator[Override]:
     own["copy_command"] = reader.cached and reader.cached.command and reader.cached.command.template
     if isinstance(reader, H5Data):
         own |= reader.list_hdf5_options()
-        own["read_threads"] = reader.read_threads
+        own["read_threads"] = reader.get_decoding_threads()
     for name, value in own.items():
         if value and name in options and str(options[name]) != str(value):
             setting = f"the batch_size {value}" if name == "batch" else "that setting"

@@ -7,11 +7,12 @@ from pathlib import Path
 from typing import Any
 
 from nnlo.data.h5 import SAMPLE_AXES
-from nnlo.options import Options, option
+from nnlo.options import option
+from nnlo.training.config.newer_options import SectionWithNewerOptions
 
 
 @dataclass(frozen=True, kw_only=True)
-class DataLoadingArguments(Options):
+class DataLoadingArguments(SectionWithNewerOptions):
     """Data loading"""
 
     feature_columns: tuple[str, ...] | None = option(

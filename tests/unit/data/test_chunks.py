@@ -232,6 +232,15 @@ def test_netcdf_variables_are_decoded_and_unpacked(decoded):
     assert len(decoded) == 5 * 2 * 2 * 2
 
 
+def test_a_subclass_may_have_its_own_read_threads():
+    class Own(H5Data):
+        read_threads = "auto"
+
+    data = Own(4).with_hdf5_options({"read_threads": 2})
+    assert_same_bits(data.load_data(write_images())[0], IMAGES)
+    assert data.read_threads == "auto"
+
+
 def test_reads_of_single_rows_decode_each_chunk_once_and_start_no_thread(decoded):
     data = H5Data(4, read_threads=4)
     write_images(chunks=(2, 1, 100, 110))

@@ -70,6 +70,7 @@ OWN_VALUES = {
     "min_delta": -1.0,
     "drop_last": 2,
     "cycle_data": 2,
+    "read_threads": -1,
     "val_batch": 0,
     "shuffle_shards": True,
     "share_validation": 0.5,

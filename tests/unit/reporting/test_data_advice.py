@@ -54,6 +54,13 @@ def test_the_advice_follows_how_the_files_are_stored(long_wait, capsys, tmp_path
     write_file(tmp_path, {})  # which fails if the advice has left the file open
 
 
+@pytest.mark.parametrize("storage", [GZIP, {}])
+def test_a_function_of_the_user_is_named_first(long_wait, capsys, tmp_path, storage):
+    data = nnlo.H5Data(8, ("features", np.sqrt))
+    data.set_file_names([str(write_file(tmp_path, storage))])
+    assert "; to wait less for data, move the work of the function" in read_line_of_times(capsys, data)
+
+
 def test_a_dataset_is_advised_loader_processes(long_wait, capsys):
     samples = [(torch.ones(FEATURES), number % 2) for number in range(16)]
     assert "raise num_workers" in read_line_of_times(capsys, DataLoader(samples, 8))
