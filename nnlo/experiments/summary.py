@@ -122,24 +122,26 @@ def format_means_csv(results: Sequence[RunResult], show: Sequence[str] = ()) -> 
 
 
 def format_table(results: Sequence[RunResult], show: Sequence[str] = ()) -> str:
-    """The table in aligned columns, with only the last value of each metric, to fit a terminal.
+    """The table of the runs in aligned columns, with only the last value of each metric, to fit a terminal.
 
-    If any setting has several seeds, the rows are the settings, with means and standard deviations.
+    If any setting has several seeds, a table of the settings follows, with means and standard deviations.
+    Scripts read the runs' columns by position, also from the end, so a figure that every run has is not added here.
     """
     header, body = _build_table(results, show)
     metrics = {name for result in results for name in result.metrics(show)}
     metrics |= {*_test_columns(results), *_landscape_columns(results)} - {"trace_error"}
-    figures = ["epochs", "updates", "seconds", "bytes", "bytes_sent", *(name for name in header if name in metrics)]
+    figures = ["epochs", "updates", "seconds", "bytes", *(name for name in header if name in metrics)]
+    columns = ["run", "outcome", *figures]
+    runs = _align([columns, *([_format_cell(row[header.index(name)]) for name in columns] for row in body)])
     means = _average(results, header, body)
     if len(means) == len(results):
-        columns = ["run", "outcome", *figures]
-        return _align([columns, *([_format_cell(row[header.index(name)]) for name in columns] for row in body)])
+        return runs
     rows = [
         [setting.name, _describe_seeds(setting), *(_format_spread(spreads[name]) for name in figures)]
         for setting, spreads in means
     ]
-    note = "mean +- standard deviation over the seeds, without those that diverged or failed"
-    return f"{_align([['setting', 'seeds', *figures], *rows])}\n{note}"
+    settings = _align([["setting", "seeds", *figures], *rows])
+    return f"{runs}\n\n{settings}\nmean +- standard deviation over the complete seeds"
 
 
 def _align(cells: Sequence[Sequence[str]]) -> str:

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 from nnlo.errors import OptionsError
 from nnlo.experiments.delays import parse_delay
 from nnlo.experiments.results import RunResult
 from nnlo.experiments.runs import format_value
+from nnlo.logs import LOG
 
 #: An option in the name of a run.
 OPTION = re.compile(r" (\w+)=(\S+)")
@@ -28,6 +29,12 @@ def swept_options(results: Sequence[RunResult]) -> list[str]:
     return list(dict.fromkeys(swept))
 
 
+def unswept_name(options: Mapping[str, Any]) -> str:
+    """A run's name without what lists have added to it, which are the words that repeat its recorded options."""
+    words = {f" {key}={value}" for key, value in format_options(options).items()}
+    return OPTION.sub(lambda match: "" if match[0] in words else match[0], options.get("name", ""))
+
+
 def option_cell(result: RunResult, key: str) -> Any:
     """The value of an option for a table: a number with all its digits, a text, or None if it was not given."""
     value = result.options.get(key)
@@ -39,35 +46,55 @@ def choose_runs(results: Sequence[RunResult], only: Sequence[str]) -> list[bool]
 
     Args:
         results: All runs.
-        only: Starts of names, and conditions such as "workers=8". A run must have one of the starts, if there are any,
-            and one of the values of each option.
+        only: Starts of names, if any of the words is one. Otherwise conditions such as "workers=8": a run must have
+            one of the values of each option. The condition "name=sgd" stands for a start of the name.
 
     Raises:
         OptionsError: If no run is chosen.
     """
     options = [_known_options(result) for result in results]
-    starts: list[str] = []
-    conditions: dict[str, list[str]] = {}
-    last_values: list[str] = []
-    for word in only:
-        match = _CONDITION.fullmatch(word)
-        if match is None or any(result.name.startswith(word) for result in results):
-            starts.append(word)
-        elif any(match[1] in known for known in options):
-            last_values = conditions.setdefault(match[1], [])
-            last_values.append(match[2])
-        elif last_values and "=" in last_values[-1]:  # the list was split within a value such as "a:mean=1,std=2"
-            last_values[-1] += f",{word}"
-        else:
-            names = ", ".join(sorted({key for known in options for key in known}))
-            raise OptionsError(f"--only {word}: no run has such a name or option: the options are {names}")
+    keys = {"name", *(key for known in options for key in known)}
+    by_name = [result.name.startswith(tuple(only) or "") for result in results]
+    if any(by_name):
+        _warn_of_conditions(only, keys, results)
+        return by_name
+    conditions = _parse_conditions(only, keys)
+    starts = tuple(conditions.pop("name", [""]))
     chosen = [
-        result.name.startswith(tuple(starts) or "") and _meets(known, conditions)
+        result.name.startswith(starts) and _meets(known, conditions)
         for result, known in zip(results, options, strict=True)
     ]
     if not any(chosen):
         raise OptionsError(f"--only {','.join(only)}: {_describe_miss(options, conditions)}")
     return chosen
+
+
+def _warn_of_conditions(starts: Sequence[str], keys: Collection[str], results: Sequence[RunResult]) -> None:
+    """Warn of conditions among starts of names, where they have no effect. A name with commas has such words too."""
+    for word in starts:
+        match = _CONDITION.fullmatch(word)
+        is_in_name = any(f",{word}" in f",{result.name}" for result in results)
+        if match and match[1] in keys and not is_in_name:
+            LOG.warning("--only %s has no effect beside a name: write the name as name=NAME", word)
+
+
+def _parse_conditions(only: Sequence[str], keys: Collection[str]) -> dict[str, list[str]]:
+    """The values that the words allow for each option. Raises OptionsError."""
+    conditions: dict[str, list[str]] = {}
+    last_values: list[str] = []
+    for word in only:
+        match = _CONDITION.fullmatch(word)
+        if match is None:
+            raise OptionsError(f"--only {','.join(only)}: no run has such a name")
+        if match[1] in keys:
+            last_values = conditions.setdefault(match[1], [])
+            last_values.append(match[2])
+        elif last_values and "=" in last_values[-1]:  # the list was split within a value such as "a:mean=1,std=2"
+            last_values[-1] += f",{word}"
+        else:
+            names = ", ".join(sorted(keys))
+            raise OptionsError(f"--only {word}: no run has such a name or option: the options are {names}")
+    return conditions
 
 
 def _known_options(result: RunResult) -> dict[str, str]:

@@ -41,7 +41,7 @@ class PlotResultsOptions(Options):
     )
     only: tuple[str, ...] = option(
         (),
-        help="plot only runs whose names start with one of these, and that have these options, such as workers=8",
+        help="plot only runs whose names start with one of these, or that have these options, such as workers=8",
         metavar="NAME,...",
     )
     title: str | None = option(

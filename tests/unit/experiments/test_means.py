@@ -5,6 +5,7 @@ import math
 import re
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -18,6 +19,7 @@ from nnlo.experiments.plots.lines import RunLine
 from nnlo.experiments.plots.selection import PlotResultsOptions
 from nnlo.experiments.results import read_result
 from nnlo.experiments.summary import format_csv, format_means_csv, format_table
+from nnlo.logs import LOG
 from nnlo.tensors.flat import HEADER_BYTES
 from tests.support.experiments import drive, result, words
 from tests.support.studies import write_study
@@ -67,7 +69,15 @@ def test_means_count_the_seeds_that_they_lack():
 def test_the_printed_table_has_means_only_if_there_are_seeds():
     table = format_table(RUNS)
     assert "0.7 +- 0.2" in table and "1 of 3 diverged, 1 of 3 failed" in table and "nan" not in table
-    assert format_table(RUNS[2:4]).split()[:2] == ["run", "outcome"]
+    assert "setting" not in format_table(RUNS[2:4])
+
+
+def test_the_printed_table_keeps_its_rows_and_columns_for_scripts():
+    runs, means = format_table(RUNS[:3]).split("\n\n")
+    header, *lines = runs.splitlines()
+    assert header.split() == ["run", "outcome", "epochs", "updates", "seconds", "bytes", "val_acc"]
+    assert [(line.split()[3], line.split()[-1]) for line in lines] == [("done", last) for last in ("0.5", "0.7", "0.9")]
+    assert not any(outcome in means for outcome in ("done", "diverged", "failed"))
 
 
 def test_runs_that_differ_in_more_than_the_seed_are_not_averaged():
@@ -101,7 +111,9 @@ CHOICES = [
     [
         ("workers=8", [0]),
         ("workers=8,workers=2", [0, 1]),
-        ("sgd,workers=2,workers=80", [1]),
+        ("name=sgd,workers=2,workers=80", [1]),
+        ("sgd,workers=2", [0, 1]),
+        ("sgd slow,x=1,other", [1]),
         ("lr=1e-3,synchronous=true", [0]),
         ("delays=gaussian:mean=3,std=2", [1]),
         ("lr=0.1", [2]),
@@ -109,6 +121,16 @@ CHOICES = [
 )
 def test_runs_are_chosen_by_names_and_options(only, chosen):
     assert choose_runs(CHOICES, only.split(",")) == [number in chosen for number in range(3)]
+
+
+@pytest.mark.parametrize("second", ["depth=1", "lr=0.5"])
+def test_a_name_with_commas_chooses_its_run(second):
+    runs = [result(f"net model_params=width={width},{second}", [], options={"lr": 0.1}) for width in (4, 8)]
+    with patch.object(LOG, "warning") as warn:
+        assert choose_runs(runs, runs[0].name.split(",")) == [True, False]
+        warn.assert_not_called()
+        assert choose_runs(runs, ["net", "lr=0.2"]) == [True, True]
+        warn.assert_called_once()
 
 
 @pytest.mark.parametrize(("only", "message"), [("workers=3", "workers is 8 or 2 or 80"), ("x=1", "options are delays")])
