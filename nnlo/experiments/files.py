@@ -29,8 +29,16 @@ from nnlo.experiments.minima import draw_minima
 from nnlo.experiments.plots.figures import draw_all, draw_graph
 from nnlo.experiments.results import WEIGHTS_FILE, RunResult, read_result
 from nnlo.experiments.reuse.earlier_runs import EarlierResult, EarlierRuns
-from nnlo.experiments.reuse.stored_folder import DESCRIPTION, FIRST_VERSION, INPUTS, MODULES, VERSIONS, StoredFolder
-from nnlo.experiments.reuse.user_modules import ModuleHashes, hash_file, hash_user_modules
+from nnlo.experiments.reuse.stored_folder import (
+    DESCRIPTION,
+    FIRST_VERSION,
+    INPUTS,
+    MODULES,
+    UNHASHED_RUNS,
+    VERSIONS,
+    StoredFolder,
+)
+from nnlo.experiments.reuse.user_modules import SCRIPT, SCRIPT_PREFIX, ModuleHashes, hash_file, hash_user_modules
 from nnlo.experiments.runs import RunSpec
 from nnlo.experiments.summary import format_csv, format_means_csv
 from nnlo.lidar import LidarOptions, Survey
@@ -104,7 +112,8 @@ class ExperimentFiles:
         copied: The results that `create` copies from other folders, by the names of the runs.
         first_version: The version of nnlo that began the folder; empty if that was 0.9.0 or earlier.
         grows_buffer: The `EarlierRun.grows_buffer` of the folder's runs.
-        unverified_code: The user's files of which the release that has trained the reused runs kept no hash.
+        is_repeated: Whether the folder was there with this very description.
+        unverified_code: The user's files of which the folder kept no hash when its runs were trained.
     """
 
     def __init__(self, experiment: Experiment, today: datetime.date | None = None) -> None:
@@ -117,22 +126,26 @@ class ExperimentFiles:
         paths = sorted(experiment.options.folder.glob(f"{DATE_GLOB}_*{name}*"), key=_order_of_age, reverse=True)
         recorded_name = self._description["experiment"].get("name")
         folders = [folder for folder in map(StoredFolder, paths) if folder.belongs_to(recorded_name)]
-        self.earlier = EarlierRuns(experiment, folders, self._inputs, lambda run: _name_inputs([run], experiment.lidar))
+        imported = self._select_modules(hash_user_modules())
+        self.earlier = EarlierRuns(
+            experiment, folders, self._inputs, lambda run: _name_inputs([run], experiment.lidar), imported
+        )
 
         same = self.earlier.find_same_folder()
         continued = same or self.earlier.find_smaller_folder(self._find_result_path)
         self.path = continued.path if continued else self._choose_new_path(name, today)
         self.copied = {} if same else self.earlier.find_reusable(self._list_new_runs(continued), continued)
 
+        self.is_repeated = same is not None
+        self.first_version = continued.first_version if continued else __version__
+        self.grows_buffer = continued.grows_buffer if continued else True
+        self.unverified_code = continued.list_unverified(imported) if continued else []
+        self._has_unhashed_runs = continued is not None and not continued.has_hashed_all_runs
+
         sources = [continued] if continued else []
         sources += dict.fromkeys(earlier.folder for earlier in self.copied.values())
-        self.first_version = sources[0].first_version if sources else __version__
-        self.grows_buffer = sources[0].grows_buffer if sources else True
-        imported = self._select_modules(hash_user_modules())
         self._modules = {name: module for source in sources for name, module in (source.modules or {}).items()}
         self._modules |= imported
-        has_unverified_runs = any(source.modules is None for source in sources)
-        self.unverified_code = [Path(module["file"]).name for module in imported.values() if has_unverified_runs]
 
     def _choose_new_path(self, name: str, today: datetime.date | None) -> Path:
         options = self._experiment.options
@@ -165,13 +178,17 @@ class ExperimentFiles:
             file = module["file"]
             is_model = name.startswith(FILE_MODULE_PREFIX) and file in models
             if not is_model or f"{Path(file).name}:" in options:
-                selected[name] = {**module, "file": os.path.relpath(file, folder)}
+                path = os.path.relpath(file, folder)
+                selected[SCRIPT_PREFIX + path if name == SCRIPT else name] = {**module, "file": path}
         return selected
 
     def _write_inputs(self) -> None:
         # Another command may train other runs of this folder at the same time.
         self._modules |= StoredFolder(self.path).modules or {}
-        self._write(INPUTS, json.dumps({**self._inputs, MODULES: self._modules}, indent=1) + "\n")
+        inputs: dict[str, Any] = {**self._inputs, MODULES: self._modules}
+        if self._has_unhashed_runs:
+            inputs[UNHASHED_RUNS] = True
+        self._write(INPUTS, json.dumps(inputs, indent=1) + "\n")
 
     def _copy_result(self, run: RunSpec, earlier: EarlierResult) -> None:
         """Copy a result with its further files, under the name that the run has now."""

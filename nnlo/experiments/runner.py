@@ -74,12 +74,12 @@ class _ResultRecorder:
         """Say where results come from, what they lack, and why runs with an earlier result are trained again."""
         for folder, count in Counter(earlier.folder.path for earlier in files.copied.values()).items():
             print(f"{count} unchanged run{'s' * (count != 1)} copied from {folder}", flush=True)
+        advice = "give the experiment another name to train all runs again"
         if complete and files.unverified_code:
-            print(
-                f"an earlier release kept no hash of {_abridge(files.unverified_code)}: if you have edited your code "
-                "since, give the experiment another name",
-                flush=True,
-            )
+            names = _abridge(files.unverified_code)
+            print(f"the complete runs have no hash of {names}: if your code has changed, {advice}", flush=True)
+        if complete and not files.is_repeated:
+            print(f"if a file that your code opens by itself has changed, {advice}", flush=True)
         repeated = defaultdict(list)
         lacking = defaultdict(list)
         for run in self._planner.runs:

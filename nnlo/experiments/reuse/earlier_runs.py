@@ -2,6 +2,7 @@
 
 A folder is continued as long as all that it holds still belongs to the experiment. Any other change leads to a new
 folder, which gets copies of the results that the change does not concern. So no result is ever replaced.
+A folder that cannot vouch for the user's code serves only the very experiment that it describes.
 """
 
 from __future__ import annotations
@@ -13,9 +14,11 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from nnlo.errors import OptionsError
+from nnlo.experiments.comparing.run_options import unswept_name
 from nnlo.experiments.experiment import Experiment
 from nnlo.experiments.results import RunResult
 from nnlo.experiments.reuse.stored_folder import StoredFolder
+from nnlo.experiments.reuse.user_modules import ModuleHashes
 from nnlo.experiments.runs import RunSpec
 from nnlo.model import load_model
 from nnlo.storage.io.strict_json import to_json_value
@@ -42,6 +45,7 @@ class EarlierRuns:
         folders: The folders, the latest first.
         inputs: The hashes of the experiment's models and data.
         name_inputs: Gives the keys of `inputs` that a run depends on.
+        imported: The user's modules that this process has imported, as a folder records them.
     """
 
     def __init__(
@@ -50,6 +54,7 @@ class EarlierRuns:
         folders: Sequence[StoredFolder],
         inputs: Mapping[str, str],
         name_inputs: Callable[[RunSpec], Collection[str]],
+        imported: ModuleHashes,
     ) -> None:
         self._description = redact(experiment.recorded())
         self._runs = {run.name: run for run in experiment.all_runs}
@@ -57,8 +62,10 @@ class EarlierRuns:
         self._folders = folders
         self._inputs = inputs
         self._name_inputs = name_inputs
+        self._imported = imported
         self._find_default_seed = cache(_find_default_seed)
         self._index_results = cache(_index_results)
+        self._find_changes = cache(self._list_changes)
 
     def find_same_folder(self) -> StoredFolder | None:
         """The latest folder of this very experiment, with the same models, data and code."""
@@ -72,7 +79,8 @@ class EarlierRuns:
         """The latest folder to which the experiment only adds runs; `result_path` gives a run's file in a folder."""
         for folder in filter(self._has_same_inputs, self._folders):
             if (
-                equal_but_for_secrets(folder.description["experiment"], self._description["experiment"])
+                self._knows_code(folder)
+                and equal_but_for_secrets(folder.description["experiment"], self._description["experiment"])
                 and all(map(self._has_run, folder.description["runs"]))
                 and all(
                     self._has_run(result.options) and path == result_path(folder.path, self._runs[result.name])
@@ -83,54 +91,69 @@ class EarlierRuns:
         return None
 
     def _has_same_inputs(self, folder: StoredFolder) -> bool:
-        return folder.inputs.items() <= self._inputs.items() and not folder.changed_code
+        return folder.inputs.items() <= self._inputs.items() and not self._find_changed_code(folder)
+
+    def _knows_code(self, folder: StoredFolder) -> bool:
+        """Whether the folder's hashes would show a change of the code that runs now."""
+        return folder.has_hashed_all_runs and not folder.list_unverified(self._imported)
+
+    def _find_changed_code(self, folder: StoredFolder) -> list[str]:
+        """The user's files that have changed. A folder without hashes is older than the hashes of any other."""
+        witnesses = self._folders if folder.modules is None else [folder]
+        return [name for witness in witnesses for name in witness.changed_code]
 
     def _has_run(self, options: Mapping[str, Any]) -> bool:
         """Whether the experiment has a run with these recorded options, among which is the name."""
         return equal_but_for_secrets(self._options.get(options.get("name", "")), to_json_value(options))
 
     def find_reusable(self, runs: Sequence[RunSpec], continued: StoredFolder | None) -> dict[str, EarlierResult]:
-        """Find complete results for the runs in other folders than the `continued` one; returns them by run name.
-
-        All of them are comparable with one another, and with the runs of that folder.
-        """
+        """Find complete results for the runs in other folders than the `continued` one; returns them by run name."""
         found: dict[str, EarlierResult] = {}
-        reference = continued
         for folder in self._folders:
             missing = [run for run in runs if run.name not in found]
-            if not missing or folder is continued or (reference and not folder.is_comparable(reference)):
-                continue
-            if not folder.changed_code and not self._find_changed_settings(folder):
+            if missing and folder is not continued and self._knows_code(folder) and not self._find_changes(folder):
                 found |= self._match([run for run in missing if not self._find_changed_inputs(folder, run)], folder)
-            if found and reference is None:
-                reference = folder
         return found
 
-    def _match(self, runs: Sequence[RunSpec], folder: StoredFolder) -> dict[str, EarlierResult]:
-        """Give the runs the folder's complete results with their options.
+    def _list_changes(self, folder: StoredFolder) -> list[str]:
+        """The changes that concern all runs of the folder."""
+        renamed = ["a run's name"] if self._has_renamed_run(folder) else []
+        return [*self._find_changed_settings(folder), *self._find_changed_code(folder), *renamed]
 
-        A result serves only one run, since runs that differ only in their names are repetitions.
+    def _has_renamed_run(self, folder: StoredFolder) -> bool:
+        """Whether a run of the folder now has another name.
+
+        Users rename a run for a change that nnlo cannot see, such as other data, which may concern the other runs too.
         """
+        before = [_unswept(result.options) for result in folder.results.values()]
+        now = [_unswept(options) for options in self._options.values()]
+        kept = {run["name"] for run in before} & {run["name"] for run in now}
+        gone = {_as_text(_without(run, "name")) for run in before if run["name"] not in kept}
+        new = {_as_text(_without(run, "name")) for run in now if run["name"] not in kept}
+        return not gone.isdisjoint(new)
+
+    def _match(self, runs: Sequence[RunSpec], folder: StoredFolder) -> dict[str, EarlierResult]:
+        """Give the runs the folder's complete results with their options and names, apart from what sweeps add."""
         by_name = {}
-        renamed: dict[str, list[EarlierResult]] = {}
+        others: dict[str, list[EarlierResult]] = {}
         for path, result in folder.results.items() if runs else ():
             if not result.is_complete:
                 continue
             if self._has_run(result.options):
                 by_name[result.name] = EarlierResult(folder, path, result)
             else:
-                renamed.setdefault(_identify(result.options), []).append(EarlierResult(folder, path, result))
+                others.setdefault(_identify(result.options), []).append(EarlierResult(folder, path, result))
         found = {}
         for run in runs:
             if run.name in by_name:
                 found[run.name] = by_name[run.name]
-            elif candidates := next(filter(None, map(renamed.get, self._list_identities(run))), None):
+            elif candidates := next(filter(None, map(others.get, self._list_identities(run))), None):
                 found[run.name] = candidates.pop(0)
         return found
 
     def _list_identities(self, run: RunSpec) -> list[str]:
         """The spellings of the run's options: the default seed may be written out, as in a sweep, or not."""
-        options = self._options[run.name]
+        options = _unswept(self._options[run.name])
         default = TrainingArguments.seed
         model = run.options.get("model", ModelArguments.model)
         if options.get("seed", default) != default or self._find_default_seed(model) != default:
@@ -148,12 +171,14 @@ class EarlierRuns:
     def _explain(self, run: RunSpec, folder: StoredFolder, result: RunResult) -> str | None:
         options = _find_differences(_without(result.options, "name"), _without(self._options[run.name], "name"))
         inputs = [name for name in self._find_changed_inputs(folder, run) if name in folder.inputs or not options]
-        changes = [*options, *self._find_changed_settings(folder), *inputs, *folder.changed_code]
+        changes = [*options, *inputs, *self._find_changes(folder)]
         if changes:
             names = list(dict.fromkeys(changes))
             return f"{', '.join(names)} {'has' if len(names) == 1 else 'have'} changed since {folder.path}"
         if not result.is_complete:
             return f"the last attempt has {result.outcome.partition(':')[0]}"
+        if not self._knows_code(folder):
+            return f"{folder.path} has no hashes to show that your code is the same"
         return None
 
     def _find_changed_settings(self, folder: StoredFolder) -> list[str]:
@@ -169,9 +194,17 @@ def _as_stored(run: RunSpec) -> dict[str, Any]:
     return dict(json.loads(json.dumps(to_json_value(redact(run.recorded())))))
 
 
+def _unswept(options: Mapping[str, Any]) -> dict[str, Any]:
+    return {**options, "name": unswept_name(options)}
+
+
+def _as_text(options: Mapping[str, Any]) -> str:
+    return json.dumps(options, sort_keys=True)
+
+
 def _identify(options: Mapping[str, Any]) -> str:
-    """A text that is the same for runs that differ at most in their names."""
-    return json.dumps(_without(options, "name"), sort_keys=True)
+    """A text that is the same for runs that differ at most in which of their options are swept."""
+    return _as_text(_unswept(options))
 
 
 def _index_results(folder: StoredFolder) -> dict[str, RunResult]:

@@ -12,13 +12,15 @@ import yaml
 
 from nnlo.errors import DataError
 from nnlo.experiments.results import RunResult, read_result
-from nnlo.experiments.reuse.user_modules import ModuleHashes, find_changed_files
+from nnlo.experiments.reuse.user_modules import SCRIPT_PREFIX, ModuleHashes, find_changed_files
 from nnlo.released.earlier_run import GROWING_BUFFER
 
 DESCRIPTION = "experiment.yaml"
 INPUTS = "inputs.json"
 #: Its optional key for the user's modules. Releases up to 0.11.0 did not write it.
 MODULES = "python modules"
+#: Its optional key in the folder of such a release, once a later one has added `MODULES`.
+UNHASHED_RUNS = "unhashed runs"
 VERSIONS = "versions.json"
 #: Its optional key for the version of nnlo that began the folder. Releases up to 0.9.0 did not write it.
 FIRST_VERSION = "first_nnlo"
@@ -31,6 +33,7 @@ class StoredFolder:
         description: The resolved experiment; None if there is none.
         inputs: The hashes of the model and data.
         modules: The hashes of the user's code; None if the folder has no record of that.
+        has_hashed_all_runs: Whether `modules` is as old as the folder's runs.
         first_version: The version of nnlo that began the folder; empty if that was 0.9.0 or earlier.
         grows_buffer: The `EarlierRun.grows_buffer` of the folder's runs.
     """
@@ -39,6 +42,7 @@ class StoredFolder:
         self.path = path
         self.inputs = _read_mapping(path / INPUTS)
         self.modules: ModuleHashes | None = self.inputs.pop(MODULES, None)
+        self.has_hashed_all_runs = not self.inputs.pop(UNHASHED_RUNS, self.modules is None)
         versions = _read_mapping(path / VERSIONS)
         self.first_version = str(versions.get(FIRST_VERSION, ""))
         self.grows_buffer = GROWING_BUFFER in versions
@@ -72,9 +76,12 @@ class StoredFolder:
         """The names of the user's files that have changed since the folder's runs imported them."""
         return [] if self.modules is None else find_changed_files(self.modules, self.path.parent)
 
-    def is_comparable(self, other: StoredFolder) -> bool:
-        """Whether the runs of both folders follow the same rules, which have changed between releases."""
-        return bool(self.first_version) == bool(other.first_version) and self.grows_buffer == other.grows_buffer
+    def list_unverified(self, imported: ModuleHashes) -> list[str]:
+        """The names of the imported files of which the folder cannot tell whether its runs were trained with them."""
+        names = list(imported)
+        if self.has_hashed_all_runs:
+            names = [name for name in names if name.startswith(SCRIPT_PREFIX) and name not in (self.modules or {})]
+        return [Path(imported[name]["file"]).name for name in names]
 
 
 def _read_mapping(path: Path) -> dict[str, Any]:

@@ -21,10 +21,11 @@ from typing import TypeAlias
 import nnlo
 from nnlo.experiments.planner import PROG
 
-#: For each module's name, its "file" and the "hash" of that file.
+#: For each module's name, its "file" and the "hash" of that file. A folder names a script by `SCRIPT_PREFIX` and path.
 ModuleHashes: TypeAlias = Mapping[str, Mapping[str, str]]
 
 SCRIPT = "__main__"
+SCRIPT_PREFIX = "script "
 #: The second name of the script in a process of the pool.
 _SCRIPT_ALIAS = "__mp_main__"
 _PACKAGE_FOLDERS = {"site-packages", "dist-packages"}
@@ -48,15 +49,9 @@ def hash_user_modules() -> dict[str, dict[str, str]]:
 def find_changed_files(recorded: ModuleHashes, folder: Path) -> list[str]:
     """The names of the files that differ from a record, whose paths are relative to `folder`."""
     changed = []
-    script = _find_imported_file(SCRIPT)
-    if script and not _is_users(SCRIPT, script):
-        script = None
-    if bool(script) != (SCRIPT in recorded):
-        changed.append("the script that starts the driver")
     for name, module in recorded.items():
-        if name == SCRIPT and not script:
-            continue
-        file = _find_imported_file(name) or _search_import_path(name) or folder.resolve() / module["file"]
+        found = None if name.startswith(SCRIPT_PREFIX) else _find_imported_file(name) or _search_import_path(name)
+        file = found or folder.resolve() / module["file"]
         # A file that is gone was a temporary one, or belonged to a run that is gone too.
         if _try_hash(file) not in (None, module["hash"]):
             changed.append(Path(file).name)

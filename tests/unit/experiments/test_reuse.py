@@ -12,7 +12,7 @@ from nnlo import MPIManager
 from nnlo.drivers import ExperimentDriver
 from nnlo.experiments.files import ExperimentFiles
 from nnlo.experiments.results import read_result
-from nnlo.experiments.reuse.user_modules import find_changed_files, hash_user_modules
+from nnlo.experiments.reuse.user_modules import hash_user_modules
 from tests.support.experiments import drive
 from tests.support.studies import MODEL, assert_test_score_of_saved_weights, write_study
 
@@ -102,6 +102,21 @@ def test_a_repetition_is_trained_and_a_deleted_result_too(study):
     assert study([{"name": "a"}])[0] == 1
 
 
+@pytest.mark.parametrize("name", ["noise {}", "data seed={}"])
+def test_a_renamed_run_is_trained_and_the_runs_beside_it_too(study, name):
+    beside = {"name": "b", "lr": 0.5}
+    study([{"name": name.format(1), "seed": 1}, beside])
+    trainings, out, _ = study([{"name": name.format(2), "seed": 1}, beside])
+    assert trainings == 2 and "training 'b' again: a run's name has changed" in out
+
+
+def test_a_changed_experiment_says_how_to_train_its_reused_runs(study):
+    advice = "give the experiment another name"
+    runs = [{"name": "a"}, {"name": "b", "lr": 0.5}]
+    outputs = [study(runs[:1]), study(runs[:1]), study(runs), study(runs, show=["val_acc"])]
+    assert [advice in out for _, out, _ in outputs] == [False, False, True, True]
+
+
 def test_a_seed_of_the_model_is_not_seed_0(study):
     Path("net.py").write_text(MODEL + "get_model.defaults = {'seed': 5}\n")
     study([{"name": "a"}])
@@ -118,39 +133,77 @@ def test_a_module_that_only_a_step_imports_counts(study):
     assert trainings == 2 and "lazy_part.py has changed" in out
 
 
-def test_the_script_counts_unless_it_is_installed(tmp_path, monkeypatch):
-    def start(path, text="pass"):
+@pytest.fixture
+def start_from(tmp_path, monkeypatch):
+    """Writes a script, and makes it the one that was started."""
+
+    def start(name, text="pass"):
+        path = tmp_path / name
         path.parent.mkdir(exist_ok=True)
         path.write_text(text)
         script = ModuleType("__main__")
         script.__file__ = str(path)
         monkeypatch.setitem(sys.modules, "__main__", script)
-        return {name: module for name, module in hash_user_modules().items() if name == "__main__"}
 
-    recorded = start(tmp_path / "own.py")
-    assert find_changed_files(recorded, tmp_path) == []
-    start(tmp_path / "copy.py", "edited = True")
-    assert find_changed_files(recorded, tmp_path) == ["copy.py"]
-    assert start(tmp_path / "bin/ExperimentDriver") == start(tmp_path / "site-packages/__main__.py") == {}
-    assert find_changed_files(recorded, tmp_path) == ["the script that starts the driver"]
+    return start
+
+
+def test_the_script_counts_unless_it_is_installed(start_from):
+    for name, counts in (("own.py", True), ("bin/ExperimentDriver", False), ("site-packages/__main__.py", False)):
+        start_from(name)
+        assert ("__main__" in hash_user_modules()) == counts
     assert not {name.partition(".")[0] for name in hash_user_modules()} & {"nnlo", "torch", "pytest", "json"}
 
 
-def test_runs_of_an_earlier_release_keep_their_rules_and_say_what_they_lack(study):
+def test_several_scripts_share_a_folder_until_one_is_edited(study, start_from):
+    runs = [{"name": "a"}, {"name": "b", "lr": 0.5}]
+    study(runs, "--only", "a")
+    start_from("own.py")
+    trainings, out, _ = study(runs)
+    assert trainings == 1 and "no hash of 'own.py'" in out
+    start_from("other.py", "other = True")
+    assert study(runs)[0] == 0 and len(list_folders()) == 1
+    Path("own.py").write_text("edited = True")
+    trainings, out, _ = study(runs)
+    assert trainings == 2 and "own.py has changed" in out
+
+
+def test_another_script_reuses_nothing_for_a_changed_experiment(study, start_from):
+    start_from("own.py")
+    study([{"name": "a"}])
+    start_from("copy.py", "edited = True")
+    assert study([{"name": "a"}, {"name": "b", "lr": 0.5}])[0] == 2
+
+
+def make_released(folder):
+    """Turn the folder into one of release 0.11.0."""
+    removed = {"inputs.json": "python modules", "versions.json": "growing_buffer", "runs/a.json": "scores"}
+    for name, key in removed.items():
+        content = json.loads((folder / name).read_text())
+        content.pop(key, None)
+        (folder / name).write_text(json.dumps(content))
+
+
+def test_runs_of_an_earlier_release_keep_their_rules_and_say_what_they_lack(study, start_from):
     asked = {"save_model": True, "worker_accuracy": True}
+    start_from("own.py")
     study([{"name": "a"}], **asked)
     (old,) = list_folders()
-    for name, key in (
-        ("inputs.json", "python modules"),
-        ("versions.json", "growing_buffer"),
-        ("runs/a.json", "scores"),
-    ):
-        content = json.loads((old / name).read_text())
-        del content[key]
-        (old / name).write_text(json.dumps(content))
+    make_released(old)
     (old / "weights/a.safetensors").unlink()
 
-    trainings, out, err = study([{"name": "a", "seed": [0, 1]}], **asked)
-    assert trainings == 1 and "an earlier release kept no hash of" in out
-    assert all(f"{option} has left nothing for 'a seed=0'" in err for option in asked)
-    assert "growing_buffer" not in json.loads((list_folders()[-1] / "versions.json").read_text())
+    trainings, out, err = study([{"name": "a"}], **asked)
+    assert trainings == 0 and "the complete runs have no hash of" in out
+    assert all(f"{option} has left nothing for 'a'" in err for option in asked)
+    assert "growing_buffer" not in json.loads((old / "versions.json").read_text())
+    trainings, out, _ = study([{"name": "a"}, {"name": "b", "lr": 0.5}], **asked)
+    assert trainings == 2 and f"training 'a' again: {old} has no hashes" in out
+
+
+def test_a_folder_without_hashes_is_left_once_another_shows_an_edit(study, start_from):
+    start_from("own.py")
+    study([{"name": "a"}])
+    make_released(*list_folders())
+    assert study([{"name": "a", "seed": [0, 1]}])[0] == 2
+    start_from("own.py", "edited = True")
+    assert study([{"name": "a"}])[0] == 1
