@@ -76,8 +76,8 @@ class _ResultRecorder:
             print(f"{count} unchanged run{'s' * (count != 1)} copied from {folder}", flush=True)
         advice = "give the experiment another name to train all runs again"
         if complete and files.unverified_code:
-            names = _abridge(files.unverified_code)
-            print(f"the complete runs have no hash of {names}: if your code has changed, {advice}", flush=True)
+            code = _abridge(files.unverified_code)
+            print(f"the complete runs have no hash of {code}: if your code has changed, {advice}", flush=True)
         if complete and not files.is_repeated:
             print(f"if a file that your code opens by itself has changed, {advice}", flush=True)
         repeated = defaultdict(list)
