@@ -87,34 +87,14 @@ async def take_devices(
     gpu_ranks: Collection[int],
     validators: Collection[int] = (),
     warns: bool = True,
+    keeps_trained: bool = False,
 ) -> DeviceAssignment:
-    """Choose the device of each rank and make it the current one; ranks in one process all share one GPU."""
-    global _trained_device
-    assignment = await _take_devices(world, transport, options, gpu_ranks, validators, warns, keeps_trained=False)
-    if assignment.devices[transport.rank] != CPU:
-        _trained_device = assignment.devices[transport.rank]
-    return assignment
+    """Choose the device of each rank and make it the current one; ranks in one process all share one GPU.
 
-
-async def take_trained_devices(
-    world: World, transport: Transport, options: DeviceArguments, gpu_ranks: Collection[int]
-) -> DeviceAssignment:
-    """Like `take_devices`, but each rank stays on the GPU on which it has last trained, if `options` allow that one.
-
-    On another GPU, a rank would create a second context, beside the memory that the worker of that GPU still holds.
+    With `keeps_trained`, each rank stays on the GPU on which it has last trained, if `options` allow that one. On
+    another GPU, a rank would create a second context, beside the memory that the worker of that GPU still holds.
     """
-    return await _take_devices(world, transport, options, gpu_ranks, validators=(), warns=True, keeps_trained=True)
-
-
-async def _take_devices(
-    world: World,
-    transport: Transport,
-    options: DeviceArguments,
-    gpu_ranks: Collection[int],
-    validators: Collection[int],
-    warns: bool,
-    keeps_trained: bool,
-) -> DeviceAssignment:
+    global _trained_device
     if isinstance(world, VirtualWorld):
         alone = assign_device_alone(options, warns, keeps_trained, transport.job_ranks[:1])
         assignment = alone._replace(devices=alone.devices * transport.size)
@@ -122,6 +102,8 @@ async def _take_devices(
         assignment = await assign_devices(transport, options, gpu_ranks, validators, warns, keeps_trained)
     if assignment.description:
         await run_on_all(transport, partial(use_device, assignment.devices[transport.rank]))
+    if assignment.devices[transport.rank] != CPU and not keeps_trained:
+        _trained_device = assignment.devices[transport.rank]
     return assignment
 
 
@@ -148,7 +130,7 @@ async def assign_devices(
     """Choose each rank's device by its own `options`; they may differ between ranks. Raises OptionsError on all.
 
     With `warns`, rank 0 warns of ranks that share a GPU, and of allotted GPUs that torch does not see. For
-    `keeps_trained`, see `take_trained_devices`.
+    `keeps_trained`, see `take_devices`.
     """
     visible_by_rank = [VisibleDevices(*fields) for fields in await all_gather_object(transport, VisibleDevices.own())]
     computes = transport.rank in gpu_ranks or transport.rank in validators

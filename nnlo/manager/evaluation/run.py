@@ -31,7 +31,7 @@ from nnlo.errors import OptionsError, describe_error
 from nnlo.evaluation.messages import CannotShare, pack, unpack
 from nnlo.logs import LOG
 from nnlo.manager.data_cache import CachedFiles
-from nnlo.manager.devices import take_trained_devices
+from nnlo.manager.devices import take_devices
 from nnlo.manager.evaluation.class_weights import ClassTables, find_trained_weights, weigh_loss
 from nnlo.manager.evaluation.exporter import make_exporter
 from nnlo.manager.evaluation.scoring import RankScoring, read_first_batch
@@ -104,7 +104,7 @@ class Evaluator:
     async def _place_model(self, loan: ExitStack) -> nn.Module:
         """This rank's model, which is on its device until `loan` is closed."""
         transport = self.transport
-        assignment = await take_trained_devices(self.world, transport, self.job.config.devices, self._ranks)
+        assignment = await take_devices(self.world, transport, self.job.config.devices, self._ranks, keeps_trained=True)
         device = assignment.devices[transport.rank]
         if self._computes:
             loan.enter_context(redirect_default_device(device))
