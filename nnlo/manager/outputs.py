@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
@@ -36,31 +37,30 @@ from nnlo.training.job import Job
 _SAMPLES_INCHES = (9.2, 5.0)
 
 
+@dataclass(eq=False)
 class ResultWriter:
-    """Writes the files of a training that has ended with the weights in `model`; `draw` writes the model's picture."""
+    """Writes the files of a training that has ended with the weights in `model`."""
 
-    def __init__(
-        self, files: OutputFiles, model: nn.Module, exports: ModelExporter | None, draw: Callable[[Path], bool]
-    ) -> None:
-        self._draw = draw
-        self._files = files
-        self._model = model
-        self._exports = exports
+    files: OutputFiles
+    job: Job
+    context: RankContext
+    model: nn.Module
+    exports: ModelExporter | None
 
     def write_weights(self) -> WriteError | None:
         """Write the weights; returns the error if that fails."""
-        return try_overwrite(partial(self._files.write_selected_weights, self._model))
+        return try_overwrite(partial(self.files.write_selected_weights, self.model))
 
     def write_other_files(self, history: History, spans: Sequence[RankSpans], failed: bool) -> list[WriteError | None]:
         """Write all other files, even if one of them cannot be written; returns the errors."""
-        files = self._files
+        files = self.files
         writers: list[Callable[[], object]]
         if failed:
             writers = [partial(_write_partial_history, files, history)]
         else:
             writers = files.writers(history)
-            if exports := self._exports:
-                writers.append(lambda: files.mark_written(*exports.write(self._model)))
+            if exports := self.exports:
+                writers.append(lambda: files.mark_written(*exports.write(self.model)))
             if files.selection.samples:
                 writers.append(self._write_samples)
         if spans:
@@ -68,8 +68,8 @@ class ResultWriter:
         return [try_overwrite(write) for write in writers]
 
     def _write_samples(self) -> None:
-        if try_drawing(self._files.samples, self._draw):
-            self._files.mark_written(self._files.samples)
+        if try_drawing(self.files.samples, partial(_draw_samples, self.job, self.context, self.model)):
+            self.files.mark_written(self.files.samples)
 
 
 def record_late_warnings(files: OutputFiles | None, history: History, warnings: RunWarnings) -> None:
@@ -87,7 +87,7 @@ def record_late_warnings(files: OutputFiles | None, history: History, warnings: 
         LOG.error("%s", error)
 
 
-def draw_samples(job: Job, context: RankContext, model: nn.Module, path: Path) -> bool:
+def _draw_samples(job: Job, context: RankContext, model: nn.Module, path: Path) -> bool:
     """Write the picture that the builder draws of the trained model; False if there are no validation data."""
     if context.val_data is None or job.builder.draw_samples is None:
         return False

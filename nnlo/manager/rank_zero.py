@@ -20,7 +20,7 @@ from nnlo.errors import DataError, TrainingError
 from nnlo.logs import RunWarnings, announce
 from nnlo.manager.evaluation.trained_model import TrainedModel
 from nnlo.manager.guard import JobGuard
-from nnlo.manager.outputs import ResultWriter, draw_samples, record_failure, record_late_warnings
+from nnlo.manager.outputs import ResultWriter, record_failure, record_late_warnings
 from nnlo.manager.result import save_result, watch_all_tensors
 from nnlo.manager.resume.old_scores import review_old_scores, warn_of_fresh_starts
 from nnlo.manager.setup.instances import keep_trained_state, warn_of_separate_states
@@ -84,21 +84,17 @@ class Reporting:
         callbacks: The user's callbacks and the stopping rules.
         files: The output files; None to write none.
         observation: Records the timeline and the load.
+        exports: Writes the formats of --export, once the set-up has tried them.
     """
 
     callbacks: Sequence[Callback]
     files: OutputFiles | None
     observation: ProfilingSession
+    exports: ModelExporter | None = None
 
 
 async def run_rank_zero(
-    transport: Transport,
-    job: Job,
-    context: RankContext,
-    state: RunState,
-    reporting: Reporting,
-    exports: ModelExporter | None,
-    history: History,
+    transport: Transport, job: Job, context: RankContext, state: RunState, reporting: Reporting, history: History
 ) -> None:
     """Train, fill in `history`, and write the results.
 
@@ -111,18 +107,12 @@ async def run_rank_zero(
             tracking = TrackingCallback(job, history, context.provenance, reporting.files, rate)
             stack.enter_context(closing(tracking))
             reporting = replace(reporting, callbacks=[*reporting.callbacks, tracking])
-        await _train(transport, job, context, state, reporting, exports, history)
+        await _train(transport, job, context, state, reporting, history)
     record_late_warnings(reporting.files, history, state.warnings)
 
 
 async def _train(
-    transport: Transport,
-    job: Job,
-    context: RankContext,
-    state: RunState,
-    reporting: Reporting,
-    exports: ModelExporter | None,
-    history: History,
+    transport: Transport, job: Job, context: RankContext, state: RunState, reporting: Reporting, history: History
 ) -> None:
     files = reporting.files
     log = RunLogger(job, history, transport.job_ranks)
@@ -177,8 +167,7 @@ async def _train(
         changes = None
         if state.keeps_result and last and not (coordinator.failure or coordinator.checkpointer.fault):
             changes = watch_all_tensors(model, context.layout)
-        draw = partial(draw_samples, job, context, model)
-        writer = ResultWriter(files, model, exports, draw) if files is not None else None
+        writer = ResultWriter(files, job, context, model, reporting.exports) if files is not None else None
         weights_writer = writer if has_weights else None
         weights_error = await _complete_weights(transport, context.local_state, weights_writer, restore_best)
         if rescues_best:

@@ -310,7 +310,7 @@ class Session:
     async def _run_rank_zero(
         self, transport: Transport, job: Job, context: RankContext, exports: ModelExporter | None, history: History
     ) -> TrainingResult:
-        role = run_rank_zero(transport, job, context, self.state, self.reporting, exports, history)
+        role = run_rank_zero(transport, job, context, self.state, replace(self.reporting, exports=exports), history)
         try:
             await (context.turn.run(role) if context.turn else role)
         finally:

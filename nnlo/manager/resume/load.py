@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from functools import partial
 from pathlib import Path
 
 from nnlo.errors import DataError, OptionsError, TrainingError
 from nnlo.logs import LOG
-from nnlo.manager.outputs import ResultWriter, draw_samples, prepare_exports
+from nnlo.manager.outputs import ResultWriter, prepare_exports
 from nnlo.manager.rank_zero import RunState
 from nnlo.manager.result import load_result
 from nnlo.manager.resume.old_scores import warn_of_outdated_stop
@@ -130,7 +129,6 @@ def _has_missing_results(restored: RestoredCheckpoint) -> bool:
 
 def _write_missing_results(history: History, job: Job, context: RankContext, files: OutputFiles) -> None:
     """Write the output files of the model and the history that were loaded. Raises WriteError if that fails again."""
-    draw = partial(draw_samples, job, context, context.module)
-    writer = ResultWriter(files, context.module, prepare_exports(files, job, context), draw)
+    writer = ResultWriter(files, job, context, context.module, prepare_exports(files, job, context))
     if error := merge_write_errors([writer.write_weights(), *writer.write_other_files(history, [], failed=False)]):
         raise error
