@@ -72,7 +72,10 @@ async def _check_lists(transport: Transport, job: Job, original: Job, checker: _
     for flag, reader, files, names in lists:
         data = copy.copy(reader)
         data.adopt_schema(schema if type(data) is type(job.data) else None)
-        reports = await _check_list(transport, job.topology, data, files, names, flag, checker)
+        if data.makes_batches or isinstance(data, DatasetData):
+            reports = await _check_generators(transport, job.topology, data, files, checker)
+        else:
+            reports = await _check_files(transport, data, files, names, flag, checker)
         schema = data.schema
         samples = sum(report.samples for report in reports)
         lines += [f"{'WRONG ' * (samples == 0)}{flag}: {samples} samples", *map(str, reports)]
@@ -89,18 +92,10 @@ async def _check_lists(transport: Transport, job: Job, original: Job, checker: _
     return lines
 
 
-async def _check_list(
-    transport: Transport,
-    topology: Topology,
-    data: Data,
-    files: list[str],
-    names: list[str],
-    flag: str,
-    checker: _ModelFitCheck,
+async def _check_files(
+    transport: Transport, data: Data, files: list[str], names: list[str], flag: str, checker: _ModelFitCheck
 ) -> list[CheckReport]:
-    """A report on each file of one list, or on each worker's generator."""
-    if data.makes_batches or isinstance(data, DatasetData):
-        return await _check_generators(transport, topology, data, files, checker)
+    """A report on each file of one list."""
     summaries = await inspect_files(transport, data, files, flag)
     originals = dict(zip(files, names, strict=True))
     own_files = list(zip(files, summaries, strict=True))[transport.rank :: transport.size]

@@ -62,15 +62,11 @@ class DryRun(Callback):
 
 
 def format_report(
-    job: Job,
-    result: TrainingResult,
-    layout: Layout,
-    worker_stats: _WorkerStats,
-    one_process: bool,
-    rank_in_job: Callable[[int], int],
+    job: Job, result: TrainingResult, worker_stats: _WorkerStats, one_process: bool, rank_in_job: Callable[[int], int]
 ) -> str:
     """The report on a training of this job, one fact per line."""
     history = result.history
+    layout = result.layout
     lines = [
         *_rank_lines(job, history, rank_in_job),
         *_data_lines(job, history, result.epoch_batches),

@@ -413,7 +413,7 @@ class MPIManager(LegacyAttributes):
             return None
         one_process = isinstance(self.world, VirtualWorld)
         job = replace(self.job, loss=weighted_loss(self.job)).scaled(None)
-        return format_report(job, result, result.layout, dry_run.worker_stats, one_process, self.world.rank_in_job)
+        return format_report(job, result, dry_run.worker_stats, one_process, self.world.rank_in_job)
 
     def close(self) -> None:
         """Leave without training. A rank that creates a manager and ends without this or `train()` aborts the job."""

@@ -70,7 +70,7 @@ async def choose_order(transport: Transport, job: Job, context: RankContext, cle
         if source.largest_part > source.buffer and await _measure_skew(transport, job, context, None) > HARMFUL_SKEW:
             _warn(transport, job, "this run goes on in the order it began in: train anew to have the samples mixed")
         return context
-    plan = await _mix(transport, job, context, source, stored, cleanup)
+    plan = await _mix(transport, job, context, stored, cleanup)
     if stored and stored.name != plan.order and context.restored and len(plan.epoch_batches) == 1:
         LOG.warning("--restore: the training files have other chunks: samples of this epoch may count twice")
     if job.config.data.shuffle_shards and plan.reading == _READ_ONCE and transport.rank == 0:
@@ -92,18 +92,15 @@ def _keep_stride(context: RankContext, stored: str | None) -> RankContext:
 
 
 async def _mix(
-    transport: Transport,
-    job: Job,
-    context: RankContext,
-    source: FileSource,
-    stored: StoredOrder | None,
-    cleanup: ExitStack,
+    transport: Transport, job: Job, context: RankContext, stored: StoredOrder | None, cleanup: ExitStack
 ) -> TrainingDataPlan:
     """Return the data plan that shuffles all samples at once if memory and options allow, else buffer by buffer.
 
     `stored` is the order of the run that is resumed or replayed.
     """
     plan = replace(context.train_data, reading=_READ_ONCE)
+    source = plan.source
+    assert source is not None
     was_buffered = stored is not None and stored.choice is not None
     if source.largest_part <= source.buffer and not was_buffered:
         return replace(plan, order=_WHOLE)

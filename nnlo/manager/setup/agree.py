@@ -121,7 +121,7 @@ def _warn_of_unseen_pairing(job: Job, steps: Sequence[StepFacts]) -> None:
 
 
 async def _agree_on_layout(
-    transport: Transport, job: Job, plan: ExchangePlan, module: nn.Module, own: StateChanges | None
+    transport: Transport, job: Job, plan: ExchangePlan, module: nn.Module, own: StateChanges
 ) -> Layout:
     """Return the message layout, which includes each buffer that changes on any rank or differs between ranks.
 
@@ -129,7 +129,6 @@ async def _agree_on_layout(
     buffers, as in stored format 1, keeps the earlier layout.
     """
     own_checksums = {name: compute_checksum(buffer) for name, buffer in module.named_buffers()}
-    own = own or StateChanges(frozenset(own_checksums))
     gathered = await all_gather_object(transport, [own_checksums, *map(sorted, (own.changing, own.exact, own.mutated))])
     checksums, *lists = zip(*gathered, strict=True)
     changing, exact, mutated = (frozenset(name for names in by_rank for name in names) for by_rank in lists)

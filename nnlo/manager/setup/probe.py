@@ -112,18 +112,18 @@ class ModelFacts:
     """What a rank has learnt by trying its model. The defaults suit an untried step that reports only a loss.
 
     Attributes:
+        changes: What training changes apart from the optimizer's steps.
         training: The facts of the training step; None on a rank that has not run it.
         validation: The facts of the validation step; None on a rank that has not run it.
-        changes: What training changes apart from the optimizer's steps; None for all buffers.
     """
 
+    changes: StateChanges
     training: StepFacts | None = StepFacts()
     validation: StepFacts | None = None
-    changes: StateChanges | None = None
 
 
 #: The facts of a rank that neither trains nor validates.
-NO_FACTS = ModelFacts(None, None, StateChanges(frozenset()))
+NO_FACTS = ModelFacts(StateChanges(frozenset()), training=None)
 
 
 def refuse_unused_methods(job: Job, module: nn.Module) -> None:
@@ -194,7 +194,7 @@ def _probe_training(job: Job, state: SavedState, sample: ProbeBatch, finds_unuse
         check_amp(GradientStep(module, loss, amp=job.amp), *batch_on_device(batch, module))
     unused = [name for name in found[0].unused if name in found[-1].unused]
     facts = _with_threshold(found[0], state, loss, batch, validates=False)
-    return ModelFacts(replace(facts, unused=unused), None, changes)
+    return ModelFacts(changes, replace(facts, unused=unused))
 
 
 def _try_training(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
 
 import torch
 
@@ -37,9 +36,8 @@ async def choose_route(world: World, transport: Transport, job: Job, context: Ra
     kinds = set(await all_gather_object(transport, context.device.type if is_worker else None)) - {None}
     if wanted != "torch" and (kinds == {"cpu"} or job.topology.workers == 1):
         return context
-    routed = partial(_with_route, context)
     if wanted in ("mpi", "mpi-native"):
-        return routed("through the host and MPI")
+        return _with_route(context, "through the host and MPI")
     kind = min(kinds)
     backend = default_backend(kind)
     obstacle: str | None
@@ -53,14 +51,14 @@ async def choose_route(world: World, transport: Transport, job: Job, context: Ra
         place = (job.topology.nodes[transport.rank].worker - 1, job.topology.workers)
         if all(await all_gather_object(transport, not is_worker or has_place_in_group(*place, str(backend)))):
             group = TorchGroup(context.device, is_borrowed=True) if is_worker else None
-            return replace(routed(f"by {backend}"), torch_group=group)
+            return replace(_with_route(context, f"by {backend}"), torch_group=group)
     if obstacle is None:
         obstacle = await find_obstacle(transport, str(backend), context.device if is_worker else None)
     if obstacle is None:
         workers = await transport.split(0 if is_worker else None)
         try:
             group = await create_torch_group(transport, workers, str(backend), context.device, job.config.start_timeout)
-            return replace(routed(f"by {backend}"), torch_group=group)
+            return replace(_with_route(context, f"by {backend}"), torch_group=group)
         except OptionsError as error:
             obstacle = str(error)
     if wanted == "torch":
@@ -68,7 +66,7 @@ async def choose_route(world: World, transport: Transport, job: Job, context: Ra
     if backend is not None and transport.rank == 0 and not isinstance(world, VirtualWorld):
         slower = f"the workers exchange through the host and MPI, which is slower than {backend}"
         warn_once(f"{obstacle}, so {slower}: if that is meant, give {FLAG} mpi")
-    return routed(f"through the host and MPI ({obstacle})")
+    return _with_route(context, f"through the host and MPI ({obstacle})")
 
 
 def find_bucket_obstacle(job: Job, plan: ExchangePlan) -> str | None:

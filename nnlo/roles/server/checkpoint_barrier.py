@@ -14,7 +14,6 @@ from nnlo.data.scheduler import BatchSpan
 from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.roles.coordinator.checkpointer import Checkpointer
 from nnlo.storage.blob_channel import BlobChannel, Timeout
-from nnlo.storage.checkpoint.serialize import Tree
 
 
 class CheckpointBarrier:
@@ -54,18 +53,13 @@ class CheckpointBarrier:
         return {number: peer for peer, number in self.numbers.items() if restored.has_worker(number)}
 
     async def send_states(
-        self,
-        restored: RestoredCheckpoint,
-        spans: Mapping[int, Sequence[BatchSpan]],
-        replicated: Tree,
-        uses_deltas: bool,
+        self, restored: RestoredCheckpoint, spans: Mapping[int, Sequence[BatchSpan]], uses_deltas: bool
     ) -> None:
         """Send each worker its saved state.
 
         Args:
             restored: The checkpoint.
             spans: The batches that each worker still has to compute.
-            replicated: The part of the algorithm's state that is the same on all ranks.
             uses_deltas: Whether replies are differences to the weights that a worker holds, and those were saved.
         """
         same_workers = restored.master["dealer"]["workers"] == len(self.numbers)
@@ -74,7 +68,7 @@ class CheckpointBarrier:
             preamble = {
                 "own": has_own,
                 "ranges": [[span.epoch, span.first, span.count] for span in spans[peer]],
-                "alike": replicated,
+                "alike": restored.master["stepper"]["algorithm"],  # the master has kept only what all ranks share
                 "delta": uses_deltas and same_workers and has_own,
             }
             await self._channels[peer].send_tree(preamble)

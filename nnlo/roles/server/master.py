@@ -349,16 +349,14 @@ class Master(Coordinator):
         if self._stopping:
             self._queue_replies({peer: self._replies.reply_for_rejected(self._pending.pop(peer)) for peer in senders})
             return
-        updates = []
-        for peer in senders:
-            header = self._pending.pop(peer)
-            link = self._all_links[peer]
-            updates.append(
-                ReceivedUpdate(self._store.describe(peer, header), header, link.arena(peer), link.sums(peer))
-            )
+        updates = [self._as_update(peer, self._pending.pop(peer)) for peer in senders]
         lr_samples = self._lr_samples()
         admitted = self._admit(updates)
         await self._finish_step(admitted, self._apply(updates, admitted, lr_samples))
+
+    def _as_update(self, peer: int, header: Header) -> ReceivedUpdate:
+        link = self._all_links[peer]
+        return ReceivedUpdate(self._store.describe(peer, header), header, link.arena(peer), link.sums(peer))
 
     def _admit(self, updates: Sequence[ReceivedUpdate]) -> list[ReceivedUpdate]:
         """Count the samples of all updates, and return those that are finite and fresh."""
@@ -586,9 +584,8 @@ class Master(Coordinator):
 
     async def _resume(self, restored: RestoredCheckpoint) -> None:
         """Send the workers their saved states, and catch up on what was left open when the checkpoint was saved."""
-        replicated = restored.master["stepper"]["algorithm"]
         has_deltas = self._store.deltas is not None and bool(restored.master["stepper"]["moves"])
-        await self._checkpoint_barrier.send_states(restored, self._scheduler.assigned, replicated, has_deltas)
+        await self._checkpoint_barrier.send_states(restored, self._scheduler.assigned, has_deltas)
         await self.validation.resume(restored.master.get("validation"))
         restored.drop_tensors()
         await self._run_sync_point()

@@ -79,7 +79,7 @@ class ShardedMaster(Master):
 
     async def _take_step(self, senders: Sequence[int]) -> None:
         store = self._store
-        sent = [self._pending_update(peer) for peer in senders if self._pending[peer].has_payload]
+        sent = [self._as_update(peer, self._pending[peer]) for peer in senders if self._pending[peer].has_payload]
         fresh = [update for update in sent if store.is_fresh(update.info) and not self._stopping]
         if fresh and self._prepares:
             store.configure(self.controller.control, store.lr_factor)  # what is frozen does not count for the norm
@@ -92,11 +92,6 @@ class ShardedMaster(Master):
             applied = {update.info.sender for update in fresh}
             store.order(OrderKind.DISCARD, [update.info.sender for update in sent if update.info.sender not in applied])
         await super()._take_step(senders)
-
-    def _pending_update(self, peer: int) -> ReceivedUpdate:
-        header = self._pending[peer]
-        link = self._all_links[peer]
-        return ReceivedUpdate(self._store.describe(peer, header), header, link.arena(peer), link.sums(peer))
 
     def _admit(self, updates: Sequence[ReceivedUpdate]) -> list[ReceivedUpdate]:
         admitted = super()._admit(updates)
