@@ -34,10 +34,8 @@ for `run.steps`. These are the states of a run:
 `nnlo.evaluate` and `nnlo.predict` see an `OpenLoop` (`open_loop.py`), by which `manager/evaluation/ranks.py`
 chooses their ranks.
 
-The set-up and the roles see only a `TrainingKind` (`training/kind.py`). The loop's (`loop/roles/setup.py`) builds its
-worker and engine, chooses the coordinator, and gives the coordinator its own `CoordinatorParts`. There is no step
-to probe, so it assumes that training changes the model's buffers. In `allreduce`, messages carry no weights, and the
-parameters stay torch's own tensors.
+The set-up and the roles see only the loop's `TrainingKind` (`loop/roles/setup.py`). In `allreduce`, messages carry no
+weights, and the parameters stay torch's own tensors.
 
 A script can resume only from some places, which `EpochPasses` (`loop/data/passes.py`) knows within an epoch. So a
 checkpoint that falls due elsewhere is discarded, and only tells all workers, in the same round, to idle at the next

@@ -1,7 +1,5 @@
 """A worker's role and the user's script take turns on one thread: the role pauses, and the script's calls resume it.
 
-    SETUP -> TRAINING -> TRAINING -> ... -> SYNC_POINT -> TRAINING -> ... -> SYNC_POINT -> DONE
-
 The roles know nothing of data or epochs. In TRAINING, the script gives its role a `MicroStep`, or tells it to idle.
 Once all workers idle, they are at a sync point, and the scripts' `Report`s tell rank 0 what the sync point means. While
 the role is paused, the script can have it await things, such as the mean of the gradients.
