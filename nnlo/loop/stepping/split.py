@@ -6,7 +6,6 @@ import copy
 from collections.abc import Hashable
 from typing import Any
 
-from torch import Tensor
 from torch.optim import Optimizer
 
 from nnlo.data.loader import mix_seed
@@ -14,7 +13,6 @@ from nnlo.loop.collectives import Collectives
 from nnlo.loop.generators import LOOSE_PART
 from nnlo.loop.state import Gradients
 from nnlo.loop.stepping.averaged import AveragedStepping
-from nnlo.loop.stepping.base import Differentiate
 from nnlo.model.global_batch.same_random import SameNumbers
 from nnlo.runtime.rng import RngState
 from nnlo.storage.checkpoint.serialize import Tree
@@ -60,17 +58,9 @@ class SplitStepping(AveragedStepping):
             worker.schedule = self._collectives.fetcher.splitter.schedule
             worker.schedule.change(worker.share_policy.shares)
 
-    def backward(
-        self,
-        loss: Tensor,
-        samples: float | None,
-        batch: Any,
-        reduction: str,
-        keywords: dict[str, Any],
-        differentiate: Differentiate | None = None,
-    ) -> None:
+    def backward(self, *args: Any, **kwargs: Any) -> None:
         self.state.generators.note_loss()
-        super().backward(loss, samples, batch, reduction, keywords, differentiate)
+        super().backward(*args, **kwargs)
         if self._is_aborted and self._before_abort is None:
             self._before_abort = copy.deepcopy(self.state.objects.state_dict()), self.state.step
         if self.state.iterators.drawn.fetched and not self.state.iterators.trained:
