@@ -27,7 +27,7 @@ from nnlo.storage.io.atomic import merge_write_errors
 from nnlo.storage.io.packed_state import pack_state, unpack_state
 
 #: Returns the model of a trial, with the weights in the content of a .pt file.
-ModelFactory = Callable[[Trial, dict[str, Any]], Any]
+ModelFactory = Callable[[Parameters, dict[str, Any]], Any]
 #: Returns parameters under the names that the user has given them.
 Speller = Callable[[Parameters], dict[str, Any]]
 
@@ -177,7 +177,7 @@ def _build_model(build: ModelFactory | None, findings: _Findings) -> Any:
         return None
     best = findings.front[0]
     weights = findings.weights[best.number]
-    return None if weights is None else build(best, weights)
+    return None if weights is None else build(best.parameters, weights)
 
 
 def _make_loader(build: ModelFactory, findings: _Findings, folder: Path | None) -> Callable[[int], Any]:
@@ -193,7 +193,7 @@ def _make_loader(build: ModelFactory, findings: _Findings, folder: Path | None) 
             problem = f"not in {stored.folder}" if stored else "lost"
             raise DataError(f"the weights of trial {number} are {problem}: train it again")
         with RngState():
-            return build(trial, weights)
+            return build(trial.parameters, weights)
 
     return load
 

@@ -26,7 +26,6 @@ from nnlo.optimize.plan import SearchPlan
 from nnlo.optimize.python.config import PythonSearchConfig
 from nnlo.optimize.python.result import SearchResult as SearchResult
 from nnlo.optimize.python.result import run_to_result
-from nnlo.optimize.trial import Trial
 from nnlo.runtime.status import report_success
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.seeds import read_script_seed
@@ -61,7 +60,7 @@ def run_python_search(
     else:
         announce_device_alone(config.devices, verbose)
     launch = partial(_launch, world, comm, config, plan, options)
-    result = run_to_result(world, plan, launch, partial(_build_best_model, config), config.spell_as_given)
+    result = run_to_result(world, plan, launch, config.build_best_model, config.spell_as_given)
     if config.rank == 0:
         report_success()
     return result
@@ -93,7 +92,3 @@ async def _make_scratch_folder(stack: ExitStack, transport: Transport) -> Path:
         return stack.enter_context(tempfile.TemporaryDirectory(prefix="nnlo-search-", ignore_cleanup_errors=True))
 
     return Path(await run_and_broadcast(transport, make))
-
-
-def _build_best_model(config: PythonSearchConfig, best: Trial, weights: dict[str, Any]) -> Any:
-    return config.build_best_model(best.parameters, weights)

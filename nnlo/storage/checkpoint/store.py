@@ -93,7 +93,7 @@ class CheckpointDraft:
         """Open a new file."""
 
         def create() -> None:
-            self._descriptor = _create_file(self.folder / name)
+            self._descriptor = os.open(self.folder / name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666)
             self._written = WrittenFile(self.folder / name)
 
         self._attempt(create)
@@ -522,10 +522,6 @@ def _open_verified(folder: Path) -> SavedCheckpoint:
     saved = SavedCheckpoint(folder)
     saved.verify()
     return saved
-
-
-def _create_file(path: Path) -> int:
-    return os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666)
 
 
 def write_all(descriptor: int, data: bytes | memoryview) -> None:

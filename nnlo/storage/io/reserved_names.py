@@ -73,7 +73,7 @@ def reserve_files(paths: Sequence[Path], advice: str, stack: ExitStack) -> None:
             _make_folder(folder, stack)
     lock_folder = paths[0].parent
     reserve_stem(lock_folder, job, job, advice, stack)
-    stack.callback(_remove_dead_lists, by_folder)
+    stack.callback(lambda: _keep_living(_read_lists(by_folder)))  # which removes the lists of dead jobs
     stack.callback(_remove_lists, job, by_folder)
 
     _write_lists(job, lock_folder, by_folder)
@@ -135,10 +135,6 @@ def _find_rivals(job: str, by_folder: Mapping[Path, Sequence[Path]]) -> list[_Na
     """The lists of other living jobs that have one of these files."""
     others = [names for names in _read_lists(by_folder) if names.job != job]
     return _keep_living([names for names in others if not names.paths.isdisjoint(by_folder[names.file.parent])])
-
-
-def _remove_dead_lists(folders: Iterable[Path]) -> None:
-    _keep_living(_read_lists(folders))
 
 
 def _keep_living(lists: Sequence[_NameList]) -> list[_NameList]:
