@@ -16,7 +16,7 @@ from nnlo.data.loader import Batch, BatchLoader, GeneratorLoader
 from nnlo.data.plan import ProbeBatch, TrainingDataPlan, ValidationDataPlan
 from nnlo.errors import DataError
 from nnlo.manager.data_setup import plan_training_data
-from nnlo.manager.setup.probe import adapt_job, probe_validation
+from nnlo.manager.setup.probe import adapt_to_facts, probe_validation
 from nnlo.manager.validation_data import plan_validation_data
 from nnlo.manager.weighting import resolve_weights
 from nnlo.model.inspect.state import SavedState
@@ -66,7 +66,7 @@ def read_samples(job: Job, module: nn.Module, limit: int) -> LoadedBatches:
         job = adapter_of(module).adapt_job(job, sample)
         loss, metrics = place_objective(job.loss, job.metrics, device_of(module), module)
         with SavedState(module) as state:
-            job = adapt_job(job, probe_validation(replace(job, loss=loss, metrics=metrics), state, sample))
+            job = adapt_to_facts(job, probe_validation(replace(job, loss=loss, metrics=metrics), state, sample))
     return LoadedBatches(job, train, validation)
 
 

@@ -34,7 +34,7 @@ for `run.steps`. These are the states of a run:
 `nnlo.evaluate` and `nnlo.predict` see an `OpenLoop` (`open_loop.py`), by which `manager/evaluation/ranks.py`
 chooses their ranks.
 
-The set-up and the roles see only the loop's `TrainingKind` (`loop/roles/setup.py`). In `allreduce`, messages carry no
+The set-up and the roles ask the loop's `TrainingKind` (`loop/roles/setup.py`). In `allreduce`, messages carry no
 weights, and the parameters stay torch's own tensors.
 
 A script can resume only from some places, which `EpochPasses` (`loop/data/passes.py`) knows within an epoch. So a

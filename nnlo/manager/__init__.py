@@ -1,4 +1,4 @@
-"""`MPIManager`, which makes rank 0 the master and the other ranks workers, and runs the training."""
+"""`MPIManager`, which gives each rank its role, as the master or a worker, and runs the training."""
 
 from nnlo.manager.manager import MPIManager
 

@@ -31,7 +31,7 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.manager.data_probe import SAMPLE_ROWS, FileSummary, inspect_files
 from nnlo.manager.data_setup import copy_for_worker, plan_training_data
 from nnlo.manager.setup.own_model import borrow_model
-from nnlo.manager.setup.probe import adapt_job, probe_training
+from nnlo.manager.setup.probe import adapt_to_facts, probe_training
 from nnlo.manager.validation_data import plan_validation_data
 from nnlo.manager.weighting import resolve_weights, weighted_loss
 from nnlo.model.checks import check_training_fit
@@ -217,7 +217,7 @@ class _ModelFitCheck:
         except OptionsError as error:
             return str(error)
         assert facts is not None
-        self._job = adapt_job(self._job, facts)
+        self._job = adapt_to_facts(self._job, facts)
         return ""
 
     def _find_fault(self, x: Arrays, y: Arrays, indices: NDArray[np.int64]) -> str:

@@ -130,7 +130,7 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
             warn_of_hooks(job, module)
             warn_of_labels_first(job.given_loss.name, job.given_loss.function)
         await shape_and_place(transport, job, module, train_data.sample, place)
-    job = await adapt_job(transport, job, module, train_data, place)
+    job = await adapt_to_model(transport, job, module, train_data, place)
     with SavedState(module) as state:
         with report_if_slow(transport, job, PROBING):
             facts = await _probe(transport, job, state, train_data, val_data)
@@ -193,7 +193,7 @@ async def _plan_validation(transport: Transport, job: Job, train: TrainingDataPl
     return await plan_validation_data(transport, job, train.held_out, train.sample, train.samples)
 
 
-async def adapt_job(
+async def adapt_to_model(
     transport: Transport, job: Job, module: nn.Module, train_data: TrainingDataPlan, place: torch.device
 ) -> Job:
     """Fit the job's schedulers, scale, loss and metrics to the model, which is on the device `place`."""

@@ -5,13 +5,14 @@
 - `_start` compares the versions of nnlo, reserves the output names, and takes the devices.
 - `_prepare` caches the files, adopts the seed and scale of an earlier run, calls `prepare_rank`, and checks the
   callbacks and schedulers.
-- `_restore` reads the checkpoint to resume from (see `nnlo.resume`).
+- `_read_saved` reads the checkpoint to resume from (see `nnlo.resume`).
 - `_plan_batches` chooses the order of the samples, and each worker's part of a batch.
 - `_try_exports` tries each format of `--export` on rank 0.
 - `_connect` sets the threads, opens the file of `--record` or `--replay`, chooses the route of the collectives, and
   connects a custom loop.
 
-Rank 0 then logs a summary, begins the history and trains in `_run_rank_zero`. The others go on to `_run_other_rank`.
+Rank 0, the coordinator, then goes on to `_run_rank_zero`, and the others to `_run_other_rank`. A rank here is a role:
+if every process trains, as with split batches, process 0 runs the session twice, as the coordinator and as rank 1.
 """
 
 from __future__ import annotations
@@ -158,7 +159,7 @@ class Session:
         job = await self._find_files(transport, transport.rank == 0)
         with CachedFiles(job) as cache, ExitStack() as loan:
             job, context, scheduler_length = await self._prepare(transport, cache, assignment, loan)
-            context = await self._restore(transport, job, context, overwrite)
+            context = await self._read_saved(transport, job, context, overwrite)
             context = await _plan_batches(transport, job, context, loan)
             exports = await self._try_exports(transport, job, context)
             context, threads = await self._connect(transport, job, context, places)
@@ -216,7 +217,7 @@ class Session:
         await run_on_rank_zero(transport, partial(self._check_callbacks, job, context))
         return job, context, await run_on_rank_zero(transport, partial(_try_scheduler, job, context))
 
-    async def _restore(self, transport: Transport, job: Job, context: RankContext, overwrite: bool) -> RankContext:
+    async def _read_saved(self, transport: Transport, job: Job, context: RankContext, overwrite: bool) -> RankContext:
         """Open the checkpoint folder; returns `context` with the checkpoint to resume from, if there is one."""
         folder = job.config.checkpoints.checkpoint
         source = job.config.checkpoints.source
@@ -296,8 +297,8 @@ class Session:
         masters = [node.rank for node in self.job.topology.nodes if not node.worker]
         if warning := binding_warning(transport.rank, places, masters, os.cpu_count() or 1):
             LOG.warning(warning)
-        is_guest = transport.shares_process and transport.rank == 0  # it has no threads but the first worker's
-        own = 0 if is_guest else set_threads(transport.rank, places, masters)
+        is_hosted = transport.shares_process and transport.rank == 0  # it has no threads but the first worker's
+        own = 0 if is_hosted else set_threads(transport.rank, places, masters)
         return await all_gather_object(transport, own)
 
     def _describe_run(self, job: Job, context: RankContext, ranks: int, threads: list[int]) -> dict[str, Any]:

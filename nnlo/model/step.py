@@ -88,7 +88,7 @@ class GradientStep:
         return 1.0 if is_total else weight
 
     def start(self, x: Any, y: Any, samples: int | None = None) -> StepResult:
-        """Run the forward pass of a batch ahead; the next call goes on from its result."""
+        """Run the forward pass of a batch: for `__call__`, or ahead of it, which then goes on from the result."""
         if not self.module.training:
             self.module.train()
         self._started = self._forward(x, y)

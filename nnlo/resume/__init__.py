@@ -7,7 +7,7 @@ those of a custom loop. `storage/` reads the files, and `released/` gives what a
 `fit` takes these steps, of which `Session.train` (`manager/session.py`) calls the first five:
 
 1. `--restore` names a folder. Before the model is built, `follow_earlier_run` (`manager/resume/take_over.py`) reads the
-   newest manifest there. Every rank takes over the saved run's seed and scale.
+   newest manifest there. Every rank takes over the saved run's scale and, unless the job has one, its seed.
 2. Once the model and the data are known, `load_checkpoint` (`manager/resume/load.py`) finds the latest intact
    checkpoint on rank 0. If there is none, `--restore auto` begins a new run.
 3. `check_fingerprint` (`resume/fingerprint.py`) refuses the checkpoint of another job, such as one with another model,
@@ -20,9 +20,9 @@ those of a custom loop. `storage/` reads the files, and `released/` gives what a
    new schedule to the saved step. `optim/use.py` tells an edited rate from one that a training has left behind.
 7. After `on_train_begin`, `load_callback_states` (`resume/callback_states.py`) gives each callback its saved state.
 8. `review_old_scores` (`manager/resume/old_scores.py`) forgets best scores of another metric or other validation data.
-9. `send_states` sends each worker its state and its remaining batches: that of `roles/peers/restore.py` between peers,
-   and that of `roles/server/checkpoint_barrier.py` with a server. The number of workers may have changed. The workers
-   then take the first step.
+9. `send_states` (`roles/peers/restore.py`; with a server, `roles/server/checkpoint_barrier.py`) sends each worker its
+   remaining batches and its state, which a peer loads in `_receive_saved_state`: that of its optimizer and its random
+   generators. The number of workers may have changed. The workers then take the first step.
 
 A custom loop resumes when the script enters `run.epochs` or `run.steps`. The script has the model, the optimizers and
 the loaders, so it gets their state between steps 5 and 6, even if step 4 has found the run finished:

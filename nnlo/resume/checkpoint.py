@@ -124,7 +124,7 @@ class RestoredCheckpoint:
         return self.checkpoint.read_tree(worker_file(number))
 
     def drop_tensors(self) -> None:
-        """Let go of all tensors that have been read, once all ranks have theirs."""
+        """Let go of the training state's tensors, once all ranks have theirs. A subclass may hold further ones."""
         self.drop_master_tensors()
 
     def drop_master_tensors(self) -> None:

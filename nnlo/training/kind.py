@@ -19,7 +19,7 @@ class TrainingKind:
     This class gives the answers of `fit`. `LoopRoles` in `loop/roles/setup.py` overrides them for a custom loop.
 
     Attributes:
-        is_loop: Whether the script computes the gradients. Use it only to leave out a step that `fit` alone takes.
+        is_loop: Whether the script computes the gradients. Use it where a method would be harder to follow.
         sum_names: The names of the sums that come with each update; empty if the loss and the metrics decide them.
         monitored: The names that callbacks and options can follow; None if the loss and the metrics decide them.
         own_loss: What a provenance calls the loss that the script computes; empty if nnlo computes it.
@@ -77,7 +77,7 @@ class TrainingKind:
         """Called on rank 0 if the checkpoint to resume from leaves nothing to train."""
         raise Finished(reason)
 
-    def read_settings(self, sums: Sequence[float]) -> Groups | None:
+    def read_loop_settings(self, sums: Sequence[float]) -> Groups | None:
         """The optimizer's settings in the sums of an update, for whoever applies it; None if updates carry none.
 
         The result is the same object as long as the settings stay the same.

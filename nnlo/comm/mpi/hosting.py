@@ -1,8 +1,8 @@
 """The coordinator as a second coroutine in the first worker's process, so that every MPI rank can be a worker.
 
 N processes then hold N + 1 peers: rank r is the worker with peer id r + 1, and rank 0 is also peer 0, the coordinator.
-Roles do not notice. The workers' own groups are plain `MpiTransport`s. Only a group that includes the coordinator is a
-`JointTransport`. The coordinator runs whenever the first worker waits, until it has to wait itself.
+The workers' own groups are plain `MpiTransport`s. Only a group that includes the coordinator is a `JointTransport`.
+The coordinator runs whenever the first worker waits, until it has to wait itself.
 """
 
 from __future__ import annotations

@@ -114,7 +114,7 @@ class LoopRoles(TrainingKind):
 
     Attributes:
         sends_settings: Whether the sums of an update end with the optimizer's settings.
-        finished_reason: On rank 0, why the checkpoint leaves nothing to train; None if it does.
+        finished_reason: On rank 0, why the checkpoint leaves nothing to train; None if something is left.
         seeds: The seeds of the run, from the set-up on.
         batches: The number of batches in a pass over the first loader; 0 if it is not known.
         epoch_steps: How many of these batches, or slices of them, a worker gets.
@@ -170,7 +170,7 @@ class LoopRoles(TrainingKind):
             module = await borrow_model(transport, job, loan, warns_of_modes=False)  # the script sets the modes
             adopt_names(module, find_names(job.data), warns=transport.rank == 0)
             await shape_and_place(transport, job, module, train_data.sample, place)
-        job = await preflight.adapt_job(transport, job, module, train_data, place)
+        job = await preflight.adapt_to_model(transport, job, module, train_data, place)
         with preflight.report_if_slow(transport, job, preflight.PROBING):
             facts = ModelFacts(changes=await run_on_all(transport, partial(_assume_changes, module)))
         with preflight.report_if_slow(transport, job, preflight.COMPARING):
@@ -229,7 +229,7 @@ class LoopRoles(TrainingKind):
         """Put the end off until `connect`: the script goes on after its loop, and needs the checkpoint for that."""
         self.finished_reason = reason
 
-    def read_settings(self, sums: Sequence[float]) -> Groups | None:
+    def read_loop_settings(self, sums: Sequence[float]) -> Groups | None:
         return self.optimizers.settings.decode(sums) if self.sends_settings else None
 
     async def connect(self, transport: Transport, job: Job, context: RankContext) -> RankContext:

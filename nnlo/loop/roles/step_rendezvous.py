@@ -4,6 +4,22 @@ Every call begins with a `Meeting`, in which each worker says what it is about t
 waits for what never comes. If a worker is lost or leaves its loop, the others' micro-step (batch) is aborted.
 The end of a micro-step is such a call too, but it may be postponed: it then travels with the next call of the next
 micro-step. By then, the script has fetched its batch, so a GPU is not idle while the host waits for the last loss.
+
+A step needs one small allgather, which also carries a short gradient. A gradient is short if the copies of all workers
+together take at most 64 KiB between hosts, or if those of the other workers take at most 512 KiB on one host. Codecs,
+models of DDP or FSDP2, and calls such as `run.mean` have collectives of their own. Each of these adds one:
+
+- a model with buffers, such as those of BatchNorm;
+- GPUs, whose hosts tell each other which parameters have a gradient;
+- `run.steps`, where the workers tell each other whether they have validated;
+- `batch_shares="auto"` without NCCL, or Open MPI's `--with-ft ulfm`, where they agree on a step before the next batch.
+
+`nnlo.gather` adds two collectives, or four for long rows, as in `fit` (`roles/peers/collective.py`). More come with:
+
+- rows of more than 32 MiB on one worker: two, whose buffers are freed afterwards, and perhaps one for the loss weights;
+- `samples=` or `reduction="sum"` in `run.backward`, `run.accumulate`, accumulation by `no_sync`, a codec, DDP or FSDP2:
+  one, in which the workers tell each other the weights of their losses;
+- GPUs with NCCL: one in each direction, since the hosts meet before the rows go from GPU to GPU.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ from nnlo.manager.evaluation.first_batch import FirstBatch
 from nnlo.manager.setup.agree import warn_of_metrics
 from nnlo.manager.setup.collation import plan_validation_collation
 from nnlo.manager.setup.loss_rule import plan_joining
-from nnlo.manager.setup.probe import StepFacts, adapt_job, probe_validation
+from nnlo.manager.setup.probe import StepFacts, adapt_to_facts, probe_validation
 from nnlo.model.checks import with_input_names
 from nnlo.model.global_batch.step_group import GatherCalls
 from nnlo.model.inspect.state import SavedState, has_lazy_tensors
@@ -134,7 +134,7 @@ class RankScoring:
 
         own = await run_on_all(self.transport, find)
         self.facts = facts = StepFacts(**(await all_gather_object(self.transport, asdict(own)))[0])
-        self.job = plan_joining(adapt_job(self.job, facts), [facts], facts.calls_gather)
+        self.job = plan_joining(adapt_to_facts(self.job, facts), [facts], facts.calls_gather)
         if self.transport.rank == 0:
             warn_of_metrics(self.job, [], [facts])
 

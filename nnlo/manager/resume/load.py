@@ -71,7 +71,7 @@ def load_checkpoint(
 
     Raises:
         DataError: If there is no checkpoint that can be read.
-        Finished: If there is nothing left to train.
+        Finished: In `fit`, if there is nothing left to train.
         OptionsError: If the checkpoint is that of another job, or the output files are those of another run.
     """
     saved = find_latest_checkpoint(source)

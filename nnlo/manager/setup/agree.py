@@ -14,7 +14,7 @@ from nnlo.comm.base import Transport
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.facts import check_facts
-from nnlo.manager.setup.probe import ModelFacts, StepFacts, adapt_job
+from nnlo.manager.setup.probe import ModelFacts, StepFacts, adapt_to_facts
 from nnlo.model.batch_step import IGNORED_LABEL, BatchWeight
 from nnlo.model.manual.trial import TrialStep
 from nnlo.released.digests import adopt_earlier_layout
@@ -95,7 +95,7 @@ def _adapt_to_all(job: Job, training: Sequence[StepFacts], validation: Sequence[
         fits = all(step.fits_default_metrics for step in (*training, *validation))
         shown = max((*training, *validation), key=_rate_token_facts)
         facts = replace(facts, class_axis=shown.class_axis, unscored_label=shown.unscored_label)
-        job = adapt_job(job, replace(facts, fits_default_metrics=fits, pairing=shown.pairing))
+        job = adapt_to_facts(job, replace(facts, fits_default_metrics=fits, pairing=shown.pairing))
     if validation:
         job = replace(job, loss=job.loss.with_step(replace(job.loss.step, validation_names=tuple(validation[0].names))))
         metrics = (replace(metric, validation_threshold=validation[0].threshold) for metric in job.metrics)

@@ -205,7 +205,7 @@ def _try_training(
         raise OptionsError("the step calls backward(): just return the loss, since nnlo differentiates it and steps")
     facts = _read_result(job, module, loss, result, recorder, batch)
     facts = _check_loss_for_tokens(job, facts, loss, result, recorder)
-    metrics = adapt_job(job, facts).metrics
+    metrics = adapt_to_facts(job, facts).metrics
     if loss.step.validation:
         metrics = batch_metrics(metrics)
     check_metric_inputs(result, loss, metrics)
@@ -301,7 +301,7 @@ def inspect_validation(
     """What the `result` of a validation step shows, but for the threshold. Raises OptionsError."""
     facts = _read_result(job, module, loss, result, recorder, batch, validates=True)
     facts = _check_loss_for_tokens(job, facts, loss, result, recorder)
-    metrics = adapt_job(job, facts).metrics
+    metrics = adapt_to_facts(job, facts).metrics
     check_metric_inputs(result, loss, metrics)
     facts = replace(facts, batch_dependent=_list_batch_dependent(metrics, result))
     return replace(facts, needs_threshold=_needs_threshold(loss, metrics, result))
@@ -322,7 +322,7 @@ def run_forward(job: Job, module: nn.Module, sample: ProbeBatch) -> None:
     _try_in_turn(run, list_trial_batches(sample, module))
 
 
-def adapt_job(job: Job, facts: StepFacts) -> Job:
+def adapt_to_facts(job: Job, facts: StepFacts) -> Job:
     """Return the job with its step configured from the trial's `facts`, and without default metrics that fail."""
     step = replace(job.loss.step, input_names=tuple(facts.input_names), names=tuple(facts.names))
     step = replace(
@@ -421,7 +421,7 @@ def _read_result(
         facts = replace(facts, output_bytes=sum(tensor.numel() * tensor.itemsize for tensor in outputs) / batch.samples)
     if result.loss is not None and type(step) is BatchStep and not step.function(validates):
         facts = _with_loss_weight(facts, module, loss, result, recorder, batch, validates)
-    taken = {*NON_METRIC_KEYS, "training_set", *(metric.name for metric in adapt_job(job, facts).metrics)}
+    taken = {*NON_METRIC_KEYS, "training_set", *(metric.name for metric in adapt_to_facts(job, facts).metrics)}
     tracked = step.tracker.validation_names if step.tracker else ()
     for name in (*step.names, *tracked):
         if name in taken or name.startswith(("val_", "weight of ", "loss of ")):

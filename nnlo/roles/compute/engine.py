@@ -111,8 +111,7 @@ def _plan_accumulation(job: Job, context: RankContext, lists: ListMemory) -> Acc
 class GradientEngine:
     """Reads the batches that were assigned to a worker, and runs their forward and backward passes.
 
-    All tensors that it is given are on `context.device`. It sends each batch there while the one before is computed,
-    and reads nothing back.
+    All tensors that it is given are on `context.device`. It sends each batch there while the one before is computed.
 
     Args:
         transport: This rank's group.

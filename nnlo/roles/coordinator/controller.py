@@ -425,7 +425,7 @@ class TrainingController:
             OptionsError: If the new schedule cannot be taken to the saved step.
         """
         state = restored.master["control"]
-        if self._schedule is None:  # a custom loop has the schedule itself
+        if self._schedule is None:  # `Coordinator` skips `note_schedule` for a custom loop, which has its own
             self.load_state_dict(state)
             return
         groups = self.idle.optimizer.param_groups if self.schedulers else []

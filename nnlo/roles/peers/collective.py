@@ -1,31 +1,15 @@
 """A worker of a collective: all workers combine their updates, and each takes the same step with the result.
 
-In `allreduce`, a step of a custom loop needs one small allgather, which also carries a short gradient. A gradient is
-short if the copies of all workers together take at most 64 KiB between hosts, or if those of the other workers take at
-most 512 KiB on one host. Each of these adds a collective:
+`PeerWorker._run_round` takes it through a round: `_compute`, `_submit_update`, `_reduce` and `_apply`.
 
-- a model with buffers, such as those of BatchNorm;
-- GPUs, whose hosts tell each other which parameters have a gradient;
-- `run.steps`, where the workers tell each other whether they have validated;
-- `batch_shares="auto"` without NCCL, or Open MPI's `--with-ft ulfm`, where they agree on a step before they cut the
-  next batch.
-
-Codecs, models of DDP or FSDP2, and calls such as `run.mean` have further collectives.
-
-`nnlo.gather` adds two collectives to a step, in `fit` and in a custom loop: one for the rows, and one in the backward
-pass, in which each worker gets only the gradients of its own rows. So a step with one gather and a short gradient has
-three. Further ones come with:
+`nnlo.gather` adds two collectives to a step: one for the rows, and one in the backward pass, in which each worker gets
+only the gradients of its own rows. So a step with one gather and a short gradient has three. Further ones come with:
 
 - rows of more than 64 KiB for all workers together, between hosts: one more in each direction;
-- in a custom loop, rows of more than 32 MiB on one worker: two, whose buffers are freed afterwards, and perhaps one for
-  the weights of the losses;
-- in a custom loop, `samples=` or `reduction="sum"` in `run.backward`, `run.accumulate`, accumulation by `no_sync`, a
-  codec, DDP or FSDP2: one, in which the workers tell each other the weights of their losses;
-- in a custom loop on GPUs with NCCL: one in each direction, since the hosts meet before the rows go from GPU to GPU;
-- in `fit`, a loss whose divisor depends on the labels: one for that divisor;
-- in `fit` on GPUs, or between hosts with a model that has buffers or without buckets: one, by which the workers learn
-  that all have ended their step;
-- in `fit`, synchronised BatchNorm: that last one, and one before each collective of the gather.
+- a loss whose divisor depends on the labels: one for that divisor;
+- GPUs, or several hosts with a model that has buffers or without buckets: one, by which the workers learn that all
+  have ended their step;
+- synchronised BatchNorm: that last one, and one before each collective of the gather.
 """
 
 from __future__ import annotations
@@ -413,7 +397,7 @@ class CollectiveWorker(PeerWorker):
             self._roll_back()
         else:
             sums = next(worker.sums for worker in stats if worker.samples)  # custom loops may differ in their steps
-            if (groups := self._job.kind.read_settings(sums)) is not None:
+            if (groups := self._job.kind.read_loop_settings(sums)) is not None:
                 self._follow_loop(groups)
             self._context.layout.apply_mutations(self.model.x, self.model.arena.buffers)
             self._job.collective.apply(self.model.x, merged, self.model.state)

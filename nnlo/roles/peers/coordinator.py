@@ -41,8 +41,8 @@ from nnlo.training.job import Job
 class PeerCoordinator(Coordinator):
     """Rank 0 of a collective. It counts steps and runs callbacks as the first worker reports the rounds.
 
-    That worker reports every round, and at each sync point it sends a full report, which also has the weights. A round
-    is counted once all workers are known to have completed it: with the next report, or with its full report.
+    That worker reports every round, and at each sync point it sends a full report, by which rank 0 has the weights. A
+    round is counted once all workers are known to have completed it: with the next report, or with its full report.
     """
 
     def __init__(self, transport: Transport, job: Job, context: RankContext, observers: Observers) -> None:

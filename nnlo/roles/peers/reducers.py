@@ -56,7 +56,7 @@ class Exchange:
         Args:
             vector: The update, which may be overwritten.
             buffers: The model's float buffers.
-            samples: The number of samples behind them.
+            samples: Their weight in the mean, which is usually the number of samples behind them.
 
         Returns:
             Whether both are finite; otherwise the update is left out.
@@ -103,7 +103,7 @@ class Reducer(Exchange, ABC):
 
         Args:
             vector: What was submitted, which is overwritten.
-            samples: The number of samples behind each rank's update, not all 0; an update with none is left out.
+            samples: The weight of each rank's update, as for `submit`; not all are 0, and one with 0 is left out.
             version: The number of steps so far.
 
         Returns:

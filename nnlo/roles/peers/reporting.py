@@ -82,7 +82,7 @@ class StatsReporter:
             self._flush()
 
     async def send_full_report(self, progress: RoundState, finished: bool) -> None:
-        """Send the last round's statistics with the weights and the algorithm's report."""
+        """Send the last round's statistics with the algorithm's report and, unless they are common, the weights."""
         self._flush()
         self._channel.post_recv()
         text = torch.frombuffer(bytearray(json.dumps(progress.report).encode()), dtype=torch.uint8)

@@ -53,8 +53,8 @@ async def send_states(
 def _reassign_batches(ranges: list[Spans], epoch: int, workers: int, pools: Sequence[int]) -> list[Spans] | None:
     """The batches of the epoch that each worker has to compute; None if the saved run ended just before that epoch.
 
-    If the number of workers is unchanged, each keeps its own. Otherwise, what is left is divided equally; if each has
-    its own pool, the epoch starts over.
+    If the number of workers is unchanged, each keeps its own. Otherwise, what is left is divided equally, and for split
+    batches `SplitPartition` joins it again. If each worker has its own pool, the epoch starts over.
     """
     if len(ranges) == workers:
         assigned = ranges

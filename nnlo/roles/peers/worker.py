@@ -141,7 +141,7 @@ class PeerWorker(ABC):
                 raise
             needs_recovery = True
         if self._context.resuming:
-            await self._restore()
+            await self._receive_saved_state()
             await self._let_coordinator_finish()
         else:
             self._assign_batches(0)
@@ -160,7 +160,7 @@ class PeerWorker(ABC):
         await self._engine.close()
 
     async def _receive_initial_weights(self) -> None:
-        """Start from the weights and the settings of rank 0, which the first worker receives and broadcasts."""
+        """Start from the weights and the settings of rank 0, which the first worker broadcasts."""
         model = self.model
         arena = model.host_arena
         # One byte behind the weights says whether settings follow.
@@ -393,7 +393,7 @@ class PeerWorker(ABC):
             **self._warnings.recorded(),
         }
 
-    async def _restore(self) -> None:
+    async def _receive_saved_state(self) -> None:
         """Receive this worker's part of a checkpoint from rank 0, and load it."""
         model = self.model
         preamble = await self._blobs.receive_tree("the checkpoint")

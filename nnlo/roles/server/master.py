@@ -175,7 +175,7 @@ class Master(Coordinator):
         return self.job.schedule_clock(self.samples_done, self._rounds, self._epoch_samples)
 
     def _begin_step(self, lr_samples: int, updates: Sequence[ReceivedUpdate] = ()) -> None:
-        if updates and (groups := self.job.kind.read_settings(updates[0].sums)) is not None:
+        if updates and (groups := self.job.kind.read_loop_settings(updates[0].sums)) is not None:
             self.controller.follow_loop(groups)
         if not self._stopping:  # in shared memory, a step may be reported after the stop
             self.controller.check_step()

@@ -316,7 +316,7 @@ class SyncSharedMemoryWorker(SharedMemoryWorker):
             header = Header.read(arena.memory)
             info = UpdateInfo(peer, header.version, 0, header.samples)
             updates.append(ReceivedUpdate(info, header, arena, list(arena.totals)))
-        if (groups := self._job.kind.read_settings(updates[0].sums)) is not None:
+        if (groups := self._job.kind.read_loop_settings(updates[0].sums)) is not None:
             self._follow_loop(groups)
         self._step_store(updates)
         self._barrier.reset()
