@@ -2,8 +2,8 @@
 
 `PeerWorker._run_round` takes it through a round: `_compute`, `_submit_update`, `_reduce` and `_apply`.
 
-`nnlo.gather` adds two collectives to a step: one for the rows, and one in the backward pass, in which each worker gets
-only the gradients of its own rows. So a step with one gather and a short gradient has three. Further ones come with:
+`nnlo.gather` adds two collectives to a step of `fit`: one for the rows, and one in the backward pass, in which each
+worker gets only the gradients of its own rows. With one gather and a short gradient, that makes three. More come with:
 
 - rows of more than 64 KiB for all workers together, between hosts: one more in each direction;
 - a loss whose divisor depends on the labels: one for that divisor;
