@@ -21,14 +21,14 @@ from nnlo.torch_compat import is_in_backward_pass
 
 #: Changes are looked for in this many batches, so that a long training does not pay for the norms.
 _WATCHED_BATCHES = 100
-#: Two norms that agree to this share are the same norm, rounded differently.
+#: Two norms that agree to this share are the same norm, rounded differently. Types of 16 bits need more.
 _TOLERANCE = 1e-4
-#: Two norms that differ by this share are clearly different.
-_DISTINCT = 0.01
+#: Two norms are clearly different if they differ by so many times the tolerance.
+_DISTINCT = 10
 #: So many different norms in a row must shrink to one value. With fewer, that could be chance.
 _CLIPPED_NORMS = 3
-#: A factor below this is taken for that of a `GradScaler`, with which one worker alone may skip a step.
-_LOSS_SCALE = 2.0**-10
+#: A `GradScaler`, with which one worker alone may skip a step, divides by a power of two, usually at least this.
+_LEAST_LOSS_SCALE = 2**13
 _WARNING = (
     "the step changes its gradients between backward() and step(), so each worker clips or scales only the gradient "
     "of its own samples: call nnlo.average_gradients(optimizer) right after backward()"
@@ -97,15 +97,15 @@ class _Ceiling:
         self._last_norm = math.nan
         self._count = 0
 
-    def observe(self, old: float, new: float) -> bool:
+    def observe(self, old: float, new: float, tolerance: float) -> bool:
         """Take a norm from before and after the step's change; return whether it has been clipped often enough."""
-        if new >= old * (1 - _TOLERANCE):
+        if new >= old * (1 - tolerance):
             return False
-        if not math.isclose(new, self._limit, rel_tol=_TOLERANCE):
+        if not math.isclose(new, self._limit, rel_tol=tolerance):
             self._limit = new
             self._last_norm = old
             self._count = 1
-        elif not math.isclose(old, self._last_norm, rel_tol=_DISTINCT):
+        elif not math.isclose(old, self._last_norm, rel_tol=_DISTINCT * tolerance):
             self._last_norm = old
             self._count += 1
         return self._count >= _CLIPPED_NORMS
@@ -169,17 +169,19 @@ class GradientChanges:
             return
         if Observer.current and after.total != before.total:
             Observer.current.see_changed_gradients()
-        if self._warns and (after.total < _LOSS_SCALE * before.total or self._is_clipped(optimizer, pairs)):
+        rounding = max(torch.finfo(parameter.dtype).eps for parameter in parameters if parameter.grad is not None)
+        is_clipped = self._is_clipped(optimizer, pairs, tolerance=max(_TOLERANCE, 2 * rounding))
+        if self._warns and (is_clipped or _is_loss_scale(before.total / after.total)):
             LOG.warning(_WARNING)
             self._warns = False
 
-    def _is_clipped(self, optimizer: int, pairs: Sequence[_Change]) -> bool:
+    def _is_clipped(self, optimizer: int, pairs: Sequence[_Change], tolerance: float) -> bool:
         changed = [(old, new) for old, new in pairs if new != old]  # the step may clip only some of the parameters
         if not changed:
             return False
         before, after = map(_Norms.of, zip(*changed, strict=True))
         kinds = zip(_Norms._fields, before, after, strict=True)
-        return any(self._ceilings[optimizer, kind].observe(old, new) for kind, old, new in kinds)
+        return any(self._ceilings[optimizer, kind].observe(old, new, tolerance) for kind, old, new in kinds)
 
     def _note_norm(self, parameter: Tensor) -> None:
         if parameter.grad is not None:
@@ -198,6 +200,11 @@ class GradientChanges:
         if not norms or is_in_backward_pass():  # an optimizer that steps in a hook comes before our hook
             return []
         return [(old, new) for old, new in torch.stack(norms).view(-1, 2, 2).tolist() if old[0] and new[0]]
+
+
+def _is_loss_scale(divisor: float) -> bool:
+    nearest = 2.0 ** round(math.log2(divisor))
+    return nearest >= _LEAST_LOSS_SCALE and math.isclose(divisor, nearest, rel_tol=_TOLERANCE)
 
 
 def _compute_norms(gradient: Tensor) -> Tensor:

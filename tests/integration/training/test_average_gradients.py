@@ -10,6 +10,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError, TrainingError
+from nnlo.optim.gradient_watch import GradientChanges
 from nnlo.roles.peers import in_step
 from tests.support import averaged_steps as steps
 from tests.support import manual_steps
@@ -77,6 +78,8 @@ RIGHT = {
     "reading": lambda model, x, optimizer: nn.utils.clip_grad_norm_(model.parameters(), math.inf),
     "weights": lambda model, x, optimizer: [p.data.clamp_(-0.3, 0.3) for p in model.parameters()],
     "constant": lambda model, x, optimizer: [p.grad.div_(3) for p in optimizer.param_groups[0]["params"]],
+    "tokens": lambda model, x, optimizer: [p.grad.div_(4096) for p in optimizer.param_groups[0]["params"]],
+    "pixels": lambda model, x, optimizer: [p.grad.div_(50176) for p in optimizer.param_groups[0]["params"]],
     "mask": lambda model, x, optimizer: [p.grad.view(-1)[::2].zero_() for p in model.parameters()],
     "decay": lambda model, x, optimizer: [p.grad.add_(p.detach(), alpha=0.1) for p in model.parameters()],
     "factor of a layer": lambda model, x, optimizer: model[0].weight.grad.mul_(0.1),
@@ -87,6 +90,27 @@ RIGHT = {
 @pytest.mark.parametrize("name", [*WRONG, *RIGHT])
 def test_only_a_change_that_depends_on_the_ranks_gets_one_warning(name):
     assert count_warnings(changing((WRONG | RIGHT)[name]), epochs=1) == (name in WRONG)
+
+
+@pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
+@pytest.mark.parametrize("clips", [False, True])
+def test_clipping_is_told_from_a_mask_in_16_bits(dtype, clips):
+    torch.manual_seed(0)
+    layer = nn.Linear(8, 8, dtype=dtype)
+    parameters = list(layer.parameters())
+    changes = GradientChanges(warns=True)
+    with warnings_of_nnlo() as warnings:
+        for _ in range(100):
+            changes.begin_batch(parameters)
+            layer.zero_grad()
+            layer(torch.randn(4, 8, dtype=dtype)).square().sum().backward()
+            if clips:
+                nn.utils.clip_grad_norm_(parameters, 0.05)
+            else:
+                layer.weight.grad[::2] = 0
+            changes.check(0, parameters)
+            changes.end_batch()
+    assert len(warnings) == clips
 
 
 def test_assigned_gradients_in_the_place_of_left_ones_get_no_warning():
