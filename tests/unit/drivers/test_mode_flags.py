@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, make_dataclass, replace
 
+import h5py
 import pytest
 import torch
 
@@ -97,6 +98,18 @@ def test_nnlos_rules_do_not_apply_to_such_an_option(name, value) -> None:
     values = declare_for_toy(name, type(value))
     history = nnlo.fit(torch.nn.Linear(4, 4), DATA, DATA, mode="toy", batch=2, epochs=1, **{name: value})
     assert values == {value}
+    assert not history.get("warnings")
+
+
+def test_such_an_option_does_not_reach_a_reader() -> None:
+    values = declare_for_toy("read_threads", str)
+    with h5py.File("a.h5", "w") as file:
+        file.create_dataset("features", data=torch.ones(8, 4096), compression="gzip", chunks=(4, 4096))
+        file["labels"] = torch.arange(8) % 2
+    data = nnlo.H5Data(4, read_threads=2)
+    data.set_file_names(["a.h5"])
+    history = nnlo.fit(torch.nn.Linear(4096, 2), data, mode="toy", epochs=1, read_threads="auto")
+    assert values == {"auto"}
     assert not history.get("warnings")
 
 
