@@ -140,7 +140,8 @@ class ExperimentFiles:
         self.first_version = continued.first_version if continued else __version__
         self.grows_buffer = continued.grows_buffer if continued else True
         self.unverified_code = continued.list_unverified(imported) if continued else []
-        self._has_unhashed_runs = continued is not None and not continued.has_hashed_all_runs
+        # The hashes that are recorded now do not vouch for the runs that are there already.
+        self._has_unhashed_runs = bool(self.unverified_code or (continued and not continued.has_hashed_all_runs))
 
         sources = [continued] if continued else []
         sources += dict.fromkeys(earlier.folder for earlier in self.copied.values())

@@ -110,6 +110,8 @@ class EarlierRuns:
         """Find complete results for the runs in other folders than the `continued` one; returns them by run name."""
         found: dict[str, EarlierResult] = {}
         for folder in self._folders:
+            if self._has_renamed_run(folder):  # the change behind that concerns all older folders too
+                break
             missing = [run for run in runs if run.name not in found]
             if missing and folder is not continued and self._knows_code(folder) and not self._find_changes(folder):
                 found |= self._match([run for run in missing if not self._find_changed_inputs(folder, run)], folder)

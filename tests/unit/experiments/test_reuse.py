@@ -110,6 +110,13 @@ def test_a_renamed_run_is_trained_and_the_runs_beside_it_too(study, name):
     assert trainings == 2 and "training 'b' again: a run's name has changed" in out
 
 
+def test_a_renamed_run_also_outdates_the_folders_before_the_latest(study):
+    beside = {"name": "b", "lr": 0.5}
+    study([{"name": "noise 1", "lr": 0.1}, beside])
+    study([{"name": "noise 1", "lr": 0.2}, beside])
+    assert study([{"name": "noise 2", "lr": 0.2}, beside])[0] == 2
+
+
 def test_a_changed_experiment_says_how_to_train_its_reused_runs(study):
     advice = "give the experiment another name"
     runs = [{"name": "a"}, {"name": "b", "lr": 0.5}]
@@ -172,6 +179,16 @@ def test_another_script_reuses_nothing_for_a_changed_experiment(study, start_fro
     start_from("own.py")
     study([{"name": "a"}])
     start_from("copy.py", "edited = True")
+    assert study([{"name": "a"}, {"name": "b", "lr": 0.5}])[0] == 2
+
+
+def test_an_identical_start_does_not_vouch_for_another_script(study, start_from):
+    start_from("own.py")
+    study([{"name": "a"}])
+    start_from("copy.py", "edited = True")
+    for _ in range(2):
+        trainings, out, _ = study([{"name": "a"}])
+        assert trainings == 0 and "have no hash of" in out
     assert study([{"name": "a"}, {"name": "b", "lr": 0.5}])[0] == 2
 
 
