@@ -101,13 +101,14 @@ def test_nnlos_rules_do_not_apply_to_such_an_option(name, value) -> None:
     assert not history.get("warnings")
 
 
-def test_such_an_option_does_not_reach_a_reader() -> None:
+def test_such_an_option_does_not_reach_a_reader(tmp_path) -> None:
     values = declare_for_toy("read_threads", str)
-    with h5py.File("a.h5", "w") as file:
+    path = str(tmp_path / "a.h5")
+    with h5py.File(path, "w") as file:
         file.create_dataset("features", data=torch.ones(8, 4096), compression="gzip", chunks=(4, 4096))
         file["labels"] = torch.arange(8) % 2
     data = nnlo.H5Data(4, read_threads=2)
-    data.set_file_names(["a.h5"])
+    data.set_file_names([path])
     history = nnlo.fit(torch.nn.Linear(4096, 2), data, mode="toy", epochs=1, read_threads="auto")
     assert values == {"auto"}
     assert not history.get("warnings")
