@@ -23,10 +23,13 @@ from nnlo.torch_compat import is_in_backward_pass
 _WATCHED_BATCHES = 100
 #: Two norms that agree to this share are the same norm, rounded differently. Types of 16 bits need more.
 _TOLERANCE = 1e-4
-#: Two norms are clearly different if they differ by so many times the tolerance.
-_DISTINCT = 10
+#: Two norms are clearly different if they differ by this share, and by `_DISTINCT_TOLERANCES` times the tolerance.
+_DISTINCT = 0.01
+_DISTINCT_TOLERANCES = 10
 #: So many different norms in a row must shrink to one value. With fewer, that could be chance.
 _CLIPPED_NORMS = 3
+#: In 16 bits, norms agree by chance more often.
+_CLIPPED_ROUNDED_NORMS = 4
 #: A `GradScaler`, with which one worker alone may skip a step, divides by a power of two, usually at least this.
 _LEAST_LOSS_SCALE = 2**13
 _WARNING = (
@@ -105,10 +108,10 @@ class _Ceiling:
             self._limit = new
             self._last_norm = old
             self._count = 1
-        elif not math.isclose(old, self._last_norm, rel_tol=_DISTINCT * tolerance):
+        elif not math.isclose(old, self._last_norm, rel_tol=max(_DISTINCT, _DISTINCT_TOLERANCES * tolerance)):
             self._last_norm = old
             self._count += 1
-        return self._count >= _CLIPPED_NORMS
+        return self._count >= (_CLIPPED_ROUNDED_NORMS if tolerance > _TOLERANCE else _CLIPPED_NORMS)
 
 
 class _Norms(NamedTuple):

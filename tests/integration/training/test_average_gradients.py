@@ -113,6 +113,29 @@ def test_clipping_is_told_from_a_mask_in_16_bits(dtype, clips):
     assert len(warnings) == clips
 
 
+@pytest.mark.parametrize(
+    ("dtype", "drift", "batches", "warns"),
+    [
+        (torch.float32, 0.0005, 15, False),
+        (torch.float32, 0.3, 3, True),
+        (torch.bfloat16, 0.3, 3, False),
+        (torch.bfloat16, 0.3, 4, True),
+    ],
+)
+def test_a_masked_norm_that_stands_still_for_a_while_is_no_clipping(dtype, drift, batches, warns):
+    weights = nn.Parameter(torch.ones(2, dtype=dtype))
+    changes = GradientChanges(warns=True)
+    with warnings_of_nnlo() as warnings:
+        for batch in range(batches):
+            changes.begin_batch([weights])
+            weights.grad = None
+            weights.backward(torch.tensor([10 * (1 + drift * batch), 1.0], dtype=dtype))
+            weights.grad[0] = 0
+            changes.check(0, [weights])
+            changes.end_batch()
+    assert len(warnings) == warns
+
+
 def test_assigned_gradients_in_the_place_of_left_ones_get_no_warning():
     def step(model, batch, optimizers):
         model.zero_grad()
