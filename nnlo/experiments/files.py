@@ -33,12 +33,20 @@ from nnlo.experiments.reuse.stored_folder import (
     DESCRIPTION,
     FIRST_VERSION,
     INPUTS,
+    LATER_SCRIPTS,
     MODULES,
     UNHASHED_RUNS,
     VERSIONS,
     StoredFolder,
 )
-from nnlo.experiments.reuse.user_modules import SCRIPT, SCRIPT_PREFIX, ModuleHashes, hash_file, hash_user_modules
+from nnlo.experiments.reuse.user_modules import (
+    SCRIPT,
+    SCRIPT_PREFIX,
+    ModuleHashes,
+    hash_file,
+    hash_user_modules,
+    select_scripts,
+)
 from nnlo.experiments.runs import RunSpec
 from nnlo.experiments.summary import format_csv, format_means_csv
 from nnlo.lidar import LidarOptions, Survey
@@ -140,13 +148,14 @@ class ExperimentFiles:
         self.first_version = continued.first_version if continued else __version__
         self.grows_buffer = continued.grows_buffer if continued else True
         self.unverified_code = continued.list_unverified(imported) if continued else []
-        # The hashes that are recorded now do not vouch for the runs that are there already.
-        self._has_unhashed_runs = bool(self.unverified_code or (continued and not continued.has_hashed_all_runs))
+        self._has_unhashed_runs = continued is not None and not continued.has_hashed_all_runs
 
         sources = [continued] if continued else []
         sources += dict.fromkeys(earlier.folder for earlier in self.copied.values())
         self._modules = {name: module for source in sources for name, module in (source.modules or {}).items()}
         self._modules |= imported
+        # The hash of a script that came later does not vouch for the runs that were there already.
+        self._first_scripts = continued.first_scripts if continued else select_scripts(imported)
 
     def _choose_new_path(self, name: str, today: datetime.date | None) -> Path:
         options = self._experiment.options
@@ -189,6 +198,8 @@ class ExperimentFiles:
         inputs: dict[str, Any] = {**self._inputs, MODULES: self._modules}
         if self._has_unhashed_runs:
             inputs[UNHASHED_RUNS] = True
+        elif later_scripts := select_scripts(self._modules) - self._first_scripts:
+            inputs[LATER_SCRIPTS] = sorted(later_scripts)
         self._write(INPUTS, json.dumps(inputs, indent=1) + "\n")
 
     def _copy_result(self, run: RunSpec, earlier: EarlierResult) -> None:

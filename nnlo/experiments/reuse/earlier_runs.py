@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Collection, Mapping, Sequence
-from functools import cache
+from functools import cache, cached_property
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -17,8 +17,9 @@ from nnlo.errors import OptionsError
 from nnlo.experiments.comparing.run_options import unswept_name
 from nnlo.experiments.experiment import Experiment
 from nnlo.experiments.results import RunResult
+from nnlo.experiments.reuse.renames import list_folders_since_rename
 from nnlo.experiments.reuse.stored_folder import StoredFolder
-from nnlo.experiments.reuse.user_modules import ModuleHashes
+from nnlo.experiments.reuse.user_modules import ModuleHashes, select_scripts
 from nnlo.experiments.runs import RunSpec
 from nnlo.model import load_model
 from nnlo.storage.io.strict_json import to_json_value
@@ -67,6 +68,10 @@ class EarlierRuns:
         self._index_results = cache(_index_results)
         self._find_changes = cache(self._list_changes)
 
+    @cached_property
+    def _folders_since_rename(self) -> list[StoredFolder]:
+        return list_folders_since_rename(self._options.values(), self._folders)
+
     def find_same_folder(self) -> StoredFolder | None:
         """The latest folder of this very experiment, with the same models, data and code."""
         descriptions = (self._description, _as_released(self._description))
@@ -80,6 +85,7 @@ class EarlierRuns:
         for folder in filter(self._has_same_inputs, self._folders):
             if (
                 self._knows_code(folder)
+                and folder in self._folders_since_rename
                 and equal_but_for_secrets(folder.description["experiment"], self._description["experiment"])
                 and all(map(self._has_run, folder.description["runs"]))
                 and all(
@@ -95,7 +101,7 @@ class EarlierRuns:
 
     def _knows_code(self, folder: StoredFolder) -> bool:
         """Whether the folder's hashes would show a change of the code that runs now."""
-        return folder.has_hashed_all_runs and not folder.list_unverified(self._imported)
+        return folder.has_hashed_all_runs and folder.first_scripts == select_scripts(self._imported)
 
     def _find_changed_code(self, folder: StoredFolder) -> list[str]:
         """The user's files that have changed. A folder without hashes is older than the hashes of any other."""
@@ -110,8 +116,6 @@ class EarlierRuns:
         """Find complete results for the runs in other folders than the `continued` one; returns them by run name."""
         found: dict[str, EarlierResult] = {}
         for folder in self._folders:
-            if self._has_renamed_run(folder):  # the change behind that concerns all older folders too
-                break
             missing = [run for run in runs if run.name not in found]
             if missing and folder is not continued and self._knows_code(folder) and not self._find_changes(folder):
                 found |= self._match([run for run in missing if not self._find_changed_inputs(folder, run)], folder)
@@ -119,20 +123,8 @@ class EarlierRuns:
 
     def _list_changes(self, folder: StoredFolder) -> list[str]:
         """The changes that concern all runs of the folder."""
-        renamed = ["a run's name"] if self._has_renamed_run(folder) else []
+        renamed = [] if folder in self._folders_since_rename else ["a run's name"]
         return [*self._find_changed_settings(folder), *self._find_changed_code(folder), *renamed]
-
-    def _has_renamed_run(self, folder: StoredFolder) -> bool:
-        """Whether a run of the folder now has another name.
-
-        Users rename a run for a change that nnlo cannot see, such as other data, which may concern the other runs too.
-        """
-        before = [_unswept(result.options) for result in folder.results.values()]
-        now = [_unswept(options) for options in self._options.values()]
-        kept = {run["name"] for run in before} & {run["name"] for run in now}
-        gone = {_as_text(_without(run, "name")) for run in before if run["name"] not in kept}
-        new = {_as_text(_without(run, "name")) for run in now if run["name"] not in kept}
-        return not gone.isdisjoint(new)
 
     def _match(self, runs: Sequence[RunSpec], folder: StoredFolder) -> dict[str, EarlierResult]:
         """Give the runs the folder's complete results with their options and names, apart from what sweeps add."""
@@ -200,13 +192,9 @@ def _unswept(options: Mapping[str, Any]) -> dict[str, Any]:
     return {**options, "name": unswept_name(options)}
 
 
-def _as_text(options: Mapping[str, Any]) -> str:
-    return json.dumps(options, sort_keys=True)
-
-
 def _identify(options: Mapping[str, Any]) -> str:
     """A text that is the same for runs that differ at most in which of their options are swept."""
-    return _as_text(_unswept(options))
+    return json.dumps(_unswept(options), sort_keys=True)
 
 
 def _index_results(folder: StoredFolder) -> dict[str, RunResult]:

@@ -12,7 +12,7 @@ import yaml
 
 from nnlo.errors import DataError
 from nnlo.experiments.results import RunResult, read_result
-from nnlo.experiments.reuse.user_modules import SCRIPT_PREFIX, ModuleHashes, find_changed_files
+from nnlo.experiments.reuse.user_modules import ModuleHashes, find_changed_files, select_scripts
 from nnlo.released.earlier_run import GROWING_BUFFER
 
 DESCRIPTION = "experiment.yaml"
@@ -21,6 +21,8 @@ INPUTS = "inputs.json"
 MODULES = "python modules"
 #: Its optional key in the folder of such a release, once a later one has added `MODULES`.
 UNHASHED_RUNS = "unhashed runs"
+#: Its optional key for those scripts in `MODULES` that started the experiment only when the folder was there.
+LATER_SCRIPTS = "later scripts"
 VERSIONS = "versions.json"
 #: Its optional key for the version of nnlo that began the folder. Releases up to 0.9.0 did not write it.
 FIRST_VERSION = "first_nnlo"
@@ -34,6 +36,7 @@ class StoredFolder:
         inputs: The hashes of the model and data.
         modules: The hashes of the user's code; None if the folder has no record of that.
         has_hashed_all_runs: Whether `modules` is as old as the folder's runs.
+        first_scripts: The key in `modules` of the script that began the folder; empty if no script of the user did.
         first_version: The version of nnlo that began the folder; empty if that was 0.9.0 or earlier.
         grows_buffer: The `EarlierRun.grows_buffer` of the folder's runs.
     """
@@ -43,6 +46,7 @@ class StoredFolder:
         self.inputs = _read_mapping(path / INPUTS)
         self.modules: ModuleHashes | None = self.inputs.pop(MODULES, None)
         self.has_hashed_all_runs = not self.inputs.pop(UNHASHED_RUNS, self.modules is None)
+        self.first_scripts = select_scripts(self.modules or {}).difference(self.inputs.pop(LATER_SCRIPTS, ()))
         versions = _read_mapping(path / VERSIONS)
         self.first_version = str(versions.get(FIRST_VERSION, ""))
         self.grows_buffer = GROWING_BUFFER in versions
@@ -78,10 +82,8 @@ class StoredFolder:
 
     def list_unverified(self, imported: ModuleHashes) -> list[str]:
         """The names of the imported files of which the folder cannot tell whether its runs were trained with them."""
-        names = list(imported)
-        if self.has_hashed_all_runs:
-            names = [name for name in names if name.startswith(SCRIPT_PREFIX) and name not in (self.modules or {})]
-        return [Path(imported[name]["file"]).name for name in names]
+        names = select_scripts(imported) - self.first_scripts if self.has_hashed_all_runs else imported
+        return list(dict.fromkeys(Path(imported[name]["file"]).name for name in names))
 
 
 def _read_mapping(path: Path) -> dict[str, Any]:

@@ -46,6 +46,11 @@ def hash_user_modules() -> dict[str, dict[str, str]]:
     }
 
 
+def select_scripts(recorded: ModuleHashes) -> set[str]:
+    """The names in a record that stand for scripts."""
+    return {name for name in recorded if name.startswith(SCRIPT_PREFIX)}
+
+
 def find_changed_files(recorded: ModuleHashes, folder: Path) -> list[str]:
     """The names of the files that differ from a record, whose paths are relative to `folder`."""
     changed = []

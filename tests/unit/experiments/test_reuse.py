@@ -117,6 +117,23 @@ def test_a_renamed_run_also_outdates_the_folders_before_the_latest(study):
     assert study([{"name": "noise 2", "lr": 0.2}, beside])[0] == 2
 
 
+def test_a_rename_still_counts_once_the_renamed_run_is_changed(study):
+    study([{"name": "noise 1", "lr": 0.1}, {"name": "b", "lr": 0.5}])
+    study([{"name": "noise 2", "lr": 0.1}, {"name": "b", "lr": 0.6}])
+    assert study([{"name": "noise 2", "lr": 0.2}, {"name": "b", "lr": 0.5}])[0] == 2
+    assert study([{"name": "noise 2", "lr": 0.1}, {"name": "b", "lr": 0.5}])[0] == 0
+
+
+def test_a_rename_outdates_a_folder_without_that_run_but_no_later_one(study):
+    beside = {"name": "b", "lr": 0.5}
+    study([{"name": "noise 1", "lr": 0.1}, beside])
+    study([beside])
+    renamed = [{"name": "noise 2", "lr": 0.1}, beside]
+    assert study(renamed)[0] == 2
+    assert study([*renamed, {"name": "c", "lr": 0.3}])[0] == 1
+    assert len(list_folders()) == 3
+
+
 def test_a_changed_experiment_says_how_to_train_its_reused_runs(study):
     advice = "give the experiment another name"
     runs = [{"name": "a"}, {"name": "b", "lr": 0.5}]
@@ -189,6 +206,24 @@ def test_an_identical_start_does_not_vouch_for_another_script(study, start_from)
     for _ in range(2):
         trainings, out, _ = study([{"name": "a"}])
         assert trainings == 0 and "have no hash of" in out
+    assert study([{"name": "a"}, {"name": "b", "lr": 0.5}])[0] == 2
+
+
+def test_the_first_script_still_reuses_its_runs_after_another(study, start_from):
+    for script in ("own.py", "plot.py", "own.py"):
+        start_from(script)
+        _, out, _ = study([{"name": "a"}])
+        assert ("have no hash of 'plot.py':" in out) == ("no hash" in out) == (script == "plot.py")
+    assert study([{"name": "a"}, {"name": "b", "lr": 0.5}])[0] == 1
+    assert study([{"name": "a"}, {"name": "b", "lr": 0.6}])[0] == 1
+    start_from("plot.py")
+    assert study([{"name": "a"}, {"name": "b", "lr": 0.7}])[0] == 2
+
+
+def test_a_command_does_not_reuse_the_runs_of_a_script(study, start_from):
+    start_from("own.py")
+    study([{"name": "a"}])
+    start_from("bin/ExperimentDriver")
     assert study([{"name": "a"}, {"name": "b", "lr": 0.5}])[0] == 2
 
 
