@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 
 from nnlo.experiments.comparing.run_options import unswept_name
 from nnlo.experiments.reuse.stored_folder import StoredFolder
+from nnlo.storage.io.strict_json import to_json_value
 
 
 class _Run(NamedTuple):
@@ -28,14 +29,18 @@ def list_folders_since_rename(runs: Iterable[Mapping[str, Any]], folders: Sequen
         runs: The recorded options of the runs that the experiment has now.
         folders: The experiment's folders, the latest first.
     """
-    versions = [_describe(runs)]
-    versions += [_describe(result.options for result in folder.results.values()) for folder in folders]
+    versions = [_describe(runs), *(_describe(_list_runs(folder)) for folder in folders)]
     count = len(folders)
     for position, earlier in enumerate(versions):
         # The oldest version with the new name marks the rename. Its position is the count of folders since then.
         renaming = [later for later in range(position) if _renames(earlier, versions[later])]
         count = min(count, max(renaming, default=count))
     return list(folders[:count])
+
+
+def _list_runs(folder: StoredFolder) -> list[Mapping[str, Any]]:
+    """The options of the folder's runs, also of those that `--only` or an interruption has left without a result."""
+    return [*to_json_value(folder.description["runs"]), *(result.options for result in folder.results.values())]
 
 
 def _describe(runs: Iterable[Mapping[str, Any]]) -> list[_Run]:

@@ -134,6 +134,14 @@ def test_a_rename_outdates_a_folder_without_that_run_but_no_later_one(study):
     assert len(list_folders()) == 3
 
 
+def test_a_rename_counts_from_the_folder_that_names_the_run_without_training_it(study):
+    beside = {"name": "b", "lr": 0.5}
+    study([{"name": "noise 1", "lr": 0.1}, beside], "--only", "b")
+    renamed = [{"name": "noise 2", "lr": 0.1}, beside]
+    assert study(renamed, "--only", "b")[0] == 1
+    assert study([*renamed, {"name": "c", "lr": 0.3}])[0] == 2
+
+
 def test_a_changed_experiment_says_how_to_train_its_reused_runs(study):
     advice = "give the experiment another name"
     runs = [{"name": "a"}, {"name": "b", "lr": 0.5}]
