@@ -55,7 +55,11 @@ def test_the_number_follows_the_ranks_and_any_limit_but_not_openmp(monkeypatch):
 
 
 def test_the_workers_of_a_loader_divide_the_cores():
-    assert list(DataLoader([0, 1], num_workers=2, collate_fn=lambda _: count_read_threads())) == [8, 8]
+    # Only forked workers inherit the sixteen cores, and from Python 3.14 on, fork is not the default.
+    loader = DataLoader(
+        [0, 1], num_workers=2, collate_fn=lambda _: count_read_threads(), multiprocessing_context="fork"
+    )
+    assert list(loader) == [8, 8]
 
 
 @pytest.mark.parametrize(
