@@ -15,7 +15,7 @@ from nnlo.experiments.reuse.stored_folder import StoredFolder
 from nnlo.storage.io.strict_json import to_json_value
 
 
-class _Run(NamedTuple):
+class _NamedOptions(NamedTuple):
     """A run's name without what sweeps add to it, and a text of its other options."""
 
     name: str
@@ -43,11 +43,11 @@ def _list_runs(folder: StoredFolder) -> list[Mapping[str, Any]]:
     return [*to_json_value(folder.description["runs"]), *(result.options for result in folder.results.values())]
 
 
-def _describe(runs: Iterable[Mapping[str, Any]]) -> list[_Run]:
-    return [_Run(unswept_name(run), json.dumps({**run, "name": None}, sort_keys=True)) for run in runs]
+def _describe(runs: Iterable[Mapping[str, Any]]) -> list[_NamedOptions]:
+    return [_NamedOptions(unswept_name(run), json.dumps({**run, "name": None}, sort_keys=True)) for run in runs]
 
 
-def _renames(earlier: Sequence[_Run], later: Sequence[_Run]) -> bool:
+def _renames(earlier: Sequence[_NamedOptions], later: Sequence[_NamedOptions]) -> bool:
     kept = {run.name for run in earlier} & {run.name for run in later}
     gone = {run.options for run in earlier if run.name not in kept}
     new = {run.options for run in later if run.name not in kept}
