@@ -2,7 +2,7 @@
 
 A folder is continued as long as all that it holds still belongs to the experiment. Any other change leads to a new
 folder, which gets copies of the results that the change does not concern. So no result is ever replaced.
-A folder that cannot vouch for the user's code serves only the very experiment that it describes.
+A folder that cannot vouch for the user's code, or is older than a rename, serves only the experiment that it describes.
 """
 
 from __future__ import annotations
