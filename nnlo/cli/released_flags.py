@@ -99,12 +99,19 @@ _TWELFTH_TRAINING = f"""
 """
 _TWELFTH = dict.fromkeys(_FIFTH, _TWELFTH_TRAINING) | {"nnlo landscape": _TWELFTH_DATA}
 
+_FOURTEENTH = dict.fromkeys(_TWELFTH, "cycle-data no-cycle-data read-threads") | {
+    "PlotResults": "title y-label size",
+    "nnlo doctor": "train no-train",
+}
+
+_ADDED = (_FIRST, _SECOND, _THIRD, _FOURTH, _FIFTH, _SIXTH, _SEVENTH, _NINTH, _TENTH, _ELEVENTH, _TWELFTH, _FOURTEENTH)
+
 
 def _list_releases(command: str) -> list[frozenset[str]]:
     """All flags of a command in each release that has changed them, with their leading dashes."""
     names = _GENERAL.split()
     releases = []
-    for added in (_FIRST, _SECOND, _THIRD, _FOURTH, _FIFTH, _SIXTH, _SEVENTH, _NINTH, _TENTH, _ELEVENTH, _TWELFTH):
+    for added in _ADDED:
         if command in added:
             names += added[command].split()
             releases.append(frozenset(f"--{name}" for name in names))

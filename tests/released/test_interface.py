@@ -120,13 +120,7 @@ def test_flags_keep_their_keys_defaults_and_choices(command):
             assert set(current[flag]["choices"]) >= set(released["choices"]), flag
 
 
-UNLISTED = pytest.mark.xfail(strict=True, reason="nnlo/cli/released_flags.py lacks the flags of 0.12.0")
-NEWEST_FLAGS = json.loads((FORMAT1.with_name("v0_12_0") / "flags.json").read_text())
-
-
-@pytest.mark.parametrize(
-    "command", [pytest.param(command, marks=[UNLISTED] if command in NEWEST_FLAGS else []) for command in ALL_FLAGS]
-)
+@pytest.mark.parametrize("command", ALL_FLAGS)
 def test_all_released_flags_are_among_those_that_keep_their_abbreviations(command):
     assert {flag for flag in ALL_FLAGS[command] if flag.startswith("--")} <= RELEASED_FLAGS[command][-1]
 
