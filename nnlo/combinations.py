@@ -188,9 +188,9 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              "--split-batches cuts each batch itself, and {fault}: let every rank yield the same batches, or drop "
              "--split-batches"),
         Rule(NO_ROWS,
-             "--split-batches cuts batches along their first axis, and a batch of {samples} has an array of "
+             "{flag} cuts batches along their first axis, and a batch of {samples} has an array of "
              "shape {shape}, {place}: put the samples first, or {way}"),
-        Rule(TWO_READINGS, "--split-batches: {doubt}: for rows, put the arrays in a dict; for samples, {way}"),
+        Rule(TWO_READINGS, "{flag}: {doubt}: for rows, put the arrays in a dict; for samples, {way}"),
         Rule(UNKNOWN_SIZE,
              "split_batches=True cuts ready batches along their first axis: state their size by nnlo.init(batch=)"),
         Rule(UNSPLIT_LOSS,

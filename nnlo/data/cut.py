@@ -317,6 +317,21 @@ class BatchCut:
         return rows
 
 
+class TeamCut(NamedTuple):
+    """How a team of so many `ranks` divides its batches, of which a full one has `batch_size` samples."""
+
+    ranks: int
+    batch_size: int
+
+    def divide(self, samples: int) -> list[slice]:
+        """The rows of each rank: nearly equal parts, of which the leader's is the largest and never empty.
+
+        Fewer ranks share a short batch if parts of one row, which BatchNorm refuses, would come out otherwise.
+        """
+        least = LEAST_PART if samples < self.batch_size else 0
+        return _divide_rows_cached(samples, (1,) * self.ranks, least)
+
+
 class ShareSchedule:
     """The shares by round, for a custom loop, whose batches have no common numbers.
 

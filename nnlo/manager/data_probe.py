@@ -21,7 +21,7 @@ from nnlo.comm.virtual.local import LocalTransport
 from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.data.arrays.names import check_names
 from nnlo.data.base import Arrays, Data, are_empty_labels, count_batch, split_batch
-from nnlo.data.cut import Shares, choose_probe_rows
+from nnlo.data.cut import Shares, TeamCut, choose_probe_rows
 from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.datasets.layout import BatchLayout
 from nnlo.data.datasets.reading import Collations, PartKeys, Reading, has_getitems
@@ -288,6 +288,23 @@ def choose_reading(job: Job, data: DatasetData) -> Reading | None:
     return replace(reading, is_fixed=ranks.fixed_micro_batches)
 
 
+def choose_team_reading(job: Job, data: DatasetData) -> Reading | None:
+    """How a team reads its training batches; None if they are only cut by their rows, or if there are no teams."""
+    ranks = job.config.ranks
+    has_own_collation = data.takes_batches or not data.stacks_samples
+    if not job.has_teams or data.indexes_arrays or ranks.collate_whole or not has_own_collation:
+        return None
+    return Reading(
+        is_seeded=False,
+        has_own_collation=True,
+        takes_batches=data.takes_batches,
+        has_getitems=has_getitems(data.dataset),
+        size=ranks.micro_batch,
+        cuts_rows=not ranks.micro_batch,  # a worker of one rank collates its micro-batches apart too
+        team=TeamCut(job.topology.processes, job.data.batch_size),
+    )
+
+
 def cut_first_batch(
     data: DatasetData, index: SampleIndex, whole: ProbeBatch, shares: Shares, layout: BatchLayout
 ) -> ProbeBatch:
@@ -395,12 +412,6 @@ async def compare_samples(transport: Transport, data: DatasetData | PyDatasetDat
         if is_same.all():
             break
     return int(is_same.argmin())
-
-
-def require_pairs_for_teams(job: Job, sample: ProbeBatch | None) -> None:
-    """Raises OptionsError if the ranks of a team would have to divide a batch that has no rows."""
-    if job.topology.processes > 1 and sample is not None and (sample.y is None or are_empty_labels(sample.y)):
-        raise OptionsError("--n-processes divides only batches that are pairs (x, y) of arrays of one length: drop it")
 
 
 @contextmanager

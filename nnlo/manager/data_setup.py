@@ -34,12 +34,12 @@ from nnlo.io_errors import raise_if_io_error
 from nnlo.logs import LOG
 from nnlo.manager.data_probe import (
     choose_reading,
+    choose_team_reading,
     count_dataset,
     count_files,
     cut_first_batch,
     read_first_rows,
     read_on_all,
-    require_pairs_for_teams,
 )
 from nnlo.manager.order.file_samples import (
     read_first_unit,
@@ -173,12 +173,13 @@ async def _plan_dataset(transport: Transport, job: Job, data: DatasetData) -> Tr
     sample = await read_on_all(transport, partial(read_first_rows, data, index, read_shares, reading))
     if collates_whole:
         sample = await run_on_all(transport, partial(cut_first_batch, data, index, sample, shares, layout))
-    await run_on_all(transport, partial(require_pairs_for_teams, job, sample))
     await run_on_all(transport, partial(require_samples, index, data.num_workers, "--train-data"))
     if data.sampler:
         plan = await run_on_all(transport, partial(_plan_sampler, job, data, index, sample, reading, transport.rank))
     else:
         plan = replace(await _plan_order(transport, job, data, index, sample, reading), held_out=held_out)
+    if team_reading := choose_team_reading(job, data):
+        return replace(plan, make_loader=partial(plan.make_loader, reading=team_reading))  # type: ignore[call-arg]
     if not collates_whole:
         return plan
     alone = replace(plan.locator, worker=0, workers=1)
@@ -287,7 +288,6 @@ async def _plan_files(transport: Transport, job: Job, data: Data) -> TrainingDat
     await run_on_all(transport, partial(require_samples, index, data.num_workers, "--train-data"))
     labels = await share_labels(transport, counted, index) if data.whole_files else None
     sample = await share_first_rows(transport, data, index)
-    await run_on_all(transport, partial(require_pairs_for_teams, job, sample))
     if held_out and transport.rank == 0 and is_classification(job) and has_simple_labels(sample.y):
         _warn_of_uneven_split(job, data, labels, index, held_out)
     capacity = job.config.data.shuffle_buffer or count_buffer_capacity(data, index, sample)

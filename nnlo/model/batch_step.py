@@ -37,6 +37,7 @@ class BatchWeight(StrEnum):
     SAMPLES = "samples"
     GIVEN = "given"  # by the step, as in the entry "samples" of a user's
     LABEL_ROWS = "label rows"  # such as the nodes of a batch of graphs
+    LABEL_STEPS = "label steps"  # the time steps of all sequences, for labels with the time first
     TOKENS = "tokens"
     NEXT_TOKENS = "next tokens"  # those of a causal language model, which does not predict the first
 
@@ -44,6 +45,8 @@ class BatchWeight(StrEnum):
         """The weight of a batch with these labels; None if the labels do not decide it."""
         if self is BatchWeight.LABEL_ROWS:
             return len(labels)
+        if self is BatchWeight.LABEL_STEPS:
+            return int(labels.shape[:2].numel())
         if self not in (BatchWeight.TOKENS, BatchWeight.NEXT_TOKENS):
             return None
         return int(((labels if self is BatchWeight.TOKENS else labels[..., 1:]) != IGNORED_LABEL).sum())
@@ -263,7 +266,9 @@ class BatchStep:
             and isinstance(result.labels, Tensor)
             and result.labels.shape[:1] not in ((), (samples,))
         ):
-            weight = BatchWeight.LABEL_ROWS
+            # A second axis that has this length by chance multiplies the weights of all batches alike.
+            has_time_first = result.labels.shape[1:2] == (samples,)
+            weight = BatchWeight.LABEL_STEPS if has_time_first else BatchWeight.LABEL_ROWS
         return replace(self, weight=weight, names=tuple(result.numbers))
 
 

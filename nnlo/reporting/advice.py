@@ -24,6 +24,8 @@ def describe_global_batch(job: Job, data: TrainingDataPlan) -> str:
         return f"each global batch is cut by size: {data.size_gain}"
     if workers > 1 and job.data.is_full_batch:
         return f"each step takes all samples, in {workers} parts"
+    if job.has_teams and batch and batch // job.batch_parts < LEAST_PART:
+        return f"a team cuts each batch of {batch} into parts of one sample, on which BatchNorm and squeeze() may fail"
     if workers == 1 or not batch:
         return ""
     if job.splits_batches and batch // workers < LEAST_PART:
@@ -33,9 +35,11 @@ def describe_global_batch(job: Job, data: TrainingDataPlan) -> str:
         return f"global batch {batch}, in {workers} parts"
     global_batch = job.step_batches * batch
     split_batch = job.algorithm.sync_every * batch
-    if job.has_user_rate and global_batch > split_batch:
-        return f"global batch {global_batch}, which {_OPTION} would keep at {split_batch} on any number of ranks"
-    return ""
+    if not job.has_user_rate or global_batch <= split_batch:
+        return ""
+    if job.has_teams:
+        return f"global batch {global_batch}"
+    return f"global batch {global_batch}, which {_OPTION} would keep at {split_batch} on any number of ranks"
 
 
 def describe_default_mode(job: Job) -> str:
@@ -45,10 +49,10 @@ def describe_default_mode(job: Job) -> str:
     else:
         steps = "synchronous" if job.algorithm.synchronous else "asynchronous"
         method = f"{job.topology.workers} workers each take batches of their own, and updates are {steps}"
-    return (
-        f"by default, rank 0 is a parameter server, {method}; "
-        "give split_batches=True to split each batch among all ranks, and get the weights of one process"
-    )
+    line = f"by default, rank 0 is a parameter server, {method}"
+    if job.has_teams:
+        return line
+    return f"{line}; give split_batches=True to split each batch among all ranks, and get the weights of one process"
 
 
 def announce_server_wait(job: Job, waits: Sequence[float], seconds: float) -> None:
@@ -58,9 +62,10 @@ def announce_server_wait(job: Job, waits: Sequence[float], seconds: float) -> No
     percentage, since those of `describe_time` include the set-up, and list the server's work separately.
     """
     if waits and min(waits) > _LONG_WAIT * seconds > 0:
+        option = "--mode allreduce" if job.has_teams else _OPTION
         announce(
             f"workers spent {min(*waits, seconds):,.1f} s of {seconds:,.1f} s of training waiting for the server, "
             "including its optimizer steps and other work: "
-            f"train without a server by {_OPTION}, or relieve it by --n-servers, --compress or --sync-every",
+            f"train without a server by {option}, or relieve it by --n-servers, --compress or --sync-every",
             job.config.verbose,
         )

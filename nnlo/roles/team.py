@@ -11,7 +11,6 @@ from torch import Tensor
 from nnlo.comm.agreement import all_gather_object, raise_on_all
 from nnlo.comm.base import CollectiveTransport, Transport, Waitable
 from nnlo.comm.torch_group import TensorCollectives, TorchGroup, create_torch_group, find_obstacle
-from nnlo.data.cut import LEAST_PART, divide_rows
 from nnlo.errors import OptionsError, PeerLost
 from nnlo.tensors.placement import HOST
 from nnlo.topology import Node, Role
@@ -29,21 +28,11 @@ class Team:
     Args:
         transport: The group of these ranks.
         collectives: What broadcasts and sums: that group, or one of torch.distributed.
-        batch_size: The number of samples in a full batch.
     """
 
-    def __init__(self, transport: Transport, collectives: TensorCollectives, batch_size: int) -> None:
+    def __init__(self, transport: Transport, collectives: TensorCollectives) -> None:
         self.transport = transport
         self._collectives = collectives
-        self._batch_size = batch_size
-
-    def own_rows(self, samples: int) -> slice:
-        """This rank's rows of a batch: nearly equal parts, of which the leader's is the largest and never empty.
-
-        Fewer ranks share a short batch if parts of one row, which BatchNorm refuses, would come out otherwise.
-        """
-        least = LEAST_PART if samples < self._batch_size else 0
-        return divide_rows(samples, [1] * self.transport.size, least)[self.transport.rank]
 
     async def broadcast(self, tensors: Sequence[Tensor]) -> None:
         """Replace each tensor by the leader's."""
@@ -78,7 +67,7 @@ async def form_team(transport: Transport, job: Job, node: Node, device: torch.de
     if job.config.ranks.team_backend != "mpi":
         collectives = await _form_torch_group(transport, group, job, device)
     if group and collectives:
-        return Team(group, collectives, job.data.batch_size)
+        return Team(group, collectives)
     return None
 
 

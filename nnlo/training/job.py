@@ -197,6 +197,16 @@ class Job:
         return self.config.ranks.split_batches or self.needs_all_samples
 
     @property
+    def has_teams(self) -> bool:
+        """Whether each worker has several ranks, which divide its batches."""
+        return self.topology.processes > 1
+
+    @property
+    def splitting_advice(self) -> str:
+        """How a message tells the user to turn on split batches, which do not go with teams."""
+        return "replace --n-processes by --split-batches" if self.has_teams else "give --split-batches"
+
+    @property
     def cycles_data(self) -> bool:
         """Whether each worker has a shard of its own, which it begins again when it runs out."""
         return self.config.data.cycle_data or self.algorithm.pattern is Pattern.GOSSIP

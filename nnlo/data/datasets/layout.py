@@ -54,12 +54,14 @@ class BatchLayout:
         stacks: Whether lists of arrays are known to hold fields, as those of torch's `default_collate` do.
         warns: Whether this worker logs the warnings.
         lengths: By their places, what the arrays and lists of earlier batches have shown. Checkpoints hold this.
+        flag: The option for which the batches are cut, which a refusal names.
     """
 
     way: str = BY_INDICES
     stacks: bool = False
     warns: bool = True
     lengths: dict[str, int] = field(default_factory=dict)
+    flag: str = "--split-batches"
 
     def take(self, batch: Any, rows: slice, samples: int) -> Any:
         """Some rows of a batch of `samples` samples, as views. Raises OptionsError unless it has one way to be cut."""
@@ -70,7 +72,8 @@ class BatchLayout:
                 lengths[place] = _PER_SAMPLE
                 return _slice(part, rows)
             if is_array(part) and not _is_one_value(part):
-                refuse(NO_ROWS, samples=samples, shape=tuple(part.shape), place=name_entry(batch, place), way=self.way)
+                entry = name_entry(batch, place)
+                refuse(NO_ROWS, flag=self.flag, samples=samples, shape=tuple(part.shape), place=entry, way=self.way)
             if _is_list(part):
                 lengths[place] = len(part)
             return _map_children(place, part, cut)
@@ -136,9 +139,15 @@ class BatchLayout:
             f"{name_entry(batch, place)} may hold {len(items)} samples, or arrays like {shape} whose rows are samples"
         )
         if len(items) > _FEW or not (is_usual or has_more_rows):
-            refuse(TWO_READINGS, doubt=doubt, way=way)
+            refuse(TWO_READINGS, flag=self.flag, doubt=doubt, way=way)
         if self.warns and not (is_usual and has_more_rows and rows > _FEW):
             warn_once(f"{doubt}; nnlo cuts rows: if that is right, put them in a dict; else {way}")
+
+
+def make_team_layout(stacks: bool, warns: bool) -> BatchLayout:
+    """The layout by which a team cuts batches that were collated whole."""
+    way = "let nnlo collate each part, from a dataset that gives single samples by their indices, or drop --n-processes"
+    return BatchLayout(way, stacks, warns, flag="--n-processes")
 
 
 def list_entries(batch: Any) -> list[Any]:

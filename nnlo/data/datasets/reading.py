@@ -15,7 +15,7 @@ from torch.utils.data import Subset
 
 from nnlo.data.arrays.rows import Rows
 from nnlo.data.base import split_batch
-from nnlo.data.cut import reorder
+from nnlo.data.cut import TeamCut, reorder
 from nnlo.data.datasets.collate import Collate
 from nnlo.data.datasets.layout import BatchLayout
 from nnlo.data.datasets.micro_batches import cut_micro_batches, has_rows
@@ -59,6 +59,7 @@ class Reading:
         keeps_whole: Whether the whole part is collated in any case, as a custom loop needs it.
         is_fixed: The option `fixed_micro_batches`, with which each micro-batch has to be collated by itself.
         cuts_rows: Whether the micro-batches are the rows of the whole part, if that has a row for each sample.
+        team: How a team divides the batch, if the part of each of its ranks is to be collated like a micro-batch.
     """
 
     is_seeded: bool
@@ -69,6 +70,7 @@ class Reading:
     keeps_whole: bool = False
     is_fixed: bool = False
     cuts_rows: bool = False
+    team: TeamCut | None = None
 
     @property
     def seeds_samples(self) -> bool:
@@ -77,7 +79,16 @@ class Reading:
 
     def cut(self, samples: int) -> list[slice]:
         """The rows of each micro-batch of a part."""
-        return cut_micro_batches(samples, self.size) if self.size else [slice(0, samples)]
+        parts = [slice(0, samples)]
+        if self.team:
+            parts = [rows for rows in self.team.divide(samples) if rows.start < rows.stop]
+        if not self.size:
+            return parts
+        return [
+            slice(part.start + rows.start, part.start + rows.stop)
+            for part in parts
+            for rows in cut_micro_batches(part.stop - part.start, self.size)
+        ]
 
 
 def has_getitems(dataset: Any) -> bool:

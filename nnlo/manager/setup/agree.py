@@ -55,7 +55,7 @@ async def agree(transport: Transport, job: Job, plan: ExchangePlan, module: nn.M
     validation = [StepFacts(**step) for _, step in gathered if step]
     job = await run_on_all(transport, partial(_adapt_to_all, job, training, validation))
     if transport.rank == 0 and not all(step.is_weight_known for step in training):
-        split = "" if job.splits_batches or job.topology.workers == 1 else "give --split-batches, and "
+        split = "" if job.splits_batches or job.topology.workers == 1 else f"{job.splitting_advice}, and "
         LOG.warning(
             "nnlo cannot tell what the model's loss is the mean over, so batches may count wrongly in means of losses "
             "and gradients: give a step that returns 'loss' and 'samples', such as the number of tokens; if the loss "

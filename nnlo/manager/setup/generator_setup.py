@@ -18,7 +18,7 @@ from nnlo.comm.base import Transport
 from nnlo.data.base import Data, count_batch, count_epoch_samples
 from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.datasets.fingerprint import fingerprint
-from nnlo.data.datasets.layout import FIRST_BATCHES, UNPREPARED, BatchLayout, fits
+from nnlo.data.datasets.layout import FIRST_BATCHES, UNPREPARED, BatchLayout, fits, make_team_layout
 from nnlo.data.datasets.micro_batches import has_rows
 from nnlo.data.datasets.order_digest import OrderDigest, has_same_samples, summarize_samples
 from nnlo.data.datasets.self_sharding import depends_on_worker
@@ -37,7 +37,6 @@ from nnlo.manager.data_probe import (
     read_batches,
     read_first_batch,
     read_on_all,
-    require_pairs_for_teams,
 )
 from nnlo.manager.order.generator_state import copy_with_own_list, has_own_generator, share_object
 from nnlo.manager.order.generator_warnings import (
@@ -50,6 +49,7 @@ from nnlo.manager.order.generator_warnings import (
 from nnlo.manager.setup.held_generators import HeldStates, choose_evaluation_loader, find_generators
 from nnlo.runtime.rng import fingerprint_torch_rng, has_random_draws, isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
+from nnlo.tensors.structure import list_arrays
 from nnlo.training.job import Job
 from nnlo.training.seeds import SeedPurpose, derive_seed
 
@@ -414,6 +414,22 @@ def _require_rows(job: Job, data: Data, sample: ProbeBatch) -> None:
         )
 
 
+def _refuse_time_first(data: Data, first: ProbeBatch) -> None:
+    """Raise OptionsError if a stream's batches have their size on the second axis, since a team cuts the first.
+
+    Batches of other sizes than the stated one are accepted, as they are by a worker of one rank.
+    """
+    size = data.batch_size
+    batch = join_sides(first.x, first.y)
+    second_axes = {array.shape[1] for array in list_arrays(batch) if array.ndim > 1}
+    if fits(batch, size) or second_axes != {size}:
+        return
+    if not any(fits(join_sides(one.x, one.y), size) for one in islice(read_batches(data), 1, FIRST_BATCHES)):
+        layout = make_team_layout(data.stacks_samples, warns=False)
+        layout.way = f"state the true batch size (--batch), or {layout.way}"
+        layout.take(batch, slice(None), size)
+
+
 def _inspect_generator(job: Job, data: Data, probe: _GeneratorProbe) -> None:
     context = _as_worker(data)
     data.reads_files = False
@@ -433,11 +449,13 @@ def _inspect_generator(job: Job, data: Data, probe: _GeneratorProbe) -> None:
             type(data).__name__,
         )
     if probe.sample is None and data.reads_files and job.train_files and not data.file_names:
+        split = "" if job.has_teams else "give split_batches=True (--split-batches), "
         raise DataError(
-            f"worker {data.worker + 1} of {data.num_workers} has no file: list at least one file per worker, give "
-            "split_batches=True (--split-batches), or override load_data() instead of generate_data()"
+            f"worker {data.worker + 1} of {data.num_workers} has no file: list at least one file per worker, {split}"
+            "or override load_data() instead of generate_data()"
         )
-    require_pairs_for_teams(job, probe.sample)
+    if job.has_teams and probe.sample:
+        _refuse_time_first(data, probe.sample)
     digest = OrderDigest()
 
     if job.splits_batches and probe.sample:

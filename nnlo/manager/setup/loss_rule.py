@@ -242,9 +242,10 @@ def _decide(
     rule = _add_padding(rule, steps[0], findings)
     rule = replace(rule, has_sample_sizes=job.config.sample_sizes is not None)
     if rule.calls_gather and (job.topology.processes > 1 or not _can_read_one_batch(job)):
+        size = ", and give a batch size" if job.data.is_full_batch else ""
         raise OptionsError(
             "nnlo.gather() cannot join the parts of --n-processes, or the micro-batches of --batch all from a stream "
-            "or with --data-split: give --split-batches and a batch size"
+            f"or with --data-split: {job.splitting_advice}{size}"
         )
     sees_batch = rule.gathers or (rule.calls_gather and (gathers_itself or not _can_defer(job, steps[0])))
     if not sees_batch and (failure := next((step.failure_on_part for step in steps if step.failure_on_part), "")):
@@ -287,9 +288,9 @@ def _name_cure(job: Job, facts: StepFacts, findings: Sequence[LossFindings], is_
     cures = ["drop --sync-every, and raise the batch size"] if job.algorithm.sync_every > 1 else []
     is_alone = job.topology.workers == 1 and (job.topology.processes == 1 or _accumulates(job))
     if not _can_read_one_batch(job):
-        cures = ["give --split-batches, and the number of samples as the batch size"]
+        cures = [f"{job.splitting_advice}, with the number of samples as the batch size"]
     elif not (job.splits_batches or job.data.is_full_batch or is_alone):
-        cures.append("give --split-batches")
+        cures.append(job.splitting_advice)
     if any(found.adds_no_mean for found in findings):
         cures.append("in a layer, add the term of rows = nnlo.gather(x), or else regularizer(rows) / len(rows)")
     elif _has_own_loss(job, facts):

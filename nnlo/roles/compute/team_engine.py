@@ -1,10 +1,15 @@
-"""The ranks of a team compute each gradient together: each takes its rows of the batch, at the leader's weights.
+"""The ranks of a team compute each gradient together: each takes its part of the batch, at the leader's weights.
 
-If rank p has b_p of the b rows, and g_p is the mean gradient of these, then g = sum_p (b_p / b) g_p. Sums of loss and
-metrics are added up, float buffers are averaged with the same weights, and integer buffers are the leader's. To the
-other ranks, the leader is the worker; its members exchange only with their team. For each batch, the leader broadcasts
-a command with the weights, the buffers and any newly assigned span of batches; members read the batch by themselves.
-Where a step gives batches a weight, such as their tokens, that takes the place of b_p in the gradient.
+If rank p has b_p of the b samples, and g_p is the mean gradient of these, then g = sum_p (b_p / b) g_p. Where a step
+gives batches a weight, such as their tokens, that weight takes the place of b_p in the gradient. Float buffers are
+always averaged by b_p / b. Sums of loss and metrics are added up.
+
+Integer buffers are the leader's, so a count of batches is right. A count of samples lacks the members' samples. Adding
+up the ranks' changes would spoil other integers, such as the pointer of a queue, so the leader only warns of it.
+
+To the other ranks, the leader is the worker; its members exchange only with their team. For each batch, the leader
+broadcasts a command with the weights, the buffers and any newly assigned span of batches; members read the batch by
+themselves.
 """
 
 from __future__ import annotations
@@ -18,15 +23,16 @@ from torch import Tensor
 
 from nnlo.comm.base import Transport
 from nnlo.comm.messages import Flag, Header, Kind
-from nnlo.data.buffer import map_arrays
+from nnlo.data.cut import LEAST_PART, TeamCut
 from nnlo.data.loader import Batch
 from nnlo.data.scheduler import BatchSpan
-from nnlo.errors import DataError, PeerLost
+from nnlo.errors import DataError, OptionsError, PeerLost
 from nnlo.logs import EACH_TIME, LOG
 from nnlo.model.metric_sums import update_weight
 from nnlo.roles.compute.engine import BatchHook, GradientEngine
 from nnlo.roles.compute.pausing_engine import PausingEngine
 from nnlo.roles.compute.repeating_engine import RepeatingEngine
+from nnlo.roles.compute.team_parts import TeamParts
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import StepKind
 from nnlo.roles.team import LEADER, Team
@@ -40,6 +46,8 @@ _DIFFERENT_BATCHES = (
     "generate_data() gave the ranks of one worker different batches: let its random choices come from torch's, "
     "numpy's or Python's global generators, or drop --n-processes"
 )
+#: What torch's BatchNorm says of a single sample.
+_ONE_VALUE = "Expected more than 1 value per channel"
 
 
 def _pair_with_host(tensor: Tensor) -> tuple[Tensor, Tensor]:
@@ -65,6 +73,10 @@ class TeamEngine(GradientEngine):
         super().__init__(transport, job, context, x, gradient, arena, metric_sums)
         assert context.team is not None
         self._team: Team = context.team
+        group = self._team.transport
+        cut = TeamCut(group.size, job.data.batch_size)
+        self._warns = context.local_state.warns and group.rank == LEADER
+        self._parts = TeamParts(job.data, cut, group.rank, self._accumulation is not None, self._warns)
         self._signals = context.signals
         self._buffers = arena.buffers
         self._int_buffers = torch.zeros_like(arena.counters)
@@ -82,30 +94,44 @@ class TeamEngine(GradientEngine):
         self._sums = self._copies.mirror(self._totals[1:-1])
         self._unannounced: list[BatchSpan] = []  # on the leader: spans that its members do not know of yet
 
+    async def _next_batch(self) -> Batch | None:
+        batch = await super()._next_batch()
+        return batch and self._parts.recount(batch)
+
     def _own_part(self, batch: Batch) -> tuple[Any, Any]:
-        rows = self._team.own_rows(batch.samples)
-        x, y = (map_arrays(value, lambda tensor: tensor[rows]) for value in (batch.x, batch.y))
-        return x, y
+        part = self._parts.take(batch)
+        return part.x, part.y
 
     def _upload(self, *pairs: tuple[Tensor, Tensor]) -> None:
         for host, target in pairs:
             self._copies.upload(target, host)
 
-    def _compute_own_rows(self, batch: Batch, samples: int) -> None:
-        """Compute this rank's part of the gradient, sums and buffers of a batch of `samples` samples."""
-        rows = self._team.own_rows(batch.samples)
-        count = rows.stop - rows.start
+    def _compute_own_rows(self, batch: Batch, count: int, samples: int) -> None:
+        """Compute this rank's part of the gradient, sums and buffers: `count` of the leader's `samples` samples."""
         self._sums.zero_()
         weight = 0.0
         if count:
-            weight = self._compute_weighted(*self._inputs(batch), self._sums, count)
+            weight = self._compute_part(batch, count)
         else:
             mark_missing(self._gradient)
         self._gradient.mul_(weight / samples)
         self._totals[0] = count
         self._totals[-1] = self._signals.caught is not None
         self.flat.gather(self._int_buffers)
-        self._buffers.mul_(weight / samples)
+        self._buffers.mul_(count / samples)
+
+    def _compute_part(self, batch: Batch, count: int) -> float:
+        """Run the step on this rank's `count` samples of a batch, and return their weight in the gradient."""
+        try:
+            return self._compute_weighted(*self._inputs(batch), self._sums, count)
+        except ValueError as error:
+            if not (count == 1 < batch.samples and _ONE_VALUE in str(error)):
+                raise
+            ranks = self._team.transport.size
+            raise OptionsError(
+                f"--n-processes {ranks} leaves a rank one sample of a batch of {batch.samples}, on which BatchNorm "
+                f"cannot train: raise the batch size to {LEAST_PART * ranks} or more, or lower --n-processes"
+            ) from error
 
     async def _all_reduce(self) -> None:
         """Replace this rank's gradient, sums and buffers by their sums over the team."""
@@ -138,10 +164,16 @@ class TeamLeader(TeamEngine):
         return batch
 
     async def _compute_batch(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
+        if not batch.samples:  # a collate_fn has left them all out, and the members have to pass the batch over too
+            await self._send_command(Kind.TEAM_COMPUTE)
+            return
         before(batch.samples)
         await self._send_command(Kind.TEAM_COMPUTE, samples=batch.samples)
-        rows = self._team.own_rows(batch.samples)
-        await self._transport.compute(partial(self._compute_own_rows, batch, batch.samples), rows.stop - rows.start)
+        count = self._parts.take(batch).samples
+        totals = self._sum_integer_buffers() if self._warns and 1 < count < batch.samples else None
+        await self._transport.compute(partial(self._compute_own_rows, batch, count, batch.samples), count)
+        if totals is not None:
+            self._warn_of_sample_counts(totals, count)
         await self._all_reduce()
         if int(self._totals[0]) != batch.samples:
             raise DataError(_DIFFERENT_BATCHES)
@@ -153,6 +185,22 @@ class TeamLeader(TeamEngine):
         if self._totals[-1]:
             self._signals.caught = self._signals.caught or "a signal"
         after(weight)
+
+    def _sum_integer_buffers(self) -> dict[str, int]:
+        """The sum of each integer buffer by its name, except for BatchNorm's counts of batches."""
+        slots = self.flat.layout.counters
+        counters = self._int_buffers.cpu()
+        return {slot.name: int(slot.view(counters).sum()) for slot in slots if "num_batches_tracked" not in slot.name}
+
+    def _warn_of_sample_counts(self, before: dict[str, int], count: int) -> None:
+        """Warn of the buffers whose sums have grown by the leader's `count` samples. Only one batch is checked."""
+        self._warns = False
+        if names := [name for name, total in self._sum_integer_buffers().items() if total - before[name] == count]:
+            LOG.warning(
+                "with --n-processes, an integer buffer counts only the samples of a team's first rank (%s): count "
+                "batches instead, or drop --n-processes",
+                ", ".join(names),
+            )
 
     async def state_dict(self) -> dict[str, Any]:
         """The leader's state for a checkpoint, with the members' states under "team"."""
@@ -233,14 +281,14 @@ class TeamMember(TeamEngine):
         batch = await self._next_batch()
         if (batch is None) != bool(header.flags & Flag.EXHAUSTED):
             raise DataError(_DIFFERENT_BATCHES)
-        if batch is None:
+        if batch is None or not header.samples:
             return
         self._upload(self._counters, self._weights, self._host_buffers)
         self.flat.write_counters(self._int_buffers)
-        rows = self._team.own_rows(batch.samples)
+        count = self._parts.take(batch).samples
         began = self._transport.trace.now()
-        await self._transport.compute(partial(self._compute_own_rows, batch, header.samples), rows.stop - rows.start)
-        self._transport.trace.add("compute", began, rows.stop - rows.start)
+        await self._transport.compute(partial(self._compute_own_rows, batch, count, header.samples), count)
+        self._transport.trace.add("compute", began, count)
         await self._all_reduce()
 
 

@@ -64,6 +64,8 @@ def advise_collective(job: Job) -> str:
     """How to get a validation that all workers wait for."""
     if job.algorithm.pattern is Pattern.COLLECTIVE:
         return "give --share-validation (share_validation=True)"
+    if job.has_teams:
+        return f"{job.splitting_advice}, and give --share-validation (share_validation=True)"
     return "give --split-batches and --share-validation (split_batches=True, share_validation=True)"
 
 

@@ -1,0 +1,216 @@
+"""A team trains on all rows of a batch of any form, or refuses it; its buffers see the batch once."""
+
+from __future__ import annotations
+
+import copy
+import logging
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+from torch.nn.utils.rnn import pad_sequence
+from torch.utils.data import DataLoader, IterableDataset, default_collate
+
+import nnlo
+from nnlo.comm.virtual import VirtualWorld
+from nnlo.errors import OptionsError
+
+LR = 0.1
+BATCH = 8
+
+
+def draw(*shape: int) -> Tensor:
+    return torch.randn(shape, dtype=torch.float64)
+
+
+def fit(model: nn.Module, data: Any, ranks: int, workers: int = 1, **options: Any) -> Any:
+    options = {"optimizer": "sgd", "lr": LR, "epochs": 1, "verbose": False, "loss": "mse", **options}
+    return nnlo.fit(model, data, comm=VirtualWorld(1 + workers * ranks), n_processes=ranks, **options)
+
+
+class Running(nn.Linear):
+    """Sums along the first axis if there are three, so that a cut of the time changes its output."""
+
+    def __init__(self) -> None:
+        super().__init__(3, 2, dtype=torch.float64)
+
+    def forward(self, x: Tensor) -> Tensor:
+        return super().forward(x.cumsum(0) if x.ndim == 3 else x)
+
+
+def join_hits(events: list[Any]) -> Any:
+    return tuple(map(torch.cat, zip(*events, strict=True)))
+
+
+def add_views(samples: list[Any]) -> Any:
+    x, y = default_collate(samples)
+    return torch.cat([x, -x]), torch.cat([y, y])
+
+
+def put_time_first(samples: list[Any]) -> Any:
+    return tuple(pad_sequence(list(side)) for side in zip(*samples, strict=True))
+
+
+def mix(samples: list[Any]) -> Any:
+    return tuple((side + side.flip(0)) / 2 for side in default_collate(samples))
+
+
+def drop_negative(samples: list[Any]) -> Any:
+    return default_collate([sample for sample in samples if sample[0][0] > -0.5])
+
+
+def name_sides(samples: list[Any]) -> Any:
+    return dict(zip("xy", default_collate(samples), strict=True))
+
+
+def step_on_dict(model: nn.Module, batch: Any) -> Tensor:
+    return F.mse_loss(model(batch["x"]), batch["y"])
+
+
+def make_samples(lengths: Callable[[int], tuple[int, ...]] = lambda _: ()) -> list[Any]:
+    """Two full batches and a short one."""
+    torch.manual_seed(0)
+    return [(draw(*lengths(number), 3), draw(*lengths(number), 2)) for number in range(2 * BATCH + 5)]
+
+
+class Stream(IterableDataset[Any]):
+    def __init__(self, samples: list[Any]) -> None:
+        self.samples = samples
+
+    def __iter__(self) -> Iterator[Any]:
+        return iter(self.samples)
+
+
+def check_against_plain_loop(loader: Any, ranks: int, **options: Any) -> None:
+    model = Running()
+    plain = copy.deepcopy(model)
+    optimizer = torch.optim.SGD(plain.parameters(), lr=LR)
+    for batch in loader:
+        optimizer.zero_grad()
+        step_on_dict(plain, batch if isinstance(batch, dict) else dict(zip("xy", batch, strict=True))).backward()
+        optimizer.step()
+    fit(model, loader, ranks, **options)
+    torch.testing.assert_close(model.state_dict(), plain.state_dict(), rtol=1e-10, atol=1e-12)
+
+
+COLLATIONS = {
+    "hits": (join_hits, lambda number: (2 + number % 3,)),
+    "two views": (add_views, lambda _: ()),
+    "time first": (put_time_first, lambda _: (5,)),
+    "as many steps as samples": (put_time_first, lambda _: (BATCH,)),
+    "mixed samples": (mix, lambda _: ()),
+    "samples left out": (drop_negative, lambda _: ()),
+}
+
+
+@pytest.mark.parametrize("ranks", [2, 3])
+@pytest.mark.parametrize("kind", COLLATIONS)
+def test_a_team_trains_on_all_that_a_collate_fn_returns(kind: str, ranks: int) -> None:
+    collate, lengths = COLLATIONS[kind]
+    check_against_plain_loop(DataLoader(make_samples(lengths), BATCH, collate_fn=collate), ranks)
+
+
+def test_unequal_parts_of_split_batches_with_the_time_first_count_by_their_samples_too() -> None:
+    collate, lengths = COLLATIONS["time first"]
+    loader = DataLoader(make_samples(lengths), BATCH, collate_fn=collate)
+    check_against_plain_loop(loader, 1, workers=3, split_batches=True)
+
+
+def test_a_team_collates_its_micro_batches() -> None:
+    collate, lengths = COLLATIONS["hits"]
+    check_against_plain_loop(DataLoader(make_samples(lengths), BATCH, collate_fn=collate), 2, micro_batch=3)
+
+
+@pytest.mark.parametrize("source", ["samples", "collate_fn", "stream"])
+def test_a_team_cuts_dicts(source: str) -> None:
+    samples = make_samples()
+    loaders = {
+        "samples": DataLoader([{"x": x, "y": y} for x, y in samples], BATCH),
+        "collate_fn": DataLoader(samples, BATCH, collate_fn=name_sides),
+        "stream": DataLoader(Stream(samples), BATCH, collate_fn=name_sides),
+    }
+    check_against_plain_loop(loaders[source], 3, step=step_on_dict, loss=None)
+
+
+def test_a_team_cuts_the_collated_rows_of_a_stream() -> None:
+    collate, lengths = COLLATIONS["hits"]
+    check_against_plain_loop(DataLoader(Stream(make_samples(lengths)), BATCH, collate_fn=collate), 3)
+
+
+def test_a_stream_with_the_time_first_is_refused() -> None:
+    loader = DataLoader(Stream(make_samples(lambda _: (5,))), BATCH, collate_fn=put_time_first)
+    with pytest.raises(OptionsError, match=r"n.processes.* cuts batches along their first axis.*\(5, 8, 3\)"):
+        fit(Running(), loader, 2)
+
+
+def test_a_team_passes_over_a_batch_without_any_sample() -> None:
+    samples = make_samples()
+    with_gap = [*samples[:BATCH], *[None] * BATCH, *samples[BATCH:]]
+
+    def collate(part: list[Any]) -> Any:
+        return default_collate([sample for sample in part if sample is not None])
+
+    models = [Running()]
+    models.append(copy.deepcopy(models[0]))
+    for model, data in zip(models, (samples, with_gap), strict=True):
+        fit(model, DataLoader(data, BATCH, collate_fn=collate), 2)
+    torch.testing.assert_close(models[1].state_dict(), models[0].state_dict())
+
+
+@pytest.mark.parametrize("weighing", ["pixels", "class weights", "ignored labels"])
+def test_float_buffers_are_averaged_by_samples_whatever_the_weight_of_the_loss(weighing: str) -> None:
+    torch.manual_seed(0)
+    x = draw(BATCH, 2, 4, 4) + 3
+    y = torch.randint(2, (BATCH, 4, 4))
+    if weighing == "ignored labels":
+        y[:3] = -100  # the whole part of the leader
+    weight = torch.tensor([0.1, 5.0], dtype=torch.float64) if weighing == "class weights" else None
+    model = nn.Sequential(nn.BatchNorm2d(2), nn.Conv2d(2, 2, 1)).double()
+    fit(model, DataLoader(list(zip(x, y, strict=True)), BATCH), 3, loss=nn.CrossEntropyLoss(weight))
+    variance = sum(len(part) / BATCH * part.var((0, 2, 3)) for part in x.split(3))
+    torch.testing.assert_close(model[0].running_mean, 0.1 * x.mean((0, 2, 3)))
+    torch.testing.assert_close(model[0].running_var, 0.9 + 0.1 * variance)
+
+
+class Counting(Running):
+    def __init__(self, counts_samples: bool) -> None:
+        super().__init__()
+        self.counts_samples = counts_samples
+        self.register_buffer("seen", torch.tensor(0))
+
+    def forward(self, x: Tensor) -> Tensor:
+        self.seen += len(x) if self.counts_samples else 1
+        return super().forward(x)
+
+
+@pytest.mark.parametrize("counts_samples", [True, False])
+def test_a_buffer_that_counts_samples_gets_one_warning(counts_samples: bool, caplog: pytest.LogCaptureFixture) -> None:
+    fit(Counting(counts_samples), DataLoader(make_samples(), BATCH), 2, workers=2)
+    assert caplog.text.count("only the samples of a team's first rank (seen)") == counts_samples
+
+
+def test_batch_norm_on_a_part_of_one_sample_names_the_fix() -> None:
+    model = nn.Sequential(nn.BatchNorm1d(3, dtype=torch.float64), Running())
+    with pytest.raises(OptionsError, match=r"one sample of a batch of 5, on which BatchNorm .* batch size to 6"):
+        fit(model, DataLoader(make_samples(), 5, drop_last=True), 3)
+    fit(model, DataLoader(make_samples(), 6), 3)
+
+
+def test_a_team_is_not_advised_to_split_batches(caplog: pytest.LogCaptureFixture, capsys: Any) -> None:
+    with caplog.at_level(logging.INFO, "nnlo"):
+        fit(Running(), DataLoader(make_samples(), 4), 2, workers=2, verbose=True)
+    said = caplog.text + "".join(capsys.readouterr())
+    assert "by default, rank 0 is a parameter server" in said
+    assert "global batch 8" in said
+    assert "split_batches" not in said
+
+
+def test_advice_on_the_global_batch_says_to_leave_the_team() -> None:
+    def step(model: nn.Module, batch: Any) -> Tensor:
+        return F.mse_loss(*nnlo.gather((model(batch[0]), batch[1])))
+
+    with pytest.raises(OptionsError, match=r"replace `n_processes` by `split_batches"):
+        fit(Running(), DataLoader(make_samples(), BATCH), 2, step=step, loss=None)
