@@ -2,10 +2,8 @@
 
 If rank p has b_p of the b samples, and g_p is the mean gradient of these, then g = sum_p (b_p / b) g_p. Where a step
 gives batches a weight, such as their tokens, that weight takes the place of b_p in the gradient. Float buffers are
-always averaged by b_p / b. Sums of loss and metrics are added up.
-
-Integer buffers are the leader's, so a count of batches is right. A count of samples lacks the members' samples. Adding
-up the ranks' changes would spoil other integers, such as the pointer of a queue, so the leader only warns of it.
+always averaged by b_p / b. Sums of loss and metrics are added up. Integer buffers are the leader's, except for the
+counts that `TeamCounters` adds up.
 
 To the other ranks, the leader is the worker; its members exchange only with their team. For each batch, the leader
 broadcasts a command with the weights, the buffers and any newly assigned span of batches; members read the batch by
@@ -32,6 +30,7 @@ from nnlo.model.metric_sums import update_weight
 from nnlo.roles.compute.engine import BatchHook, GradientEngine
 from nnlo.roles.compute.pausing_engine import PausingEngine
 from nnlo.roles.compute.repeating_engine import RepeatingEngine
+from nnlo.roles.compute.team_counters import TeamCounters
 from nnlo.roles.compute.team_parts import TeamParts
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import StepKind
@@ -75,8 +74,9 @@ class TeamEngine(GradientEngine):
         self._team: Team = context.team
         group = self._team.transport
         cut = TeamCut(group.size, job.data.batch_size)
-        self._warns = context.local_state.warns and group.rank == LEADER
-        self._parts = TeamParts(job.data, cut, group.rank, self._accumulation is not None, self._warns)
+        warns = context.local_state.warns and group.rank == LEADER
+        self._parts = TeamParts(job.data, cut, group.rank, self._accumulation is not None, warns)
+        self._counts = TeamCounters(context.module, context.layout, warns)
         self._signals = context.signals
         self._buffers = arena.buffers
         self._int_buffers = torch.zeros_like(arena.counters)
@@ -87,6 +87,7 @@ class TeamEngine(GradientEngine):
         self._host_buffers = _pair_with_host(self._buffers)
         self._host_gradient = _pair_with_host(gradient)
         self._counters = (self._command[HEADER_BYTES:], self._int_buffers.view(torch.uint8))
+        self._new_counters = _pair_with_host(self._int_buffers)  # the command keeps those from before the batch
         broadcast = (self._command, self._weights[0], self._host_buffers[0])
         self._broadcast_tensors = [tensor for tensor in broadcast if tensor.numel()]
         # The number of rows, the sums of loss and metrics, and the number of ranks that have caught a signal.
@@ -134,11 +135,14 @@ class TeamEngine(GradientEngine):
             ) from error
 
     async def _all_reduce(self) -> None:
-        """Replace this rank's gradient, sums and buffers by their sums over the team."""
-        self._copies.download(self._host_gradient, self._host_buffers, (self._totals[1:-1], self._sums))
+        """Replace this rank's gradient, sums, buffers and counts by their sums over the team."""
+        counters = [self._new_counters] if self._counts.needs_values else []
+        self._copies.download(self._host_gradient, self._host_buffers, (self._totals[1:-1], self._sums), *counters)
+        if self._counts.changes.numel():
+            self._counts.note_changes(self._counters[0].view(torch.int64), self._new_counters[0])
         trace_start = self._transport.trace.now()
         began = self._transport.clock()
-        tensors = (self._host_gradient[0], self._totals, self._host_buffers[0])
+        tensors = (self._host_gradient[0], self._totals, self._host_buffers[0], self._counts.changes)
         await self._team.all_reduce([tensor for tensor in tensors if tensor.numel()])
         self._transport.trace.add("team wait", trace_start)
         self._waited_seconds += self._transport.clock() - began
@@ -170,15 +174,14 @@ class TeamLeader(TeamEngine):
         before(batch.samples)
         await self._send_command(Kind.TEAM_COMPUTE, samples=batch.samples)
         count = self._parts.take(batch).samples
-        totals = self._sum_integer_buffers() if self._warns and 1 < count < batch.samples else None
         await self._transport.compute(partial(self._compute_own_rows, batch, count, batch.samples), count)
-        if totals is not None:
-            self._warn_of_sample_counts(totals, count)
         await self._all_reduce()
         if int(self._totals[0]) != batch.samples:
             raise DataError(_DIFFERENT_BATCHES)
         self._upload(self._host_gradient, self._host_buffers, (self._totals[1:-1], self._sums))
         self._metric_sums.add_(self._sums)
+        if self._counts.needs_values:
+            self._combine_counters(count, batch.samples)
         weight = update_weight(batch.samples, self._totals[1:-1], self._weight_index)
         if weight != batch.samples:
             self._gradient.mul_(batch.samples / weight)
@@ -186,21 +189,16 @@ class TeamLeader(TeamEngine):
             self._signals.caught = self._signals.caught or "a signal"
         after(weight)
 
-    def _sum_integer_buffers(self) -> dict[str, int]:
-        """The sum of each integer buffer by its name, except for BatchNorm's counts of batches."""
-        slots = self.flat.layout.counters
-        counters = self._int_buffers.cpu()
-        return {slot.name: int(slot.view(counters).sum()) for slot in slots if "num_batches_tracked" not in slot.name}
-
-    def _warn_of_sample_counts(self, before: dict[str, int], count: int) -> None:
-        """Warn of the buffers whose sums have grown by the leader's `count` samples. Only one batch is checked."""
-        self._warns = False
-        if names := [name for name, total in self._sum_integer_buffers().items() if total - before[name] == count]:
-            LOG.warning(
-                "with --n-processes, an integer buffer counts only the samples of a team's first rank (%s): count "
-                "batches instead, or drop --n-processes",
-                ", ".join(names),
-            )
+    def _combine_counters(self, count: int, samples: int) -> None:
+        """Give the model the team's counts, after a batch of which the leader has had `count` of the `samples`."""
+        before = self._counters[0].view(torch.int64)
+        after = self._new_counters[0]
+        if 1 < count < samples:  # with one sample, a count of batches would look like a count of samples
+            self._counts.warn_of_unlisted(before, after, count)
+        if self._counts.changes.numel():
+            self._counts.apply_changes(before, after)
+            self._upload(self._new_counters)
+            self.flat.write_counters(self._int_buffers)
 
     async def state_dict(self) -> dict[str, Any]:
         """The leader's state for a checkpoint, with the members' states under "team"."""

@@ -187,9 +187,43 @@ class Counting(Running):
 
 
 @pytest.mark.parametrize("counts_samples", [True, False])
-def test_a_buffer_that_counts_samples_gets_one_warning(counts_samples: bool, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_unlisted_count_of_samples_gets_one_warning(counts_samples: bool, caplog: pytest.LogCaptureFixture) -> None:
     fit(Counting(counts_samples), DataLoader(make_samples(), BATCH), 2, workers=2)
     assert caplog.text.count("only the samples of a team's first rank (seen)") == counts_samples
+
+
+class Histogram(Running):
+    """Counts its batches, and its samples by the sign of their first feature."""
+
+    summed_in_teams = ("signs",)
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.register_buffer("batches", torch.tensor(0))
+        self.register_buffer("signs", torch.zeros(2, dtype=torch.int32))
+
+    def forward(self, x: Tensor) -> Tensor:
+        self.batches += 1
+        self.signs += torch.bincount((x[:, 0] > 0).long(), minlength=2)
+        return super().forward(x)
+
+
+@pytest.mark.parametrize("options", [{}, {"mode": "allreduce", "sync_every": 2}], ids=str)
+def test_listed_counts_are_added_up(options: dict[str, Any], caplog: pytest.LogCaptureFixture) -> None:
+    samples = make_samples()
+    model = nn.Sequential(Histogram())
+    fit(model, DataLoader(samples, BATCH), 3, epochs=2, **options)
+    positive = sum(bool(x[0] > 0) for x, _ in samples)
+    assert model[0].signs.tolist() == [2 * (len(samples) - positive), 2 * positive]
+    assert model[0].batches == 6
+    assert "integer buffer" not in caplog.text
+
+
+def test_a_listed_name_must_be_an_integer_buffer() -> None:
+    model = Histogram()
+    model.summed_in_teams = ("weight",)
+    with pytest.raises(OptionsError, match="summed_in_teams lists 'weight', which is no integer buffer"):
+        fit(model, DataLoader(make_samples(), BATCH), 2)
 
 
 def test_batch_norm_on_a_part_of_one_sample_names_the_fix() -> None:
