@@ -27,6 +27,7 @@ from nnlo.data.base import Array, Span
 from nnlo.data.hdf5.files import Filter, list_filters
 from nnlo.data.hdf5.filters import UndecodableChunk, can_undo, undo_filters
 from nnlo.data.hdf5.limits import DATASET_CACHE_BYTES
+from nnlo.data.hdf5.lock import HDF5_LOCK
 from nnlo.data.hdf5.parallel import WAITING_TASKS, Task, run_tasks
 from nnlo.io_errors import find_io_error
 from nnlo.runtime.threads import count_read_threads
@@ -231,7 +232,8 @@ class ChunkDecoder:
     def _fetch(self, chunk: _Chunk) -> tuple[int, bytes] | None:
         """The filter mask and the stored bytes of a chunk; None if it is left to HDF5. Raises an I/O error."""
         try:
-            skipped, stored = self._dataset.id.read_direct_chunk(self._locate(chunk))
+            with HDF5_LOCK:
+                skipped, stored = self._dataset.id.read_direct_chunk(self._locate(chunk))
         except (OSError, RuntimeError, ValueError, MemoryError) as error:  # it is missing, or the index is damaged
             if found := find_io_error(error):
                 raise found from error
