@@ -18,6 +18,7 @@ from nnlo.data.arrays.masks import fill_masked
 from nnlo.data.arrays.named_inputs import list_inputs, name_inputs, require_same_keys
 from nnlo.data.cache import CacheSettings
 from nnlo.data.datasets.keys import SampleKeys
+from nnlo.data.load_lock import iterate_alone, loading_alone
 from nnlo.data.sample_weights import SampleWeights
 from nnlo.data.schema import FileLayout, Schema, guard_file
 from nnlo.errors import DataError, OptionsError
@@ -63,7 +64,8 @@ class Data:
     Draw random numbers in `load_data` from numpy or from a random generator of your own, not from
     torch's global generator: `load_data` runs concurrently with training, which draws dropout masks from that
     generator. Files that fit into memory are read once, so `load_data` augments them once: augment in the model's
-    `forward()` if each epoch should have samples of its own.
+    `forward()` if each epoch should have samples of its own. nnlo never runs two calls of `load_data` at once in a
+    process, so its reader need not be thread-safe.
 
     Arrays have the samples along axis 0; a model with several inputs or outputs takes lists of arrays.
     For sample weights, set `has_sample_weights = True`, and give `y` as the list `[labels, weights]`.
@@ -214,9 +216,9 @@ class Data:
 
     def checked_batches(self) -> Iterator[tuple[Any, Any]]:
         """One epoch of `generate_data`, as `split_batch` gives it. Raises DataError for an invalid batch."""
-        source = f"generate_data() of {type(self).__name__}"
-        with report_io_error(source):
-            yield from _check_batches(self, source, self.generate_data())
+        batches = _generate_checked(self)
+        has_load_data = type(self).load_data is not Data.load_data
+        return iterate_alone(batches) if has_load_data else batches
 
     def adopt_schema(self, schema: Schema | None) -> None:
         """Have the validation files, which this object reads, compared with the `schema` of the training files."""
@@ -233,7 +235,7 @@ class Data:
 
     def inspect_file(self, file: str) -> tuple[int, str]:
         """The number of samples in one file, and the form of one sample, which should be the same in all files."""
-        x, y = _load_file(self, file)
+        x, y = _load_file_alone(self, file)
         if self.label_observer:
             self.label_observer(file, y)
         return count_rows(y), describe_form([*as_list(x), *as_list(y)])
@@ -252,7 +254,7 @@ class Data:
 
     def read_rows(self, file: str, start: int, stop: int | None) -> tuple[Arrays, Arrays]:
         """Samples [start, stop) of one file."""
-        x, y = _load_file(self, file)
+        x, y = _load_file_alone(self, file)
         return slice_rows(x, start, stop), slice_rows(y, start, stop)
 
     def fill_rows(self, file: str, start: int, stop: int, x: Arrays, y: Arrays) -> None:
@@ -263,7 +265,7 @@ class Data:
     def read_spans(self, file: str, spans: Sequence[Span]) -> tuple[Arrays, Arrays]:
         """The samples of several spans of one file, concatenated."""
         if self.whole_files:
-            x, y = _load_file(self, file)
+            x, y = _load_file_alone(self, file)
             return concatenate([slice_rows(x, *span) for span in spans]), concatenate(
                 [slice_rows(y, *span) for span in spans]
             )
@@ -292,6 +294,12 @@ class Data:
         """Close the files that this object and its copies keep open. This object opens them again when needed."""
 
 
+def _generate_checked(data: Data) -> Iterator[tuple[Any, Any]]:
+    source = f"generate_data() of {type(data).__name__}"
+    with report_io_error(source):
+        yield from _check_batches(data, source, data.generate_data())
+
+
 def _check_batches(data: Data, source: str, batches: Any) -> Iterator[tuple[Any, Any]]:
     if not isinstance(batches, Iterable):
         raise DataError(f"{source} returns {type(batches).__name__}: it must yield (x, y) batches")
@@ -315,6 +323,12 @@ def list_input_keys(data: Data) -> Sequence[str]:
     Their order is that of the first file, since a model may go through the values of the dict.
     """
     return data.schema.layout.input_keys if data.schema else data.loaded_keys
+
+
+def _load_file_alone(data: Data, file: str) -> tuple[Arrays, Arrays]:
+    """As `_load_file`, while no other thread loads a file."""
+    with loading_alone():
+        return _load_file(data, file)
 
 
 def _load_file(data: Data, file: str) -> tuple[Arrays, Arrays]:
