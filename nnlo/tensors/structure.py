@@ -6,7 +6,8 @@ import copy
 import dataclasses
 import inspect
 from collections.abc import Callable, Mapping, MutableMapping
-from functools import cache
+from contextlib import suppress
+from functools import cache, partial
 from typing import Any
 
 import numpy as np
@@ -172,31 +173,35 @@ def isolate_batch(batch: Any) -> Any:
 
 
 def isolate(tensor: Tensor) -> Tensor:
-    """The tensor without the graph that has made it, so that backward passes neither free nor reach the user's data.
+    """A copy whose backward passes reach the leaves behind `tensor`, but do not free the graph of the user's data.
 
-    A tensor that depends on parameters keeps its graph, since these may be trained through it.
+    A leaf has no graph, and is returned as it is. So is a tensor that depends on parameters.
     """
-    if not is_differentiable_input(tensor):
+    if tensor.is_leaf or not is_differentiable_input(tensor):
         return tensor
-    leaf = tensor.detach().requires_grad_()
-    if tensor.is_leaf:
-        return leaf
-    with torch.enable_grad():
-        return leaf.clone()  # a step could not write to a leaf
+
+    def pass_on(gradient: Tensor) -> None:
+        # Data need not allow a backward pass: the script may have freed their graph, or normalised them in place.
+        with suppress(RuntimeError):
+            torch.autograd.backward(tensor, gradient, retain_graph=True)
+
+    return _clone_with_hook(tensor, pass_on)
 
 
 def clone_retaining_graph(tensor: Tensor) -> Tensor:
     """As `clone`, but a backward pass does not free the graph behind an input, which other micro-batches share."""
-    source = tensor
-    if tensor.grad_fn is not None and is_differentiable_input(tensor):
-        source = tensor.detach().requires_grad_()
+    if tensor.is_leaf or not is_differentiable_input(tensor):
+        with torch.enable_grad():
+            return tensor.clone()
+    return _clone_with_hook(tensor, partial(torch.autograd.backward, tensor, retain_graph=True))
 
-        def pass_on(gradient: Tensor) -> None:
-            torch.autograd.backward(tensor, gradient, retain_graph=True)
 
-        source.register_hook(pass_on)  # type: ignore[no-untyped-call]
+def _clone_with_hook(tensor: Tensor, hook: Callable[[Tensor], None]) -> Tensor:
+    """A copy whose gradient goes to `hook` instead of the graph of `tensor`."""
+    source = tensor.detach().requires_grad_()
+    source.register_hook(hook)  # type: ignore[no-untyped-call]
     with torch.enable_grad():
-        return source.clone()
+        return source.clone()  # a step could not write to a leaf
 
 
 def is_differentiable_input(tensor: Tensor) -> bool:

@@ -1,10 +1,12 @@
 """Inputs that require a gradient keep that property on every path, and give the weights of a plain loop."""
 
 import pytest
+import torch
 
+import nnlo
 from tests.mpi.bodies import bodies_test
 from tests.support import loops
-from tests.support.input_gradients import PATHS, draw, network, sgd
+from tests.support.input_gradients import BATCH, PATHS, SOURCES, cut, draw, network, sgd
 
 test = bodies_test(ranks=(1, 3), seconds=60, others=())
 
@@ -12,6 +14,34 @@ test = bodies_test(ranks=(1, 3), seconds=60, others=())
 @pytest.mark.parametrize("path", list(PATHS))
 def body_a_step_takes_derivatives_by_its_inputs(comm, path):
     PATHS[path](comm)
+
+
+@pytest.mark.parametrize("source", ["tensors", "samples"])
+@pytest.mark.parametrize("is_leaf", [True, False])
+def body_learnt_inputs_get_the_gradient_of_a_plain_loop(comm, source, is_leaf):
+    plain = network()
+    optimizer = sgd(plain)
+    expected, x, u = draw(is_leaf)
+    for points, measured in cut(x, u):
+        optimizer.zero_grad()
+        torch.nn.functional.mse_loss(plain(points), measured).backward(retain_graph=True)
+        optimizer.step()
+
+    leaf, x, u = draw(is_leaf)
+    options = {"batch": BATCH, "shuffle": False} if source == "tensors" else {}
+    options |= {"loss": "mse", "optimizer": sgd, "epochs": 1, "split_batches": True, "verbose": False}
+    nnlo.fit(network(), SOURCES[source](x, u), comm=comm, **options)
+    torch.testing.assert_close(sum(comm.allgather(leaf.grad)) / comm.size, expected.grad)
+
+
+def body_inputs_train_although_their_graph_is_freed(comm):
+    _, x, u = draw(is_leaf=False)
+    x.sum().backward()
+    options = {"loss": "mse", "batch": BATCH, "epochs": 1, "seed": 0, "split_batches": True, "verbose": False}
+    models = [network(), network()]
+    for model, points in zip(models, (x, x.detach()), strict=True):
+        nnlo.fit(model, (points, u), comm=comm, **options)
+    torch.testing.assert_close(models[0].state_dict(), models[1].state_dict())
 
 
 def body_a_split_tensor_with_a_graph_can_be_changed_in_place(comm):

@@ -119,7 +119,7 @@ def check_fit(comm, source, make_optimizer, is_leaf, step=residual, **options):
     assert history["epochs"][-1]["val_loss"] == loss
     with torch.no_grad():
         assert list(nnlo.evaluate(model, data, **common).values()) == [loss]
-    assert leaf.grad is None
+    assert (leaf.grad is None) == (source == "beside numpy")
 
 
 def check_loop(comm, source, make_optimizer, is_leaf, **options):
