@@ -17,7 +17,7 @@ from nnlo.keras.backend import import_keras
 from nnlo.keras.metrics import KerasMetrics
 from nnlo.keras.module import KerasModule, name_outputs
 from nnlo.keras.optimizer import CompiledOptimizer, ConstrainedSpec
-from nnlo.keras.same_loss import is_compiled_loss
+from nnlo.keras.same_loss import has_compiled_loss, is_compiled_loss
 from nnlo.keras.step import KerasStep, find_ignored_class
 from nnlo.logs import LOG
 from nnlo.model import LOSSES, METRICS, Loss, Metric, get_metrics
@@ -272,7 +272,7 @@ def _with_optimizers(job: Job, model: Any) -> Job:
 
 
 def _warn_of_other_loss(loss: Loss, model: Any, step: KerasStep) -> None:
-    if model.loss is None or step.is_compiled:
+    if step.is_compiled or not has_compiled_loss(model):
         return
     if step.training or not is_compiled_loss(loss, model):
         used = "the step's" if step.training else loss.name

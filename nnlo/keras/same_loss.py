@@ -9,12 +9,26 @@ from nnlo.model import LOSSES, Loss
 from nnlo.model.losses import find_keras_loss
 
 
+def has_compiled_loss(model: Any) -> bool:
+    """Whether `compile()` was given a loss. `model.loss` does not tell, since a subclass may assign to it."""
+    return _read_compile_arguments(model).get("loss") is not None
+
+
 def is_compiled_loss(loss: Loss, model: Any) -> bool:
     """Whether `compile()` has `loss` for each output, as a name, a function or an object, and no weights for them."""
-    keras = import_keras()
-    if model._compile_config.config.get("loss_weights") is not None:
+    arguments = _read_compile_arguments(model)
+    if arguments.get("loss_weights") is not None:
         return False
-    return all(_is_same(loss, compiled) for compiled in keras.tree.flatten(model.loss))
+    try:
+        return all(_is_same(loss, compiled) for compiled in import_keras().tree.flatten(arguments.get("loss")))
+    except Exception:  # Keras checks a loss only at its first use, so an unused loss may be anything
+        return False
+
+
+def _read_compile_arguments(model: Any) -> dict[str, Any]:
+    """The arguments of Keras' own `compile()`; empty if that method has not run."""
+    stored = getattr(model, "_compile_config", None)
+    return {} if stored is None else dict(stored.config)
 
 
 def _is_same(loss: Loss, compiled: Any) -> bool:

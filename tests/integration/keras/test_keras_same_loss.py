@@ -42,3 +42,25 @@ def test_only_another_loss_is_named(case, caplog):
     model.compile("sgd", **compiled)
     nnlo.fit(model, (X, ONE_HOT), loss=given, epochs=1, verbose=False)
     assert ("the loss of the model's compile() is not used" in caplog.text) == differs
+
+
+#: The arguments of `compile()`, if it is called, and whether its loss differs from "mse".
+BESIDE_AN_ATTRIBUTE = {
+    "not compiled": (None, False),
+    "no loss": ({}, False),
+    "same loss": ({"loss": "mse"}, False),
+    "other loss": ({"loss": "mae"}, True),
+    "unknown loss": ({"loss": "not registered"}, True),
+}
+
+
+@pytest.mark.parametrize("case", list(BESIDE_AN_ATTRIBUTE))
+def test_an_attribute_named_loss_is_not_the_compiled_loss(case, caplog):
+    compiled, differs = BESIDE_AN_ATTRIBUTE[case]
+    model = keras.Sequential([keras.Input((3,)), keras.layers.Dense(3)])
+    if compiled is not None:
+        model.compile("sgd", **compiled)
+    model.loss = "a note of the script's"
+    history = nnlo.fit(model, (X, ONE_HOT), loss="mse", epochs=1, verbose=False)
+    assert history["train_samples"] == len(X)
+    assert ("the loss of the model's compile() is not used" in caplog.text) == differs
