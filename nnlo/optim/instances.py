@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import inspect
 from collections import OrderedDict
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import chain
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
@@ -15,7 +18,7 @@ from nnlo.errors import OptionsError
 from nnlo.optim.optimizer_set import as_list
 from nnlo.optim.saved_state import join_slices, load_optimizer, place_state
 from nnlo.optim.use import note_final_rates, note_training
-from nnlo.optim.wrappers import drives_any, named_optimizers
+from nnlo.optim.wrappers import drives_any, list_states, named_optimizers
 from nnlo.tensors.placement import deep_copy
 from nnlo.torch_compat import detach_schedulers, has_scheduler, mark_stepped
 
@@ -50,9 +53,11 @@ class OptimizerInstances:
         self._trainable = [parameter for parameter in model.parameters() if parameter.requires_grad]
         if not all(drives_any(scheduler, self.optimizers) for scheduler in schedulers):
             raise OptionsError("the scheduler belongs to another optimizer: give optimizer=scheduler.optimizer")
-        for optimizer in self.optimizers:
-            adapter_of(model).adapt_optimizer(optimizer)
-        if {parameter for group in self.list_groups() for parameter in group["params"]} - set(self._parameters):
+        with self._keeping_members():
+            for optimizer in self.optimizers:
+                adapter_of(model).adapt_optimizer(optimizer)
+            self._trained_members = self._list_members()
+        if set(chain(*self._trained_members)) - set(self._parameters):
             raise OptionsError(
                 "the optimizer holds a tensor that is not a parameter of the model: create the optimizer for this "
                 "model, and make all that is trained a part of the model"
@@ -62,12 +67,47 @@ class OptimizerInstances:
         """The parameter groups of all optimizers."""
         return [group for optimizer in self.optimizers for group in optimizer.param_groups]
 
+    def _list_members(self) -> list[list[Tensor]]:
+        """The tensors of each group."""
+        return [list(group["params"]) for group in self.list_groups()]
+
+    def _set_members(self, members: list[list[Tensor]]) -> None:
+        for group, tensors in zip(self.list_groups(), members, strict=True):
+            group["params"][:] = tensors  # LBFGS keeps this list
+
+    @contextmanager
+    def _keeping_members(self) -> Iterator[None]:
+        """A context after which each group has the same tensors as before."""
+        members = self._list_members()
+        try:
+            yield
+        finally:
+            self._set_members(members)
+
+    @contextmanager
+    def _hiding_untrained(self) -> Iterator[None]:
+        """A context in which the optimizers lack the tensors that the model's adapter leaves out, and their state.
+
+        These are the frozen weights of a Keras model, which the script may unfreeze for its next training.
+        """
+        untrained = set(chain(*self._list_members())) - set(chain(*self._trained_members))
+        states = [state for optimizer in self.optimizers for state in list_states(optimizer)]
+        hidden = [{tensor: state.pop(tensor) for tensor in untrained if tensor in state} for state in states]
+        try:
+            with self._keeping_members():
+                self._set_members(self._trained_members)
+                yield
+        finally:
+            for state, entries in zip(states, hidden, strict=True):
+                state.update(entries)
+
     def __call__(self, module: nn.Module) -> tuple[Any, list[LRScheduler]]:
         """Copy the optimizers and the schedulers for `module`, which is the model or a copy of the model."""
         copies: dict[int, Any] = dict(zip(map(id, self._parameters), module.parameters(), strict=True))
         copies.update(zip(map(id, self._model.modules()), module.modules(), strict=True))
-        for optimizer in self.optimizers:
-            _copy_optimizer(optimizer, copies)
+        with self._hiding_untrained():
+            for optimizer in self.optimizers:
+                _copy_optimizer(optimizer, copies)
         for optimizer in filter(has_scheduler, (scheduler.optimizer for scheduler in self.schedulers)):
             # A scheduler warns if its wrapper is gone. `drop_schedulers` removes the wrapper before any step.
             copies[id(optimizer)].step = optimizer.step
@@ -84,7 +124,8 @@ class OptimizerInstances:
             states = [self.trained[peer] for peer in sorted(self.trained)]
             state = join_slices(states) if has_slices else states[0]
             for optimizer, saved in zip(self.optimizers, state.get("optimizers", [state]), strict=True):
-                load_optimizer(optimizer, saved, self._trainable)
+                with self._hiding_untrained():
+                    load_optimizer(optimizer, saved, self._trainable)
                 for part in named_optimizers(optimizer).values():
                     mark_stepped(part)
         for group, settings in zip(self.list_groups(), self.settings, strict=False):
