@@ -30,11 +30,9 @@ _DISTINCT_TOLERANCES = 10
 _CLIPPED_NORMS = 3
 #: In 16 bits, norms agree by chance more often.
 _CLIPPED_ROUNDED_NORMS = 4
-#: A `GradScaler`, with which one worker alone may skip a step, divides by a power of two, usually at least this.
-_LEAST_LOSS_SCALE = 2**13
 _WARNING = (
-    "the step changes its gradients between backward() and step(), so each worker clips or scales only the gradient "
-    "of its own samples: call nnlo.average_gradients(optimizer) right after backward()"
+    "the step changes its gradients between backward() and step(), so each worker clips only the gradient of "
+    "its own samples: call nnlo.average_gradients(optimizer) right after backward()"
 )
 
 #: The two results of `_compute_norms` for a gradient: after the backward pass, and before it is averaged.
@@ -129,7 +127,7 @@ class _Norms(NamedTuple):
 
 
 class GradientChanges:
-    """Warns once if a step clips its gradients before they are averaged, or removes a loss scale from them.
+    """Warns once if a step clips its gradients before they are averaged.
 
     Other changes get no warning, since most commute with the mean, as a mask, a factor and a weight decay do.
     `nnlo check` is told of every change.
@@ -174,7 +172,7 @@ class GradientChanges:
             Observer.current.see_changed_gradients()
         rounding = max(torch.finfo(parameter.dtype).eps for parameter in parameters if parameter.grad is not None)
         is_clipped = self._is_clipped(optimizer, pairs, tolerance=max(_TOLERANCE, 2 * rounding))
-        if self._warns and (is_clipped or _is_loss_scale(before.total / after.total)):
+        if self._warns and is_clipped:
             LOG.warning(_WARNING)
             self._warns = False
 
@@ -203,11 +201,6 @@ class GradientChanges:
         if not norms or is_in_backward_pass():  # an optimizer that steps in a hook comes before our hook
             return []
         return [(old, new) for old, new in torch.stack(norms).view(-1, 2, 2).tolist() if old[0] and new[0]]
-
-
-def _is_loss_scale(divisor: float) -> bool:
-    nearest = 2.0 ** round(math.log2(divisor))
-    return nearest >= _LEAST_LOSS_SCALE and math.isclose(divisor, nearest, rel_tol=_TOLERANCE)
 
 
 def _compute_norms(gradient: Tensor) -> Tensor:

@@ -62,7 +62,6 @@ WRONG = {
     "data": lambda model, x, optimizer: [p.grad.data.clamp_(-0.005, 0.005) for p in model.parameters()],
     "each tensor": lambda model, x, optimizer: [nn.utils.clip_grad_norm_(p, 0.005) for p in model.parameters()],
     "one layer": lambda model, x, optimizer: nn.utils.clip_grad_norm_(model[1].parameters(), 0.005),
-    "loss scale": lambda model, x, optimizer: [p.grad.div_(2**16) for p in model.parameters()],
     "too late": lambda model, x, optimizer: (steps.clip(optimizer), nnlo.average_gradients(optimizer)),
 }
 
@@ -79,6 +78,7 @@ RIGHT = {
     "weights": lambda model, x, optimizer: [p.data.clamp_(-0.3, 0.3) for p in model.parameters()],
     "constant": lambda model, x, optimizer: [p.grad.div_(3) for p in optimizer.param_groups[0]["params"]],
     "tokens": lambda model, x, optimizer: [p.grad.div_(4096) for p in optimizer.param_groups[0]["params"]],
+    "power of two": lambda model, x, optimizer: [p.grad.div_(2**16) for p in model.parameters()],
     "pixels": lambda model, x, optimizer: [p.grad.div_(50176) for p in optimizer.param_groups[0]["params"]],
     "mask": lambda model, x, optimizer: [p.grad.view(-1)[::2].zero_() for p in model.parameters()],
     "decay": lambda model, x, optimizer: [p.grad.add_(p.detach(), alpha=0.1) for p in model.parameters()],
