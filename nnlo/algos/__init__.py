@@ -25,7 +25,7 @@ from nnlo.algos.gem import Gem, GemOptions
 from nnlo.algos.gossip import GossipAlgorithm, Value
 from nnlo.algos.hogwild import Hogwild
 from nnlo.algos.local import Local, LocalOptions
-from nnlo.algos.local_scaling import scale_elastic, scale_gem, scale_local
+from nnlo.algos.local_scaling import refit_elastic, scale_elastic, scale_gem, scale_local
 from nnlo.algos.next import Next, NextOptions
 from nnlo.algos.prox_pda import ProxPda, ProxPdaOptions
 from nnlo.algos.scaling import scale_by_root, scale_downpour, scale_gradients
@@ -73,7 +73,9 @@ MODES: Registry[Mode] = Registry("mode")
 MODES.register(
     "downpour", Mode(DownpourOptions, downpour, needs_optimizer=True, scale=scale_downpour), aliases=("sgd",)
 )
-MODES.register("easgd", Mode(EasgdOptions, Easgd, needs_optimizer=False, instead=ELASTIC, scale=scale_elastic))
+MODES.register(
+    "easgd", Mode(EasgdOptions, Easgd, needs_optimizer=False, instead=ELASTIC, scale=scale_elastic, refit=refit_elastic)
+)
 MODES.register("gem", Mode(GemOptions, Gem, needs_optimizer=False, instead=ENERGY, scale=scale_gem))
 MODES.register("allreduce", Mode(AllreduceOptions, Allreduce, needs_optimizer=True, scale=scale_gradients))
 MODES.register("local", Mode(LocalOptions, Local, needs_optimizer=False, instead=WORKERS_OWN, scale=scale_local))

@@ -438,7 +438,8 @@ class Mode:
     its options. `clips`: whether the optimizer is given gradients, which can be clipped. `votes`: whether it is given
     votes, for which the learning rate of other modes is too high. `scale`: its rule in `nnlo.algos.scaling`; None if
     nothing changes with the number of workers. `warnings`: for options that are easily mistaken in this mode, the
-    warning that each option causes.
+    warning that each option causes. `refit`: adapts the options that `scale` chose for an earlier run to the workers
+    of the run that resumes it; None if these options suit any number of workers.
     """
 
     options: type[Options]
@@ -450,3 +451,4 @@ class Mode:
     votes: bool = False
     scale: Callable[[Any, Any], Any] | None = None
     warnings: Mapping[str, str] = field(default_factory=dict)
+    refit: Callable[[Any, Any, dict[str, Any]], dict[str, Any]] | None = None

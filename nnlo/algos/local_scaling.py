@@ -80,12 +80,36 @@ def scale_elastic(options: EasgdOptions, situation: Situation) -> Adaptation:
     settings = _worker_settings(spec, 1.0) | options.worker_optimizer_params
     rate = _limit_growth(situation.busy_workers**_ASYNCHRONOUS_EXPONENT, spec, settings, options, situation)
     chosen: dict[str, Any] = {"worker_optimizer": spec.name, "worker_optimizer_params": settings}
-    # If several workers pull at the same centre weights, their forces add up, and would overshoot.
-    pulls_alone = not (options.synchronous or options.codec or situation.has_aggregators)
-    is_force_unset = _are_unset(options, situation, "elastic_force", "elastic_alpha")
-    if pulls_alone and is_force_unset and not _is_plain_sgd(spec):
-        chosen["elastic_force"] = round(_ELASTIC_ALPHA * situation.workers, 2)
+    if _is_force_unset(options, situation) and _pulls_alone(options, situation) and not _is_plain_sgd(spec):
+        chosen["elastic_force"] = _choose_force(options, situation)
     return Adaptation(rate, chosen)
+
+
+def refit_elastic(options: EasgdOptions, situation: Situation, chosen: dict[str, Any]) -> dict[str, Any]:
+    """The options that were `chosen` for an earlier run, with the force for this run's workers.
+
+    The force is divided by the number of workers, so the earlier force would make fewer workers overshoot.
+    """
+    if "elastic_force" not in chosen:
+        return chosen
+    if not _is_force_unset(options, situation):
+        return {name: value for name, value in chosen.items() if name != "elastic_force"}
+    return chosen | {"elastic_force": _choose_force(options, situation)}
+
+
+def _choose_force(options: EasgdOptions, situation: Situation) -> float:
+    if not _pulls_alone(options, situation):
+        return EasgdOptions().elastic_force
+    return round(_ELASTIC_ALPHA * situation.workers, 2)
+
+
+def _pulls_alone(options: EasgdOptions, situation: Situation) -> bool:
+    """If several workers pull at the same centre weights, their forces add up, and stronger ones would overshoot."""
+    return not (options.synchronous or options.codec or situation.has_aggregators)
+
+
+def _is_force_unset(options: EasgdOptions, situation: Situation) -> bool:
+    return _are_unset(options, situation, "elastic_force", "elastic_alpha")
 
 
 def scale_gem(options: GemOptions, situation: Situation) -> Adaptation:

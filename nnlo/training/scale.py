@@ -37,7 +37,7 @@ class Scale:
     """What was chosen for a run. Histories, checkpoints and records store the attributes by their names.
 
     Attributes:
-        workers: The number of workers that it was chosen for.
+        workers: The number of workers that it was chosen for. A resume may refit options to another number.
         rate: The factor of all learning rates.
         warmup: The epochs in which that factor rises from 1.
         options: Options of the mode, by name.
@@ -123,7 +123,7 @@ class AutoScale:
     def choose(self, situation: Situation) -> Scale | None:
         """The scale of a run; None if nothing changes.
 
-        That of an earlier run stays what it was, unless the user asks for one and the number of workers is another.
+        An earlier run's scale goes on, unless the user asks for one and the number of workers is another.
         """
         earlier = self.earlier or {}
         saved = Scale(**earlier["scale"]) if earlier.get("scale") else None
@@ -135,7 +135,7 @@ class AutoScale:
         kept: dict[str, Any] = {}
         if self.earlier is not None:
             if not self.is_explicit or (saved and saved.workers == situation.workers):
-                return saved and replace(saved, options=self._unset(saved.options))
+                return saved and self._resume(saved, situation)
             if saved:
                 kept = self._unset({name: saved.options[name] for name in _LASTING if name in saved.options})
             situation = replace(situation, keeps_steps=True)
@@ -151,6 +151,13 @@ class AutoScale:
             return None
         warmup = _LONGEST_WARMUP * (self.warms_up and rate != 1)
         return Scale(situation.workers, rate, warmup, kept).within(situation.epochs)
+
+    def _resume(self, saved: Scale, situation: Situation) -> Scale:
+        """An earlier run's scale without the options that the user now sets, and refitted if the mode needs that."""
+        options = self._unset(saved.options)
+        if self.mode.refit:
+            options = self.mode.refit(self.options, replace(situation, given=self.given), options)
+        return replace(saved, options=options)
 
     def _choose_for_recipe(self, situation: Situation, saved: Scale | None) -> Scale:
         """Synchronous steps, at the user's rate or else at the rate that `--synchronous` would get."""
