@@ -65,12 +65,14 @@ class StateChanges:
         exact: those of them that cannot be averaged, since they hold inf or nan, or change their shape.
         mutated: the trainable parameters that the forward pass changes.
         sends_mutations: whether their new values travel with the update, which otherwise implies them.
+        spoiled: the names in `exact` that are there only because a forward pass has left inf or nan in them.
     """
 
     changing: frozenset[str]
     exact: frozenset[str] = frozenset()
     mutated: frozenset[str] = frozenset()
     sends_mutations: bool = False
+    spoiled: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True)

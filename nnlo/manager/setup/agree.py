@@ -66,7 +66,7 @@ async def agree(transport: Transport, job: Job, plan: ExchangePlan, module: nn.M
     if transport.rank == 0:
         warn_of_metrics(job, training, validation)
     plan = replace(plan, weight_index=job.weight_index)
-    layout = await _agree_on_layout(transport, job, plan, module, facts.changes)
+    layout = await _agree_on_layout(transport, job, plan, module, facts)
     unused = frozenset.intersection(*[frozenset(step.unused) for step in training] or [frozenset()])
     return Agreement(job, plan, layout, unused)
 
@@ -120,14 +120,10 @@ def _warn_of_unseen_pairing(job: Job, steps: Sequence[StepFacts]) -> None:
         )
 
 
-async def _agree_on_layout(
+async def _merge_changes(
     transport: Transport, job: Job, plan: ExchangePlan, module: nn.Module, own: StateChanges
-) -> Layout:
-    """Return the message layout, which includes each buffer that changes on any rank or differs between ranks.
-
-    Every rank must call this; it raises OptionsError if their models differ. A run that continues a run which sent all
-    buffers, as in stored format 1, keeps the earlier layout.
-    """
+) -> StateChanges:
+    """Return what changes on any rank, or differs between ranks. Every rank must call this."""
     own_checksums = {name: compute_checksum(buffer) for name, buffer in module.named_buffers()}
     gathered = await all_gather_object(transport, [own_checksums, *map(sorted, (own.changing, own.exact, own.mutated))])
     checksums, *lists = zip(*gathered, strict=True)
@@ -136,16 +132,32 @@ async def _agree_on_layout(
         mutated = frozenset()
     changing |= {name for other in checksums for name in other if other[name] != checksums[0].get(name)}
     sends_mutations = (plan.sends_gradient or plan.mirrors_centre) and not plan.is_in_place
-    changes = StateChanges(changing, exact, mutated, sends_mutations)
+    return StateChanges(changing, exact, mutated, sends_mutations)
+
+
+async def _agree_on_layout(
+    transport: Transport, job: Job, plan: ExchangePlan, module: nn.Module, facts: ModelFacts
+) -> Layout:
+    """Return the message layout, which includes each buffer that changes on any rank or differs between ranks.
+
+    Every rank must call this; it raises OptionsError if their models differ. A run that continues a run which sent all
+    buffers, as in stored format 1, keeps the earlier layout. So does a run whose layout was decided by a NaN in
+    the first samples.
+    """
+    changes = await _merge_changes(transport, job, plan, module, facts.changes)
     layout = await run_on_all(transport, partial(Layout.of, module, changes))
     if job.earlier.digest and job.earlier.digest != layout.digest:
         layout = adopt_earlier_layout(module, changes, layout, job.earlier.digest, warns=transport.rank == 0)
+    if job.earlier.digest:
+        earlier = await _merge_changes(transport, job, plan, module, facts.earlier_changes or facts.changes)
+        if earlier != changes and (spoiled := Layout.of(module, earlier)).digest == job.earlier.digest:
+            layout = spoiled
     digests = await all_gather_object(transport, [layout.digest, len(job.sum_names)])
     differing = [rank for rank, other in zip(transport.job_ranks, digests, strict=True) if other != digests[0]]
-    if mutated:
+    if changes.mutated:
         loses = plan.reply is ReplyContent.MERGED_UPDATE or (plan.pulls_first and plan.reply_into_weights)
-        facts = {MUTATION: True, LOSES_MUTATION: loses, "parameter": min(mutated)}
-        await run_on_all(transport, partial(check_facts, job, facts))
+        terms = {MUTATION: True, LOSES_MUTATION: loses, "parameter": min(changes.mutated)}
+        await run_on_all(transport, partial(check_facts, job, terms))
     if differing:
         fault = f"rank {differing[0]} built a different model than rank {transport.job_ranks[0]}"
         await raise_on_all(transport, OptionsError(f"{fault}: build_model() must do the same everywhere"))

@@ -36,6 +36,7 @@ from nnlo.data.loader import Batch, make_batch, take_samples
 from nnlo.data.plan import ProbeBatch, TrainingDataPlan
 from nnlo.errors import describe_error
 from nnlo.io_errors import raise_if_io_error, suppress_unless_io_error
+from nnlo.manager.setup.non_finite import replace_spoiling_values
 from nnlo.manager.setup.probe import has_sample_rows
 from nnlo.manager.setup.trial_passes import BatchLoss, TrialPasses
 from nnlo.model.global_batch.gathered_loss import describe_shapes
@@ -165,11 +166,12 @@ def _read_pair(job: Job, passes: TrialPasses) -> list[Batch]:
     return [pair, pair, *(take_samples(pair, half) for half in _cut_in_two(2))] if _is_plain(pair) else []
 
 
-def _is_no_mean(passes: TrialPasses, batch: Batch, same: Batch, *slices: Batch) -> bool | None:
-    """Return whether the result for `batch` differs from the mean over its `slices`; None if they cannot be compared.
+def _is_no_mean(passes: TrialPasses, *batches: Batch) -> bool | None:
+    """Return whether the result for a batch differs from the mean over its slices; None if they cannot be compared.
 
-    `same` has the samples of `batch`. They are run a second time only if something hints at noise.
+    `batches` are the batch twice, and then its slices. It is run a second time only if something hints at noise.
     """
+    batch, same, *slices = _make_usable(passes, batches)
     whole = passes.run(batch)
     repeat = cache(partial(passes.repeat, same))
     if not whole.is_comparable or (whole.draws and _differs(whole.value, [repeat()])):
@@ -193,7 +195,8 @@ def observe_joining(passes: TrialPasses, data: TrainingDataPlan, sample: ProbeBa
     passes = replace(passes, fixed={"penalty": None})  # Keras' added terms stay with each part, and are tried apart
     dtype = parameter_dtype(passes.module)
     try:
-        batch, whole = _run_on_few(passes, sample.to_batch(dtype) if sample else _read_batch(data, dtype))
+        (batch,) = _make_usable(passes, [sample.to_batch(dtype) if sample else _read_batch(data, dtype)])
+        batch, whole = _run_on_few(passes, batch)
         with suppress(Exception):  # BatchNorm may need more samples
             in_training = replace(passes, trains=True).run(batch)
             if digest_rows(in_training.rows) != digest_rows(whole.rows):  # as with an auxiliary head
@@ -210,6 +213,10 @@ def observe_joining(passes: TrialPasses, data: TrainingDataPlan, sample: ProbeBa
     except Exception as error:
         raise_if_io_error("--train-data", error)
         return LossFindings(obstacle=f"its trial fails ({describe_error(error)})")
+
+
+def _make_usable(passes: TrialPasses, batches: Sequence[Batch]) -> list[Batch]:
+    return replace_spoiling_values(batches, lambda batch: passes.run(batch).value)
 
 
 def _run_on_few(passes: TrialPasses, batch: Batch) -> tuple[Batch, BatchLoss]:

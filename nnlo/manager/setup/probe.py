@@ -15,6 +15,7 @@ from nnlo.data.loader import Batch, take_samples
 from nnlo.data.plan import ProbeBatch
 from nnlo.errors import OptionsError
 from nnlo.manager.data_probe import SAMPLE_ROWS, add_data_hint
+from nnlo.manager.setup.non_finite import replace_spoiling_values
 from nnlo.model import GradientStep, Loss, Metric, check_amp
 from nnlo.model.batch_step import IGNORED_LABEL, BatchStep, BatchWeight, StepResult
 from nnlo.model.checks import (
@@ -45,7 +46,7 @@ from nnlo.model.scores.tokens import TokenLayout, find_class_axis
 from nnlo.model.scores.whole_set import depends_on_batches
 from nnlo.model.step import eval_mode, in_mode
 from nnlo.runtime.rng import isolated_rng
-from nnlo.tensors.flat import StateChanges
+from nnlo.tensors.flat import StateChanges, is_all_finite
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.rows import list_rows
 from nnlo.tensors.structure import is_array, list_arrays, list_non_tensors, map_leaves, map_tensors
@@ -80,6 +81,7 @@ class StepFacts:
         has_several_means: Whether the step's own loss is of the kind `LossReduction.SEVERAL_MEANS`.
         ignored_label: What gathered parts may be padded with, as in `LossRule`; None if that could change the loss.
         compared_inputs: As in `LossRule`.
+        has_finite_loss: False if the loss of the training step was inf or NaN, so that training would skip the batch.
     """
 
     input_names: Collection[str] = ()
@@ -105,6 +107,7 @@ class StepFacts:
     has_several_means: bool = False
     ignored_label: int | None = None
     compared_inputs: Collection[tuple[int, int]] = ()
+    has_finite_loss: bool = True
 
 
 @dataclass(frozen=True)
@@ -115,11 +118,13 @@ class ModelFacts:
         changes: What training changes apart from the optimizer's steps.
         training: The facts of the training step; None on a rank that has not run it.
         validation: The facts of the validation step; None on a rank that has not run it.
+        earlier_changes: What releases up to 0.12.0 took for `changes`, if the first samples spoil the loss.
     """
 
     changes: StateChanges
     training: StepFacts | None = StepFacts()
     validation: StepFacts | None = None
+    earlier_changes: StateChanges | None = None
 
 
 #: The facts of a rank that neither trains nor validates.
@@ -170,8 +175,34 @@ def repeat_samples(sample: ProbeBatch, module: nn.Module, count: int) -> ProbeBa
 
 
 def _probe_training(job: Job, state: SavedState, sample: ProbeBatch, finds_unused: bool) -> ModelFacts:
-    module = state.module
     loss = _unadapted_loss(job, state, sample)
+    usable = _make_usable(sample, state, loss, validates=False)
+    facts = _probe_samples(job, state, usable, loss, finds_unused)
+    assert facts.training is not None
+    changes = facts.changes
+    if not facts.training.has_finite_loss:  # training undoes what such a batch leaves in the buffers
+        facts = replace(facts, changes=replace(changes, exact=changes.exact - changes.spoiled), earlier_changes=changes)
+    if usable is not sample and job.earlier.digest:
+        with suppress(OptionsError):  # the earlier run cannot have begun with samples that are refused
+            facts = replace(facts, earlier_changes=_probe_samples(job, state, sample, loss, finds_unused).changes)
+    return facts
+
+
+def _make_usable(sample: ProbeBatch, state: SavedState, loss: Loss, validates: bool) -> ProbeBatch:
+    """Return `sample`, or a copy without the inf and NaN that spoil its loss."""
+    module = state.module
+
+    def compute_loss(batch: Batch) -> float:
+        with isolated_rng(0), state.undoing(), in_mode(module, training=not validates):
+            return float(loss.of(run_step(module, *batch_on_device(batch, module), loss, validates)).detach())
+
+    batch = sample.to_batch(parameter_dtype(module))
+    (usable,) = replace_spoiling_values([batch], compute_loss)
+    return sample if usable is batch else replace(sample, x=usable.x, y=usable.y, batch=usable)
+
+
+def _probe_samples(job: Job, state: SavedState, sample: ProbeBatch, loss: Loss, finds_unused: bool) -> ModelFacts:
+    module = state.module
     batches = list_trial_batches(sample, module)
     found: list[StepFacts] = []
 
@@ -213,11 +244,12 @@ def _try_training(
     _refuse_unused_axis(loss, metrics, result)
     facts = replace(facts, needs_threshold=_needs_threshold(loss, metrics, result))
     if isinstance(loss.step.training, TrialStep):
-        return facts
+        return replace(facts, has_finite_loss=result.loss is None or is_all_finite(result.loss.detach()))
     may_pad = job.splits_batches and result.loss is None and loss.reduction is not LossReduction.MEAN
     in_loss = TargetRecorder()
     with in_loss if may_pad else nullcontext():
         value = require_gradient(result, loss) if needs_gradient else loss.of(result)
+    facts = replace(facts, has_finite_loss=is_all_finite(value.detach()))
     if in_loss.calls:
         inputs = list_loss_rows(result)
         facts = replace(
@@ -292,7 +324,8 @@ def probe_validation(job: Job, state: SavedState, sample: ProbeBatch, label_name
 
     with add_data_hint(sample.schema):
         loss = _unadapted_loss(job, state, sample, label_name)
-        return try_on_device(module, lambda: _try_in_turn(try_batch, list_trial_batches(sample, module)))
+        batches = list_trial_batches(_make_usable(sample, state, loss, validates=True), module)
+        return try_on_device(module, lambda: _try_in_turn(try_batch, batches))
 
 
 def inspect_validation(

@@ -357,9 +357,12 @@ def find_state_changes(state: SavedState, probe: Callable[[], object]) -> StateC
         current = named_tensors(module)
         changed |= {name for name, old in saved.items() if old.is_changed(current.get(name))}
         changed |= _list_suspects(module, *counts[-2:]) - trained
-        exact = {name for name in changed & saved.keys() if not _can_average(saved[name].values, current.get(name))}
+        untrained = (changed & saved.keys()) - trained
+        averaged = {name for name in untrained if _can_average(saved[name].values, current.get(name))}
+        spoiled = frozenset(name for name in averaged if not is_all_finite(current[name]))
         _check_same_parameters(module, parameters)
-    return StateChanges(frozenset(changed - trained), frozenset(exact - trained), frozenset(changed & trained))
+    exact = frozenset(untrained - averaged) | spoiled
+    return StateChanges(frozenset(changed - trained), exact, frozenset(changed & trained), spoiled=spoiled)
 
 
 def _check_same_parameters(module: nn.Module, trained: Mapping[str, Tensor]) -> None:
@@ -380,7 +383,7 @@ def _eager_mode() -> AbstractContextManager[object]:
 def _can_average(old: Tensor, new: Tensor | None) -> bool:
     if new is None or new.shape != old.shape or new.layout is not torch.strided:
         return False
-    return is_all_finite(old) and is_all_finite(new)
+    return is_all_finite(old)
 
 
 def _read_counts(module: nn.Module) -> dict[nn.Module, list[float]]:
