@@ -99,6 +99,10 @@ class ModelAdapter:
     def enforce_constraints(self) -> None:
         """Apply the model's constraints where they do not hold, as in a mean; other weights keep their bits."""
 
+    def uses_keras_optimizer(self, job: Any) -> bool:
+        """Whether an optimizer of Keras takes the job's steps."""
+        return False
+
     def find_schedule_length(self, job: Any) -> Any:
         """The `SchedulerLength` of a schedule that is a part of the job's optimizer; None if there is none."""
         return None

@@ -58,7 +58,8 @@ SENT_MUTATION = "downpour with a forward() that changes parameters"
 CONSTRAINTS = "Keras' constraints, in a mode that has --optimizer"
 WHOLE_UPDATES = "a codec whose updates cannot be cut"
 WHOLE_REPLIES = "synchronous steps with --compress-down topk or qsgd"
-WHOLE_STATE = "an optimizer of your own, or one with step hooks"
+WHOLE_STATE = "an optimizer whose class is not in torch.optim, or one with step hooks"
+KERAS_OPTIMIZER = "a Keras optimizer, in a mode that has --optimizer"
 SAMPLES = "'samples' in the result of the step, with several workers"
 UNSYNCED_NORMS = "--sync-batchnorm outside allreduce, or with --n-processes, --compile, fp16 or a closure"
 
@@ -327,9 +328,12 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
         Rule("--n-servers", beside=WHOLE_REPLIES,
              message=_SERVERS + "in synchronous steps, this --compress-down needs all weights at once: choose fp16, "
              "bf16, sign or bins, or give --no-synchronous"),
+        Rule("--n-servers", beside=KERAS_OPTIMIZER,
+             message=_SERVERS + "a Keras optimizer keeps one state for the whole model, which nnlo cannot divide among "
+             "servers: name one of torch's, as with --optimizer adam, or use one server"),
         Rule("--n-servers", beside=WHOLE_STATE,
-             message=_SERVERS + "optimizer '{optimizer}' may need all parameters at once: choose a torch optimizer "
-             "without step hooks, such as adamw, adafactor or muon, or one server"),
+             message=_SERVERS + "optimizer '{optimizer}' may need all parameters at once, since {obstacle}: name one "
+             "of torch's, as with --optimizer adam, or use one server"),
     ),
     "Data": (
         Rule(_SPLIT, "{subject} validates on a part of the training data: drop it or --val-data", beside="--val-data"),
@@ -402,6 +406,8 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
         Rule(MANUAL, beside=SAMPLES, without=WORKER_OPTIMIZER,
              message=_MANUAL + " with 'samples' in its result, which comes after the gradients are averaged: drop "
              "'samples', or give --mode local"),
+        Rule(CLOSURE, _CLOSURE + " with parameter servers: drop --n-servers, and give --mode allreduce",
+             beside="--n-servers"),
         Rule(CLOSURE, _CLOSURE + _OTHER_MODE, without=ALLREDUCE),
         Rule(CLOSURE, _CLOSURE + " with {other}: drop it", beside=_NO_PLAIN_MEAN),
         Rule(CLOSURE, _CLOSURE + " with {other}: drop it", beside="--cycle-data"),

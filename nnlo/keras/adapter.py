@@ -108,6 +108,9 @@ class KerasAdapter(ModelAdapter):
             if not (is_soft or torch.allclose(allowed, weights, rtol=1e-6, atol=0)):
                 weights.copy_(allowed)
 
+    def uses_keras_optimizer(self, job: Job) -> bool:
+        return find_compiled_optimizer(job) is not None
+
     def find_schedule_length(self, job: Job) -> SchedulerLength | None:
         compiled = find_compiled_optimizer(job)
         return compiled.find_schedule_length() if compiled else None

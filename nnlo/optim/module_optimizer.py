@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
@@ -34,6 +34,8 @@ from nnlo.torch_compat import list_step_hooks, runs_step_hooks
 _SCHEDULED = ("lr", "momentum", "betas")
 #: torch's classes whose state is tensors that start at 0, except for NAdam's "mu_product".
 _ZERO_STATE = ("Adadelta", "Adafactor", "Adam", "Adamax", "AdamW", "Muon", "NAdam", "RAdam", "RMSprop", "SGD")
+#: torch's classes that step each parameter by itself, and keep all their state by parameter.
+_SEPARABLE = (*_ZERO_STATE, "Adagrad", "ASGD", "Rprop")
 
 
 @contextmanager
@@ -104,8 +106,7 @@ class ModuleOptimizer(FlatOptimizer):
                 "the optimizer from the function's argument, and make all that is trained a part of the model"
             )
         is_torchs = type(optimizer).__module__.startswith("torch.optim.") and not _has_hooks(optimizer)
-        classes = (Muon, *(getattr(torch.optim, name, None) for name in _ZERO_STATE))
-        self.has_known_state = type(optimizer) in classes and not _has_hooks(optimizer)
+        self.has_known_state = _has_class_among(optimizer, _ZERO_STATE) and not _has_hooks(optimizer)
         self.borrows_parameters = self._model.gives_module and not is_torchs
         if self._model.gives_module and is_torchs:
             self._move_to_stand_ins(optimizer)
@@ -300,6 +301,22 @@ class ModuleOptimizer(FlatOptimizer):
 
 def _has_hooks(optimizer: torch.optim.Optimizer) -> bool:
     return "step" in vars(optimizer) or bool(list_step_hooks(optimizer))
+
+
+def _has_class_among(optimizer: torch.optim.Optimizer, names: Sequence[str]) -> bool:
+    """Whether the optimizer's class is nnlo's Muon or one of torch's with these names, and no subclass."""
+    return type(optimizer) in (Muon, *(getattr(torch.optim, name, None) for name in names))
+
+
+def explain_inseparable(optimizer: torch.optim.Optimizer) -> str:
+    """Why copies of the optimizer that each step some parameters may give other weights; empty if they do not."""
+    if not _has_class_among(optimizer, _SEPARABLE):
+        return f"nnlo does not know the step of the class {type(optimizer).__module__}.{type(optimizer).__name__}"
+    if list_step_hooks(optimizer):
+        return "it has step hooks"
+    if "step" in vars(optimizer):
+        return "its step() has been replaced, as by a scheduler"
+    return ""
 
 
 def _find_changed(values: Mapping[str, Any], given: Mapping[str, Any]) -> dict[str, Any]:

@@ -18,10 +18,12 @@ import torch
 from torch import nn
 
 from nnlo import combinations as terms
+from nnlo.adapter import adapter_of
 from nnlo.combinations import Facts, check_rules
 from nnlo.compress.base import Scope, SliceableCodec
 from nnlo.errors import OptionsError
 from nnlo.model.local_state import LocalState
+from nnlo.optim.module_optimizer import explain_inseparable
 from nnlo.roles.context import RankContext
 from nnlo.roles.server.wire import WireFormat
 from nnlo.tensors.flat import Layout
@@ -68,16 +70,19 @@ def _describe_slicing(job: Job, context: RankContext) -> Facts:
     layout = context.layout
     update_codec = job.server.wire(layout)
     reply_codec = job.server.reply_wire(layout)
-    has_known_state = True
+    obstacle = ""
     if job.optimizer is not None and _needs_shapes(job):
-        has_known_state = job.optimizer.build(torch.empty(0, device="cpu"), context.optimized).has_known_state
+        optimizer = job.optimizer.build(torch.empty(0, device="cpu"), context.optimized).optimizer
+        obstacle = explain_inseparable(optimizer)
     return {
         terms.GPU_MASTER: job.config.devices.master_gpu and context.device != HOST,
         terms.SENT_MUTATION: bool(layout.mutations),
         terms.CONSTRAINTS: job.optimizer is not None and job.optimizer.applies_constraints,
         terms.WHOLE_UPDATES: update_codec is not None and not isinstance(update_codec, SliceableCodec),
         terms.WHOLE_REPLIES: reply_codec and reply_codec.scope is Scope.VECTOR and context.plan.is_synchronous,
-        terms.WHOLE_STATE: not has_known_state,
+        terms.KERAS_OPTIMIZER: job.optimizer is not None and adapter_of(context.module).uses_keras_optimizer(job),
+        terms.WHOLE_STATE: bool(obstacle),
+        "obstacle": obstacle,
         "parameter": min((slot.name for slot in layout.mutations), default=""),
     }
 
@@ -104,7 +109,9 @@ def slice_wire(job: Job, whole: Layout, part: LayoutSlice) -> WireFormat:
 def without_model(job: Job, context: RankContext) -> RankContext:
     """The context of a server other than rank 0, with the shapes of the model if its optimizer needs them."""
     module = nn.Module()
-    if _needs_shapes(job):
+    if adapter_of(context.module).uses_keras_optimizer(job):  # all ranks share its state, by way of the model
+        module = context.module
+    elif _needs_shapes(job):
         module = copy_structure(context.module, lambda tensor: with_data(tensor, without_values(tensor)))
     if not context.optimized.gives_module:
         context.optimized.module = module

@@ -1,7 +1,10 @@
 """Every optimizer of Keras trains as under `model.fit`."""
 
+import numpy as np
 import pytest
+import torch
 
+import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
 
@@ -44,3 +47,26 @@ def test_a_moving_average_within_a_multi_optimizer_is_refused():
     model = build(lambda: optimizers.MultiOptimizer(lambda _: optimizers.SGD(use_ema=True)))
     with pytest.raises(OptionsError, match="use_ema"):
         train_in_nnlo(model, None)
+
+
+def fit_on_servers(servers, **options):
+    """Train a compiled model on two workers; returns the model."""
+    keras.utils.set_random_seed(0)
+    model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(3), keras.layers.Dense(1)])
+    model.compile(keras.optimizers.Adam(), "mse")
+    x = np.random.default_rng(0).normal(size=(16, 4)).astype("float32")
+    options |= {"comm": VirtualWorld(servers + 2), "n_servers": servers, "synchronous": True}
+    nnlo.fit(model, (x, x[:, :1]), batch=4, epochs=1, verbose=False, **options)
+    return model
+
+
+def test_several_servers_say_why_they_refuse_a_keras_optimizer_and_take_the_advised_one():
+    with pytest.raises(OptionsError, match=r"a Keras optimizer keeps one state .* optimizer='adam'"):
+        fit_on_servers(2)
+    one, two = (fit_on_servers(servers, optimizer="adam") for servers in (1, 2))
+    torch.testing.assert_close(two.get_weights(), one.get_weights())
+
+
+def test_the_workers_of_several_servers_step_with_a_keras_optimizer():
+    one, two = (fit_on_servers(servers, mode="easgd", worker_optimizer=keras.optimizers.Adam()) for servers in (1, 2))
+    torch.testing.assert_close(two.get_weights(), one.get_weights())

@@ -17,6 +17,7 @@ from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.shm.channel import SENT
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError, TrainingError
+from nnlo.optim.module_optimizer import explain_inseparable
 from nnlo.roles.server.pipelined_worker import PipelinedWorker
 from nnlo.roles.shards.channel import ShardedChannel
 from nnlo.roles.shards.links import CopyingLink
@@ -271,6 +272,33 @@ class Own(torch.optim.SGD):
     """Nothing is known of it."""
 
 
+def hooked(model: nn.Module) -> torch.optim.Optimizer:
+    optimizer = torch.optim.Rprop(model.parameters())
+    optimizer.register_step_post_hook(lambda *_: None)
+    return optimizer
+
+
+def summing(model: nn.Module) -> torch.optim.Optimizer:
+    """Its constructor creates the state of all parameters, also on servers that hold only some."""
+    return torch.optim.Adagrad(model.parameters(), initial_accumulator_value=0.1)
+
+
+@pytest.mark.parametrize("optimizer", ["rprop", "asgd", summing])
+def test_servers_divide_an_optimizer_whose_state_does_not_start_at_zero(optimizer: Any, tmp_path: Path) -> None:
+    algo = {"optimizer": optimizer, "synchronous": True}
+    one = learn(1, 2, algo)
+    three = learn(3, 2, algo, checkpoint=tmp_path, checkpoint_interval=1)
+    assert same_bits(three.state, one.state)
+    first = min(filter(Path.is_dir, tmp_path.iterdir()))
+    assert same_bits(learn(2, 2, algo, restore=first).state, one.state)
+
+
+def test_servers_can_divide_each_optimizer_of_torch_that_one_server_takes() -> None:
+    names = {name for name, value in vars(torch.optim).items() if isinstance(value, type)}
+    for name in names - {"Optimizer", "LBFGS", "SparseAdam"}:
+        assert explain_inseparable(getattr(torch.optim, name)([nn.Parameter(torch.ones(2, 2))])) == "", name
+
+
 @pytest.mark.parametrize(
     ("algo", "options", "message"),
     [
@@ -279,7 +307,9 @@ class Own(torch.optim.SGD):
         ({"mode": "sign", "rand_zero": True}, {}, "does not go with --rand-zero"),
         ({"clip_norm": 1.0, "delay_compensation": 0.1}, {}, "--clip-norm and --delay-compensation"),
         ({"synchronous": True, "compress_down": "topk"}, {}, "needs all weights at once"),
-        ({"optimizer": Own}, {}, "optimizer 'own' may need all parameters"),
+        ({"optimizer": Own}, {}, "optimizer 'own' may need all parameters at once, since .* the class .*Own: name"),
+        ({"optimizer": hooked}, {}, "since it has step hooks"),
+        ({"optimizer": "lbfgs"}, {}, "drop --n-servers, and give --mode allreduce"),
         ({}, {"num_masters": 2}, "does not go with --n-masters"),
         ({}, {"num_servers": 4}, "4 ranks do not divide into 4 servers and workers: start 5 or 6"),
         ({"optimizer": "adafactor"}, {"num_servers": 9, "world": VirtualWorld(10)}, "only 8 tensors"),
