@@ -5,11 +5,13 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from nnlo.errors import OptionsError
 from nnlo.experiments.comparing.run_options import format_options
 from nnlo.experiments.comparing.seeds import Setting, Spread, group_seeds
 from nnlo.experiments.comparing.traffic import with_sent_bytes_as_axis
@@ -21,6 +23,7 @@ from nnlo.reporting.plots.curves import add_heading
 from nnlo.reporting.plots.overlay import LINE_STYLES
 from nnlo.reporting.plots.style import measure_width, open_figure, wrap_label
 from nnlo.storage.io.atomic import atomic_write
+from nnlo.text.formatting import pluralize
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -72,11 +75,13 @@ def draw_metric(
     """Plot a metric, with a row of panels for each group of settings and a column for each of `axes` (of `ALL_AXES`).
 
     A line is the mean over the seeds of a setting. The names, last values and lost seeds stand next to each row.
-    Complete runs without the metric are left out. Raises OptionsError if the plot does not fit into the given size.
+    Complete runs without the metric are left out. Raises OptionsError if the given size or labels do not fit.
     """
     appearance = appearance or Appearance()
     settings = group_seeds([with_sent_bytes_as_axis(with_evaluations(result)) for result in results])
     titles, rows = _arrange_rows([setting for setting in settings if _is_shown(setting, metric)], metric, axes)
+    if appearance.labels:
+        rows = _relabel(rows, appearance.labels)
     drawn = [run for lines in rows for line in lines for run in line.runs(metric)]
     logarithmic = is_logarithmic(drawn, metric)
     metric_title = METRIC_TITLES.get(metric, metric)
@@ -125,6 +130,19 @@ def _arrange_rows(
         [RunLine(label, by_name[name], *styles[label]) for label, name in group.members.items()] for group in groups
     ]
     return [group.title for group in groups], [assign_dashes(lines, metric, axes) for lines in rows]
+
+
+def _relabel(rows: Sequence[Sequence[RunLine]], labels: Sequence[str]) -> list[list[RunLine]]:
+    """Give the lines the user's labels. An entry that several rows share takes one label. Raises OptionsError."""
+    entries = list(dict.fromkeys(line.label for lines in rows for line in lines))
+    if len(labels) != len(entries):
+        listed = ", ".join(f"'{entry}'" for entry in entries)
+        raise OptionsError(
+            f"--labels has {pluralize(len(labels), 'text')}: give {len(entries)}, with commas between them, "
+            f"for {listed}"
+        )
+    new_labels = dict(zip(entries, labels, strict=True))
+    return [[replace(line, label=new_labels[line.label]) for line in lines] for lines in rows]
 
 
 def _subtitle(rows: Sequence[Sequence[RunLine]], metric: str) -> str:

@@ -36,11 +36,13 @@ class Appearance:
         title: The title; empty for none, None for the experiment's name and the metric.
         y_label: The label of the vertical axis; None for the metric.
         inches: The width and the height; None for as much as the panels and legends take.
+        labels: The texts of the legend's entries, in their order; empty for the names of the runs.
     """
 
     title: str | None = None
     y_label: str | None = None
     inches: tuple[float, float] | None = None
+    labels: tuple[str, ...] = ()
 
 
 class Row(NamedTuple):

@@ -48,6 +48,9 @@ class PlotResultsOptions(Options):
         None, help="title of the plot; '' for none (default the experiment and the metric)", metavar="TEXT"
     )
     y_label: str | None = option(None, help="label of the vertical axis (default the metric)", metavar="TEXT")
+    labels: tuple[str, ...] = option(
+        (), help="texts for the legend's entries, in their order (default the names of the runs)", metavar="TEXT,..."
+    )
     size: str | None = option(
         None, help="size of the plot in inches (default as much as it needs)", metavar="WIDTH,HEIGHT"
     )
@@ -63,7 +66,8 @@ class PlotResultsOptions(Options):
 
     @property
     def appearance(self) -> Appearance:
-        return Appearance(self.title, self.y_label, None if self.size is None else _parse_size(self.size))
+        inches = None if self.size is None else _parse_size(self.size)
+        return Appearance(self.title, self.y_label, inches, self.labels)
 
     def folder_names(self) -> list[str]:
         """A name for each folder: its last part without the date. Alike names keep the date, or the whole path."""

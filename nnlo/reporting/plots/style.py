@@ -37,6 +37,8 @@ _STYLE = {
     "lines.linewidth": 1.6,
     "lines.markersize": 4,
     "svg.fonttype": "none",
+    "pdf.fonttype": 42,  # TrueType: many publishers refuse matplotlib's default, Type 3
+    "ps.fonttype": 42,
     "text.parse_math": False,  # $ in a name begins no formula
 }
 #: Distinguishable with color blindness and in print (Okabe and Ito).

@@ -17,7 +17,7 @@ from nnlo.experiments.plots.grouping import group_runs
 from nnlo.experiments.plots.lines import RunLine, assign_dashes
 from nnlo.experiments.results import result_from_history
 from nnlo.experiments.runs import RunSpec
-from tests.support.experiments import result, words
+from tests.support.experiments import drive, result, words
 
 LONG = "a run whose name is much longer than others, as it says that momentum=%s is what it has beside them"
 
@@ -113,3 +113,37 @@ def test_many_runs_are_spread_over_plots(tmp_path, monkeypatch):
     runs = [result(f"a seed={seed}", [0.1]) for seed in range(200)]
     assert [path.name for path in draw_all(tmp_path, "some", runs, False)] == list(drawn)
     assert drawn == {"val_acc.png": runs[:96], "val_acc.2.png": runs[96:192], "val_acc.3.png": runs[192:]}
+
+
+def plot_sweep(folder: Path, capsys: pytest.CaptureFixture[str], *flags: str) -> tuple[int, str, str]:
+    """Plot eight runs, which take four rows of panels with the same two entries."""
+    (folder / "runs").mkdir()
+    for number in range(8):
+        name = f"sgd lr={number % 4} batch={number // 4}"
+        result(name, [0.0, (number + 1) / 10]).write(folder / "runs" / f"{number}.json")
+    return drive(PlotResults, capsys, str(folder), "--x", "epochs", *flags)
+
+
+def test_labels_rename_the_entries_in_every_row(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    picture = tmp_path / "a.svg"
+    assert plot_sweep(tmp_path, capsys, "--labels", "Small batch,Large batch", "--output", str(picture))[0] == 0
+    entries = [text for text in words(picture) if "   " in text]
+    assert entries[:4] == ["Small batch   0.1", "Large batch   0.5", "Small batch   0.2", "Large batch   0.6"]
+    assert len(entries) == 8
+
+
+def test_a_wrong_number_of_labels_lists_the_entries(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    code, _, err = plot_sweep(tmp_path, capsys, "--labels", "one", "--output", str(tmp_path / "a.svg"))
+    assert code == 2
+    assert "--labels has 1 text: give 2, with commas between them, for 'sgd batch=0', 'sgd batch=1'" in err
+    assert not (tmp_path / "a.svg").exists()
+
+
+@pytest.mark.parametrize(
+    ("name", "truetype", "type_3"), [("a.pdf", b"/FontFile2", b"/Type3"), ("a.eps", b"/FontType 42", b"/FontType 3")]
+)
+def test_vector_graphics_embed_truetype_fonts(tmp_path: Path, name: str, truetype: bytes, type_3: bytes) -> None:
+    draw_metric(tmp_path / name, "some", [result("a", [0.1, 0.2])], "val_acc", ["epoch"])
+    content = (tmp_path / name).read_bytes()
+    assert truetype in content
+    assert type_3 not in content
