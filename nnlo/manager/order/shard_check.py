@@ -24,6 +24,8 @@ def check_shards(job: Job, plan: ExchangePlan, data: TrainingDataPlan) -> None:
     shards = _count_worker_batches(job, plan, data)
     if job.rounds and plan.is_synchronous and job.rounds * plan.sync_every <= min(shards):
         return  # the run ends before any worker runs out
+    if plan.pattern is Pattern.COLLECTIVE and job.algorithm.worker_optimizer and plan.sync_every >= max(shards):
+        return  # FedAvg as published: each round is one pass over every shard
     cycling = _advise_cycling(job, plan)
     if _are_too_unequal(shards, plan.sync_every):
         LOG.warning(
