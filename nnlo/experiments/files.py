@@ -5,6 +5,7 @@ from __future__ import annotations
 import datetime
 import itertools
 import json
+import math
 import os
 import re
 import shutil
@@ -13,6 +14,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from types import MappingProxyType
 from typing import Any
 
 import networkx as nx
@@ -30,6 +32,7 @@ from nnlo.experiments.plots.figures import draw_all, draw_graph
 from nnlo.experiments.results import WEIGHTS_FILE, RunResult, read_result
 from nnlo.experiments.reuse.earlier_runs import EarlierResult, EarlierRuns
 from nnlo.experiments.reuse.stored_folder import (
+    DATA_STAMPS,
     DESCRIPTION,
     FIRST_VERSION,
     INPUTS,
@@ -47,8 +50,10 @@ from nnlo.experiments.reuse.user_modules import (
     hash_user_modules,
     select_scripts,
 )
+from nnlo.experiments.run_data import RunData
 from nnlo.experiments.runs import RunSpec
 from nnlo.experiments.summary import format_csv, format_means_csv
+from nnlo.io_errors import stat_file
 from nnlo.lidar import LidarOptions, Survey
 from nnlo.model import load_model
 from nnlo.model.user_code import FILE_MODULE_PREFIX
@@ -115,7 +120,13 @@ class ExperimentFiles:
     If the experiment was begun before with the same model, data and code, perhaps with fewer runs, its latest folder is
     used again, whatever the date. A number is appended if a different experiment of that name was begun today.
 
+    Args:
+        experiment: The experiment.
+        today: The date for a new folder.
+        data: The data of each run, by name.
+
     Attributes:
+        stamps: The state of each run's data when the command began, by name.
         earlier: Compares the experiment with the earlier folders of its name.
         copied: The results that `create` copies from other folders, by the names of the runs.
         first_version: The version of nnlo that began the folder; empty if that was 0.9.0 or earlier.
@@ -124,22 +135,31 @@ class ExperimentFiles:
         unverified_code: The user's files of which the folder kept no hash when its runs were trained.
     """
 
-    def __init__(self, experiment: Experiment, today: datetime.date | None = None) -> None:
+    def __init__(
+        self,
+        experiment: Experiment,
+        today: datetime.date | None = None,
+        data: Mapping[str, RunData] = MappingProxyType({}),
+    ) -> None:
+        self._data = data
         self._experiment = experiment
         self._description = redact(experiment.recorded())
         self.title = experiment.options.name or "experiment"
         self._stems = file_stems(run.name for run in experiment.all_runs)
         self._inputs = fingerprint_inputs(experiment.all_runs, experiment.lidar)
+        self.stamps = {name: own.stamp(experiment.options.folder) for name, own in data.items()}
         name = as_file_name(truncate(re.sub(r"[^\w.=+-]+", "_", self.title)))
         paths = sorted(experiment.options.folder.glob(f"{DATE_GLOB}_*{name}*"), key=_order_of_age, reverse=True)
         recorded_name = self._description["experiment"].get("name")
         folders = [folder for folder in map(StoredFolder, paths) if folder.belongs_to(recorded_name)]
         imported = self._select_modules(hash_user_modules())
         self.earlier = EarlierRuns(
-            experiment, folders, self._inputs, lambda run: _name_inputs([run], experiment.lidar), imported
+            experiment, folders, self._inputs, lambda run: _name_inputs([run], experiment.lidar), imported, self.stamps
         )
 
         same = self.earlier.find_same_folder()
+        if same and not same.data_stamps and self._has_newer_unhashed_files(same):
+            same = None
         continued = same or self.earlier.find_smaller_folder(self._find_result_path)
         self.path = continued.path if continued else self._choose_new_path(name, today)
         self.copied = {} if same else self.earlier.find_reusable(self._list_new_runs(continued), continued)
@@ -156,6 +176,22 @@ class ExperimentFiles:
         self._modules |= imported
         # The hash of a script that came later does not vouch for the runs that were there already.
         self._first_scripts = continued.first_scripts if continued else select_scripts(imported)
+
+    def _has_newer_unhashed_files(self, folder: StoredFolder) -> bool:
+        """Whether a data file that only a model names is newer than a result. Releases up to 0.12.0 did not hash it."""
+        files = set()
+        for run in self._experiment.all_runs:
+            if run.name in self._data and _ready_made_data_set(run.options) is None:
+                data = self._data[run.name]
+                hashed = [option for option in FILE_LIST_OPTIONS if run.options.get(option) is not None]
+                files |= set(data.list_files(FILE_LIST_OPTIONS)).difference(data.list_files(hashed))
+        first_result = min((path.stat().st_mtime for path in folder.results), default=math.inf)
+        return any(status.st_mtime > first_result for file in files if (status := stat_file(file)))
+
+    def list_runs_with_changed_data(self) -> list[str]:
+        """The names of the runs whose data files have changed since the command began."""
+        folder = self._experiment.options.folder
+        return [name for name, data in self._data.items() if data.stamp(folder) != self.stamps[name]]
 
     def _choose_new_path(self, name: str, today: datetime.date | None) -> Path:
         options = self._experiment.options
@@ -196,6 +232,7 @@ class ExperimentFiles:
         # Another command may train other runs of this folder at the same time.
         self._modules |= StoredFolder(self.path).modules or {}
         inputs: dict[str, Any] = {**self._inputs, MODULES: self._modules}
+        inputs[DATA_STAMPS] = {name: stamp.digest for name, stamp in self.stamps.items()}
         if self._has_unhashed_runs:
             inputs[UNHASHED_RUNS] = True
         elif later_scripts := select_scripts(self._modules) - self._first_scripts:

@@ -20,6 +20,7 @@ from nnlo.experiments.dinno_results import ResultsOptions
 from nnlo.experiments.experiment import Experiment
 from nnlo.experiments.fiedler import disk_graph
 from nnlo.experiments.results import expected_metrics
+from nnlo.experiments.run_data import RunData
 from nnlo.experiments.runs import GRAPH_CHOICES, RunFactory, RunSpec
 from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.lidar import Drive, Survey
@@ -27,6 +28,7 @@ from nnlo.logs import SearchWarnings
 from nnlo.manager import MPIManager
 from nnlo.manager.data_setup import plan_training_data
 from nnlo.manager.evaluation.trained_model import TrainedModel
+from nnlo.resolve.data_lists import with_test_files
 from nnlo.resolve.held_out import HeldOutFiles
 from nnlo.topology import Topology
 from nnlo.topology.mixing import Mixing
@@ -69,6 +71,7 @@ class ExperimentPlanner:
             names = ", ".join(run.name for run in all_runs)
             raise OptionsError(f"--only {','.join(only)}: no run has such a name: there are {names}")
         self.graphs: dict[str, Mixing] = {}
+        self._checked_data: dict[str, RunData] = {}
         for run in self.runs:
             self._call_for_run(run, self._check_and_add_graph)
         self._check_shown_metrics(all_runs)
@@ -189,6 +192,30 @@ class ExperimentPlanner:
         manager.job.builder.build_model()
         job = replace(manager.job, train_files=resolve_files(manager.train_list, "--train-data"))
         VirtualWorld(1).run(partial(plan_training_data, job=job))
+        self._checked_data[run.name] = self._describe_data(run, manager)
+
+    def locate_data(self, run: RunSpec) -> RunData:
+        """Find the data of a run, also if `--only` leaves it out: the table shows its earlier result."""
+        if run.name in self._checked_data:
+            return self._checked_data[run.name]
+        try:
+            manager = self.build_manager(run, VirtualWorld(run.ranks))
+            manager.close()
+            return self._describe_data(run, manager)
+        except NnloError:  # which the command that selects the run reports
+            return RunData()
+
+    def _describe_data(self, run: RunSpec, manager: MPIManager) -> RunData:
+        if self.survey is not None:  # the scans follow from files that the folder hashes
+            return RunData(is_in_files=True)
+        lists = {
+            "train_data": manager.train_list,
+            "val_data": manager.val_list,
+            "test_data": with_test_files(run.training_options).get("test_data"),
+        }
+        needs_val_list = _has_validation(manager) and manager.job.config.train_split is None
+        is_in_files = bool(manager.train_list) and (bool(manager.val_list) or not needs_val_list)
+        return RunData(lists, is_in_files)
 
     def create_world(self, run: RunSpec) -> Any:
         """The communicator of the run, or a virtual one; None on a rank that takes no part in it."""

@@ -58,7 +58,8 @@ class _ResultRecorder:
         self._planner.check_data()
         options = self._experiment.options
         if options.writeout:
-            self.files = ExperimentFiles(self._experiment)
+            data = {run.name: self._planner.locate_data(run) for run in self._experiment.all_runs}
+            self.files = ExperimentFiles(self._experiment, data=data)
             self.files.create(package_versions(), self._planner.graphs)
         complete = {run.name: result for run in self._experiment.all_runs if (result := self._load_result(run))}
         selected = self._planner.runs
@@ -78,7 +79,8 @@ class _ResultRecorder:
         if complete and files.unverified_code:
             code = _abridge(files.unverified_code)
             print(f"the complete runs have no hash of {code}: if your code has changed, {advice}", flush=True)
-        if complete and not files.is_repeated:
+        has_unseen_data = not all(files.stamps[name].is_complete for name in complete)
+        if has_unseen_data or (complete and not files.is_repeated):
             print(f"if a file that your code opens by itself has changed, {advice}", flush=True)
         repeated = defaultdict(list)
         lacking = defaultdict(list)
@@ -125,6 +127,11 @@ class _ResultRecorder:
         paths = self.files.write_summary(results, self._planner.survey) if self.files else []
         text = format_table(results, self._experiment.options.show)
         print("\n".join([text, *(f"  {path}" for path in paths)]), flush=True)
+        if self.files and (outdated := self.files.list_runs_with_changed_data()):
+            LOG.warning(
+                "the data files of %s have changed during the experiment: start it again before you compare its runs",
+                _abridge(outdated),
+            )
         if failures := [f"{result.name}: {result.outcome}" for result in results if not result.is_complete]:
             raise TrainingError(f"{len(failures)} of {len(results)} runs failed: {'; '.join(failures)}")
 

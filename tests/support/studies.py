@@ -25,7 +25,8 @@ def write_study(runs, **settings):
                 file["features"] = features
                 file["labels"] = features[:, :3].argmax(1)
     common = {"model": "net.py", "train_data": "train.h5", "val_data": "val.h5", "workers": 2, "batch": 10, "epochs": 1}
-    Path("study.yaml").write_text(json.dumps({"experiment": common | settings, "runs": runs}))
+    given = {name: value for name, value in (common | settings).items() if value is not None}
+    Path("study.yaml").write_text(json.dumps({"experiment": given, "runs": runs}))
 
 
 def assert_test_score_of_saved_weights(folder, stem):

@@ -1,15 +1,17 @@
 """Decides which earlier results an experiment can use, and says why the others are out of date.
 
+The rule: a result is reused if its folder shows that its options, code and data are the same. In doubt, the run is
+trained again, unless the experiment is identical, since an interrupted one has to go on.
+
 A folder is continued as long as all that it holds still belongs to the experiment. Any other change leads to a new
 folder, which gets copies of the results that the change does not concern. So no result is ever replaced.
-A folder that cannot vouch for the user's code, or is older than a rename, serves only the experiment that it describes.
 """
 
 from __future__ import annotations
 
 import json
 from collections.abc import Callable, Collection, Mapping, Sequence
-from functools import cache, cached_property
+from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -17,9 +19,9 @@ from nnlo.errors import OptionsError
 from nnlo.experiments.comparing.run_options import unswept_name
 from nnlo.experiments.experiment import Experiment
 from nnlo.experiments.results import RunResult
-from nnlo.experiments.reuse.renames import list_folders_since_rename
 from nnlo.experiments.reuse.stored_folder import StoredFolder
 from nnlo.experiments.reuse.user_modules import ModuleHashes, select_scripts
+from nnlo.experiments.run_data import DataStamp
 from nnlo.experiments.runs import RunSpec
 from nnlo.model import load_model
 from nnlo.storage.io.strict_json import to_json_value
@@ -47,6 +49,7 @@ class EarlierRuns:
         inputs: The hashes of the experiment's models and data.
         name_inputs: Gives the keys of `inputs` that a run depends on.
         imported: The user's modules that this process has imported, as a folder records them.
+        stamps: The state of each run's data, by name.
     """
 
     def __init__(
@@ -56,6 +59,7 @@ class EarlierRuns:
         inputs: Mapping[str, str],
         name_inputs: Callable[[RunSpec], Collection[str]],
         imported: ModuleHashes,
+        stamps: Mapping[str, DataStamp],
     ) -> None:
         self._description = redact(experiment.recorded())
         self._runs = {run.name: run for run in experiment.all_runs}
@@ -64,13 +68,10 @@ class EarlierRuns:
         self._inputs = inputs
         self._name_inputs = name_inputs
         self._imported = imported
+        self._stamps = stamps
         self._find_default_seed = cache(_find_default_seed)
         self._index_results = cache(_index_results)
         self._find_changes = cache(self._list_changes)
-
-    @cached_property
-    def _folders_since_rename(self) -> list[StoredFolder]:
-        return list_folders_since_rename(self._options.values(), self._folders)
 
     def find_same_folder(self) -> StoredFolder | None:
         """The latest folder of this very experiment, with the same models, data and code."""
@@ -85,9 +86,9 @@ class EarlierRuns:
         for folder in filter(self._has_same_inputs, self._folders):
             if (
                 self._knows_code(folder)
-                and folder in self._folders_since_rename
                 and equal_but_for_secrets(folder.description["experiment"], self._description["experiment"])
                 and all(map(self._has_run, folder.description["runs"]))
+                and all(self._knows_data(folder, run["name"], run["name"]) for run in folder.description["runs"])
                 and all(
                     self._has_run(result.options) and path == result_path(folder.path, self._runs[result.name])
                     for path, result in folder.results.items()
@@ -97,7 +98,14 @@ class EarlierRuns:
         return None
 
     def _has_same_inputs(self, folder: StoredFolder) -> bool:
-        return folder.inputs.items() <= self._inputs.items() and not self._find_changed_code(folder)
+        digests = {name: stamp.digest for name, stamp in self._stamps.items()}
+        has_same_files = folder.inputs.items() <= self._inputs.items() and folder.data_stamps.items() <= digests.items()
+        return has_same_files and not self._find_changed_code(folder)
+
+    def _knows_data(self, folder: StoredFolder, stored_name: str, name: str) -> bool:
+        """Whether the folder shows that its run `stored_name` had the data that the run `name` has now."""
+        stamp = self._stamps.get(name)
+        return stamp is not None and stamp.is_complete and stamp.digest == folder.data_stamps.get(stored_name)
 
     def _knows_code(self, folder: StoredFolder) -> bool:
         """Whether the folder's hashes would show a change of the code that runs now."""
@@ -118,13 +126,15 @@ class EarlierRuns:
         for folder in self._folders:
             missing = [run for run in runs if run.name not in found]
             if missing and folder is not continued and self._knows_code(folder) and not self._find_changes(folder):
-                found |= self._match([run for run in missing if not self._find_changed_inputs(folder, run)], folder)
+                matches = self._match([run for run in missing if not self._find_changed_inputs(folder, run)], folder)
+                for name, earlier in matches.items():
+                    if self._knows_data(folder, earlier.result.name, name):
+                        found[name] = earlier
         return found
 
     def _list_changes(self, folder: StoredFolder) -> list[str]:
         """The changes that concern all runs of the folder."""
-        renamed = [] if folder in self._folders_since_rename else ["a run's name"]
-        return [*self._find_changed_settings(folder), *self._find_changed_code(folder), *renamed]
+        return [*self._find_changed_settings(folder), *self._find_changed_code(folder)]
 
     def _match(self, runs: Sequence[RunSpec], folder: StoredFolder) -> dict[str, EarlierResult]:
         """Give the runs the folder's complete results with their options and names, apart from what sweeps add."""
@@ -173,6 +183,12 @@ class EarlierRuns:
             return f"the last attempt has {result.outcome.partition(':')[0]}"
         if not self._knows_code(folder):
             return f"{folder.path} has no hashes to show that your code is the same"
+        if not self._stamps[run.name].is_complete:
+            return "nnlo cannot tell whether the data that your code supplies are the same"
+        if result.name not in folder.data_stamps:
+            return f"{folder.path} does not show that the data files are the same"
+        if not self._knows_data(folder, result.name, run.name):
+            return f"the path, size or time of a data file has changed since {folder.path}"
         return None
 
     def _find_changed_settings(self, folder: StoredFolder) -> list[str]:

@@ -23,6 +23,8 @@ MODULES = "python modules"
 UNHASHED_RUNS = "unhashed runs"
 #: Its optional key for those scripts in `MODULES` that started the experiment only when the folder was there.
 LATER_SCRIPTS = "later scripts"
+#: Its optional key for the `DataStamp.digest` of each run, by name. Releases up to 0.12.0 did not write it.
+DATA_STAMPS = "data files"
 VERSIONS = "versions.json"
 #: Its optional key for the version of nnlo that began the folder. Releases up to 0.9.0 did not write it.
 FIRST_VERSION = "first_nnlo"
@@ -34,6 +36,7 @@ class StoredFolder:
     Attributes:
         description: The resolved experiment; None if there is none.
         inputs: The hashes of the model and data.
+        data_stamps: The state of each run's data files; empty if the folder has no record of that.
         modules: The hashes of the user's code; None if the folder has no record of that.
         has_hashed_all_runs: Whether `modules` is as old as the folder's runs.
         first_scripts: The key in `modules` of the script that began the folder; empty if no script of the user did.
@@ -44,6 +47,7 @@ class StoredFolder:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.inputs = _read_mapping(path / INPUTS)
+        self.data_stamps: dict[str, str] = self.inputs.pop(DATA_STAMPS, {})
         self.modules: ModuleHashes | None = self.inputs.pop(MODULES, None)
         self.has_hashed_all_runs = not self.inputs.pop(UNHASHED_RUNS, self.modules is None)
         self.first_scripts = select_scripts(self.modules or {}).difference(self.inputs.pop(LATER_SCRIPTS, ()))

@@ -1,11 +1,13 @@
 """A finished run is reused if nothing that it depends on has changed, and only then."""
 
 import json
+import os
 import sys
 from pathlib import Path
 from types import ModuleType
 from unittest.mock import patch
 
+import h5py
 import pytest
 
 from nnlo import MPIManager
@@ -103,43 +105,70 @@ def test_a_repetition_is_trained_and_a_deleted_result_too(study):
 
 
 @pytest.mark.parametrize("name", ["noise {}", "data seed={}"])
-def test_a_renamed_run_is_trained_and_the_runs_beside_it_too(study, name):
+def test_a_renamed_run_is_trained(study, name):
     beside = {"name": "b", "lr": 0.5}
     study([{"name": name.format(1), "seed": 1}, beside])
-    trainings, out, _ = study([{"name": name.format(2), "seed": 1}, beside])
-    assert trainings == 2 and "training 'b' again: a run's name has changed" in out
+    assert study([{"name": name.format(2), "seed": 1}, beside])[0] == 1
 
 
-def test_a_renamed_run_also_outdates_the_folders_before_the_latest(study):
-    beside = {"name": "b", "lr": 0.5}
-    study([{"name": "noise 1", "lr": 0.1}, beside])
-    study([{"name": "noise 1", "lr": 0.2}, beside])
-    assert study([{"name": "noise 2", "lr": 0.2}, beside])[0] == 2
+FILES_OF_MODEL = MODEL + "get_train = lambda: ['train.h5']\nget_val = lambda: 'val*.h5'\n"
+UNNAMED = {"train_data": None, "val_data": None}
+TWINS = [{"name": "a"}, {"name": "b"}]
 
 
-def test_a_rename_still_counts_once_the_renamed_run_is_changed(study):
-    study([{"name": "noise 1", "lr": 0.1}, {"name": "b", "lr": 0.5}])
-    study([{"name": "noise 2", "lr": 0.1}, {"name": "b", "lr": 0.6}])
-    assert study([{"name": "noise 2", "lr": 0.2}, {"name": "b", "lr": 0.5}])[0] == 2
-    assert study([{"name": "noise 2", "lr": 0.1}, {"name": "b", "lr": 0.5}])[0] == 0
+def change_labels(name):
+    """Change a file in place, so that it keeps its size."""
+    with h5py.File(name, "r+") as file:
+        file["labels"][:] = (file["labels"][:] + 1) % 3
 
 
-def test_a_rename_outdates_a_folder_without_that_run_but_no_later_one(study):
-    beside = {"name": "b", "lr": 0.5}
-    study([{"name": "noise 1", "lr": 0.1}, beside])
-    study([beside])
-    renamed = [{"name": "noise 2", "lr": 0.1}, beside]
-    assert study(renamed)[0] == 2
-    assert study([*renamed, {"name": "c", "lr": 0.3}])[0] == 1
-    assert len(list_folders()) == 3
+@pytest.mark.parametrize("name", ["train.h5", "val.h5"])
+def test_files_that_the_model_names_are_inputs(study, name):
+    Path("net.py").write_text(FILES_OF_MODEL)
+    study(TWINS[:1], **UNNAMED)
+    change_labels(name)
+    trainings, out, _ = study(TWINS, **UNNAMED)
+    assert trainings == 2 and "training 'a' again: the path, size or time of a data file has changed" in out
+    first, second = (read_result(list_folders()[-1] / f"runs/{run}.json") for run in "ab")
+    assert first.last["val_loss"] == second.last["val_loss"]
+    assert study([*TWINS, {"name": "c"}], **UNNAMED)[0] == 1
 
 
-def test_a_rename_counts_from_the_folder_that_names_the_run_without_training_it(study):
-    beside = {"name": "b", "lr": 0.5}
-    study([{"name": "noise 1", "lr": 0.1}, beside], "--only", "b")
-    renamed = [{"name": "noise 2", "lr": 0.1}, beside]
-    assert study(renamed, "--only", "b")[0] == 1
-    assert study([*renamed, {"name": "c", "lr": 0.3}])[0] == 2
+def test_a_newer_file_outdates_only_its_runs_even_if_they_are_not_selected(study):
+    runs = [{"name": "a", "test_data": "test.h5"}, {"name": "b"}]
+    study(runs)
+    os.utime("test.h5", (0, 0))
+    assert study(runs, "--only", "b")[0] == 0
+    assert [path.name for path in list_folders()[-1].glob("runs/*")] == ["b.json"]
+    assert study(runs)[0] == 1
+
+
+def test_runs_on_data_that_the_users_code_supplies_serve_only_an_identical_experiment(study):
+    Path("net.py").write_text(MODEL + "get_datasets = lambda: ((torch.ones(20, 4), torch.zeros(20).long()), None)\n")
+    assert [study(TWINS[:1], **UNNAMED)[0] for _ in range(2)] == [1, 0]
+    trainings, out, _ = study(TWINS, **UNNAMED)
+    assert trainings == 2 and "training 'a' again: nnlo cannot tell" in out
+
+
+def test_a_change_during_the_experiment_gets_a_warning(study):
+    with patch.object(ExperimentFiles, "write_summary", lambda *_: change_labels("train.h5") or []):
+        _, _, err = study(TWINS[:1])
+    assert "the data files of 'a' have changed during the experiment" in err
+    trainings, _, err = study(TWINS[:1])
+    assert trainings == 1 and "have changed during" not in err
+
+
+@pytest.mark.parametrize(("is_changed", "runs", "trainings"), [(False, 1, 0), (True, 1, 1), (False, 2, 2)])
+def test_a_folder_without_stamps_serves_an_identical_experiment_on_older_files(study, is_changed, runs, trainings):
+    Path("net.py").write_text(FILES_OF_MODEL)
+    study(TWINS[:1], **UNNAMED)
+    path = list_folders()[0] / "inputs.json"
+    inputs = json.loads(path.read_text())
+    del inputs["data files"]
+    path.write_text(json.dumps(inputs))
+    if is_changed:
+        change_labels("train.h5")
+    assert study(TWINS[:runs], **UNNAMED)[0] == trainings
 
 
 def test_a_changed_experiment_says_how_to_train_its_reused_runs(study):
