@@ -18,6 +18,7 @@ from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.resume.schedule_changes import Change, SavedScheduler, find_other_count, find_other_rate, read_position
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.training.job import Job
+from nnlo.training.recorder import repeats_training_scores
 
 
 def read_optimizer_use(job: Job, model: OptimizedModel) -> OptimizerUse:
@@ -164,6 +165,8 @@ def replay_schedulers(
         taken = until
         for config in schedulers if epoch < restored.epochs_closed else ():
             if config.follows_validation and _has_extra_validation(job, restored, entry):
+                continue
+            if repeats_training_scores(entry) and config.monitor in entries[epoch - 1]:
                 continue
             if config.monitor in entry:
                 config.end_interval(entry[config.monitor])

@@ -24,6 +24,7 @@ class SyncPointSchedule:
         every: The number of batches between further sync points; None for none.
         ends_by_steps: The run ends after a number of steps, perhaps within an epoch, and `epochs` is no limit.
         sampler: Has the samples of each epoch, in place of `epoch_samples`.
+        cycles_data: The workers cycle through their data, so that any round may end several epochs.
     """
 
     def __init__(
@@ -33,7 +34,9 @@ class SyncPointSchedule:
         every: int | None,
         ends_by_steps: bool = False,
         sampler: SampledEpochs | None = None,
+        cycles_data: bool = False,
     ) -> None:
+        self._cycles_data = cycles_data
         self._sampler = sampler
         self._epoch_samples = epoch_samples
         self._every = every
@@ -62,11 +65,14 @@ class SyncPointSchedule:
         """Whether training may end at the sync point that is due."""
         return finished
 
-    def has_skipped_epoch(self, samples: int) -> bool:
-        """Once training has finished, whether another epoch has to be closed before the last one.
+    def has_skipped_epoch(self, samples: int, finished: bool) -> bool:
+        """Whether a single step has passed the ends of several open epochs, which all end at this sync point.
 
-        The last one is never left empty, even if training ends early, after a failure, just where an epoch does.
+        The last epoch of a run is never left empty, even if a failure ends training just where an epoch ends.
         """
+        if not finished:
+            second = self.epochs_closed + 2
+            return self._cycles_data and second < self.epochs and samples >= self._count_samples(second)
         return self._is_epoch_due(samples - (self._epoch_samples if self._ends_by_steps else 1), False)
 
     def has_cut_epoch(self, samples: int) -> bool:
@@ -100,9 +106,9 @@ class SyncPointSchedule:
     def advance_all(self, samples: int, batches: int, finished: bool) -> bool:
         """Pass a due sync point; returns whether an epoch ends there.
 
-        If training has finished, first close all earlier epochs whose ends a single step has passed.
+        Skipped epochs are closed first; see `has_skipped_epoch`.
         """
-        while finished and self.has_skipped_epoch(samples):
+        while self.has_skipped_epoch(samples, finished):
             self.advance(samples, batches, False)
         return self.advance(samples, batches, finished)
 
@@ -118,7 +124,9 @@ class SnapshotSchedule(SyncPointSchedule):
     """A schedule with further sync points for snapshots, which divide each epoch into `snapshots_per_epoch` parts."""
 
     def __init__(self, epoch_samples: int, job: Job) -> None:
-        super().__init__(epoch_samples, job.epochs, job.validate_every, job.rounds is not None, job.sampler)
+        super().__init__(
+            epoch_samples, job.epochs, job.validate_every, job.rounds is not None, job.sampler, job.cycles_data
+        )
         self._parts = job.snapshots_per_epoch
         self._samples_at_last = 0
 
@@ -159,4 +167,6 @@ def schedule_sync_points(job: Job, epoch_samples: int) -> SyncPointSchedule:
     """The sync points of a job."""
     if job.snapshots_per_epoch:
         return SnapshotSchedule(epoch_samples, job)
-    return SyncPointSchedule(epoch_samples, job.epochs, job.validate_every, job.rounds is not None, job.sampler)
+    return SyncPointSchedule(
+        epoch_samples, job.epochs, job.validate_every, job.rounds is not None, job.sampler, job.cycles_data
+    )

@@ -275,6 +275,11 @@ def _ratio(part: float, total: float) -> float:
     return part / total if total > 0 else math.nan
 
 
+def repeats_training_scores(entry: Mapping[str, Any]) -> bool:
+    """Whether an epoch has a loss without an update of its own, since it shares a long round with an earlier epoch."""
+    return entry.get("updates") == 0 and math.isfinite(entry.get("loss", math.nan))
+
+
 def split_metrics(entry: Mapping[str, Any], aliases: Collection[str] = ()) -> tuple[dict[str, float], dict[str, float]]:
     """The loss and metrics of a history entry, without `aliases`, as (training, validation with the prefix val_)."""
     metrics = {

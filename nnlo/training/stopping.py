@@ -20,6 +20,7 @@ from typing import Any, ClassVar
 from nnlo.errors import OptionsError
 from nnlo.training.callbacks import Logs
 from nnlo.training.metric_monitor import canonical_metric_name, declared_mode, resolve_metric_name
+from nnlo.training.recorder import repeats_training_scores
 from nnlo.training.score_rules import ScoreKeeper, ScoreRule
 
 Compare = Callable[[float, float], bool]
@@ -62,7 +63,7 @@ class StoppingRule(ScoreKeeper):
             self._observe(logs[self.metric], logs["epoch"])
 
     def on_epoch_end(self, epoch: int, logs: Logs) -> None:
-        if not self.metric.startswith("val_"):
+        if not self.metric.startswith("val_") and not repeats_training_scores(logs):
             self._observe(logs[self.metric], epoch + 1)
 
     def _observe(self, value: float, epoch: float) -> None:

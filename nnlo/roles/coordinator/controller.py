@@ -35,6 +35,7 @@ from nnlo.torch_compat import list_step_hooks
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.job import Job
 from nnlo.training.kind import Groups
+from nnlo.training.recorder import repeats_training_scores
 from nnlo.training.stopping import StoppingRule
 
 _ONLY_NUMBERS = "only numbers can be changed, to values that are finite and not negative"
@@ -182,6 +183,8 @@ class TrainingController:
         self._partial_metrics.has_ended_epoch = True
         for config in self.schedulers:
             if has_extra_validation and config.follows_validation:
+                continue
+            if not config.follows_validation and repeats_training_scores(entry):
                 continue
             if config.monitor is not None and config.monitor in entry:
                 self._step_scheduler(config, entry[config.monitor])

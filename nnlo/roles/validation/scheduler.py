@@ -33,7 +33,7 @@ from nnlo.tensors.placement import HOST
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.history import History
 from nnlo.training.job import Job
-from nnlo.training.recorder import EpochRecorder
+from nnlo.training.recorder import EpochRecorder, split_metrics
 from nnlo.training.score_rules import mark_extra_validation
 from nnlo.training.snapshots import SnapshotKeeper
 
@@ -173,7 +173,7 @@ class ValidationScheduler:
         return [self._pending.task] if self._pending else []
 
     async def run_sync_point(self, progress: TrainingProgress, is_preempted: Callable[[], bool] | None = None) -> bool:
-        """Pass a sync point that is due; before the final one, close all epochs whose ends a single step has passed.
+        """Pass a sync point that is due, and close the epochs that end there.
 
         Args:
             progress: The run.
@@ -190,7 +190,7 @@ class ValidationScheduler:
                 return False
         if isinstance(self.sync_points, SnapshotSchedule) and not await self._keep_snapshot(self.sync_points, progress):
             return False
-        while finished and self.sync_points.has_skipped_epoch(progress.samples_done):
+        while self.sync_points.has_skipped_epoch(progress.samples_done, finished):
             await self._advance(progress, False)
         await self._advance(progress, finished)
         stop = self._stop_request.stop_training
@@ -276,8 +276,21 @@ class ValidationScheduler:
 
     def _close_epoch(self, epoch: int, progress: TrainingProgress) -> Entry:
         entry = self._recorder.close_epoch(epoch, progress.samples_done, progress.learning_rate)
+        if self._shares_round(entry):
+            previous = self._history["epochs"][-1]
+            training_metrics, _ = split_metrics(entry)
+            entry.update(
+                {name: previous[name] for name in (*training_metrics, "samples_per_second") if name in previous}
+            )
         entry.update(progress.algorithm_report())
         return entry
+
+    def _shares_round(self, entry: Entry | None) -> bool:
+        """Whether an unpublished epoch ends with the same round as the epoch before it, whose scores it repeats."""
+        epochs = self._history["epochs"]
+        if entry is None or not epochs or not self._job.cycles_data:
+            return False
+        return bool(entry["samples"] == epochs[-1]["samples"])
 
     def close_partial_epoch(self, progress: TrainingProgress) -> None:
         """Close the epoch within which training was stopped, if it has begun; its last validation is taken for it.
@@ -302,7 +315,8 @@ class ValidationScheduler:
         """
         with_training_set = entry is not None or self._validates_within_epochs
         validated_at, results = self._latest
-        if entry is not None and samples == validated_at and not self._evaluates_training_set:
+        has_all_results = not self._evaluates_training_set or (self._shares_round(entry) and "training_set" in results)
+        if entry is not None and samples == validated_at and has_all_results:
             entry.update(results)  # the end of a user's generator is known only after its last batch
             self._publish(entry)
             return
@@ -424,8 +438,10 @@ class ValidationScheduler:
 
     def _publish(self, entry: Entry | None) -> None:
         """Pass a sync point that needs no validation."""
-        with self._controller.follow_callbacks():
-            self._publish_epoch(entry)
+        # Repeated scores must not use up the patience of a stopping rule.
+        is_repeated = self._shares_round(entry)
+        with self._controller.follow_callbacks(), mark_extra_validation(self._callbacks.callbacks, is_repeated):
+            self._publish_epoch(entry, is_repeated)
 
     def _publish_epoch(self, entry: Entry | None, has_extra_validation: bool = False) -> None:
         """Add an epoch's finished entry, if any, to the history, and call the callbacks."""

@@ -37,6 +37,56 @@ def test_local_is_fedavg(local_steps):
     assert not history.get("warnings")
 
 
+def fit_long_rounds(**options):
+    """Three workers on 48 samples. A round has five epochs."""
+    data = tuple(part[:48] for part in make_data())
+    options = {"sync_every": 20, "batch": BATCH, "shuffle": False, "scale": "off", "verbose": False, **options}
+    model = make_model()
+    return model, nnlo.fit(model, data, data, comm=VirtualWorld(4), **options)
+
+
+LOCAL = {"mode": "local", "cycle_data": True, "worker_optimizer": "sgd", "worker_optimizer_params": {"lr": 0.01}}
+
+
+@pytest.mark.parametrize(
+    "options",
+    [LOCAL, LOCAL | {"model_accuracy": True}, {"mode": "allreduce", "cycle_data": True}, {"mode": "dsgd"}],
+    ids=["local", "model_accuracy", "allreduce", "dsgd"],
+)
+def test_each_epoch_has_the_scores_of_the_long_round_that_ends_it(options):
+    _, history = fit_long_rounds(epochs=15, **options)
+    assert [entry["epoch"] for entry in history["epochs"]] == list(range(1, 16))
+    assert count_rounds(history) == len(history["validations"]) == 3
+    x, y = (part[:48] for part in make_data())
+    for rounds in (1, 2, 3):
+        model, shorter = fit_long_rounds(rounds=rounds, **options)
+        round_loss = [entry["loss"] for entry in shorter["epochs"] if entry["updates"]][-1]
+        for entry in history["epochs"][5 * rounds - 5 : 5 * rounds]:
+            assert entry["samples"] == 240 * rounds
+            assert entry["val_loss"] == pytest.approx(cross_entropy(model(x), y).item(), rel=1e-5)
+            assert entry["loss"] == pytest.approx(round_loss)
+
+
+@pytest.mark.parametrize("metric", ["val_loss", "loss"])
+def test_the_repeated_scores_of_a_long_round_use_up_no_patience(metric):
+    def plateau(optimizer):
+        return {"scheduler": torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=1), "monitor": metric}
+
+    options = {"mode": "allreduce", "cycle_data": True, "optimizer": "sgd", "lr": RATE, "epochs": 15}
+    _, history = fit_long_rounds(early_stopping=f"{metric},~<,2", scheduler=plateau, **options)
+    assert history["outcome"] == "done"
+    assert [entry["lr"] for entry in history["epochs"]] == [RATE] * 15
+
+
+def test_a_resume_after_a_long_round_has_the_same_history(tmp_path):
+    _, whole = fit_long_rounds(epochs=15, checkpoint=tmp_path, checkpoint_interval=1, keep=9, **LOCAL)
+    first = min(path for path in tmp_path.iterdir() if path.name.isdigit())
+    _, resumed = fit_long_rounds(epochs=15, restore=first, **LOCAL)
+    assert resumed["restored"][0]["samples"] == 240
+    for key in ("epoch", "samples", "updates", "loss", "val_loss"):
+        assert [entry[key] for entry in resumed["epochs"]] == [entry[key] for entry in whole["epochs"]]
+
+
 def test_rounds_end_the_run():
     model, history = fit_fedavg(VirtualWorld(4), sync_every=7, rounds=5)
     assert_same(model, fedavg(7, rounds=5)[0])

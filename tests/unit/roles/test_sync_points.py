@@ -12,7 +12,7 @@ def closed(steps: list[int], epochs: int, cut: bool = False) -> list[int]:
     marks, found = SyncPointSchedule(10, epochs, None, cut), []
     for clock in steps:
         finished = clock == steps[-1]
-        while finished and marks.has_skipped_epoch(clock):
+        while marks.has_skipped_epoch(clock, finished):
             marks.advance(clock, 0, False)
             found.append(marks.epochs_closed)
         if marks.is_due(clock, 0, finished):
