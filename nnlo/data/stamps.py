@@ -1,12 +1,16 @@
-"""Notices that a data file changes while it is in use. HDF5 does not: it reads zeros from a file that was cut short."""
+"""Notices that a data file changes, during a run or between runs. HDF5 reads zeros from a file that was cut short."""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from hashlib import blake2b
+from pathlib import Path
+from typing import NamedTuple
 
 from nnlo.errors import DataError
-from nnlo.io_errors import stat_file
+from nnlo.io_errors import is_file, stat_file
 
 #: The size and the modification time of a file, as plain JSON; None if there is no such file.
 Stamp = list[int] | None
@@ -58,3 +62,31 @@ def read_stamp(path: str) -> Stamp:
     """Look up a file. Raises FileSystemError."""
     status = stat_file(path)  # a user's class may read something other than a file
     return None if status is None else [status.st_size, status.st_mtime_ns]
+
+
+class DataStamp(NamedTuple):
+    """The state of many files, short enough to store.
+
+    Attributes:
+        digest: A hash of the files' paths, sizes and modification times.
+        is_complete: Whether every change of the data would change the digest.
+    """
+
+    digest: str
+    is_complete: bool
+
+
+def stamp_files(file_lists: Sequence[Sequence[str]], origin: Path) -> DataStamp:
+    """Stamp lists of files. Paths count relative to `origin`, so that a project can be moved with its data."""
+    digest = blake2b(digest_size=8)
+    is_complete = True
+    origin = origin.resolve()
+    for number, files in enumerate(file_lists):
+        for file in files:
+            if is_file(file):
+                state = f"{os.path.relpath(os.path.realpath(file), origin)} {read_stamp(file)}"
+            else:  # an address, a folder, or a name that only the user's reader understands
+                state = file
+                is_complete = False
+            digest.update(ascii((number, state)).encode())
+    return DataStamp(digest.hexdigest(), is_complete)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import datetime
 import itertools
 import json
-import math
 import os
 import re
 import shutil
@@ -31,6 +30,7 @@ from nnlo.experiments.minima import draw_minima
 from nnlo.experiments.plots.figures import draw_all, draw_graph
 from nnlo.experiments.results import WEIGHTS_FILE, RunResult, read_result
 from nnlo.experiments.reuse.earlier_runs import EarlierResult, EarlierRuns
+from nnlo.experiments.reuse.run_data import RunData
 from nnlo.experiments.reuse.stored_folder import (
     DATA_STAMPS,
     DESCRIPTION,
@@ -50,14 +50,13 @@ from nnlo.experiments.reuse.user_modules import (
     hash_user_modules,
     select_scripts,
 )
-from nnlo.experiments.run_data import RunData
 from nnlo.experiments.runs import RunSpec
 from nnlo.experiments.summary import format_csv, format_means_csv
-from nnlo.io_errors import stat_file
 from nnlo.lidar import LidarOptions, Survey
 from nnlo.model import load_model
 from nnlo.model.user_code import FILE_MODULE_PREFIX
 from nnlo.released.earlier_run import GROWING_BUFFER
+from nnlo.released.experiment_folders import is_any_newer
 from nnlo.reporting.plots.style import try_drawing
 from nnlo.storage.io.atomic import atomic_write
 from nnlo.text.encoding import as_file_name
@@ -158,7 +157,7 @@ class ExperimentFiles:
         )
 
         same = self.earlier.find_same_folder()
-        if same and not same.data_stamps and self._has_newer_unhashed_files(same):
+        if same and not same.data_stamps and is_any_newer(self._list_files_of_models(), same.results):
             same = None
         continued = same or self.earlier.find_smaller_folder(self._find_result_path)
         self.path = continued.path if continued else self._choose_new_path(name, today)
@@ -177,16 +176,15 @@ class ExperimentFiles:
         # The hash of a script that came later does not vouch for the runs that were there already.
         self._first_scripts = continued.first_scripts if continued else select_scripts(imported)
 
-    def _has_newer_unhashed_files(self, folder: StoredFolder) -> bool:
-        """Whether a data file that only a model names is newer than a result. Releases up to 0.12.0 did not hash it."""
-        files = set()
+    def _list_files_of_models(self) -> set[str]:
+        """The data files that only model files name, and no options."""
+        files: set[str] = set()
         for run in self._experiment.all_runs:
             if run.name in self._data and _ready_made_data_set(run.options) is None:
                 data = self._data[run.name]
                 hashed = [option for option in FILE_LIST_OPTIONS if run.options.get(option) is not None]
                 files |= set(data.list_files(FILE_LIST_OPTIONS)).difference(data.list_files(hashed))
-        first_result = min((path.stat().st_mtime for path in folder.results), default=math.inf)
-        return any(status.st_mtime > first_result for file in files if (status := stat_file(file)))
+        return files
 
     def list_runs_with_changed_data(self) -> list[str]:
         """The names of the runs whose data files have changed since the command began."""

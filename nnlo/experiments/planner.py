@@ -20,7 +20,7 @@ from nnlo.experiments.dinno_results import ResultsOptions
 from nnlo.experiments.experiment import Experiment
 from nnlo.experiments.fiedler import disk_graph
 from nnlo.experiments.results import expected_metrics
-from nnlo.experiments.run_data import RunData
+from nnlo.experiments.reuse.run_data import RunData
 from nnlo.experiments.runs import GRAPH_CHOICES, RunFactory, RunSpec
 from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.lidar import Drive, Survey
@@ -203,11 +203,11 @@ class ExperimentPlanner:
             manager.close()
             return self._describe_data(run, manager)
         except NnloError:  # which the command that selects the run reports
-            return RunData()
+            return RunData({}, is_in_files=False)
 
     def _describe_data(self, run: RunSpec, manager: MPIManager) -> RunData:
         if self.survey is not None:  # the scans follow from files that the folder hashes
-            return RunData(is_in_files=True)
+            return RunData({}, is_in_files=True)
         lists = {
             "train_data": manager.train_list,
             "val_data": manager.val_list,

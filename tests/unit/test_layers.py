@@ -68,6 +68,7 @@ ALIASES = {
     "nnlo.released.passes": "loop",
     "nnlo.released.prefetching": "loop",
     "nnlo.released.run_gather": "loop",
+    "nnlo.released.experiment_folders": "experiments",
     "nnlo.released.search_sizes": "optimize",
 }
 """What counts as another part: an import path that passes on its names, and its code for earlier releases."""

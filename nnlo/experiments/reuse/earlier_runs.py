@@ -15,15 +15,16 @@ from functools import cache
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from nnlo.data.stamps import DataStamp
 from nnlo.errors import OptionsError
 from nnlo.experiments.comparing.run_options import unswept_name
 from nnlo.experiments.experiment import Experiment
 from nnlo.experiments.results import RunResult
 from nnlo.experiments.reuse.stored_folder import StoredFolder
 from nnlo.experiments.reuse.user_modules import ModuleHashes, select_scripts
-from nnlo.experiments.run_data import DataStamp
 from nnlo.experiments.runs import RunSpec
 from nnlo.model import load_model
+from nnlo.released.experiment_folders import describe_as_released
 from nnlo.storage.io.strict_json import to_json_value
 from nnlo.text.redaction import equal_but_for_secrets, redact
 from nnlo.training.config.core import ModelArguments, TrainingArguments
@@ -75,7 +76,7 @@ class EarlierRuns:
 
     def find_same_folder(self) -> StoredFolder | None:
         """The latest folder of this very experiment, with the same models, data and code."""
-        descriptions = (self._description, _as_released(self._description))
+        descriptions = (self._description, describe_as_released(self._description))
         for folder in filter(self._has_same_inputs, self._folders):
             if any(equal_but_for_secrets(folder.description, description) for description in descriptions):
                 return folder
@@ -134,7 +135,9 @@ class EarlierRuns:
 
     def _list_changes(self, folder: StoredFolder) -> list[str]:
         """The changes that concern all runs of the folder."""
-        return [*self._find_changed_settings(folder), *self._find_changed_code(folder)]
+        stored = _without(folder.description["experiment"], *_PRESENTATION)
+        settings = _find_differences(stored, _without(self._description["experiment"], *_PRESENTATION))
+        return [*settings, *self._find_changed_code(folder)]
 
     def _match(self, runs: Sequence[RunSpec], folder: StoredFolder) -> dict[str, EarlierResult]:
         """Give the runs the folder's complete results with their options and names, apart from what sweeps add."""
@@ -185,15 +188,11 @@ class EarlierRuns:
             return f"{folder.path} has no hashes to show that your code is the same"
         if not self._stamps[run.name].is_complete:
             return "nnlo cannot tell whether the data that your code supplies are the same"
-        if result.name not in folder.data_stamps:
+        if not folder.data_stamps:
             return f"{folder.path} does not show that the data files are the same"
         if not self._knows_data(folder, result.name, run.name):
             return f"the path, size or time of a data file has changed since {folder.path}"
         return None
-
-    def _find_changed_settings(self, folder: StoredFolder) -> list[str]:
-        stored = _without(folder.description["experiment"], *_PRESENTATION)
-        return _find_differences(stored, _without(self._description["experiment"], *_PRESENTATION))
 
     def _find_changed_inputs(self, folder: StoredFolder, run: RunSpec) -> list[str]:
         return [name for name in self._name_inputs(run) if folder.inputs.get(name) != self._inputs.get(name)]
@@ -234,14 +233,3 @@ def _without(settings: Any, *names: str) -> Any:
     if not isinstance(settings, Mapping):
         return settings
     return {name: value for name, value in settings.items() if name not in names}
-
-
-def _as_released(description: dict[str, Any]) -> dict[str, Any]:
-    """The description that releases stored for a file of nn_distributed_training, of which they read less."""
-    own = description["experiment"]
-    if not own.get("time_in_name"):
-        return description
-    return {
-        "experiment": {**_without(own, "time_in_name"), "solo": _without(own["solo"], "val_batch")},
-        "runs": [_without(run, "data", "val_batch", "results") for run in description["runs"]],
-    }

@@ -406,10 +406,7 @@ class ValidationScheduler:
         is_extra = self._is_extra(ended.entry)
         with self._controller.follow_callbacks(), mark_extra_validation(self._callbacks.callbacks, is_extra):
             if self._has_val_data:
-                validation = dict(results)
-                if not self._validates_within_epochs:  # the epochs have all these results
-                    validation.pop("training_set", None)
-                self._publish_validation(validation, ended)
+                self._publish_validation(results, ended)
             self._publish_epoch(ended.entry, is_extra)
         if on_finished := self.on_finished:
             self.on_finished = None
@@ -424,6 +421,8 @@ class ValidationScheduler:
     def _publish_validation(self, results: Entry, ended: PendingValidation) -> None:
         position = {"samples": ended.samples, "epoch": ended.samples / self.epoch_samples, "seconds": ended.seconds}
         validation = {**position, **results}
+        if not self._validates_within_epochs:  # the epochs have all these results
+            validation.pop("training_set", None)
         self._history["validations"].append(validation)
         self._latest = (ended.samples, results)
         if not (self._warned or math.isfinite(validation["val_loss"])):

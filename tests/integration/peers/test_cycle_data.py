@@ -2,6 +2,7 @@
 
 import copy
 import itertools
+from functools import partial
 
 import pytest
 import torch
@@ -37,12 +38,12 @@ def test_local_is_fedavg(local_steps):
     assert not history.get("warnings")
 
 
-def fit_long_rounds(**options):
+def fit_long_rounds(validates=True, **options):
     """Three workers on 48 samples. A round has five epochs."""
     data = tuple(part[:48] for part in make_data())
     options = {"sync_every": 20, "batch": BATCH, "shuffle": False, "scale": "off", "verbose": False, **options}
     model = make_model()
-    return model, nnlo.fit(model, data, data, comm=VirtualWorld(4), **options)
+    return model, nnlo.fit(model, data, data if validates else None, comm=VirtualWorld(4), **options)
 
 
 LOCAL = {"mode": "local", "cycle_data": True, "worker_optimizer": "sgd", "worker_optimizer_params": {"lr": 0.01}}
@@ -69,11 +70,11 @@ def test_each_epoch_has_the_scores_of_the_long_round_that_ends_it(options):
 
 @pytest.mark.parametrize("metric", ["val_loss", "loss"])
 def test_the_repeated_scores_of_a_long_round_use_up_no_patience(metric):
-    def plateau(optimizer):
-        return {"scheduler": torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=1), "monitor": metric}
-
+    plateau = partial(torch.optim.lr_scheduler.ReduceLROnPlateau, patience=1)
     options = {"mode": "allreduce", "cycle_data": True, "optimizer": "sgd", "lr": RATE, "epochs": 15}
-    _, history = fit_long_rounds(early_stopping=f"{metric},~<,2", scheduler=plateau, **options)
+    _, history = fit_long_rounds(
+        early_stopping=f"{metric},~<,2", scheduler=plateau, validates=metric == "val_loss", **options
+    )
     assert history["outcome"] == "done"
     assert [entry["lr"] for entry in history["epochs"]] == [RATE] * 15
 

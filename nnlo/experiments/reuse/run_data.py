@@ -1,0 +1,38 @@
+"""Where the data of a run lie. Its files are inputs of the experiment, whoever has named them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+from nnlo.data.lists import FileList, resolve_files
+from nnlo.data.stamps import DataStamp, stamp_files
+from nnlo.errors import DataError
+
+
+class RunData(NamedTuple):
+    """The data of a run.
+
+    Attributes:
+        lists: Its files, by the option that stands for them, such as "train_data".
+        is_in_files: False if the user's code supplies some data as objects, whose origin nnlo cannot see.
+    """
+
+    lists: Mapping[str, FileList]
+    is_in_files: bool
+
+    def list_files(self, options: Iterable[str]) -> list[str]:
+        """The files that these options stand for."""
+        files = []
+        for option in options:
+            try:
+                files += resolve_files(self.lists.get(option), option)
+            except DataError:  # which the run reports, unless the user's reader takes this name
+                files.append(str(self.lists[option]))
+        return files
+
+    def stamp(self, origin: Path) -> DataStamp:
+        """The present state of the data; see `stamp_files`."""
+        digest, has_only_files = stamp_files([self.list_files([option]) for option in self.lists], origin)
+        return DataStamp(digest, has_only_files and self.is_in_files)
