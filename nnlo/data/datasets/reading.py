@@ -147,9 +147,12 @@ class PartKeys(list[Any]):
             raise_if_io_error("collating a batch", error)
             # A collate_fn may count on the size of its batch, as one that mixes pairs of samples does.
             whole = self._collate(collate, self._read_samples(get_samples, slice(0, len(self))), cut[0])
-            if not has_rows(whole, len(self), BatchLayout(warns=False)):
+            if has_rows(whole, len(self), BatchLayout(warns=False)):
+                return whole
+            if reading.team is None or reading.size:
                 raise
-            return whole
+            # The leader takes the whole batch, as when the collate_fn has rejected all samples of a part.
+            return Collations(None, [whole], [slice(0, _count_collated(whole, len(self), len(self)))])
 
     def _collate_micro_batches(
         self, get_samples: GetSamples, collate: Collate, groups: list[Any], cut: list[slice]

@@ -119,6 +119,13 @@ def test_unequal_parts_of_split_batches_with_the_time_first_count_by_their_sampl
     check_against_plain_loop(loader, 1, workers=3, split_batches=True)
 
 
+def test_a_batch_stays_whole_if_the_collate_fn_leaves_nothing_of_a_part() -> None:
+    samples = make_samples()
+    for x, _ in samples[BATCH // 2 : BATCH]:
+        x[0] = -1
+    check_against_plain_loop(DataLoader(samples, BATCH, collate_fn=drop_negative), 2)
+
+
 def test_a_team_collates_its_micro_batches() -> None:
     collate, lengths = COLLATIONS["hits"]
     check_against_plain_loop(DataLoader(make_samples(lengths), BATCH, collate_fn=collate), 2, micro_batch=3)
