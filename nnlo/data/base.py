@@ -217,7 +217,7 @@ class Data:
     def checked_batches(self) -> Iterator[tuple[Any, Any]]:
         """One epoch of `generate_data`, as `split_batch` gives it. Raises DataError for an invalid batch."""
         batches = _generate_checked(self)
-        has_load_data = type(self).load_data is not Data.load_data
+        has_load_data = type(self).load_data is not Data.load_data  # which any step of the generator may call
         return iterate_alone(batches) if has_load_data else batches
 
     def adopt_schema(self, schema: Schema | None) -> None:
