@@ -12,18 +12,13 @@ def test_a_step_takes_derivatives_by_points_from_the_host(device, cutting):
     leaf, x, u = draw(is_leaf=False)
     model = network()
     options = {"step": residual, "batch": BATCH, "device": device.type, **cutting}
-    nnlo.fit(
-        model,
-        (x, u),
-        (x, u),
-        optimizer=lbfgs,
-        epochs=EPOCHS,
-        shuffle=False,
-        split_batches=True,
-        verbose=False,
-        **options,
-    )
+    training = {"optimizer": lbfgs, "epochs": EPOCHS, "shuffle": False, "split_batches": True, "verbose": False}
+    nnlo.fit(model, (x, u), (x, u), **training, **options)
     expected = train_plainly(False, lbfgs)
     torch.testing.assert_close(model.state_dict(), expected.state_dict(), check_device=False)
     assert nnlo.evaluate(model, (x, u), **options)["loss"] == pytest.approx(residual(expected, (x, u)).item(), rel=1e-4)
-    assert leaf.grad is None
+
+    host_leaf, x, u = draw(is_leaf=False)
+    nnlo.fit(network(), (x, u), **training, **options | {"device": "cpu"})
+    assert leaf.grad.any()
+    torch.testing.assert_close(leaf.grad, host_leaf.grad)
