@@ -71,8 +71,10 @@ class Flag:
     UNREAD = 64  # the update's batch could not be read, so there is no vector
     CONTROL = 128  # rank 0: receive new settings before you process this
     REASSIGN = 256  # master: this span of batches replaces all that you have
-    FINISHED = 512  # with FULL_REPORT: this round has completed the last epoch, or the last of --rounds
-    ALL = NON_FINITE | EXHAUSTED | MORE | LOST | SAVE | SIGNALLED | UNREAD | CONTROL | REASSIGN | FINISHED
+    FINISHED = 512  # with FULL_REPORT: this round has completed the last epoch or round; with SAVE: all epochs are done
+    STOPPING = 1024  # master, with SAVE: training ends with this checkpoint, and no further update is applied
+    WAIT = 2048  # master, with the weights for an update: ask again before you compute the update after it
+    ALL = 2 * WAIT - 1
 
 
 # Looked up for every message, which is much faster than calling the enumeration.

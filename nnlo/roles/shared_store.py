@@ -192,6 +192,15 @@ class SharedStoreMemory:
         has_room = fields[ENTRIES_WRITTEN] + updates - fields[ENTRIES_READ] <= JOURNAL_CAPACITY
         return has_room and not (self.is_closed or fields[MASTER_WAITING])
 
+    def reaches_sync_point(self, headers: Sequence[Header], steps: int) -> bool:
+        """Whether the master would have to act once these updates are applied, in so many steps."""
+        fields = self._fields
+        return (
+            fields[VERSION] + steps >= fields[VERSION_DUE]
+            or fields[SAMPLES] + sum(header.samples for header in headers) >= fields[SAMPLES_DUE]
+            or fields[BATCHES] + sum(header.count for header in headers) >= fields[BATCHES_DUE]
+        )
+
     def append_journal(self, peer: int, header: Header, sums: Sequence[float], ends_step: bool) -> None:
         """Count the update of worker `peer`, after it was applied or rejected. Needs the lock."""
         fields = self._fields
@@ -277,13 +286,7 @@ class DeviceStoreMemory(SharedStoreMemory):
 
     def may_close_with(self, headers: Sequence[Header]) -> bool:
         """Whether the store would be closed if these updates were applied and in the journal."""
-        fields = self._fields
-        return (
-            fields[VERSION] + len(headers) >= fields[VERSION_DUE]
-            or fields[SAMPLES] + sum(header.samples for header in headers) >= fields[SAMPLES_DUE]
-            or fields[BATCHES] + sum(header.count for header in headers) >= fields[BATCHES_DUE]
-            or not self.can_step(len(headers) + 1)
-        )
+        return self.reaches_sync_point(headers, len(headers)) or not self.can_step(len(headers) + 1)
 
 
 def _entry_bytes(sums: int) -> int:
@@ -304,8 +307,9 @@ class StepBarrier:
     """Collects the updates of a synchronous step in shared memory, each in the slot of its worker.
 
     The first worker to arrive decides whether the last one takes the step. Otherwise the step falls back to the master,
-    to which all workers then send their headers: at sync points, while a checkpoint is under way, and whenever a worker
-    runs out of batches or has a flag to report.
+    to which all workers then send their headers: while a checkpoint is under way, and whenever a worker runs out of
+    batches or has a flag to report. So does a step that reaches a sync point, since the workers have to learn of a
+    stop or a new learning rate before they compute their next batches.
 
     If a worker dies while it takes the step, that is repeated with the updates that are left. It may have been applied
     before, wholly or in part, and one of these updates may already be the sum of several.
@@ -355,7 +359,7 @@ class StepBarrier:
         if fields[_FALLBACK_VERSION] == version + 1:
             return False
         if not (is_routine and updates_left and (fields[_ARRIVED] or self._can_begin_step(peer))):
-            self._fall_back_to_master()
+            self.fall_back_to_master()
             return False
         fields[_ARRIVED] += 1
         fields[offset + _JOINED_VERSION] = version + 1
@@ -366,7 +370,8 @@ class StepBarrier:
         others = (self._fields[offset + _UPDATES_LEFT] for other, offset in self._offsets.items() if other != peer)
         return self._shared.can_step(len(self._offsets)) and all(left > 1 for left in others)
 
-    def _fall_back_to_master(self) -> None:
+    def fall_back_to_master(self) -> None:
+        """Leave the current step to the master."""
         self._fields[_FALLBACK_VERSION] = self._shared.version + 1
         self._fields[_ARRIVED] = 0
 
@@ -388,7 +393,7 @@ class StepBarrier:
     def remove_worker(self, peer: int) -> None:
         """Go on without a worker; the current step falls back to the master."""
         self._fields[self._offsets[peer] + _UPDATES_LEFT] = _UNLIMITED
-        self._fall_back_to_master()
+        self.fall_back_to_master()
 
     def is_released(self) -> bool:
         """Whether the step that this rank has joined was taken or has fallen back to the master.

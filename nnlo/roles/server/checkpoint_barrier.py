@@ -2,7 +2,7 @@
 
 Updates that are under way are applied as usual. Each reply then asks for the worker's state: the worker processes the
 reply, sends its state and pauses. Once all workers have paused, their states are consistent with the centre weights and
-with the batches assigned.
+with the batches assigned. If training has stopped, the updates under way are dropped, and their batches stay assigned.
 """
 
 from __future__ import annotations

@@ -118,7 +118,19 @@ class Master(Coordinator):
         self._needs_weights: set[int] = set()  # those that were idle when the restored checkpoint was saved
         self._signalled = False
         self._stopping = False
+        self._holds_at_sync_points = self._must_hold_at_sync_points(context)
         self._restore()
+
+    def _must_hold_at_sync_points(self, context: RankContext) -> bool:
+        """Whether a worker whose update gets no reply has to learn the outcome of a sync point before its next batch.
+
+        That outcome may be a new learning rate, or a stop with a checkpoint. Records fix the order of messages, so
+        recorded runs send no further ones.
+        """
+        replay = self.job.config.replay
+        if not self.plan.pulls_first or context.shared or self.job.kind.is_loop or replay.record or replay.replay:
+            return False
+        return self.controller.awaits_validation or bool(self.controller.schedulers) or self.checkpointer.is_enabled
 
     def _make_store(self, transport: Transport, job: Job, context: RankContext) -> MasterStore:
         plan = context.plan
@@ -289,24 +301,43 @@ class Master(Coordinator):
             deltas = self._store.deltas
             if header.kind is Kind.HELLO and peer in self._needs_weights and deltas and deltas.is_restored(peer):
                 reply = self._replies.after_step
+            elif header.kind is Kind.REQUEST and self._holds_at_sync_points and self._may_reach_sync_point(header):
+                reply = self._replies.before_sync_point
             self._replies.awaiting_reply[peer] = reply
         else:
             raise ProtocolError(f"the master got {header.kind.name} from peer {peer}")
 
+    def _may_reach_sync_point(self, request: Header) -> bool:
+        """Whether a sync point may follow the update for which a worker requests the weights.
+
+        All workers of a synchronous step must get the same answer, or some would pause for a checkpoint while the next
+        step waits for them. Samples do not count there, since all workers run out of batches at the end of an epoch.
+        """
+        samples, batches = request.samples, request.count
+        if self.plan.is_synchronous:
+            samples, batches = 0, self.job.topology.workers * self.plan.sync_every
+        is_last = self.job.is_last_step(self._rounds + 1)
+        return self._sync_points.is_due(self.samples_done + samples, self.batches_done + batches, is_last)
+
     def _on_update(self, peer: int, header: Header) -> None:
         if self._pacer and not self._pacer.receive(peer, header):
             self._discard_update(peer, header)
+            return
+        self._pending[peer] = header
+        if self.plan.is_synchronous and header.has_payload:
+            self._store.decode_ahead(peer, self._links[peer].arena(peer))
+        if self._sync_points.is_runaway(self.samples_done):
+            self._fail(RUNAWAY_MESSAGE)
+
+    def _mark_done(self, peer: int, header: Header) -> None:
+        """Count the batches of an update that is applied, or refused for its own values or age."""
+        if peer not in self._links:  # `_remove_worker` has counted them
             return
         if header.count:
             self._scheduler.mark_done(peer, BatchSpan(header.epoch, header.first, header.count))
         if header.flags & Flag.EXHAUSTED:
             self._scheduler.mark_exhausted(peer, header.epoch)
             self._orders.add(header.epoch, header.share)
-        self._pending[peer] = header
-        if self.plan.is_synchronous and header.has_payload:
-            self._store.decode_ahead(peer, self._links[peer].arena(peer))
-        if self._sync_points.is_runaway(self.samples_done):
-            self._fail(RUNAWAY_MESSAGE)
 
     def _discard_update(self, peer: int, header: Header) -> None:
         """Drop an update whose batches do not count as done; its worker gets the current weights."""
@@ -319,7 +350,7 @@ class Master(Coordinator):
     def _next_step(self) -> list[int]:
         """The senders of the next step's updates; empty if it has to wait."""
         senders: list[int] = []
-        if self._batches_left <= 0:  # the last step had no room for these updates, which are dropped
+        if self._stopping or self._batches_left <= 0:  # these updates are dropped, so they wait for no others
             return sorted(self._pending)
         if self._pacer and self._pacer.is_active:
             return [] if self._pacer.is_waiting else sorted(self._pending)
@@ -347,12 +378,22 @@ class Master(Coordinator):
     async def _take_step(self, senders: Sequence[int]) -> None:
         """Apply the pending updates of these workers, as far as they are admitted, and reply."""
         if self._stopping:
-            self._queue_replies({peer: self._replies.reply_for_rejected(self._pending.pop(peer)) for peer in senders})
+            self._drop_at_stop(senders)
             return
+        for peer in senders:
+            self._mark_done(peer, self._pending[peer])
         updates = [self._as_update(peer, self._pending.pop(peer)) for peer in senders]
         lr_samples = self._lr_samples()
         admitted = self._admit(updates)
         await self._finish_step(admitted, self._apply(updates, admitted, lr_samples))
+
+    def _drop_at_stop(self, senders: Sequence[int]) -> None:
+        """Drop updates that come too late for this run. Their batches stay assigned, so a resumed run trains them."""
+        headers = {peer: self._pending.pop(peer) for peer in senders}
+        if self.plan.idles_at_sync_points:  # a custom loop takes its batches itself, and has moved on
+            for peer, header in headers.items():
+                self._mark_done(peer, header)
+        self._queue_replies({peer: self._replies.reply_for_rejected(header) for peer, header in headers.items()})
 
     def _as_update(self, peer: int, header: Header) -> ReceivedUpdate:
         link = self._all_links[peer]
@@ -502,6 +543,8 @@ class Master(Coordinator):
 
     def _remove_worker(self, peer: int) -> None:
         """Remove a worker that is done or lost; its unfinished batches are assigned to others."""
+        if peer in self._pending and not self._stopping:  # its last update will still be applied
+            self._mark_done(peer, self._pending[peer])
         self._links.pop(peer).remove_worker(peer)
         self._channels = list(dict.fromkeys(link.channel for link in self._links.values()))
         self._unregistered.discard(peer)

@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Any
+
+import torch
 
 from nnlo.comm.base import SendRequest, Transport
 from nnlo.comm.messages import Flag, Header, Kind
+from nnlo.data.scheduler import BatchSpan
 from nnlo.roles.context import RankContext
 from nnlo.roles.server.worker import PendingRequest, Worker
+from nnlo.tensors.flat import Arena, count_elements
 from nnlo.training.job import Job
 
 
@@ -18,22 +23,42 @@ class PipelinedWorker(Worker):
 
     Since the exchange goes on during the computation, the update is copied before it is sent, and the model computes
     with a copy of the weights.
+
+    A reply's buffers, such as BatchNorm's statistics, lack the batches that the worker has computed meanwhile. So the
+    worker adds what these batches have changed, and the buffers see every batch once.
+
+    If training stops, the update that has not been sent yet goes into the checkpoint, and a resumed run begins with it.
     """
 
     def __init__(self, transport: Transport, job: Job, context: RankContext) -> None:
         super().__init__(transport, job, context)
         self._in_flight = self._wire.update_arena(self._channel.send_buffer(self._wire.update_bytes))
+        layout = context.layout
+        self._averaged = slice(count_elements(layout.buffers) - count_elements(layout.mutations))
+        self._counters_before = torch.zeros_like(self._send_arena.counters)  # those before the last update's batches
+        self._has_merged_buffers = False  # set while a reply is applied whose buffers must not replace the worker's
+        self._unsent: Header | None = None  # that of the update which a stop has kept in `_message`
+        self._is_alone = job.topology.workers == 1 and not self._plan.is_synchronous  # so its pipeline never empties
+        self._has_finished = False
 
     async def _train_step(self) -> Header:
         """Compute and send updates as long as there are batches; returns the reply to the last."""
         request = None
-        if not self._held_reply:
+        if self._unsent:
+            request = self._push(self._unsent, await self._next_reply(None))
+            self._unsent = None
+        elif not self._held_reply:
             request = self._push(await self._compute_update())
         while self._engine.has_batches:
+            self._engine.flat.gather(self._counters_before)
             header = await self._compute_update()
             reply = await self._next_reply(request)
             if reply.kind is Kind.STOP:
                 return reply
+            self._merge_buffers(reply)
+            if reply.flags & Flag.STOPPING:
+                self._unsent = header if header.has_payload and header.flags == Flag.NONE else None
+                return await self._send_checkpoint_state(needs_weights=True)
             request = self._push(header, reply)
             if reply.flags & Flag.SAVE:
                 reply = await self._await_reply(request)
@@ -57,11 +82,13 @@ class PipelinedWorker(Worker):
         return await self._await_reply(request)
 
     def _push(self, header: Header, last_reply: Header | None = None) -> PendingRequest:
-        """Send an update, then apply the reply to the one before, whose buffers replace those just sent."""
+        """Send an update, then apply the reply to the one before, whose buffers have been merged already."""
         began = self.transport.trace.now()
         send = self._start_send(header)
         if last_reply is not None:
+            self._has_merged_buffers = True
             self._apply_reply(last_reply)
+            self._has_merged_buffers = False
         self._channel.post_recv()
         return PendingRequest(header, send, began)
 
@@ -70,3 +97,68 @@ class PipelinedWorker(Worker):
             self._in_flight.storage.copy_(self._message.storage)
         self._with_signal_flag(header).write(self._in_flight.memory)
         return self._channel.isend(self._in_flight.storage, header.nbytes)
+
+    # Buffers.
+
+    def _merge_buffers(self, reply: Header) -> None:
+        """Set the buffers to those of a reply, plus the changes by the update that has just been computed.
+
+        State that cannot be added up stays this worker's own, unless the reply says that an update was refused.
+        """
+        own = self._send_arena
+        if not (reply.has_payload and own.has_buffers):
+            return
+        is_restart = reply.kind is Kind.WEIGHTS
+        centre = self._centre if is_restart else self._reply_arena
+        averaged = self._averaged
+        own.buffers[averaged].add_(centre.buffers[averaged] - self._engine.saved_buffers[averaged])
+        batch_counts = own.counters + centre.counters - self._counters_before
+        torch.where(own.batch_counts, batch_counts, centre.counters if is_restart else own.counters, out=own.counters)
+        self._engine.flat.write_counters(own.counters)
+        if own is not self._message:
+            self._staging.download((self._message.buffers, own.buffers), (self._message.counters, own.counters))
+
+    def _load_buffers(self, source: Arena) -> None:
+        if not self._has_merged_buffers:
+            super()._load_buffers(source)
+
+    # Checkpoints.
+
+    async def _pause(self, reply: Header) -> Header:
+        self._has_finished = bool(reply.flags & Flag.FINISHED)
+        return await super()._pause(reply)
+
+    async def _state_dict(self, needs_weights: bool) -> dict[str, Any]:
+        """Adds the optional keys "unsent", the message of an update, and "finished"."""
+        state = await super()._state_dict(needs_weights)
+        if self._unsent:
+            self._unsent.write(self._message.memory)
+            state["unsent"] = self._message.storage
+        if self._has_finished and self._is_alone:
+            state["finished"] = True
+        return state
+
+    def _restore_batches(self, spans: list[BatchSpan], saved: dict[str, Any] | None) -> None:
+        """Also fill the pipeline as it is in an uninterrupted run, where the first weights come one update later."""
+        if saved is not None:
+            self._unsent = self._find_unsent(spans, saved)
+            if self._unsent or (self._is_alone and saved.get("finished")):
+                saved.update(owed=False, held=True)
+        if header := self._unsent:
+            rest = BatchSpan(header.epoch, header.first + header.count, spans[0].count - header.count)
+            spans = [rest, *spans[1:]] if rest.count else spans[1:]
+        super()._restore_batches(spans, saved)
+
+    def _find_unsent(self, spans: list[BatchSpan], saved: dict[str, Any]) -> Header | None:
+        """The header of a saved update; None if there is none, or if its batches are not this worker's next."""
+        message = saved.get("unsent")
+        if message is None or not spans or message.shape != self._message.storage.shape:
+            return None
+        header = Header.read(message.numpy().data)
+        is_next = (header.epoch, header.first) == (spans[0].epoch, spans[0].first) and header.count <= spans[0].count
+        return header if is_next else None
+
+    async def _load_state_dict(self, saved: dict[str, Any], reply: Header) -> None:
+        if self._unsent:
+            self._message.storage.copy_(saved["unsent"])
+        await super()._load_state_dict(saved, reply)

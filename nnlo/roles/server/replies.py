@@ -32,6 +32,7 @@ class Reply:
         lr_samples: The position of the learning-rate schedule that it reports; None for that at the time of sending.
         buffer: Its payload; None for the centre weights at the time of sending, if it has a payload.
         control: The settings that go with it; None for those at the time of sending.
+        flags: The flags that it has in any case.
     """
 
     kind: Kind
@@ -39,6 +40,7 @@ class Reply:
     lr_samples: int | None = None
     buffer: SendBuffer | None = None
     control: Control | None = None
+    flags: int = Flag.NONE
 
 
 _STOP = Reply(Kind.STOP, HEADER_BYTES)
@@ -81,6 +83,7 @@ class ReplyQueue:
         requests_state: Set while every reply is to ask for the worker's state, for a checkpoint.
         pending_weights: Replies with weights that idle workers get only after that checkpoint.
         after_step: The reply to an applied update, if that is the centre weights or a delta.
+        before_sync_point: The reply to a request for the weights, if a sync point may follow the worker's update.
     """
 
     plan: ExchangePlan
@@ -103,6 +106,7 @@ class ReplyQueue:
             Kind.IDLE: _BATCHES_ONLY,
         }
         self.after_step = Reply(Kind.REPLY, self.wire.reply_message_bytes)
+        self.before_sync_point = replace(self.for_request[Kind.REQUEST], flags=Flag.WAIT)
         self.awaiting_reply: dict[int, Reply] = {}
         self.requests_state = False
         self.pending_weights: dict[int, Reply] = {}
@@ -202,7 +206,12 @@ class ReplyQueue:
             if self.plan.refreshes_idle_workers and not reply.buffer and not scheduler.outstanding(peer):
                 self.pending_weights[peer] = reply  # it gets them with its next batches, as they are by then
                 reply = _BATCHES_ONLY
-            header = self._header(peer, reply, Flag.SAVE, lr_samples, NO_BATCHES)
+            flags = Flag.SAVE
+            if stopping:
+                flags |= Flag.STOPPING
+            if scheduler.is_finished:
+                flags |= Flag.FINISHED
+            header = self._header(peer, reply, flags, lr_samples, NO_BATCHES)
         elif stopping:
             if reply.buffer:
                 reply.buffer.reserved -= 1
@@ -230,6 +239,7 @@ class ReplyQueue:
 
     def _header(self, peer: int, reply: Reply, flags: int, lr_samples: int, span: BatchSpan) -> Header:
         """The header of a reply that is about to be sent; any new settings are sent ahead of it."""
+        flags |= reply.flags
         control = self.controller.control
         if reply.control and reply.control is not control:
             # The worker repeats the step with that step's settings; attributes are for its next batch.

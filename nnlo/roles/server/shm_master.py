@@ -94,7 +94,7 @@ class SharedMemoryMaster(Master):
         peer, version, _, header, sums = entry
         if peer in self._links:  # it may have been evicted while it was still applying an update
             self._on_message(peer, header)
-            del self._pending[peer]
+            self._mark_done(peer, self._pending.pop(peer))
         self.recorder.record_received(peer, header.nbytes)
         info = UpdateInfo(peer, header.version, version - header.version, header.samples)
         return ReceivedUpdate(info, header, self.arena, sums)

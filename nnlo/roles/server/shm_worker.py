@@ -205,18 +205,24 @@ class AsyncSharedMemoryWorker(SharedMemoryWorker):
 
     # Requests to the master.
 
+    @property
+    def _must_wait_for_master(self) -> bool:
+        """Whether the master may have news for this worker's next batch: a stop, a checkpoint or new settings."""
+        return self._must_ask_master or bool(self._shared.read_field(MASTER_WAITING))
+
     async def _poll_master(self) -> Header | None:
         """Ask the master for batches before they run out, and return its reply if one has come.
 
         This waits for the reply only if the worker cannot go on without it.
         """
         spans = self._engine.prefetcher.spans
-        if not spans or self._shared.read_field(MASTER_WAITING) or self._must_ask_master:
+        if not spans or self._must_wait_for_master:
             asked_earlier = self._request is not None
             reply = await self._await_request(Kind.IDLE)
             if not spans:
                 self._resume(reply)
-            elif asked_earlier and reply.kind is not Kind.STOP and not reply.flags & Flag.SAVE:
+            goes_on = reply.kind is not Kind.STOP and not reply.flags & Flag.SAVE
+            if asked_earlier and goes_on and self._must_wait_for_master:
                 self._accept_batches(reply)  # the master had not seen yet that this worker has to wait
                 return await self._poll_master()
             return reply
@@ -282,10 +288,9 @@ class SyncSharedMemoryWorker(SharedMemoryWorker):
         with self._shared:
             waiting = barrier.arrived_workers()
             joined = barrier.try_join(self.transport.id, updates_left, is_routine and not self._must_ask_master)
-            stepped = joined and barrier.is_complete
-            if stepped:
-                self._step_for_all()
-        if joined and not stepped:
+            is_last = joined and barrier.is_complete
+            stepped = is_last and self._try_step_for_all()
+        if joined and not is_last:
             self._prepare_next_batch()
             began = self.transport.trace.now()
             stepped = await self._wait_at_barrier()
@@ -309,19 +314,24 @@ class SyncSharedMemoryWorker(SharedMemoryWorker):
         with self._shared:
             return self._shared.version > self._barrier.joined_version
 
-    def _step_for_all(self) -> None:
+    def _try_step_for_all(self) -> bool:
+        """Take the step with the updates of all workers; False if it reaches a sync point, and so falls back."""
         updates = []
         for peer in self._barrier.arrived_workers():
             arena = self._slots[peer]
             header = Header.read(arena.memory)
             info = UpdateInfo(peer, header.version, 0, header.samples)
             updates.append(ReceivedUpdate(info, header, arena, list(arena.totals)))
+        if self._shared.reaches_sync_point([update.header for update in updates], steps=1):
+            self._barrier.fall_back_to_master()
+            return False
         if (groups := self._job.kind.read_loop_settings(updates[0].sums)) is not None:
             self._follow_loop(groups)
         self._step_store(updates)
         self._barrier.reset()
         for update in updates:
             self._shared.append_journal(update.info.sender, update.header, update.sums, update is updates[-1])
+        return True
 
     def _start_send(self, header: Header) -> SendRequest:
         """Send the header alone: the master reads the update in its slot."""

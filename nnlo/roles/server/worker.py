@@ -194,7 +194,8 @@ class Worker:
 
     async def _pull_then_push(self, header: Header) -> Header:
         """Request the centre weights, and send the update that results from them; returns the next reply."""
-        reply = await self._exchange(Header(Kind.REQUEST, version=self._version))
+        request = Header(Kind.REQUEST, version=self._version, samples=header.samples, count=header.count)
+        reply = await self._exchange(request)
         if reply.kind is Kind.STOP:
             return reply
         self._apply_reply(reply)
@@ -204,7 +205,8 @@ class Worker:
         await self._send(header)
         if reply.flags & Flag.SAVE:
             return await self._send_checkpoint_state()
-        if self._engine.has_batches and not self._control.is_stepwise:  # else the step may change the next batch's rate
+        must_wait = self._control.is_stepwise or reply.flags & Flag.WAIT  # the step may change the next batch's rate
+        if self._engine.has_batches and not must_wait:
             return Header(Kind.REPLY)
         return await self._exchange(Header(Kind.IDLE, version=self._version))
 
@@ -377,7 +379,7 @@ class Worker:
         began = trace.now()
         asked = self.transport.clock()
         await self._channel.complete_reply(self._idle_wait)
-        if request.header.samples:
+        if request.header.samples and request.header.kind is Kind.UPDATE:
             self.reply_wait += self.transport.clock() - asked
         trace.add("reply wait", began)
         if not request.send.ready:
@@ -477,12 +479,11 @@ class Worker:
         has_delta_base = True
         if self._blobs and self._resuming:
             preamble = await self._blobs.receive_tree("the checkpoint")
-            for span in preamble["ranges"]:
-                self._engine.assign(BatchSpan(*span))
             load_algorithm_state(self._state, preamble["alike"])
             has_delta_base = preamble["delta"]
             if preamble["own"]:
                 saved = await self._blobs.receive_tree("the checkpoint")
+            self._restore_batches([BatchSpan(*span) for span in preamble["ranges"]], saved)
         reply = await self._exchange(Header(Kind.HELLO))
         if saved is None or reply.kind is Kind.STOP:
             return reply
@@ -498,6 +499,11 @@ class Worker:
         if reply.flags & Flag.SAVE:
             return await self._pause(reply)
         return await self._train_step()
+
+    def _restore_batches(self, spans: list[BatchSpan], saved: dict[str, Any] | None) -> None:
+        """Take over the batches that this worker had not done when its state was `saved`."""
+        for span in spans:
+            self._engine.assign(span)
 
     async def _pause(self, reply: Header) -> Header:
         """Send this worker's state, for which `reply` has asked, and wait; returns the next reply."""

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from bisect import insort
 from collections.abc import Sequence
 
 from nnlo.comm.base import Transport, Waitable
 from nnlo.comm.messages import Header
 from nnlo.comm.trace import Mark
-from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import PeerLost
 from nnlo.resume.checkpoint import catch_malformed_checkpoint
 from nnlo.roles.context import RankContext
@@ -103,9 +101,7 @@ class ShardedMaster(Master):
         self._store.order(OrderKind.FORGET, workers)
         if self.plan.is_synchronous:
             for peer in workers:
-                header = self._pending.pop(peer, None)
-                if header and header.count:
-                    insort(self._scheduler.assigned[peer], BatchSpan(header.epoch, header.first, header.count))
+                self._pending.pop(peer, None)
         super()._on_workers_lost(workers, lost)
 
     # Checkpoints know workers by the ranks that they have with one server.

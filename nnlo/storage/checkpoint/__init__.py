@@ -33,6 +33,9 @@ A checkpoint opens without any of these keys; docs/upgrading.md says how it then
 - `nnlo.extra` (a worker's `local`): the entries of the model's `state_dict` that are no parameters or buffers.
 - `nnlo.parameters` (a worker's `local`): the parameters that the run has added, each with its `requires_grad`, and
   those that it has removed.
+- `unsent` (a worker's state, with `--pipeline`): the message of an update that a stop has kept the worker from sending.
+  Without this key, its batches are computed again.
+- `finished` (the same): marks that the only worker has done all epochs, so that an extended run refills the pipeline.
 - `parameter_names` (a custom loop's state): the parameters whose `requires_grad` is in `trainable`. Without this key,
   they are the model's, in its order.
 

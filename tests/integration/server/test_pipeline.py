@@ -96,16 +96,18 @@ def batch_norm() -> nn.Module:
     return nn.Sequential(nn.Linear(8, 6), nn.BatchNorm1d(6), nn.Tanh(), nn.Linear(6, 4))
 
 
-def test_statistics_go_on_from_the_reply() -> None:
-    """The centre has those that its one worker sent last, which hears of them a step later."""
-    data = cut(*labelled(STEPS * ROWS), [ROWS] * STEPS)
-    run = train_here(VirtualWorld(2, costs=FREE), Batches(data), Algo("sgd", lr=0.0, pipeline=True), batch_norm)
+@pytest.mark.parametrize("workers", [1, 3])
+def test_statistics_see_every_batch_once(workers: int) -> None:
+    """Each step moves the running mean as the samples of all its workers do in plain torch."""
+    x, y = labelled(STEPS * ROWS * workers)
+    algo = Algo("sgd", lr=0.0, pipeline=True, synchronous=workers > 1)
+    data = Batches(cut(x, y, [ROWS] * STEPS * workers))
+    run = train_here(VirtualWorld(workers + 1, costs=FREE), data, algo, batch_norm)
     module = batch_norm()
-    sent = [torch.zeros(6)]
-    for x, _ in data:
-        start = sent[-1] if len(sent) < 3 else sent[-2]
-        sent.append(0.9 * start + 0.1 * module[0](torch.from_numpy(x)).mean(0).detach())
-    torch.testing.assert_close(run.state["1.running_mean"], sent[-1], rtol=1e-5, atol=1e-6)
+    for rows in torch.from_numpy(x).chunk(STEPS):
+        module(rows)
+    torch.testing.assert_close(run.state["1.running_mean"], module[1].running_mean, rtol=1e-5, atol=1e-6)
+    assert run.state["1.num_batches_tracked"] == STEPS
 
 
 @pytest.mark.sampled(1)

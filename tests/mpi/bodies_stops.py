@@ -1,0 +1,59 @@
+"""Workers that step in shared memory follow a stop or a new learning rate before their next batch."""
+
+from __future__ import annotations
+
+import shutil
+import tempfile
+from typing import TYPE_CHECKING, Any
+
+import pytest
+import torch
+
+from tests.mpi.bodies import bodies_test
+from tests.support.jobs import Rows, Run, labelled, meet, same_bits, train
+from tests.support.resuming import BATCH, SAMPLES, algo_of, network, sgd
+from tests.support.stops import AlternatingRate, StopAtValidation
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+test = bodies_test(ranks=(3,), seconds=60, sampled=True)
+
+
+def body_a_resume_after_a_synchronous_stop_gives_the_same_bits(comm: MPI.Intracomm) -> None:
+    def learn(**options: Any) -> Run | None:
+        data, val = Rows(*labelled(2 * SAMPLES), BATCH), Rows(*labelled(16, seed=1), BATCH)
+        algo = algo_of(sgd(synchronous=True, validate_every=6))
+        return train(comm, data, algo, network, epochs=2, seed=1, val=val, **options)
+
+    folder = comm.bcast(tempfile.mkdtemp() if comm.rank == 0 else None)
+    learn(checkpoint=f"{folder}/run", callbacks=[StopAtValidation()])
+    resumed = learn(checkpoint=f"{folder}/run", restore="auto")
+    expected = learn()
+    meet(comm)
+    if resumed and expected:
+        shutil.rmtree(folder)
+        assert resumed.last["samples"] == 4 * SAMPLES
+        assert same_bits(resumed.state, expected.state)
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"mode": "easgd"}, {"mode": "gem", "sync_every": 2}, {"lr": 0.05, "local_lr": 0.05, "sync_every": 2}],
+    ids=["easgd", "gem", "local_lr"],
+)
+def body_one_worker_follows_a_new_rate_as_over_messages(comm: MPI.Intracomm, options) -> None:
+    """A late step would be a matter of chance, hence the many epochs."""
+
+    def learn(transport: str) -> Run | None:
+        data = Rows(*labelled(6 * BATCH), BATCH)
+        settings = {"epochs": 40, "seed": 1, "callbacks": [AlternatingRate()], "transport": transport}
+        return train(pair, data, algo_of(options), network, **settings)
+
+    pair = comm.Split(comm.rank // 2)
+    if pair.size == 2:
+        shared, expected = learn("auto"), learn("mpi")
+        if shared and expected:
+            torch.testing.assert_close(shared.state, expected.state, rtol=1e-4, atol=1e-5)
+    meet(comm)
+    pair.Free()
