@@ -51,9 +51,8 @@ def body_one_worker_follows_a_new_rate_as_over_messages(comm: MPI.Intracomm, opt
         return train(pair, data, algo_of(options), network, **settings)
 
     pair = comm.Split(comm.rank // 2)
-    if pair.size == 2:
-        shared, expected = learn("auto"), learn("mpi")
-        if shared and expected:
-            torch.testing.assert_close(shared.state, expected.state, rtol=1e-4, atol=1e-5)
+    shared, expected = (learn("auto"), learn("mpi")) if pair.size == 2 else (None, None)
     meet(comm)
     pair.Free()
+    if shared and expected:
+        torch.testing.assert_close(shared.state, expected.state, rtol=1e-4, atol=1e-5)
