@@ -5,11 +5,12 @@ random generator, pinned memory, streams and events of its own. `COUNT` has the 
 block. What is queued ends only when it is waited for, and `work` queues a kernel that takes time: see `streams`.
 Its backend of torch.distributed, in `distributed`, stands for NCCL. At the thread level "funneled", a call of MPI from
 another thread than the main one ends the process: see `thread_level`. The device fails a test in which nnlo touches it
-before the rank has chosen it: see `first_use`. It takes two branches that are CUDA's alone: see `like_cuda`.
+before the rank has chosen it: see `first_use`. It takes branches that are CUDA's alone: see `like_cuda`.
+With `STANDIN_DEVICES=2` there are two devices, of which each thread has a current one: see `devices`.
 
 Importing this package registers the device with torch for the rest of the process, as the accelerator.
 `python -m tests.support.standin OPTIONS` runs TrainingDriver on it.
-Not modelled: several devices, sparse or resized tensors, the device's memory limit, and autocast's choice of types.
+Not modelled: streams for each device, sparse or resized tensors, the memory limit, and autocast's choice of types.
 """
 
 from tests.support.standin.distributed import register_backend

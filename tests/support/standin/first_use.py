@@ -25,7 +25,7 @@ def forget_use():
     _has_script_asked = False
 
 
-def set_device(device):
+def note_choice():
     global _is_in_use
     _is_in_use = True
 

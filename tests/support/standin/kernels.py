@@ -2,7 +2,7 @@
 
 import os
 import weakref
-from contextlib import contextmanager, nullcontext
+from contextlib import nullcontext
 from functools import cache, partial
 from types import SimpleNamespace
 
@@ -10,12 +10,12 @@ import torch
 from torch import Tensor
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
-from tests.support.standin import first_use, streams
+from tests.support.standin import devices, first_use, generators, streams
+from tests.support.standin.devices import NAME
 from tests.support.standin.streams import COUNT
 
-NAME = "standin"
 DEVICE = f"{NAME}:0"
-#: Each process has a device of its own, unless they have the same value in this environment variable.
+#: A single device is each process's own, unless they have the same value in this variable. Several are the host's.
 SHARED = "STANDIN_UUID"
 aten = torch.ops.aten
 #: Kernels whose result the host needs, at least for its shape.
@@ -27,7 +27,6 @@ _LOSSES = ("mse_loss", "smooth_l1_loss")
 #: Functions that torch composes of other kernels than for a CPU; they run as there, with their backward passes.
 _COMPOSITE = ("lstm.input", "lstm.data", "gru.input", "gru.data", "scaled_dot_product_attention", "dropout")
 _CPU_KEYS = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU)
-_GENERATOR = torch.Generator()
 _PINNED = weakref.WeakValueDictionary()
 #: For the address of each view that DLPack has exported, the storage that holds the view.
 _EXPORTED = weakref.WeakValueDictionary()
@@ -46,7 +45,7 @@ def _alias(tensor, device, onto=None):
         if is_host:
             onto = torch.empty(0, dtype=tensor.dtype, device="cpu")
         else:
-            onto = torch._C._acc.create_empty_tensor((0,), tensor.dtype)
+            onto = devices.empty_on(storage, tensor.dtype)
     with torch.no_grad():
         aten.set_.source_Storage_storage_offset.redispatch(
             _CPU_KEYS, onto, storage, tensor.storage_offset(), tensor.shape, tensor.stride()
@@ -79,37 +78,54 @@ def _map(function, value):
     return torch.device("cpu") if isinstance(value, torch.device) else value
 
 
-@contextmanager
-def _own_generator():
-    """The CPU's kernels draw from the device's generator."""
-    host_state = torch.get_rng_state()
-    torch.set_rng_state(_GENERATOR.get_state())
-    try:
-        yield
-    finally:
-        _GENERATOR.set_state(torch.get_rng_state())
-        torch.set_rng_state(host_state)
+def _refuse_mix(op, first, second):
+    raise RuntimeError(
+        f"Expected all tensors to be on the same device, but found at least two devices, {first} and {second}! ({op})"
+    )
+
+
+def _find_device(op, args, kwargs):
+    """The device that a kernel runs on: the one that it is told, or else that of its tensors."""
+    if kwargs.get("device") is not None:
+        return torch.device(NAME, devices.index_of(kwargs["device"]))
+    tensors = []
+    _map(tensors.append, [*args, *kwargs.values()])
+    found = list(dict.fromkeys(tensor.device for tensor in tensors if not tensor.is_cpu))
+    if len(found) > 1:
+        _refuse_mix(op, *found[:2])
+    return found[0] if found else torch.device(NAME, devices.current_device())
 
 
 @cache
 def _describe(op):
-    """The name of a kernel, whether it only makes a view, and the context that it runs in."""
+    """The name of a kernel, whether it only makes a view, and whether it draws random numbers."""
     name = op.overloadpacket.__name__
     is_random = torch.Tag.nondeterministic_seeded in op.tags
-    return name, op.is_view or name in ("set_", "_reshape_alias"), _own_generator if is_random else nullcontext
+    return name, op.is_view or name in ("set_", "_reshape_alias"), is_random
+
+
+def _split_by_tensor(args):
+    """The arguments of a foreach kernel for each of its tensors, if these lie on several devices, as CUDA allows."""
+    if len({tensor.device for tensor in args[0] if not tensor.is_cpu}) < 2:
+        return []
+    return [[[arg[index]] if isinstance(arg, list) else arg for arg in args] for index in range(len(args[0]))]
 
 
 def _kernel(op, *args, **kwargs):
     first_use.note_kernel()
-    name, is_view, context = _describe(op)
+    name, is_view, is_random = _describe(op)
     if is_view:
         return op.redispatch(_CPU_KEYS, *args, **kwargs)
     if name == "_copy_from":
         return _copy(*args)
     if name == "resize_":
         return _resize(*args)
-    if kwargs.get("generator") is not None:
+    if name.startswith("_foreach_") and (parts := _split_by_tensor(args)):
+        results = [_kernel(op, *part, **kwargs) for part in parts]
+        return None if results[0] is None else [result for [result] in results]
+    if kwargs.get("generator") is not None and generators.is_on_host(kwargs["generator"]):
         raise RuntimeError(f"Expected a '{NAME}' device type for generator but found 'cpu' ({op})")
+    device = _find_device(op, args, kwargs)
     originals = {}
 
     def to_host(tensor):
@@ -120,21 +136,21 @@ def _kernel(op, *args, **kwargs):
         if name in ("index", "index_put_", "_index_put_impl_") and tensor is not args[0]:  # torch moves them
             COUNT["to device"] += tensor.nbytes
         elif tensor.dim():
-            raise RuntimeError(f"Expected all tensors to be on the same device, but found {DEVICE} and cpu ({op})")
+            _refuse_mix(op, device, "cpu")
         return tensor
 
     def to_device(twin):
         if id(twin) not in originals:
             streams.note_allocation(_address(twin))
             used.append(_address(twin))
-            return _alias(twin, DEVICE)
+            return _alias(twin, device)
         tensor = originals[id(twin)][0]
-        return tensor if tensor.shape == twin.shape else _alias(twin, DEVICE, tensor)
+        return tensor if tensor.shape == twin.shape else _alias(twin, device, tensor)
 
     host_args = _map(to_host, args)
     host_kwargs = {key: _map(to_host, value) for key, value in kwargs.items()}
     used = [_address(tensor) for tensor, _ in originals.values()]
-    with context():
+    with generators.drawing_on(device) if is_random else nullcontext():
         result = _map(to_device, op(*host_args, **host_kwargs))
     if not name.startswith("empty"):
         streams.note_use(used)
@@ -163,7 +179,7 @@ def _resize(tensor, shape, memory_format=None):
     if list(tensor.shape) == list(shape):
         return tensor
     resized = on_host(tensor).clone().resize_(shape)
-    return _alias(resized, DEVICE, tensor)
+    return _alias(resized, tensor.device, tensor)
 
 
 class _Moved(torch.autograd.Function):
@@ -171,7 +187,7 @@ class _Moved(torch.autograd.Function):
 
     @staticmethod
     def forward(context, tensor, device):
-        context.device = "cpu" if tensor.is_cpu else DEVICE
+        context.device = "cpu" if tensor.is_cpu else tensor.device
         return _alias(tensor, device)
 
     @staticmethod
@@ -180,14 +196,16 @@ class _Moved(torch.autograd.Function):
 
 
 def _composite(op, *args, **kwargs):
+    device = _find_device(op, args, kwargs)
+
     def to_host(tensor):
         if tensor.is_cpu and tensor.is_floating_point():
-            raise RuntimeError(f"Expected all tensors to be on the same device, but found {DEVICE} and cpu ({op})")
+            _refuse_mix(op, device, "cpu")
         return tensor if tensor.is_cpu else _Moved.apply(tensor, "cpu")
 
-    with _own_generator():
+    with generators.drawing_on(device):
         result = op(*_map(to_host, args), **{key: _map(to_host, value) for key, value in kwargs.items()})
-    return _map(lambda tensor: _Moved.apply(tensor.clone(), DEVICE), result)
+    return _map(lambda tensor: _Moved.apply(tensor.clone(), device), result)
 
 
 def _pin(tensor, device=None):
@@ -200,34 +218,39 @@ def _clone_storage(storage, original=torch.UntypedStorage.clone):
     """For `copy.deepcopy`: the device has no allocator that torch could ask."""
     if storage.device.type != NAME:
         return original(storage)
-    return torch._C._acc.create_empty_tensor((0,), torch.uint8).set_(storage).clone().untyped_storage()
+    return devices.empty_on(storage, torch.uint8).set_(storage).clone().untyped_storage()
 
 
 def _resize_storage(storage, nbytes, original=torch.UntypedStorage.resize_):
     """For FSDP, which frees memory and takes it again. Here the memory stays, and its values become NaN."""
     if storage.device.type != NAME or nbytes:
         return original(storage, nbytes)
-    on_host(torch._C._acc.create_empty_tensor((0,), torch.uint8).set_(storage)).fill_(0xFF)
+    on_host(devices.empty_on(storage, torch.uint8).set_(storage)).fill_(0xFF)
     return storage
+
+
+def _get_properties(device=None):
+    if devices.DEVICE_COUNT > 1:
+        return SimpleNamespace(uuid=devices.index_of(device))
+    return SimpleNamespace(uuid=os.environ.get(SHARED, os.getpid()))
 
 
 def register():
     module = SimpleNamespace(
         is_available=first_use.is_available,
-        set_device=first_use.set_device,
+        set_device=devices.set_device,
         is_initialized=lambda: True,
         _is_in_bad_fork=lambda: False,
-        device_count=lambda: 1,
-        current_device=lambda: 0,
-        get_device_properties=lambda device=None: SimpleNamespace(uuid=os.environ.get(SHARED, os.getpid())),
+        device_count=lambda: devices.DEVICE_COUNT,
+        current_device=devices.current_device,
+        get_device_properties=_get_properties,
         get_amp_supported_dtype=lambda: [torch.float16, torch.bfloat16],
-        manual_seed=_GENERATOR.manual_seed,
-        manual_seed_all=_GENERATOR.manual_seed,
-        get_rng_state=lambda device=None: _GENERATOR.get_state(),
-        set_rng_state=lambda state, device=None: _GENERATOR.set_state(state),
+        **generators.module_attributes(),
         **{name: getattr(streams, name) for name in ("Stream", "Event", "stream", "current_stream", "synchronize")},
     )
     _setup_privateuseone_for_python_backend(NAME, module)
+    devices.register_devices()
+    torch.Generator = generators.Generator
     every, own = torch.library.Library("_", "IMPL"), torch.library.Library("aten", "IMPL")
     _LIBRARIES.extend((every, own))  # what they register ends with them
     every.fallback(_kernel, "PrivateUse1")

@@ -1,7 +1,10 @@
-"""Leads the stand-in into two branches that torch and nnlo keep for CUDA, and that a new type of device would miss.
+"""Leads the stand-in into branches that torch, Keras and nnlo keep for CUDA, and that a new type of device would miss.
 
 `module.to()` keeps each parameter's object, with its hooks and attributes. DLPack gives a view a storage of its own.
+Keras builds its models on the current device.
 """
+
+import os
 
 import torch
 from torch import Tensor
@@ -54,7 +57,7 @@ def _dlpack_device(tensor, original=Tensor.__dlpack_device__):
     if tensor.device.type != NAME:
         return original(tensor)
     note_export(tensor)
-    return DLDeviceType.kDLExtDev, 0
+    return DLDeviceType.kDLExtDev, tensor.device.index
 
 
 def take_cuda_branches():
@@ -62,3 +65,4 @@ def take_cuda_branches():
     Tensor.data = property(_DATA.__get__, _set_data)
     Tensor.__dlpack_device__ = _dlpack_device
     flat._DLPACK_DEVICES += (NAME,)
+    os.environ.setdefault("KERAS_TORCH_DEVICE", NAME)
