@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
+from nnlo.runtime.accelerator import use_device
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.named import find_owner, find_parameter, list_places
 from nnlo.tensors.placement import HOST, list_attribute_tensors, replace_attribute_tensors
@@ -61,6 +62,15 @@ class BorrowedModel:
             owner.training = training
             if isinstance(owner, nn.RNNBase):
                 owner.flatten_parameters()
+        use_gpu_of(self.module)
+
+
+def use_gpu_of(module: nn.Module) -> None:
+    """Make the model's GPU the current one, so that `model(x.to("cuda"))` works. Does nothing for a model on no GPU."""
+    for _, tensor in list_places(module):
+        if not (tensor.is_cpu or tensor.is_meta):
+            use_device(tensor.device)
+            return
 
 
 def _convert_own_state(module: nn.Module, convert: Callable[[Tensor], Tensor]) -> None:

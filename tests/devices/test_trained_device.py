@@ -1,4 +1,4 @@
-"""Each rank evaluates and predicts on the device on which it has trained."""
+"""Each rank evaluates and predicts on the device on which it has trained, and ends on the device of its model."""
 
 import pytest
 
@@ -7,6 +7,15 @@ from tests.support.device_jobs import launch_on_devices
 
 @pytest.mark.slow
 @pytest.mark.standin
-def test_three_ranks_keep_their_devices():
+def test_three_ranks_keep_their_devices(monkeypatch):
+    monkeypatch.setenv("STANDIN_DEVICES", "3")
     result = launch_on_devices(3, "-m", "mpi4py", "-m", "tests.support.trained_devices")
+    assert result.code == 0, result
+
+
+@pytest.mark.slow
+@pytest.mark.standin
+def test_the_device_that_a_model_returns_to_is_the_current_one(monkeypatch):
+    monkeypatch.setenv("STANDIN_DEVICES", "2")
+    result = launch_on_devices(2, "-m", "mpi4py", "-m", "tests.support.current_devices")
     assert result.code == 0, result

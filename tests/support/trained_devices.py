@@ -1,10 +1,9 @@
-"""A program for three ranks, whose host seems to have three stand-ins: each rank stays on the one of its training."""
+"""A program for three ranks, whose host has three stand-ins: each rank stays on the one of its training."""
 
 from unittest.mock import patch
 
 import nnlo
 from nnlo.manager import devices
-from nnlo.runtime import accelerator
 from tests.support import standin
 from tests.support.loops import batches, dataset, momentum_sgd, network, running, train
 
@@ -45,9 +44,4 @@ def main():
 
 
 if __name__ == "__main__":
-    generators = accelerator._device_generators() * 3
-    with (
-        patch.object(devices, "count_devices", lambda: 3),
-        patch.object(accelerator, "_device_generators", lambda: generators),
-    ):
-        main()
+    main()
