@@ -8,6 +8,7 @@ from torch import nn
 
 from nnlo.tensors.flat import FlatModel, Layout
 from nnlo.tensors.placement import move_module
+from tests.support.device_jobs import launch_on_devices
 
 pytestmark = pytest.mark.standin
 
@@ -86,6 +87,22 @@ def test_its_generator_is_its_own(device, streams):
     assert torch.equal(host, torch.get_rng_state())
     streams.set_rng_state(own)
     assert torch.rand(3, device=device).tolist() == first
+
+
+def test_a_generator_can_be_made_for_it(device):
+    generator = torch.Generator(device=device).manual_seed(3)
+    expected = torch.rand(3, generator=torch.Generator().manual_seed(3))
+    assert isinstance(generator, torch.Generator)
+    assert torch.rand(3, device=device, generator=generator).tolist() == expected.tolist()
+    with pytest.raises(RuntimeError, match="device type for generator"):
+        torch.rand(3, device=device, generator=torch.Generator())
+
+
+@pytest.mark.slow
+def test_two_devices_have_the_rules_of_cuda(monkeypatch):
+    monkeypatch.setenv("STANDIN_DEVICES", "2")
+    result = launch_on_devices(None, "-m", "tests.support.two_devices")
+    assert result.code == 0, result
 
 
 def test_counts(device, count):

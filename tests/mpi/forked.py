@@ -277,8 +277,12 @@ def join_host(process: int) -> None:
 
 def run_program() -> None:
     import runpy
+    from importlib.machinery import PathFinder
 
-    sys.path[1:1] = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
+    folders = [folder for folder in os.environ.get("PYTHONPATH", "").split(os.pathsep) if folder]
+    sys.path[1:1] = folders
+    if customization := PathFinder.find_spec("sitecustomize", folders):  # a new Python would import it
+        runpy.run_path(str(customization.origin))
     if sys.argv[0] == "-m":
         del sys.argv[0]
         sys.path[0] = os.getcwd()

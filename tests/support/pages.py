@@ -75,6 +75,8 @@ class Reader:
     folder: Path
     variables: Mapping[str, str] = field(default_factory=dict)
     first: Sequence[Path] = ()
+    #: Words of warnings that are due to this machine, and that no page has to announce.
+    tolerated: Sequence[str] = ()
     said: str = ""
     #: The warnings that the page has not announced so far, each after the place of its block.
     unannounced: list[tuple[str, str]] = field(default_factory=list)
@@ -124,7 +126,8 @@ class Reader:
         announced = mark.split(" | ") if mark else []
         missing = [words for words in announced if not is_in(words, "\n".join(warnings))]
         assert not missing, f"{where}: no warning says {missing}: {warnings}"
-        self.unannounced += [(where, text) for text in warnings if not any(is_in(words, text) for words in announced)]
+        allowed = [*announced, *self.tolerated]
+        self.unannounced += [(where, text) for text in warnings if not any(is_in(words, text) for words in allowed)]
 
     def run(self, script: str) -> int:
         """Run commands; the exit code. Where all are drivers of ours they run in this process, which is quicker."""

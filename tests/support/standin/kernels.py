@@ -15,7 +15,7 @@ from tests.support.standin.devices import NAME
 from tests.support.standin.streams import COUNT
 
 DEVICE = f"{NAME}:0"
-#: A single device is each process's own, unless they have the same value in this variable. Several are the host's.
+#: Each process has devices of its own, unless they have the same value in this environment variable.
 SHARED = "STANDIN_UUID"
 aten = torch.ops.aten
 #: Kernels whose result the host needs, at least for its shape.
@@ -230,9 +230,7 @@ def _resize_storage(storage, nbytes, original=torch.UntypedStorage.resize_):
 
 
 def _get_properties(device=None):
-    if devices.DEVICE_COUNT > 1:
-        return SimpleNamespace(uuid=devices.index_of(device))
-    return SimpleNamespace(uuid=os.environ.get(SHARED, os.getpid()))
+    return SimpleNamespace(uuid=f"{os.environ.get(SHARED, os.getpid())}-{devices.index_of(device)}")
 
 
 def register():
