@@ -1,16 +1,21 @@
 """Runs of version 0.8.0 resume and replay with the samples in that version's order."""
 
 import json
+from pathlib import Path
 
 import pytest
 
 from nnlo.errors import Preempted
+from nnlo.training.replay import read_recorded_run
 from tests.mpi.launch import available
 from tests.released import v0_3_0, v0_7_0, v0_8_0
 from tests.released.trainings import assert_close, unpack
 from tests.support.loops import warnings_of_nnlo
 
 pytestmark = pytest.mark.usefixtures("inputs")
+
+#: A record ends with a code of two bytes and the SHA-256 of the weights.
+END_BYTES = 34
 
 
 def read_expected(kind, name):
@@ -36,8 +41,14 @@ def test_the_order_outlasts_a_second_resume():
 
 @pytest.mark.parametrize("name", v0_8_0.RECORDS)
 def test_record_replays(name):
+    """These weights are rounded, so their hash holds only for one kind of CPU. Later releases' records keep theirs."""
     unpack("records", name, "stored", v0_8_0.FOLDER)
-    assert_close(v0_8_0.replay(name), read_expected("records", name))
+    record = Path("stored/run.record")
+    messages = len(read_recorded_run(record).codes)
+    record.write_bytes(record.read_bytes()[:-END_BYTES])
+    with warnings_of_nnlo() as warnings:
+        assert_close(v0_8_0.replay(name), read_expected("records", name))
+    assert any(f"the record ends after {messages} messages" in text for text in warnings)
 
 
 @pytest.mark.slow
