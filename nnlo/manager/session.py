@@ -58,6 +58,7 @@ from nnlo.manager.setup.instances import keep_trained_state
 from nnlo.manager.setup.measured import record_measured
 from nnlo.manager.setup.own_model import collect_local_state
 from nnlo.optim.scheduler_length import SchedulerLength, find_length
+from nnlo.released.earlier_run import WHOLE_PIPELINE
 from nnlo.reporting.advice import describe_default_mode, describe_global_batch
 from nnlo.reporting.devices import describe_carrier, describe_computing
 from nnlo.resume.fingerprint import fingerprint
@@ -306,6 +307,8 @@ class Session:
         device_options = self.job.config.devices.recorded()
         header = flatten_settings({name: value for name, value in self.settings.items() if name not in device_options})
         header |= {"ranks": ranks, "threads": threads, "checkpoints": str(context.checkpointing)}
+        if job.server.pipelined and job.earlier.keeps_pipeline:
+            header[WHOLE_PIPELINE] = True
         return header | fingerprint(job, context.layout, context.train_data, context.provenance, as_earlier=True)
 
     async def _run_rank_zero(

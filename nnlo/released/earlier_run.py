@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 SEEDED_BATCHES = "seeded_batches"
 EXACT_VAL_BATCHES = "exact_val_batches"
 GROWING_BUFFER = "growing_buffer"
+WHOLE_PIPELINE = "whole_pipeline"
 
 
 class EarlierRun(NamedTuple):
@@ -20,6 +21,8 @@ class EarlierRun(NamedTuple):
             that began with 0.11.0 or earlier, so that its remaining runs get the order that they would have had.
         loss_gets: The `LossRule.decision` of the run.
         digest: Its `Layout.digest`, if there is such a run.
+        keeps_pipeline: Whether a pipelined worker keeps the buffers of every batch, and its last update at a stop.
+            False only in the replay of a record from 0.12.0 or earlier, which fixes the messages and the buffers.
     """
 
     seeds_batches: bool = True
@@ -27,6 +30,7 @@ class EarlierRun(NamedTuple):
     grows_buffer: bool = True
     loss_gets: str = "none"
     digest: str | None = None
+    keeps_pipeline: bool = True
 
     def mark(self, has_py_dataset: bool) -> dict[str, bool]:
         """The keys that a run's fingerprint and a search's settings store, and that `follow` looks for."""

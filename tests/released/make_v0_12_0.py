@@ -1,7 +1,7 @@
 """Writes v0_12_0/. It was run with commit c7668f3e, version 0.12.0, and only that commit may write these files:
 
 python -m tests.released.make_v0_12_0 [interface] [layouts] [asynchronous] [stopped] [long_rounds] [pruned_fits]
-    [pruned_loops] [best] [keras] [experiments]
+    [pruned_loops] [best] [keras] [experiments] [records]
 """
 
 import re
@@ -114,6 +114,7 @@ PARTS = {
     "layouts": lambda: store_exact_resumes("layouts", v0_12_0.LAYOUTS, v0_12_0.fit_layout),
     "asynchronous": store_asynchronous,
     "stopped": lambda: store_runs("stopped", v0_12_0.STOPPED, v0_12_0.fit_until_stop, reopen_and_continue),
+    "records": lambda: store_runs("records", v0_12_0.RECORDS, v0_12_0.record, v0_12_0.replay),
     "long_rounds": lambda: store_exact_resumes("long_rounds", v0_12_0.LONG_ROUNDS, v0_12_0.fit_long_rounds),
     "pruned_fits": lambda: store_exact_resumes("pruned_fits", v0_12_0.PRUNED_FITS, v0_12_0.fit_pruned),
     "pruned_loops": store_pruned_loops,

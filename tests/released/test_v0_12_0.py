@@ -63,6 +63,12 @@ def test_run_that_was_stopped_within_an_epoch_trains_on(name):
     assert result["val_loss"][-1] == pytest.approx(expected["val_loss"][-1], rel=0.02)
 
 
+@pytest.mark.parametrize("name", v0_12_0.RECORDS)
+def test_pipelined_record_replays_with_the_buffers_and_the_stop_of_the_release(name):
+    unpack("records", name, "stored", v0_12_0.FOLDER)
+    assert_close(v0_12_0.replay(name), read_expected("records", name))
+
+
 @pytest.mark.parametrize("name", v0_12_0.LONG_ROUNDS)
 def test_rounds_that_span_several_epochs_resume_to_the_weights_and_validations_of_the_release(name):
     """Such rounds may deserve a warning, but their numbers stay."""

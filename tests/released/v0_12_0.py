@@ -1,6 +1,7 @@
 """The calls behind the files in v0_12_0/, which version 0.12.0 wrote. They run in a copy of format1/inputs."""
 
 import json
+import shutil
 from pathlib import Path
 
 import torch
@@ -10,7 +11,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
-from tests.released import commands, v0_10_0
+from tests.released import commands, v0_8_0, v0_9_0, v0_10_0
 from tests.released.trainings import ADAM, FORMAT1, MOMENTUM, SAMPLES, EpochCounter, learning_curves
 from tests.released.v0_1_0_third import COMMON, list_weights, read_data, summarize
 from tests.released.v0_8_0 import SPLIT
@@ -37,6 +38,10 @@ ASYNCHRONOUS = {
 STOPPED = {"easgd": (4, EASGD)}
 #: Within the second epoch.
 STOP_ROUNDS = 31
+
+PIPELINED = {"mode": "downpour", "synchronous": False, "pipeline": True}
+#: Options of `fit`.
+RECORDS = {"pipelined": PIPELINED, "stopped": {**PIPELINED, "rounds": 7, "checkpoint": "checkpoints"}}
 
 #: Each of three workers has 8 batches, so a round spans two epochs, or five.
 CYCLED = {"mode": "local", "cycle_data": True, "worker_optimizer_params": {"lr": 0.002}}
@@ -104,6 +109,34 @@ def fit_layout(name, interrupt_at=0):
 
 def fit_asynchronously(name, interrupt_at=0):
     return train_network(*ASYNCHRONOUS[name], EpochCounter(interrupt_at))
+
+
+class SummingLayer(nn.Module):
+    """Its buffer adds up the features, which no CPU has to round."""
+
+    def __init__(self, features, classes):
+        super().__init__()
+        self.linear = v0_9_0.build_zero_layer(features, classes)
+        self.register_buffer("total", torch.zeros(features))
+
+    def forward(self, x):
+        if self.training:
+            self.total += x.sum(0)
+        return self.linear(x)
+
+
+def train_with_buffer(name, **options):
+    return v0_8_0.train(**{**v0_9_0.EXACT, "layer": SummingLayer}, **RECORDS[name], **options)
+
+
+def record(name):
+    Path("stored").mkdir()
+    return train_with_buffer(name, record="stored/run.record")
+
+
+def replay(name):
+    shutil.rmtree("checkpoints", ignore_errors=True)
+    return train_with_buffer(name, replay="stored/run.record")
 
 
 def fit_until_stop(name):

@@ -17,6 +17,7 @@ from nnlo.comm.base import Transport
 from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.datasets.seeded_order import find_any_sampler_generator
 from nnlo.io_errors import suppress_bad_file
+from nnlo.released.earlier_run import WHOLE_PIPELINE
 from nnlo.storage.checkpoint.store import CheckpointStore, SavedCheckpoint
 from nnlo.training.job import Job
 from nnlo.training.replay import read_recorded_run
@@ -53,8 +54,15 @@ async def follow_earlier_run(transport: Transport, job: Job, cleanup: ExitStack)
     if earlier:
         has_global_batch = job.splits_batches or job.data.is_full_batch
         job = replace(job, earlier=job.earlier.follow(earlier, isinstance(job.data, PyDatasetData), has_global_batch))
+    if job.config.replay.replay and job.server.pipelined:
+        keeps_pipeline = await run_and_broadcast(transport, partial(_has_whole_pipeline, job.config.replay.replay))
+        job = replace(job, earlier=job.earlier._replace(keeps_pipeline=keeps_pipeline))
     job = await _align_generators(transport, job, earlier, cleanup)
     return await run_on_all(transport, partial(job.scaled, earlier))
+
+
+def _has_whole_pipeline(record: Path) -> bool:
+    return WHOLE_PIPELINE in read_recorded_run(record).job_info
 
 
 async def _align_generators(

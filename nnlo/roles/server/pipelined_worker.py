@@ -40,6 +40,7 @@ class PipelinedWorker(Worker):
         self._unsent: Header | None = None  # that of the update which a stop has kept in `_message`
         self._is_alone = job.topology.workers == 1 and not self._plan.is_synchronous  # so its pipeline never empties
         self._has_finished = False
+        self._keeps_pipeline = job.earlier.keeps_pipeline
 
     async def _train_step(self) -> Header:
         """Compute and send updates as long as there are batches; returns the reply to the last."""
@@ -55,8 +56,9 @@ class PipelinedWorker(Worker):
             reply = await self._next_reply(request)
             if reply.kind is Kind.STOP:
                 return reply
-            self._merge_buffers(reply)
-            if reply.flags & Flag.STOPPING:
+            if self._keeps_pipeline:
+                self._merge_buffers(reply)
+            if self._keeps_pipeline and reply.flags & Flag.STOPPING:
                 self._unsent = header if header.has_payload and header.flags == Flag.NONE else None
                 return await self._send_checkpoint_state(needs_weights=True)
             request = self._push(header, reply)
@@ -86,7 +88,7 @@ class PipelinedWorker(Worker):
         began = self.transport.trace.now()
         send = self._start_send(header)
         if last_reply is not None:
-            self._has_merged_buffers = True
+            self._has_merged_buffers = self._keeps_pipeline
             self._apply_reply(last_reply)
             self._has_merged_buffers = False
         self._channel.post_recv()
