@@ -36,7 +36,7 @@ PYTEST := $(RUN) python -m pytest
 ARGS ?=
 DEVICE ?= cuda
 # These run on a device too. The stand-in needs processes of its own, since torch cannot forget a device.
-ON_DEVICE := tests/devices tests/conformance tests/integration/models/test_models.py
+ON_DEVICE := tests/devices $(wildcard tests/conformance/test_*.py) tests/integration/models/test_models.py
 # On the stand-in, training to convergence takes long; tests/devices compares the start of rows with the CPU's.
 BRIEF := --first-rows -k 'not converges_on_a_quadratic and not learns_the_digits'
 PARALLEL := --numprocesses auto --maxprocesses 5

@@ -20,8 +20,9 @@ _NICENESS = os.getpriority(os.PRIO_PROCESS, 0)
 
 def set_priority(nodeid: str) -> None:
     """Let tests that compute yield to ranks: while one rank waits for a core, the others spend theirs on polling."""
+    launches = nodeid.startswith(LAUNCHING) or JOB.search(nodeid)
     with suppress(PermissionError):  # only root may raise a priority again
-        os.setpriority(os.PRIO_PROCESS, 0, _NICENESS + (0 if nodeid.startswith(LAUNCHING) else 10))
+        os.setpriority(os.PRIO_PROCESS, 0, _NICENESS + (0 if launches else 10))
 
 
 class Scheduling(LoadScopeScheduling):

@@ -1,0 +1,164 @@
+"""Every layout trains as one master over messages does, and that master as a plain torch loop does.
+
+The job has the ranks of the largest layout, and each training runs on as many of its first ranks as it needs.
+"""
+
+from __future__ import annotations
+
+import itertools
+import tempfile
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
+
+import pytest
+import torch
+
+import nnlo
+from nnlo.errors import OptionsError
+from tests.conformance.layouts.features import ENDINGS, FEATURES, Feature
+from tests.conformance.layouts.plain import RATE, Outcome, train_plainly
+from tests.conformance.layouts.table import (
+    LAYOUTS,
+    MODES,
+    ONE_MASTER,
+    RANKS,
+    SERVERS_AND_AGGREGATOR,
+    TRANSPORTS,
+    Layout,
+    Mode,
+    find_refusal,
+)
+from tests.mpi.bodies import bodies_test
+
+if TYPE_CHECKING:
+    from mpi4py import MPI
+
+pytestmark = pytest.mark.slow
+test = bodies_test(ranks=(RANKS,), seconds=60, others=())
+
+#: What is compared of each epoch in the history.
+METRICS = ("samples", "updates", "refused", "loss", "acc", "val_loss", "val_acc")
+#: The results of one master over messages, which many cases share.
+REFERENCES: dict[tuple[Mode, Feature, int], Outcome | None] = {}
+COMMUNICATORS: dict[int, MPI.Intracomm] = {}
+
+Case = tuple[Mode, Layout, str, Feature]
+
+
+def parametrize(cases: list[Case]) -> pytest.MarkDecorator:
+    ids = [f"{mode.name}-{layout.name}-{transport}-{feature.name}" for mode, layout, transport, feature in cases]
+    return pytest.mark.parametrize(("mode", "layout", "transport", "feature"), cases, ids=ids)
+
+
+def list_compared() -> list[Case]:
+    """The cases that nnlo trains, apart from the references themselves."""
+    cases = [
+        *itertools.product(MODES, LAYOUTS, TRANSPORTS, FEATURES),
+        *itertools.product(MODES, [ONE_MASTER], TRANSPORTS, ENDINGS),
+    ]
+    return [
+        (mode, layout, transport, feature)
+        for mode, layout, transport, feature in cases
+        if not find_refusal(mode, layout) and (layout != ONE_MASTER or transport != "mpi" or feature.interruption)
+    ]
+
+
+def list_refused() -> list[Case]:
+    """Options are refused before they meet a transport or the data, so one of each is enough."""
+    pairs = itertools.product(MODES, [*LAYOUTS, SERVERS_AND_AGGREGATOR])
+    return [(mode, layout, "auto", FEATURES[0]) for mode, layout in pairs if find_refusal(mode, layout)]
+
+
+def take_ranks(world: MPI.Intracomm, count: int) -> MPI.Intracomm:
+    """A communicator of the first ranks. It is kept, since making one takes as long as a training here."""
+    if count not in COMMUNICATORS:
+        COMMUNICATORS[count] = world.Create_group(world.group.Incl(range(count)))
+    return COMMUNICATORS[count]
+
+
+def train(world: MPI.Intracomm, case: Case, parts: int = 1) -> Outcome | None:
+    """Train a case; returns None on the ranks that it does not need. `parts`: see `Feature.make_model`."""
+    mode, layout, transport, feature = case
+    if world.rank >= layout.count_ranks(mode):
+        return None
+    comm = take_ranks(world, layout.count_ranks(mode))
+    with tempfile.TemporaryDirectory() as folder:
+        options = {**mode.options, **layout.list_options(mode), **feature.options}
+        options |= {"transport": transport, "epochs": feature.epochs}
+        if feature.interruption:
+            options |= {"checkpoint": comm.bcast(folder), "restore": "auto"}
+            first = fit(comm, feature, parts, options | feature.interruption())
+            assert first.epochs[-1]["samples"] <= feature.samples, "the interruption came after the first epoch"
+        outcome = fit(comm, feature, parts, options)
+        for state in comm.gather(outcome.state) or []:
+            torch.testing.assert_close(state, outcome.state, rtol=0, atol=0)
+    return outcome
+
+
+def fit(comm: MPI.Intracomm, feature: Feature, parts: int, options: dict[str, Any]) -> Outcome:
+    model = feature.make_model(parts)
+    options = {"callbacks": feature.make_callbacks(RATE), **options}
+    options = {name: value for name, value in options.items() if value is not None}
+    history = nnlo.fit(
+        model, *feature.make_loaders(), loss=feature.make_loss(), metrics=["acc"], comm=comm, verbose=False, **options
+    )
+    return Outcome(model.state_dict(), [{name: epoch[name] for name in METRICS} for epoch in history["epochs"]])
+
+
+def train_reference(world: MPI.Intracomm, mode: Mode, feature: Feature, parts: int) -> Outcome | None:
+    """The run of one master over messages, without an interruption."""
+    key = (mode, feature, parts)
+    if key not in REFERENCES:
+        REFERENCES[key] = train(world, (mode, ONE_MASTER, "mpi", replace(feature, interruption=None)), parts)
+    return REFERENCES[key]
+
+
+def keep_last_validation(outcome: Outcome) -> Outcome:
+    last = outcome.epochs[-1]
+    return Outcome(outcome.state, [{name: last[name] for name in ("samples", "val_loss", "val_acc")}])
+
+
+def assert_equal(outcome: Outcome, expected: Outcome) -> None:
+    """Name every tensor and metric that differs by more than rounding."""
+    assert outcome.state.keys() == expected.state.keys()
+    assert len(outcome.epochs) == len(expected.epochs)
+    faults = []
+    for name, tensor in expected.state.items():
+        if not torch.allclose(outcome.state[name], tensor, rtol=1e-4, atol=1e-5):
+            faults.append(f"{name} differs by {(outcome.state[name] - tensor).abs().max():.2g}")
+    for name in expected.epochs[0]:
+        found, wanted = ([epoch[name] for epoch in run.epochs] for run in (outcome, expected))
+        if found != pytest.approx(wanted, rel=1e-4):
+            faults.append(f"{name} is {found} instead of {wanted}")
+    assert not faults, "; ".join(faults)
+
+
+@pytest.mark.sampled(22)
+@pytest.mark.parametrize("mode", MODES, ids=[mode.name for mode in MODES])
+@pytest.mark.parametrize("feature", FEATURES, ids=[feature.name for feature in FEATURES])
+def body_one_master_equals_a_plain_loop(comm: MPI.Intracomm, mode: Mode, feature: Feature) -> None:
+    outcome = train_reference(comm, mode, feature, parts=1)
+    if comm.rank == 0:
+        assert_equal(outcome, train_plainly(feature, mode.rule, mode.workers, mode.options.get("sync_every", 1)))
+
+
+@pytest.mark.sampled(44)
+@parametrize(list_compared())
+def body_layout_equals_one_master(
+    comm: MPI.Intracomm, mode: Mode, layout: Layout, transport: str, feature: Feature
+) -> None:
+    expected = train_reference(comm, mode, feature, layout.team_size(mode) if feature.has_norm else 1)
+    outcome = train(comm, (mode, layout, transport, feature))
+    if comm.rank != 0:
+        return
+    if feature.cuts_epoch:
+        outcome, expected = map(keep_last_validation, (outcome, expected))
+    assert_equal(outcome, expected)
+
+
+@pytest.mark.sampled(4)
+@parametrize(list_refused())
+def body_layout_is_refused(comm: MPI.Intracomm, mode: Mode, layout: Layout, transport: str, feature: Feature) -> None:
+    if comm.rank < layout.count_ranks(mode):
+        with pytest.raises(OptionsError, match=find_refusal(mode, layout)):
+            train(comm, (mode, layout, transport, feature))
