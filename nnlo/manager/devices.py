@@ -34,6 +34,8 @@ from nnlo.training.config.devices import AUTO, CPU, DeviceArguments
 
 #: The GPU that this process has last taken for a training; the CPU if it has taken none.
 _trained_device = CPU
+#: Whether this process was told to use the CPU in its last training.
+_was_given_cpu = False
 _UNSEEN = "has given this job GPUs, and torch sees none"
 
 
@@ -94,7 +96,9 @@ async def take_devices(
     With `keeps_trained`, each rank stays on the GPU on which it has last trained, if `options` allow that one. On
     another GPU, a rank would create a second context, beside the memory that the worker of that GPU still holds.
     """
-    global _trained_device
+    global _trained_device, _was_given_cpu
+    if not keeps_trained:
+        _was_given_cpu = options.device == CPU
     if isinstance(world, VirtualWorld):
         alone = assign_device_alone(options, warns, keeps_trained, transport.job_ranks[:1])
         assignment = alone._replace(devices=alone.devices * transport.size)
@@ -113,7 +117,7 @@ def assign_device_alone(
     """Like `assign_devices`, for a process that computes alone."""
     visible = VisibleDevices.own()
     if warns:
-        _warn_of_unseen_gpus([visible], [_explain_unseen_gpus(options, visible)])
+        _warn_of_unseen_gpus([visible], [_explain_unseen_gpus(options, visible, keeps_trained)])
     devices = choose_devices(options, [visible], [0], trained=[_trained_device] if keeps_trained else [])
     models = [device_name(device) for device in devices if device != CPU]
     return DeviceAssignment(devices, describe_devices([visible], devices, job_ranks), models)
@@ -134,7 +138,7 @@ async def assign_devices(
     """
     visible_by_rank = [VisibleDevices(*fields) for fields in await all_gather_object(transport, VisibleDevices.own())]
     computes = transport.rank in gpu_ranks or transport.rank in validators
-    unseen = _explain_unseen_gpus(options, visible_by_rank[transport.rank]) if computes else ""
+    unseen = _explain_unseen_gpus(options, visible_by_rank[transport.rank], keeps_trained) if computes else ""
     required, explanations = zip(*await all_gather_object(transport, [options.requires_gpu, unseen]), strict=True)
     if warns and transport.rank == 0:
         _warn_of_unseen_gpus(visible_by_rank, explanations)
@@ -156,9 +160,10 @@ async def assign_devices(
     return DeviceAssignment(devices, describe_devices(visible_by_rank, devices, transport.job_ranks), models)
 
 
-def _explain_unseen_gpus(options: DeviceArguments, visible: VisibleDevices) -> str:
+def _explain_unseen_gpus(options: DeviceArguments, visible: VisibleDevices, keeps_trained: bool) -> str:
     """The warning, with a gap for the hosts, if this rank was allotted GPUs that torch does not see; else ""."""
-    allotter = None if options.device == CPU or visible.gpus else find_gpu_allotter()
+    wants_cpu = options.device == CPU or (keeps_trained and _was_given_cpu)
+    allotter = None if wants_cpu or visible.gpus else find_gpu_allotter()
     if allotter is None:
         return ""
     problem = f"{allotter} {_UNSEEN} on {{hosts}}"

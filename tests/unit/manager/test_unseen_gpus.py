@@ -20,6 +20,7 @@ def outside_batch_jobs(monkeypatch):
         if name.startswith(("SLURM_", "LSB_", "JSM_", "PBS_")) or "VISIBLE_DEVICES" in name:
             monkeypatch.delenv(name)
     monkeypatch.setattr(devices, "count_devices", lambda: 0)
+    monkeypatch.setattr(devices, "_was_given_cpu", False)
     WARNED_ONCE.clear()
     warn_once.cache_clear()
 
@@ -86,6 +87,32 @@ def test_a_run_names_the_cpu_and_warns_once_unless_that_is_chosen(monkeypatch, c
     assert caplog.text.count("Slurm has given this job GPUs") == warnings
     assert caplog.text.count(torch.__version__) == warnings
     assert capsys.readouterr().err.count("computes on the CPU\n") == 1
+
+
+def evaluate():
+    nnlo.evaluate(torch.nn.Linear(2, 2), DATA)
+
+
+def predict():
+    nnlo.predict(torch.nn.Linear(2, 2), DATA[0])
+
+
+@pytest.mark.parametrize("use", [evaluate, predict])
+@pytest.mark.parametrize("train", [fit, loop])
+def test_after_a_training_that_has_chosen_the_cpu_only_another_training_warns(monkeypatch, caplog, train, use):
+    monkeypatch.setenv("SLURM_GPUS_ON_NODE", "2")
+    train(device="cpu")
+    use()
+    assert "Slurm has given this job GPUs" not in caplog.text
+    train()
+    assert "Slurm has given this job GPUs" in caplog.text
+
+
+@pytest.mark.parametrize("use", [evaluate, predict])
+def test_using_a_model_without_a_training_warns(monkeypatch, caplog, use):
+    monkeypatch.setenv("SLURM_GPUS_ON_NODE", "2")
+    use()
+    assert caplog.text.count("Slurm has given this job GPUs") == 1
 
 
 @pytest.mark.parametrize(
