@@ -86,6 +86,7 @@ from nnlo.runtime.rng import RngState
 from nnlo.storage.checkpoint.serialize import SerializedTree
 from nnlo.tensors.flat import Arena, align_up
 from nnlo.tensors.ownership import ModelTurn
+from nnlo.tensors.placement import HOST, device_of
 from nnlo.topology import Role
 from nnlo.training.config.devices import CPU
 from nnlo.training.job import Job
@@ -428,10 +429,18 @@ def _describe_for_optimizer(agreement: Agreement, module: nn.Module) -> Optimize
         model.optimizers = job.kind.optimizer
     spec = job.torch_optimizer
     is_function = spec is not None and spec.kind is None
-    model.gives_module = is_function and not job.kind.is_loop and not adapter_of(module).is_keras
+    may_give_module = not job.kind.is_loop and not adapter_of(module).is_keras
+    model.gives_module = is_function and may_give_module
     check_facts(job, {GROUPS: bool(model.groups), TORCH_OPTIMIZER: spec is not None})
     if spec is not None and (model.groups or not spec.is_flat) and not isinstance(job.loss.step.training, TrialStep):
-        _try_optimizer(job, spec, model)
+        try:
+            _try_optimizer(job, spec, model)
+        except OptionsError:
+            if model.gives_module or not may_give_module or device_of(module) == HOST:
+                raise
+            # The class has got copies on the host. If it needs a GPU, it steps the model itself, as its object would.
+            model = replace(model, gives_module=True, needs_closure=False)
+            _try_optimizer(job, spec, model)
     if spec is not None and spec.may_decay(model.groups):
         model.unused = agreement.unused
     return model
