@@ -121,6 +121,9 @@ class ModelAdapter:
     async def share_optimizer_state(self, transport: Any, job: Any, has_trained: bool) -> None:
         """Make the user's optimizer object the same on all ranks, for a later training. All ranks call this."""
 
+    def place_optimizer_state(self) -> None:
+        """Move the state of the user's optimizer of Keras to the weights, once a training has given them back."""
+
     def has_unkept_steps(self, job: Any) -> bool:
         """Whether a training has taken steps that the user's optimizer of Keras has not got back."""
         return False

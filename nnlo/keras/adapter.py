@@ -155,6 +155,9 @@ class KerasAdapter(ModelAdapter):
         for part, settings in zip(list_parts(optimizer), gathered[0][2], strict=True):
             write_settings(part, settings)
 
+    def place_optimizer_state(self) -> None:
+        self.module.place_optimizer_state()
+
     def has_unkept_steps(self, job: Job) -> bool:
         compiled = find_compiled_optimizer(job)  # one that was given in place of the model's
         if compiled is None and self.compiled["optimizer"] is not None:

@@ -24,6 +24,7 @@ from nnlo.errors import OptionsError
 from nnlo.keras.backend import import_keras, suspend_swaps, swap_values
 from nnlo.keras.seeds import TorchSeeds
 from nnlo.model.inputs import list_input_keys
+from nnlo.tensors.placement import HOST, move_module
 from nnlo.torch_compat import own_buffers, own_parameters
 
 #: The parameter that makes a model which is not built yet a lazy module.
@@ -40,6 +41,7 @@ class _SharedModel:
         self.variables: dict[str, Any] = {}
         self.own_tensors: dict[str, Tensor] = {}
         self.layers: list[Any] = []
+        self.optimizers: weakref.WeakSet[Any] = weakref.WeakSet()
         self.seeds = TorchSeeds()
 
     def __deepcopy__(self, memo: dict[int, Any]) -> _SharedModel:
@@ -86,12 +88,14 @@ class KerasModule(WrappedModel):
         kind = inspect.Parameter.POSITIONAL_OR_KEYWORD
         forward.__signature__ = inspect.Signature([inspect.Parameter(name, kind) for name in self.input_names])
         vars(self)["forward"] = forward
-        self.register_parameter(_UNBUILT, nn.UninitializedParameter())  # type: ignore[arg-type]
         is_graph = hasattr(getattr(model, "_functional", model), "_inputs_struct")
         has_call = type(model).call is not self._shared.keras.Model.call
         is_built = all(layer.built for layer in model._flatten_layers(include_self=has_call))
         if is_graph or is_built or (model.built and model._called):
-            self.register_weights()
+            self._take_weights()
+        else:  # on the device where Keras would create the weights
+            unbuilt: Any = nn.UninitializedParameter(device=self._shared.keras.ops.zeros((0,)).device)
+            self.register_parameter(_UNBUILT, unbuilt)
 
     @property
     def is_built(self) -> bool:
@@ -99,13 +103,18 @@ class KerasModule(WrappedModel):
         return _UNBUILT not in own_parameters(self)
 
     def register_weights(self) -> None:
-        """Take the weights that the Keras model has created, unless it has them already."""
-        shared = self._shared
+        """Take the weights that the Keras model has created to this module's device, unless it has them already."""
         if self.is_built:
             return
+        device = self._find_device()
+        self._take_weights()
+        del own_parameters(self)[_UNBUILT]
+        move_module(self, device)  # layers that were built earlier may be elsewhere
+
+    def _take_weights(self) -> None:
+        shared = self._shared
         if not shared.variables:
             shared.find_variables()
-        del own_parameters(self)[_UNBUILT]
         trainable = {id(variable) for variable in shared.model.trainable_weights}
         for name, tensor in shared.own_tensors.items():
             is_trainable = id(shared.variables[name]) in trainable
@@ -119,6 +128,12 @@ class KerasModule(WrappedModel):
     def _tensors(self) -> dict[str, Tensor]:
         own: dict[str, Any] = {**own_parameters(self), **own_buffers(self)}
         return {name: own[name] for name in self._shared.variables if name in own}
+
+    def _find_device(self) -> torch.device:
+        """Where the trained weights are, or will be created. An optimizer's copy leaves the frozen ones elsewhere."""
+        parameters = list(self.parameters())
+        trained = [parameter for parameter in parameters if parameter.requires_grad]
+        return next((tensor.device for tensor in (*trained, *parameters, *self.buffers())), HOST)
 
     @property
     def keras_model(self) -> Any:
@@ -137,6 +152,20 @@ class KerasModule(WrappedModel):
     def variables_by_name(self) -> dict[str, Any]:
         """Keras' variable for each parameter and buffer."""
         return self._shared.variables
+
+    def note_optimizer(self, optimizer: Any) -> None:
+        """Have `place_optimizer_state` move the variables of this Keras optimizer."""
+        self._shared.optimizers.add(optimizer)
+
+    def place_optimizer_state(self) -> None:
+        """Move the variables of the noted optimizers to the weights, unless this module is a copy."""
+        if self._original() is not self:
+            return
+        device = self._find_device()
+        for optimizer in self._shared.optimizers:
+            for variable in optimizer.variables:
+                if variable._value.device != device:
+                    variable._value = nn.Parameter(variable._value.detach().to(device), variable.trainable)
 
     def find_parameters(self, tensors: Iterable[Tensor]) -> list[Tensor]:
         """This module's parameters for the `parameters()` of Keras' layers.
@@ -164,8 +193,7 @@ class KerasModule(WrappedModel):
         """Yield the Keras model with this module's tensors or their `replacements`; no other thread can use it."""
         shared = self._shared
         tensors = self._tensors() | dict(replacements or {})
-        device = str(next(iter(tensors.values())).device) if tensors else "cpu"
-        with shared.lock, shared.keras.device(device), shared.seeds.drawing():
+        with shared.lock, shared.keras.device(str(self._find_device())), shared.seeds.drawing():
             try:
                 with swap_values([shared.variables[name] for name in tensors], list(tensors.values())):
                     yield shared.model

@@ -91,6 +91,7 @@ class CompiledOptimizer(WrappedOptimizer):
     def __call__(self, module: nn.Module) -> KerasOptimizer:
         if not isinstance(module, KerasModule):
             raise OptionsError("a Keras optimizer needs a Keras model: give an optimizer from torch.optim")
+        module.note_optimizer(self.optimizer)
         with module.bound() as model:
             if not self.optimizer.built:
                 self.optimizer.build(model.trainable_variables)

@@ -47,7 +47,7 @@ class BorrowedModel:
         for (owner, name), tensor in tensors:
             if id(tensor) not in returned:
                 home = self._homes.get((owner, name))
-                returned[id(tensor)] = home.restore(tensor) if home else tensor.to(self._device)
+                returned[id(tensor)] = home.restore(tensor) if home else _move_new_tensor(tensor, self._device)
             if returned[id(tensor)] is not tensor:
                 setattr(owner, name, returned[id(tensor)])
 
@@ -71,6 +71,16 @@ def use_gpu_of(module: nn.Module) -> None:
         if not (tensor.is_cpu or tensor.is_meta):
             use_device(tensor.device)
             return
+
+
+def _move_new_tensor(tensor: Tensor, device: torch.device) -> Tensor:
+    """A tensor that the model has got during the run, on `device`; a parameter stays the same object."""
+    if not isinstance(tensor, nn.Parameter):
+        return tensor.to(device)
+    if tensor.device != device:
+        tensor.grad = None
+        tensor.data = tensor.data.to(device)
+    return tensor
 
 
 def _convert_own_state(module: nn.Module, convert: Callable[[Tensor], Tensor]) -> None:

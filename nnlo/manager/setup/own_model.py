@@ -72,6 +72,7 @@ async def borrow_model(transport: Transport, job: Job, loan: ExitStack, warns_of
         return await run_on_all(transport, lambda: built[0])
     module = await run_on_all(transport, build)  # `built` refers to it only weakly
     module = await run_on_all(transport, partial(_copy_if_taken, job, rank))
+    loan.callback(adapter_of(module).place_optimizer_state)  # which runs after `give_back`
     loan.callback(BorrowedModel(module).give_back)
     enter_training_mode(module, warns=rank == 0 and warns_of_modes)
     return module
