@@ -5,6 +5,7 @@ import pytest
 import torch
 
 import nnlo
+from nnlo.comm.virtual import VirtualWorld
 from nnlo.keras.backend import import_keras
 
 pytestmark = pytest.mark.slow
@@ -91,6 +92,7 @@ def assert_trained(keras, model, build, epochs, home):
     torch.testing.assert_close(list_state(model), list_state(expected), check_device=False, rtol=1e-4, atol=1e-5)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("build", [without_input, frozen_first, normalized, subclass])
 def test_fit_and_keras_take_turns(keras, build, mode, device):
@@ -111,6 +113,14 @@ def test_a_resumed_run(keras, build, mode, device, tmp_path):
             model = compiled(keras, build)
             fit(model, epochs, device, checkpoint=tmp_path, restore="auto", **MODES[mode])
     assert_trained(keras, model, build, 2, device)
+
+
+@pytest.mark.parametrize("build", [frozen_first, subclass])
+def test_virtual_ranks_train_copies(keras, build, device):
+    with keras.device(str(device)):
+        model = compiled(keras, build)
+        fit(model, 1, device, comm=VirtualWorld(3), split_batches=True)
+    assert_trained(keras, model, build, 1, device)
 
 
 @pytest.mark.parametrize("is_built_on_cpu", [False, True])
