@@ -93,8 +93,9 @@ class KerasModule(WrappedModel):
         is_built = all(layer.built for layer in model._flatten_layers(include_self=has_call))
         if is_graph or is_built or (model.built and model._called):
             self._take_weights()
-        else:  # on the device where Keras would create the weights
-            unbuilt: Any = nn.UninitializedParameter(device=self._shared.keras.ops.zeros((0,)).device)
+        else:
+            device = self._shared.keras.ops.zeros((0,)).device  # where Keras would create the weights
+            unbuilt: Any = nn.UninitializedParameter(device=device)  # type: ignore[call-arg]
             self.register_parameter(_UNBUILT, unbuilt)
 
     @property
