@@ -81,6 +81,11 @@ def test_complex_numbers(device):
     assert (x.conj() * x).tolist() == [5]
 
 
+def test_a_number_in_the_place_of_a_tensor(device):
+    assert (torch.tensor([True, False], device=device) ^ True).tolist() == [False, True]
+    assert (torch.tensor([5, 6], device=device) % 4).tolist() == [1, 2]
+
+
 def test_its_generator_is_its_own(device, streams):
     host, own = torch.get_rng_state(), streams.get_rng_state()
     first = torch.rand(3, device=device).tolist()

@@ -77,6 +77,7 @@ class Reader:
     first: Sequence[Path] = ()
     #: Words of warnings that are due to this machine, and that no page has to announce.
     tolerated: Sequence[str] = ()
+    timeout: float = TIMEOUT
     said: str = ""
     #: The warnings that the page has not announced so far, each after the place of its block.
     unannounced: list[tuple[str, str]] = field(default_factory=list)
@@ -162,7 +163,7 @@ class Reader:
             start_new_session=True,
         )
         try:
-            self.said, _ = process.communicate(timeout=TIMEOUT)
+            self.said, _ = process.communicate(timeout=self.timeout)
         finally:
             if process.poll() is None:
                 os.killpg(process.pid, signal.SIGKILL)

@@ -4,6 +4,7 @@ import os
 import weakref
 from contextlib import nullcontext
 from functools import cache, partial
+from numbers import Number
 from types import SimpleNamespace
 
 import torch
@@ -104,6 +105,21 @@ def _describe(op):
     return name, op.is_view or name in ("set_", "_reshape_alias"), is_random
 
 
+def _choose_overload(op, args):
+    """A kernel in Python gets the `True` of `mask ^ True` as a number, which only a few kernels take for a tensor."""
+    has_number = any(isinstance(args[place], Number) for place in _list_strict_tensors(op))
+    return op.overloadpacket if has_number else op
+
+
+@cache
+def _list_strict_tensors(op):
+    """The places of the arguments that have to be tensors."""
+    if torch._C._should_allow_numbers_as_tensors(op.overloadpacket.__name__):
+        return []
+    positional = [argument for argument in op._schema.arguments if not argument.kwarg_only]
+    return [place for place, argument in enumerate(positional) if isinstance(argument.type, torch.TensorType)]
+
+
 def _split_by_tensor(args):
     """The arguments of a foreach kernel for each of its tensors, if these lie on several devices, as CUDA allows."""
     if len({tensor.device for tensor in args[0] if not tensor.is_cpu}) < 2:
@@ -151,7 +167,7 @@ def _kernel(op, *args, **kwargs):
     host_kwargs = {key: _map(to_host, value) for key, value in kwargs.items()}
     used = [_address(tensor) for tensor, _ in originals.values()]
     with generators.drawing_on(device) if is_random else nullcontext():
-        result = _map(to_device, op(*host_args, **host_kwargs))
+        result = _map(to_device, _choose_overload(op, args)(*host_args, **host_kwargs))
     if not name.startswith("empty"):
         streams.note_use(used)
     if name in _BLOCKING or (name == "index" and any(i is not None and i.dtype is torch.bool for i in args[1])):
