@@ -69,6 +69,10 @@ class ModelAdapter:
         """A context in which another thread may use the model, while this thread waits in the middle of a step."""
         return nullcontext()
 
+    def ignore_process_group(self) -> AbstractContextManager[None]:
+        """A context in which the model's library does not communicate through torch.distributed by itself."""
+        return nullcontext()
+
     def list_batch_norms(self) -> list[Any]:
         """The model's BatchNorm layers, each once."""
         return [layer for layer in self.module.modules() if isinstance(layer, BATCH_NORMS)]

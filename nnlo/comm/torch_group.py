@@ -15,10 +15,11 @@ import socket
 import sys
 import threading
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent import futures
 from contextlib import contextmanager, nullcontext
 from datetime import timedelta
+from functools import partial
 from typing import Any, Protocol
 
 import torch
@@ -28,6 +29,7 @@ from torch.torch_version import TorchVersion
 
 from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport, Waitable
+from nnlo.comm.unasked_group import UnaskedGroup
 from nnlo.errors import OptionsError, TrainingError
 from nnlo.logs import EACH_TIME, LOG
 from nnlo.runtime.accelerator import device_identity, use_device
@@ -80,24 +82,38 @@ class TorchRequest(Waitable):
 
 
 class TorchGroup:
-    """This process's only group in torch.distributed; memory that is not on `device` is copied there and back."""
+    """The ranks of torch's default group; memory that is not on `device` is copied there and back.
 
-    def __init__(self, device: torch.device, is_borrowed: bool = False) -> None:
-        """A group that `is_borrowed` from the script stays open."""
-        self._is_borrowed = is_borrowed
+    Args:
+        device: Where the collectives run.
+        is_borrowed: Whether the default group is the script's, and so stays open.
+        own: A second group of the same ranks, which carries the collectives in place of the default group.
+        unasked: Watches the default group, if there is such a second group.
+    """
+
+    def __init__(
+        self,
+        device: torch.device,
+        is_borrowed: bool = False,
+        own: dist.ProcessGroup | None = None,
+        unasked: UnaskedGroup | None = None,
+    ) -> None:
+        self._has_to_close = not is_borrowed
         self._device = device
+        self._own = own
+        self._unasked = unasked
 
     def all_reduce(self, memory: Tensor) -> Waitable:
         staged = memory.to(self._device)
-        return TorchRequest(dist.all_reduce(staged, async_op=True), memory, staged)
+        return TorchRequest(dist.all_reduce(staged, group=self._own, async_op=True), memory, staged)
 
     def broadcast(self, memory: Tensor, root: int) -> Waitable:
         staged = memory.to(self._device)
-        return TorchRequest(dist.broadcast(staged, root, async_op=True), memory, staged)
+        return TorchRequest(dist.broadcast(staged, root, group=self._own, async_op=True), memory, staged)
 
     def all_gather(self, local: Tensor, table: Tensor) -> Waitable:
         """Start to gather every rank's `local` into the rows of `table`, both on the group's device."""
-        return TorchRequest(dist.all_gather(list(table), local, async_op=True), table, table)
+        return TorchRequest(dist.all_gather(list(table), local, group=self._own, async_op=True), table, table)
 
     def all_gather_in_place(self, table: Tensor) -> Waitable:
         """Like `all_gather`, where each rank's row is in its place in `table` already."""
@@ -105,11 +121,18 @@ class TorchGroup:
 
     def all_to_all(self, outgoing: Tensor, incoming: Tensor) -> Waitable:
         """Start to send row j of `outgoing` to rank j, into this rank's row of `incoming`; on the group's device."""
-        return TorchRequest(dist.all_to_all_single(incoming, outgoing, async_op=True), incoming, incoming)
+        work = dist.all_to_all_single(incoming, outgoing, group=self._own, async_op=True)
+        return TorchRequest(work, incoming, incoming)
 
     def close(self) -> None:
-        if not self._is_borrowed:
-            dist.destroy_process_group()
+        """Destroy the groups, unless they are borrowed or closed already."""
+        if not self._has_to_close:
+            return
+        self._has_to_close = False
+        if self._unasked:
+            self._unasked.close()
+        self._own = None  # its threads live as long as the object
+        dist.destroy_process_group()
 
 
 def count_group_ranks() -> int:
@@ -151,11 +174,15 @@ async def create_torch_group(
     device: torch.device,
     start_timeout: float,
     timeout: timedelta = COLLECTIVE_TIMEOUT,
+    warning: str | None = None,
 ) -> TorchGroup | None:
     """Form a torch.distributed group of the ranks of `group`, each with its `device`.
 
     Every rank of `world` calls this, after `find_obstacle`; those whose `group` is None get None.
     The backend has `start_timeout` seconds to start, and `timeout` for each collective.
+
+    Give a `warning` if the group is for nnlo alone. Its collectives then go through a second group, and one rank
+    logs the text if anyone else uses the default group. A group that is to stay silent gives an empty text.
 
     Raises:
         OptionsError: On every rank, if one cannot take part. It has the reason alone, without an option or a fix.
@@ -169,19 +196,34 @@ async def create_torch_group(
         await _await_joining(world, backend, None, start_timeout)
         return None
     address, first, port = (await all_gather_object(group, [_own_address(), name, own_store and own_store.port]))[0]
-    store = await run_on_all(world, lambda: own_store or _reach_store(LOOPBACK if first == name else address, port))
+    reach_store = partial(_reach_store, LOOPBACK if first == name else address, port)
+    store = await run_on_all(world, lambda: own_store or reach_store())
     store.set_timeout(COLLECTIVE_TIMEOUT)  # ranks wait there for a slow one, which only `start_timeout` limits
     use_device(device)
+    own_groups: list[dist.ProcessGroup] = []
+
+    def join() -> None:
+        use_device(device)
+        dist.init_process_group(backend, store=store, rank=group.rank, world_size=group.size, timeout=timeout)
+        if warning is not None:
+            own_groups.append(dist.new_group(timeout=timeout))
+        trial = torch.ones(1, device=device)
+        dist.all_reduce(trial, group=own_groups[0] if own_groups else None)  # NCCL connects at the first collective
+        trial.item()
+
     try:
         interface = on_loopback() if is_local else nullcontext()
         with interface:
-            await _await_joining(world, backend, _start_joining(backend, group, store, device, timeout), start_timeout)
+            await _await_joining(world, backend, _start_joining(join), start_timeout)
     except OptionsError:
+        own_groups.clear()
         if dist.is_initialized():
             dist.destroy_process_group()
         raise
     store.set_timeout(timeout)  # a rank may come late to a further group
-    return TorchGroup(device)
+    if warning is None:
+        return TorchGroup(device)
+    return TorchGroup(device, own=own_groups.pop(), unasked=UnaskedGroup(warning, reach_store))
 
 
 def _own_address() -> str:
@@ -231,25 +273,19 @@ def _reach_store(address: str, port: int) -> Any:
         raise OptionsError(f"cannot reach {address}:{port} ({_first_line(error)})") from error
 
 
-def _start_joining(
-    backend: str, group: Transport, store: Any, device: torch.device, timeout: timedelta
-) -> futures.Future[str]:
-    """Join the group on another thread, since that may never return. The result says why it failed, or is empty."""
+def _start_joining(join: Callable[[], None]) -> futures.Future[str]:
+    """Call `join` on another thread, since that may never return. The result says why it failed, or is empty."""
     outcome: futures.Future[str] = futures.Future()
 
-    def join() -> None:
+    def try_joining() -> None:
         try:
-            use_device(device)
-            dist.init_process_group(backend, store=store, rank=group.rank, world_size=group.size, timeout=timeout)
-            trial = torch.ones(1, device=device)
-            dist.all_reduce(trial)  # NCCL connects only at the first collective
-            trial.item()
+            join()
         except Exception as error:
             outcome.set_result(_first_line(error) or type(error).__name__)
         else:
             outcome.set_result("")
 
-    threading.Thread(target=join, name="joining", daemon=True).start()
+    threading.Thread(target=try_joining, name="joining", daemon=True).start()
     return outcome
 
 

@@ -23,6 +23,7 @@ from nnlo.keras.job import adapt_to_keras, find_compiled_optimizer, make_keras_s
 from nnlo.keras.module import KerasModule
 from nnlo.keras.norms import PooledMoments
 from nnlo.keras.optimizer import CompiledOptimizer, list_parts, read_numbers, write_settings
+from nnlo.keras.process_group import GROUP_ATTRIBUTES, ignore_process_group
 from nnlo.keras.stored_layers import find_changed_layer
 from nnlo.model.inspect.walker import is_users
 from nnlo.optim.scheduler_length import SchedulerLength
@@ -33,6 +34,8 @@ from nnlo.training.recorder import split_metrics
 
 #: The key of a model's build configuration in the metadata of a file of weights.
 _BUILD_KEY = "nnlo.keras_build"
+#: Attributes of a model that calls set, and that are no settings.
+_PASSING_ATTRIBUTES = ("training", "history", *GROUP_ATTRIBUTES)
 
 
 class KerasAdapter(ModelAdapter):
@@ -68,6 +71,10 @@ class KerasAdapter(ModelAdapter):
 
     def release_model(self) -> AbstractContextManager[None]:
         return self.module.released()
+
+    def ignore_process_group(self) -> AbstractContextManager[None]:
+        layers = self.module.shared_model._flatten_layers()
+        return ignore_process_group(layer for layer in layers if isinstance(layer, import_keras().Model))
 
     def list_batch_norms(self) -> list[Any]:
         layers = self.module.shared_model._flatten_layers()
@@ -205,9 +212,7 @@ class KerasAdapter(ModelAdapter):
         if is_users(type(value).__module__):
             members |= {name: item for name, item in vars(type(value)).items() if name[0] != "_"}
         for name, item in vars(value).items():
-            is_internal = (
-                name.startswith(("_", "stop_")) or name.endswith("_function") or name in ("training", "history")
-            )
+            is_internal = name.startswith(("_", "stop_")) or name.endswith("_function") or name in _PASSING_ATTRIBUTES
             if not is_internal and not is_keras(item, "Variable") and not is_keras(item, "Metric"):
                 members[name] = item
         return members

@@ -17,6 +17,7 @@ from nnlo.errors import OptionsError
 from nnlo.keras.backend import import_keras
 from nnlo.keras.metrics import KerasMetrics
 from nnlo.keras.module import KerasModule, call_model, name_outputs
+from nnlo.keras.process_group import ignore_process_group
 from nnlo.model.batch_step import BatchStep, BatchWeight, Criterion, StepResult
 from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.inputs import split_labels
@@ -174,7 +175,7 @@ class KerasStep(BatchStep):
         if self.reduction is LossReduction.MEAN and len(_flatten(output)) > 1:
             result = result._replace(has_several_means=_has_uneven_loss(model, output, weights))
         if self.tracker:
-            with torch.no_grad():
+            with torch.no_grad(), ignore_process_group([model]):  # the set-up may run under the script's group
                 model.compute_metrics(x, y, output, weights)
                 if self.tracker.accuracy:
                     first_labels = y[names[0]] if isinstance(y, Mapping) else _flatten(y)[0]

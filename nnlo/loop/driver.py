@@ -17,6 +17,7 @@ from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import BackgroundProgress, Transport, World
 from nnlo.comm.torch_group import TorchGroup, count_group_ranks, default_backend, has_place_in_group
 from nnlo.comm.trace import Trace
+from nnlo.comm.unasked_group import UnaskedGroup
 from nnlo.errors import Finished, NnloError, Preempted, TrainingError
 from nnlo.logs import LOG, RunWarnings
 from nnlo.loop.data.shards import WorkerRank
@@ -35,6 +36,7 @@ from nnlo.manager.sharing import all_gather_tensors, broadcast_model
 from nnlo.reporting.files import OutputFiles
 from nnlo.resolve.keywords import name_keywords, spell_as_keywords
 from nnlo.resolve.training import training_options
+from nnlo.runtime.clock import running_time
 from nnlo.runtime.forks import ParentOnly, note_exit
 from nnlo.tensors.sharded import has_shards
 from nnlo.topology import Topology
@@ -113,6 +115,7 @@ class RoleDriver:
         self.history: History | None = None
         self.files: OutputFiles | None = None
         self._state = RoleState.PAUSED
+        self._running_since = 0.0
         self._parent_only = ParentOnly(self._detach)
         self._coroutines = world.start(self._run_rank)
         self._early_warnings = self.at_end.enter_context(RunWarnings())
@@ -242,6 +245,7 @@ class RoleDriver:
 
     @outside_compiler
     def _send(self, request: Request | None) -> None:
+        self._running_since = running_time()
         self._state = RoleState.RUNNING
         try:
             self._coroutines.send(request)
@@ -258,6 +262,15 @@ class RoleDriver:
             if self.worker.rank == 0:
                 LOG.warning("%s", spell_as_keywords(str(error), training_options()))
             raise self._swallowed from error
+
+    def _is_deadlocked(self, seconds: float) -> bool:
+        """Whether the script has waited in nnlo for `seconds`, while another one waits for it in torch.distributed.
+
+        No watchdog times the other script between its passes, and a group that nnlo has started has no timeout.
+        """
+        group = UnaskedGroup.current
+        has_waited = self.is_running and running_time() - self._running_since > seconds
+        return group is not None and has_waited and group.is_awaited()
 
     def _detach(self) -> None:
         """Mark the driver as closed, so that the script's later calls see a finished training and resume no role."""
@@ -354,6 +367,8 @@ class RoleDriver:
             self.at_end.callback(self.roles.release)
             self.at_end.callback(setattr, self, "_session", None)
             self._session = self.at_end.enter_context(manager.open_session())
+            manager.guard.watchdog.is_deadlocked = self._is_deadlocked
+            self.at_end.callback(setattr, manager.guard.watchdog, "is_deadlocked", None)  # a reference cycle
             self.at_end.enter_context(self.last_checks)
         return self._session
 

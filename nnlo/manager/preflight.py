@@ -30,6 +30,7 @@ from nnlo.algos import Pattern
 from nnlo.combinations import GPU, GROUPS, SHARED_MEMORY, TORCH_OPTIMIZER
 from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import CollectiveTransport, Transport
+from nnlo.comm.unasked_group import TEAMS_ADVICE
 from nnlo.comm.virtual.local import LocalTransport
 from nnlo.data.arrays.names import check_names
 from nnlo.data.plan import ProbeBatch, TrainingDataPlan, ValidationDataPlan
@@ -147,7 +148,8 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
     if Observer.current:
         Observer.current.see_functions(job.loss.step.training, job.loss.function)
     with report_if_slow(transport, job, CONNECTING):
-        job, context = await build_rank(transport, replace(agreement, job=job), module, train_data, val_data, place)
+        agreement = replace(agreement, job=job)
+        job, context = await build_rank(transport, agreement, module, train_data, val_data, place, loan)
     for trainer in list_stand_ins(module):
         trainer.count_steps = partial(count_optimizer_steps, job, train_data.locator)
         trainer.step = job.loss.step
@@ -276,6 +278,7 @@ async def build_rank(
     train_data: TrainingDataPlan,
     val_data: ValidationDataPlan | None,
     device: torch.device,
+    loan: ExitStack,
 ) -> tuple[Job, RankContext]:
     """Try the optimizer, seed this rank and connect it to the others; `module` is on `device`, and is not run.
 
@@ -299,11 +302,15 @@ async def build_rank(
     RngState.seed_torch(own_seed, later_devices=True)  # but each its own dropout masks
     group = await form_exchange_group(transport, job, node)
     team = await form_team(transport, job, node, device)
+    if team:
+        loan.callback(team.close)  # also if the job is refused before the team has begun
     if plan.is_in_place:
         await run_on_all(transport, partial(check_facts, job, {SHARED_MEMORY: not group or group.has_shared_memory}))
     local_state = LocalState(module, layout, warns=node.worker == 1, watches=node.worker > 0)
     local_state.warns_of_resized = job.topology.workers > 1 or not transport.shares_process
     context = RankContext(plan, module, layout, model, train_data, val_data, group, team, local_state, device=device)
+    if job.config.ranks.team_backend != "mpi":
+        context = replace(context, group_advice=TEAMS_ADVICE)
     if transport.shares_process and transport.rank == 0:
         context = replace(context, turn=ModelTurn(module, layout))
     if job.topology.servers > 1:

@@ -18,8 +18,8 @@ if every process trains, as with split batches, process 0 runs the session twice
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -30,11 +30,12 @@ import torch
 from nnlo.adapter import adapter_of
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport, World
+from nnlo.comm.torch_group import TorchGroup
 from nnlo.comm.virtual.local import LocalWorld
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data.h5 import H5Data
 from nnlo.data.lists import FileList
-from nnlo.errors import OptionsError
+from nnlo.errors import NnloError, OptionsError
 from nnlo.logs import LOG, announce, announce_if_slow
 from nnlo.manager.check_data import check_job_data
 from nnlo.manager.data_cache import CachedFiles
@@ -66,6 +67,7 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.checkpointer import keep_best_monitor, measured_names
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.dispatch import run_role
+from nnlo.roles.local_metrics import keep_metrics_local, list_given_objects
 from nnlo.roles.peers.route import choose_route, describe_missing_overlap
 from nnlo.roles.plan import Backend, ExchangePlan
 from nnlo.roles.replay import open_message_order
@@ -158,12 +160,12 @@ class Session:
         overwrite = self.state.overwrite  # as it is before a restart allows the run to replace its own files
         places, assignment = await self._start(transport)
         job = await self._find_files(transport, transport.rank == 0)
-        with CachedFiles(job) as cache, ExitStack() as loan:
+        with CachedFiles(job) as cache, ExitStack() as loan, ExitStack() as connection:
             job, context, scheduler_length = await self._prepare(transport, cache, assignment, loan)
             context = await self._read_saved(transport, job, context, overwrite)
             context = await _plan_batches(transport, job, context, loan)
             exports = await self._try_exports(transport, job, context)
-            context, threads = await self._connect(transport, job, context, places)
+            context, threads = await self._connect(transport, job, context, places, connection)
             hosts = [host for host, _ in places]
             if transport.rank:
                 await self._run_other_rank(transport, job, context, hosts[transport.rank])
@@ -238,9 +240,12 @@ class Session:
             return cast(ModelExporter | None, await run_on_rank_zero(transport, prepare))
 
     async def _connect(
-        self, transport: Transport, job: Job, context: RankContext, places: Sequence[Placement]
+        self, transport: Transport, job: Job, context: RankContext, places: Sequence[Placement], connection: ExitStack
     ) -> tuple[RankContext, list[int]]:
-        """Settle how the ranks share cores and exchange messages; returns the context and the threads of each rank."""
+        """Settle how the ranks share cores and exchange messages; returns the context and the threads of each rank.
+
+        The caller closes `connection` when the training has ended.
+        """
         threads = await self._set_threads(transport, places)
         if not isinstance(self.world, VirtualWorld):
             machines = await all_gather_object(transport, [name_machine(), places[transport.rank][1]])
@@ -253,6 +258,7 @@ class Session:
             if order := await run_on_rank_zero(transport, partial(open_message_order, job, header)):
                 context = replace(context, message_order=order)
         context = await choose_route(self.world, transport, job, context, self.job.config.ranks.collective_backend)
+        self._adapt_to_group(transport, job, context, connection)
         if context.plan.route and not job.kind.is_loop:
             plan = await follow_torch_group(transport, job, context.train_data, context.torch_group is not None)
             context = replace(context, train_data=plan)
@@ -263,6 +269,16 @@ class Session:
         transport.is_starting = False
         self.reporting.observation.end_setup(transport)
         return context, threads
+
+    def _adapt_to_group(self, transport: Transport, job: Job, context: RankContext, connection: ExitStack) -> None:
+        """Keep a default group of torch.distributed from harming the training, and from outliving a refusal."""
+        if context.torch_group:
+            connection.enter_context(_close_if_refused(transport, context.torch_group))
+        if context.group_advice:
+            self.state.guard.watchdog.advice = context.group_advice.after_stall
+        if not job.kind.is_loop:
+            given = list_given_objects(job, self.reporting.callbacks)
+            connection.enter_context(keep_metrics_local(context.module, given, context.group_advice is not None))
 
     async def _gather_warnings(self, transport: Transport) -> None:
         """Give rank 0 the warnings of the other processes."""
@@ -462,3 +478,14 @@ def _try_scheduler(job: Job, context: RankContext) -> SchedulerLength | None:
         if config.interval == job.config.scheduler_interval and config.frequency == 1:
             return find_length(config.scheduler)
     return None
+
+
+@contextmanager
+def _close_if_refused(transport: Transport, group: TorchGroup) -> Iterator[None]:
+    """Close `group` after an error that leaves no collective under way, since the script may catch it and go on."""
+    try:
+        yield
+    except NnloError as error:
+        if error.agreed or transport.is_starting:
+            group.close()
+        raise

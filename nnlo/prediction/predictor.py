@@ -22,6 +22,7 @@ from torch import Tensor, nn
 from nnlo.adapter import adapter_of
 from nnlo.comm.agreement import all_gather_object, run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport
+from nnlo.comm.unasked_group import UnaskedGroup
 from nnlo.data.arrays.names import FIRST_INPUT, DataNames, check_names
 from nnlo.data.datasets.layout import BatchLayout
 from nnlo.data.datasets.micro_batches import take_micro_batches
@@ -43,6 +44,7 @@ from nnlo.open_loop import find_unfinished_loop
 from nnlo.prediction.inputs import Chunk, DatasetInputs, FileInputs, split_into_chunks
 from nnlo.reporting.loggers.progress import QuietTqdm
 from nnlo.roles.broadcast import PIECE_BYTES, broadcast_state
+from nnlo.roles.local_metrics import keep_metrics_local
 from nnlo.runtime.accelerator import use_device
 from nnlo.runtime.forks import EndForks
 from nnlo.runtime.memory import MAX_KEPT_BYTES, release_freed_memory
@@ -180,6 +182,7 @@ class Predictor:
         """Move the model to `device` until `loan` is closed, unless it is there."""
         use_device(device)
         loan.enter_context(redirect_default_device(device))
+        loan.enter_context(keep_metrics_local(self.model, [self.step], bool(UnaskedGroup.current)))
         if any(parameter.device != device for parameter in self.model.parameters()):
             loan.callback(BorrowedModel(self.model).give_back)
             place_model(self.model, device)

@@ -11,6 +11,7 @@ from torch import nn
 
 from nnlo.comm.base import Transport, Waitable
 from nnlo.comm.torch_group import TorchGroup
+from nnlo.comm.unasked_group import GroupAdvice
 from nnlo.data.plan import TrainingDataPlan, ValidationDataPlan
 from nnlo.logs import RunWarnings
 from nnlo.model.local_state import LocalState
@@ -59,6 +60,7 @@ class RankContext:
         turn: On rank 0, its use of the model, if a worker in its process trains the same object.
         common_weights: On rank 0 and the worker in its process, the weights, if the two hold them once.
         torch_group: The workers' group in torch.distributed, if their collectives go that way.
+        group_advice: On every rank, what to say of the default group, if nnlo has started one for itself.
         slices: The slice of each server, if there are several.
         loop_parts: On rank 0 of a custom loop, its `CoordinatorParts`, whose module imports this one.
         provenance: On rank 0, a description of the model and the data, which is stored with the results.
@@ -89,6 +91,7 @@ class RankContext:
     turn: ModelTurn | None = None
     common_weights: CommonWeights | None = None
     torch_group: TorchGroup | None = None
+    group_advice: GroupAdvice | None = None
     slices: tuple[LayoutSlice, ...] = ()
     loop_parts: Any = None
     provenance: Provenance = field(default_factory=dict)

@@ -11,6 +11,7 @@ from torch import Tensor
 from nnlo.comm.agreement import all_gather_object, raise_on_all
 from nnlo.comm.base import CollectiveTransport, Transport, Waitable
 from nnlo.comm.torch_group import TensorCollectives, TorchGroup, create_torch_group, find_obstacle
+from nnlo.comm.unasked_group import TEAMS_ADVICE
 from nnlo.errors import OptionsError, PeerLost
 from nnlo.tensors.placement import HOST
 from nnlo.topology import Node, Role
@@ -87,8 +88,11 @@ async def _form_torch_group(
         device = torch.device("cuda", hosts[: transport.rank].count(host) % torch.cuda.device_count())
     obstacle = await find_obstacle(transport, backend, device if group else None)
     if obstacle is None:
+        is_first_team = job.topology.nodes[transport.rank].worker == 1  # each has a group, and the job warns once
+        warning = TEAMS_ADVICE.after_use if is_first_team else ""
+        timeout = job.config.start_timeout
         try:
-            return await create_torch_group(transport, group, backend, device, job.config.start_timeout)
+            return await create_torch_group(transport, group, backend, device, timeout, warning=warning)
         except OptionsError as error:
             obstacle = str(error)
     await raise_on_all(transport, OptionsError(f"--team-backend {backend}: {obstacle}: use --team-backend mpi"))

@@ -74,9 +74,12 @@ class Watchdog:
         name: The rank in words, for the message.
         work: What `watched` is timing.
         ends_job: Whether the job cannot go on without this rank.
+        advice: A possible cause of a stall in this job, with its fix; empty if none is known.
         on_check: Called at each check with the activity and the seconds of all work under way, except training batches.
         on_restart: Called by `restart_timers`.
         is_device_waiting: Tells whether this rank's GPU waits for other workers, and so holds its batch up.
+        is_deadlocked: Tells whether this rank has waited for the given seconds, while another one waits for it in a
+            collective of the script's.
     """
 
     #: The one that is started in this process.
@@ -95,9 +98,11 @@ class Watchdog:
         self._other_seconds = max(seconds, MIN_SECONDS)
         self.name = name
         self.ends_job = True
+        self.advice = ""
         self.on_check: Callable[[str, float], None] | None = None
         self.on_restart: Callable[[], None] | None = None
         self.is_device_waiting: Callable[[], bool] = lambda: False
+        self.is_deadlocked: Callable[[float], bool] | None = None
         self._since: float | None = None
         self._trains = False
         self._outer: Watchdog | None = None  # that of a training whose callback has started this one
@@ -111,6 +116,8 @@ class Watchdog:
         if self.seconds:
             self._outer = Watchdog.current
             Watchdog.current = self
+            if self._outer:
+                self.advice = self._outer.advice
             self._at_stop.enter_context(alarm_scope())
             self._set_alarm()
             self._thread.start()
@@ -169,6 +176,11 @@ class Watchdog:
             elif now - since > WAITING_FACTOR * self.seconds:
                 self.end_hang(f"its GPU has waited for the other workers for more than {self.seconds:g} s")
             return
+        is_deadlocked = self.is_deadlocked
+        if is_deadlocked and is_deadlocked(self._other_seconds):
+            waited = f"it has waited for {self._other_seconds:g} s"
+            self.end_hang(f"{waited}, while another worker is in a collective call that this rank has not made")
+            return
         for work in list(self.work):
             if work.activity == SET_UP:
                 total = _count_bytes_read()
@@ -195,13 +207,19 @@ class Watchdog:
             self._kill_process(symptom)
 
     def _kill_process(self, symptom: str) -> None:
-        text = f"{self.name} hangs: {symptom} ({self._flag})"
+        text = add_stall_advice(f"{self.name} hangs: {symptom} ({self._flag})")
         log_fatal_error(f"nnlo: {text}")
         print(f"nnlo: {text}; it ends, and this is where it was:", file=sys.stderr, flush=True)
         faulthandler.dump_traceback(STDERR, all_threads=True)
         if self.ends_job:
             report_status(state="failed", exit_code=1, cause=Cause.STALL, error=text)
         os.kill(os.getpid(), signal.SIGKILL)
+
+
+def add_stall_advice(text: str) -> str:
+    """The message of a stall, followed by the `advice` of this process's watchdog."""
+    advice = Watchdog.current.advice if Watchdog.current else ""
+    return f"{text}; {advice}" if advice else text
 
 
 def _forget_watchdog() -> None:

@@ -72,3 +72,33 @@ def test_a_slow_start_is_announced_once_and_has_ten_minutes_or_the_given_time(tm
     limits = re.findall(r"still waiting for gloo to start, in rank 0 .*; (.*) \(", result.stderr)
     assert limits == ["the limit is 600 s", "the limit is 1800 s", "there is no limit"], result
     assert re.search(r"gloo has not started within 0.5 s, and rank 0 .*stall.timeout", result.stderr), result
+
+
+LONE_COLLECTIVE = """
+import torch, nnlo
+from nnlo.comm import unasked_group
+from nnlo.runtime import watchdog
+
+unasked_group.LOOK_SECONDS = 0.1
+run = nnlo.init(split_batches=True, collective_backend="torch", verbose=False)
+model = torch.nn.Linear(2, 2)
+optimizer = torch.optim.SGD(model.parameters(), 0.1)
+model, optimizer, loader = run.prepare(model, optimizer, torch.utils.data.DataLoader(torch.zeros(4, 2), 4))
+for epoch in run.epochs(2):
+    for batch in loader:
+        run.backward(model(batch).sum())
+        optimizer.step()
+    watchdog.Watchdog.current._other_seconds = 1
+    if run.worker == 1:
+        torch.distributed.barrier()
+"""
+
+
+def test_a_collective_of_one_worker_is_warned_of_and_ends_the_job_with_advice(tmp_path):
+    script = tmp_path / "lone_collective.py"
+    script.write_text(LONE_COLLECTIVE)
+    result = launch(2, script, timeout=60)
+    assert result.code != 0, result
+    assert result.stderr.count("can differ from that on CPUs") == 1, result
+    fixes = r"sync_on_compute=False.*collective.backend.{1,2}mpi.*process_group=True"
+    assert re.search(rf"rank 0 on \S+ hangs: .*another worker is in a collective call.*{fixes}", result.stderr), result

@@ -176,7 +176,7 @@ class LoopRoles(TrainingKind):
         with preflight.report_if_slow(transport, job, preflight.COMPARING):
             agreement = await agree(transport, job, plan, module, facts)
         with preflight.report_if_slow(transport, job, preflight.CONNECTING):
-            job, context = await preflight.build_rank(transport, agreement, module, train_data, val_data, place)
+            job, context = await preflight.build_rank(transport, agreement, module, train_data, val_data, place, loan)
         context = replace(context, plan=replace(context.plan, idles_at_sync_points=True))
         return job, await preflight.place_centre(transport, job, context, workers, loan)
 

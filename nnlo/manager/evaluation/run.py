@@ -21,6 +21,7 @@ from nnlo.comm.agreement import (
     try_call,
 )
 from nnlo.comm.base import Transport, World
+from nnlo.comm.unasked_group import UnaskedGroup
 from nnlo.comm.virtual.local import LocalWorld
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data.arrays.names import check_names
@@ -46,6 +47,7 @@ from nnlo.manager.weighting import has_balanced_weights
 from nnlo.model.inspect.state import SavedState
 from nnlo.model.replica import place_model
 from nnlo.model.weight_files import get_trained_names
+from nnlo.roles.local_metrics import keep_metrics_local, list_given_objects
 from nnlo.runtime.rng import RngState
 from nnlo.runtime.threads import own_placement, set_threads, set_threads_alone
 from nnlo.tensors.default_device import redirect_default_device
@@ -193,6 +195,7 @@ class Evaluator:
         loan.callback(BorrowedModel(module).give_back)
         attach_stand_ins(module, self.transport.rank, dict.fromkeys(self._ranks, socket.gethostname()), loan)
         place_model(module, device)
+        loan.enter_context(keep_metrics_local(module, list_given_objects(self.job), bool(UnaskedGroup.current)))
 
     async def _plan_data(self, module: nn.Module) -> ValidationDataPlan:
         transport = self.transport

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from nnlo.comm.base import Transport
 from nnlo.errors import PeerLost, Stalled, TrainingError
 from nnlo.logs import EACH_TIME, LOG
+from nnlo.runtime.watchdog import add_stall_advice
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.history import History
 
@@ -73,7 +74,8 @@ class FailureDetector:
         """Build the error for silent ranks. Raise it at once: a rank that hangs cannot take part in an orderly end."""
         hosts = self.history["hosts"]
         ranks = ", ".join(f"rank {self.transport.rank_in_job(peer)} on {hosts[peer]}" for peer in peers)
-        return Stalled(f"nothing was heard of {ranks} for {self._timeout:g} s (twice --stall-timeout a batch)")
+        text = f"nothing was heard of {ranks} for {self._timeout:g} s (twice --stall-timeout a batch)"
+        return Stalled(add_stall_advice(text))
 
     def record_lost(self, workers: Sequence[int], lost: PeerLost, remaining: int, samples_done: int) -> str | None:
         """Record that workers are lost.

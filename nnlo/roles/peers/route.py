@@ -11,6 +11,7 @@ from nnlo.algos.allreduce import Allreduce
 from nnlo.comm.agreement import all_gather_object, raise_on_all
 from nnlo.comm.base import Transport, World
 from nnlo.comm.torch_group import TorchGroup, create_torch_group, default_backend, find_obstacle, has_place_in_group
+from nnlo.comm.unasked_group import WORKERS_ADVICE
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
@@ -56,9 +57,12 @@ async def choose_route(world: World, transport: Transport, job: Job, context: Ra
         obstacle = await find_obstacle(transport, str(backend), context.device if is_worker else None)
     if obstacle is None:
         workers = await transport.split(0 if is_worker else None)
+        timeout = job.config.start_timeout
         try:
-            group = await create_torch_group(transport, workers, str(backend), context.device, job.config.start_timeout)
-            return replace(_with_route(context, f"by {backend}"), torch_group=group)
+            group = await create_torch_group(
+                transport, workers, str(backend), context.device, timeout, warning=WORKERS_ADVICE.after_use
+            )
+            return replace(_with_route(context, f"by {backend}"), torch_group=group, group_advice=WORKERS_ADVICE)
         except OptionsError as error:
             obstacle = str(error)
     if wanted == "torch":

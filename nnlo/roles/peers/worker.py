@@ -179,6 +179,8 @@ class PeerWorker(ABC):
         model.staging.upload(model.arena.body, arena.body)
         if message[-1]:
             self._adopt_control(await self._control_receiver.broadcast(self._workers, self._control))
+        if self._context.torch_group:  # a step that blocks in torch.distributed would keep the broadcast from leaving
+            await self._barrier()
         model.start()
         self.progress.rounds = 0
 

@@ -20,6 +20,7 @@ from nnlo.roles.server.send_buffers import SendBuffer
 from nnlo.roles.shards.links import link_to_worker
 from nnlo.roles.shards.orders import LineReader, OrderKind, open_order_channel, send_lines
 from nnlo.roles.shards.store import SliceStore
+from nnlo.runtime.watchdog import add_stall_advice
 from nnlo.storage.blob_channel import BlobChannel
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.training.job import Job
@@ -155,7 +156,8 @@ class SliceServer:
         """Go on without workers that hang while they send; rank 0 then evicts them."""
         if not self._transport.is_fault_tolerant:
             rank = self._transport.rank_in_job(workers[0])
-            raise Stalled(f"rank {rank} has not completed an update for {self._timeout:g} s (--stall-timeout)")
+            text = f"rank {rank} has not completed an update for {self._timeout:g} s (--stall-timeout)"
+            raise Stalled(add_stall_advice(text))
         self._forget(workers)
 
     # Orders.

@@ -41,6 +41,8 @@ ATTRIBUTES = {
 }
 IMPORTS = {
     ("keras.src.backend.common", "global_state"),
+    ("keras.src.backend.torch.trainer", "BaseTrainer"),
+    ("keras.src.backend.torch.trainer", "Trainer"),
     ("keras.src.metrics.metric", "Metric"),
     ("keras.src.utils.naming", "to_snake_case"),
 }
