@@ -139,7 +139,7 @@ async def _train(
         callbacks.on_train_begin({})
         if context.restored is not None:
             if best:
-                best.resume(context.restored.record)
+                best.resume(context.restored.record.callbacks, context.restored.num_epochs > 0)
             _restore_callbacks(context.restored, reporting.callbacks, state)
         coordinator.restore_control(after_epoch_begin=False)
         coordinator.checkpointer.check()
@@ -219,7 +219,7 @@ def _locate_callbacks(coordinator: Coordinator, data: TrainingDataPlan) -> Worke
 def _warn_of_hazards(job: Job, context: RankContext, history: History) -> None:
     """Warn of settings that train badly, unless the run only repeats or continues one that has had the warning."""
     restored = context.restored
-    if job.config.replay.replay or (restored and restored.history["ranks"] >= history["ranks"]):
+    if job.config.replay.replay or (restored and restored.ranks >= history["ranks"]):
         return
     warn_of_coarse_codec(job)
     if job.optimizer and estimate_staleness(job):
@@ -241,8 +241,8 @@ def _restore_callbacks(restored: RestoredCheckpoint, callbacks: Sequence[Callbac
     """Restore the callbacks, and a stop that one of them had requested."""
     warn_of_fresh_starts(load_callback_states(callbacks, restored.record))
     CallbackList([callback for callback in callbacks if callback.retells]).replay_history(restored.history)
-    if restored.record["stopping"] and not restored.checkpoint.manifest["over"]:
-        state.stop(restored.record["stop"])
+    if restored.record.is_stopping and not restored.is_over:
+        state.stop(restored.record.stop_reason)
 
 
 def _untrained_error(history: History) -> TrainingError | None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 from dataclasses import replace
 from pathlib import Path
 
-import torch
 from torch import nn
 
 from nnlo.adapter import adapter_of
@@ -47,23 +46,22 @@ def load_result(restored: RestoredCheckpoint, module: nn.Module, layout: Layout,
 
     An unfinished training gives its latest weights or, with `takes_best`, the best ones if it has kept those.
     """
-    centre = restored.master.get("stepper", restored.master)
-    weights = {name: centre[name] for name in ("vector", "buffers", "counters")}
-    if isinstance(average := restored.master.get("ema"), torch.Tensor):
-        weights["vector"] = average
+    weights = dict(restored.master.weights)
+    if restored.master.average is not None:
+        weights["vector"] = restored.master.average
     ValidationModel(module, layout).load_state_dict(weights)
     adapter_of(module).enforce_constraints()
     local_state = watch_all_tensors(module, layout, watches=False)
-    if number := next(filter(restored.has_worker, range(1, restored.history["ranks"])), None):
-        local_state.restore(restored.read_worker(number).get("computing", {}).get("local", {}), trains_on=False)
+    if numbers := restored.worker_numbers:
+        local_state.restore(restored.read_worker(numbers[0]).local, trains_on=False)
         local_state.check_removed()
-    if (takes_best or restored.checkpoint.manifest["over"]) and (best := find_saved_best(restored.record)):
+    if (takes_best or restored.is_over) and (best := find_saved_best(restored.record.callbacks)):
         restore_best(best, module, restored.history)
     path = restored.checkpoint.folder / RESULT_FILE
     if not is_file(path):
-        outcome = "stopped" if restored.record["stopping"] else "done"
-        ending = {"seconds": restored.master["seconds"], "outcome": outcome, "stop_reason": restored.record["stop"]}
-        return {**restored.history, **ending}
+        outcome = "stopped" if restored.record.is_stopping else "done"
+        ending = {"outcome": outcome, "stop_reason": restored.record.stop_reason or None}
+        return {**restored.history, "seconds": restored.master.seconds, **ending}
     result = read_tree(path)
     local_state.load_state_dict(result["changes"])
     history: History = result["history"]

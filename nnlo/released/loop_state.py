@@ -29,18 +29,17 @@ class WorkerReader:
 
     Args:
         restored: The checkpoint.
-        numbers: The workers whose states it has.
         batches: The number of batches in a pass over the first loader; 0 if it is not known.
     """
 
-    def __init__(self, restored: RestoredCheckpoint, numbers: list[int], batches: int) -> None:
+    def __init__(self, restored: RestoredCheckpoint, batches: int) -> None:
         self._restored = restored
-        self._numbers = numbers
+        self._numbers = restored.worker_numbers
         self._batches = batches
 
     def read(self, number: int) -> Tree:
         """Read the state of worker `number`; that of a `fit` stays as it is. Raise DataError if it is damaged."""
-        saved = self._restored.read_worker(number)
+        saved = self._restored.read_worker(number).tree
         computing = saved["computing"]
         if "loop" not in computing:
             return saved
@@ -63,9 +62,9 @@ class WorkerReader:
     @cached_property
     def _left(self) -> dict[int, list[Tree]]:
         """The batches that are left for each worker, as ranges [epoch, first, count]."""
-        dealer = self._restored.master.get("dealer")
+        dealer = self._restored.master.scheduler
         if dealer is None:
-            return {number: list(self._restored.read_worker(number)["ranges"]) for number in self._numbers}
+            return {number: list(self._restored.read_worker(number).spans) for number in self._numbers}
         left = {number: list(dealer["granted"].get(number, ())) for number in self._numbers}
         for pool in dealer["pools"]:
             unassigned = [pool["epoch"], pool["next"], UNBOUNDED]
@@ -74,8 +73,8 @@ class WorkerReader:
 
     def _find_position(self, number: int, is_within_epoch: bool) -> Tree:
         restored = self._restored
-        job = restored.checkpoint.manifest["job"]
-        epoch = restored.epochs_closed
+        job = restored.checkpoint.fingerprint
+        epoch = restored.master.epochs_closed
         entry = {"loader": FIRST, "number": epoch, "earlier_reads": 0, "spans_epochs": False, "done": []}
         entry["spans"] = [span[1:] for own in self._left.values() for span in own if span[0] == epoch]
         entry["stride"] = int((job.get("order") or "1").removeprefix(DATASET_ORDER))
@@ -85,9 +84,9 @@ class WorkerReader:
             starts = [span[1] for span in self._left[number] if span[0] == epoch]
             entry["position"] = min(starts, default=self._batches)
         # That format has no count of the script's steps. Only in its mode allreduce was every round one step.
-        step = restored.master["batches"] // len(self._numbers)
+        step = restored.master.batches_done // len(self._numbers)
         if job["mode"] == "allreduce":
-            step = restored.checkpoint.manifest["rounds"]
+            step = restored.rounds
         passes = [entry] if is_within_epoch else []
         return {"step": step, "is_within_epoch": is_within_epoch, "loaders": {}, "passes": passes}
 

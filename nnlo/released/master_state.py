@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from nnlo.resume.state import MasterState
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.training.scale import Scale
 from nnlo.training.score_rules import KERAS_CALLBACKS, ScoreRule, find_scored_metrics
@@ -19,9 +20,9 @@ def upgrade_master(master: Tree, history: Tree) -> None:
         master["control"] = {**defaults, "optimizer_use": None, **master["control"]}
 
 
-def began_without_pacer(master: Tree, scale: Scale) -> bool:
+def began_without_pacer(master: MasterState, scale: Scale) -> bool:
     """Whether the saved run began in a release without paced steps, and so goes on without them."""
-    return "unequal" not in master and not scale.is_for_recipe
+    return master.has_unequal_speeds is None and not scale.is_for_recipe
 
 
 def add_score_rules(record: Tree) -> None:

@@ -45,7 +45,7 @@ def upgrade_fit_schedule(
         configs: The job's schedulers.
         groups: The parameter groups that they have been created for; empty without schedulers.
     """
-    control = restored.master["control"]
+    control = restored.master.controller
     if "schedule" in control:
         return
     rates = control["initial_lrs"]

@@ -25,13 +25,7 @@ from nnlo.released.digests import had_digest
 from nnlo.resume.checkpoint import RestoredCheckpoint, catch_malformed_checkpoint
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.rng import RngState
-from nnlo.storage.checkpoint.store import (
-    MASTER_FILE,
-    RECORD_FILE,
-    SHARDED_FORMAT,
-    SavedCheckpoint,
-    find_latest_checkpoint,
-)
+from nnlo.storage.checkpoint.store import SavedCheckpoint, find_latest_checkpoint
 from nnlo.storage.provenance import (
     find_changed_layer,
     find_changed_params,
@@ -78,7 +72,7 @@ class StoredModel(ModelPytorch):
     def read_provenance(self) -> dict[str, Any] | None:
         if self.checkpoint is None:
             return super().read_provenance()
-        return dict(self.checkpoint.manifest["job"].get("provenance", {}))
+        return self.checkpoint.provenance
 
     def build_ahead(self, seed: int, device: str) -> nn.Module:
         """Build the model of a training with this seed before its set-up. The next `build_model` returns that model.
@@ -110,16 +104,16 @@ class StoredModel(ModelPytorch):
         saved = self.checkpoint
         if saved is None:
             return super().build_model()
-        if saved.manifest["format"] == SHARDED_FORMAT:
+        if saved.is_sharded:
             refuse(WHOLE_WEIGHTS, user=f"reading {saved.folder}")
-        seed_construction(saved.manifest["job"]["seed"])  # for frozen weights
+        seed_construction(saved.fingerprint["seed"])  # for frozen weights
         model = super().build_model()
         with catch_malformed_checkpoint(saved.folder):
-            restored = RestoredCheckpoint(saved, saved.read_tree(MASTER_FILE), saved.read_tree(RECORD_FILE))
+            restored = RestoredCheckpoint(saved)
             load_result(restored, model, _find_layout(model, saved), self.takes_best)
-            if self.takes_best and not find_saved_best(restored.record) and launched_rank() == 0:
+            if self.takes_best and not find_saved_best(restored.record.callbacks) and launched_rank() == 0:
                 warn_once(f"--restore-best-weights has no effect, since {saved.folder} holds no best weights")
-        set_trained_names(model, saved.manifest["job"].get("provenance", {}).get("names", {}))
+        set_trained_names(model, saved.provenance.get("names", {}))
         return model
 
 
@@ -239,7 +233,7 @@ def _find_checkpoint(weights: WeightsArguments, checkpoints: CheckpointArguments
         return saved
     with suppress_bad_file(folder):
         if weights.weights and (saved := find_latest_checkpoint(folder)):
-            initial = saved.manifest["job"].get("provenance", {}).get("initial_weights")
+            initial = saved.provenance.get("initial_weights")
             if initial and Path(initial).name == weights.weights.name:
                 return saved
     if launched_rank() == 0:
@@ -249,9 +243,9 @@ def _find_checkpoint(weights: WeightsArguments, checkpoints: CheckpointArguments
 
 def _find_layout(model: nn.Module, saved: SavedCheckpoint) -> Layout:
     """The layout that the model had in the training of a checkpoint. Raises OptionsError if it is another model."""
-    job = saved.manifest["job"]
+    digest = saved.fingerprint["digest"]
     candidates = [None, StateChanges(frozenset())]  # without a provenance: all buffers have changed, or none
-    if provenance := job.get("provenance"):
+    if provenance := saved.provenance:
         names = {saved_name(name): name for name in named_tensors(model)}
         lists = (map(saved_name, provenance[kind]) for kind in ("buffers", "counters", "mutations"))
         buffers, counters, mutations = (frozenset(names.get(name, name) for name in stored) for stored in lists)
@@ -259,7 +253,7 @@ def _find_layout(model: nn.Module, saved: SavedCheckpoint) -> Layout:
     for changes in candidates:
         with suppress(OptionsError):  # lazy modules have no shapes yet
             layout = Layout.of(model, changes)
-            if layout.digest == job["digest"] or had_digest(model, changes, job["digest"]):
+            if layout.digest == digest or had_digest(model, changes, digest):
                 return layout
     raise OptionsError(
         f"--restore {saved.folder}: the model as it is built has other shapes or frozen weights than in that run: "

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from nnlo.errors import TrainingError, describe_error
+from nnlo.resume.state import RunRecord
 from nnlo.storage.checkpoint.serialize import SerializedTree, Tree, load_object_state
 from nnlo.training.callbacks import Callback
 from nnlo.training.score_rules import (
@@ -15,7 +16,6 @@ from nnlo.training.score_rules import (
     ScoreRule,
     find_shared_names,
     match_rules,
-    read_saved_rules,
 )
 
 
@@ -32,14 +32,14 @@ def save_callback_states(callbacks: Sequence[Callback]) -> Tree:
     return {"callbacks": states, "rules": [_describe_rule(callback).save() for callback in callbacks]}
 
 
-def load_callback_states(callbacks: Sequence[Callback], record: Tree) -> list[FreshStart]:
+def load_callback_states(callbacks: Sequence[Callback], record: RunRecord) -> list[FreshStart]:
     """Restore each callback from a saved state of its class and its metric; returns the rules that start anew."""
     rules = [_with_common_name(_describe_rule(callback)) for callback in callbacks]
-    saved_rules = [_with_common_name(rule) for rule in read_saved_rules(record)]
+    saved_rules = [_with_common_name(rule) for rule in record.rules]
     matches, fresh_starts = match_rules(rules, saved_rules, find_shared_names(callbacks))
     for position, callback in enumerate(callbacks):
         if position in matches:
-            _, state = record["callbacks"][matches[position]]
+            _, state = record.callbacks[matches[position]]
             load_object_state(callback, state)
         if isinstance(callback, ScoreKeeper):
             fresh_starts += callback.list_fresh_starts()

@@ -6,57 +6,46 @@ import fnmatch
 import math
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from nnlo.errors import DataError
 from nnlo.released.master_state import add_score_rules, upgrade_master
-from nnlo.storage.checkpoint.serialize import Tree, read_outline
+from nnlo.resume.state import MasterState, RunRecord, WorkerState
+from nnlo.storage.checkpoint.serialize import read_outline
 from nnlo.storage.checkpoint.store import MASTER_FILE, RECORD_FILE, SavedCheckpoint, worker_file
 from nnlo.storage.provenance import Provenance
 from nnlo.tensors.structure import map_tensors
 from nnlo.training.job import Job
 
 
-@dataclass(frozen=True)
 class RestoredCheckpoint:
-    """A checkpoint to resume from: `master` is rank 0's training state, `record` its history and callbacks' states."""
+    """A checkpoint to resume from. Rank 0's part is read, given today's form and parsed once, here."""
 
-    checkpoint: SavedCheckpoint
-    master: Tree
-    record: Tree
-
-    @classmethod
-    def read(cls, saved: SavedCheckpoint) -> RestoredCheckpoint:
-        """Read rank 0's part of a checkpoint, and give it today's form."""
-        restored = cls(saved, saved.read_tree(MASTER_FILE), saved.read_tree(RECORD_FILE))
-        upgrade_master(restored.master, restored.history)
-        add_score_rules(restored.record)
-        return restored
-
-    @property
-    def history(self) -> dict[str, Any]:
-        history: dict[str, Any] = self.record["history"]
-        return history
-
-    @property
-    def provenance(self) -> Provenance:
-        provenance: Provenance = self.checkpoint.manifest["job"].get("provenance", {})
-        return provenance
+    def __init__(self, saved: SavedCheckpoint) -> None:
+        master = saved.read_tree(MASTER_FILE)
+        record = saved.read_tree(RECORD_FILE)
+        upgrade_master(master, record["history"])
+        add_score_rules(record)
+        self.checkpoint = saved
+        self.master = MasterState(master)
+        self.record = RunRecord(record)
+        self.history = self.record.history
+        self.provenance: Provenance = saved.provenance
+        self.rounds: int = saved.manifest.get("rounds", 0)
+        self.is_over = bool(saved.manifest["over"])  # whether the training has ended with this checkpoint
+        self.ranks: int = self.history["ranks"]
+        self.worker_numbers = list(filter(self.has_worker, range(1, self.ranks)))  # of the saved states
 
     @property
     def resumed_history(self) -> dict[str, Any]:
         """The entries with which the history continues."""
         earlier = self.history
-        restart = {
-            "checkpoint": str(self.checkpoint.folder),
-            "samples": self.master["clock"],
-            "seconds": self.master["seconds"],
-        }
+        restart = {"checkpoint": str(self.checkpoint.folder), "samples": self.master.samples_done}
+        restart |= {"seconds": self.master.seconds, "ranks": self.ranks}
         entries = {name: earlier[name] for name in ("epochs", "validations", "lost")}
         entries |= {name: earlier[name] for name in ("steps", "batch_shares", "kept_val_batch") if name in earlier}
-        return {**entries, "restored": [*earlier.get("restored", []), {**restart, "ranks": earlier["ranks"]}]}
+        return {**entries, "restored": [*earlier.get("restored", []), restart]}
 
     @property
     def num_epochs(self) -> int:
@@ -64,21 +53,25 @@ class RestoredCheckpoint:
         return len(self.history["epochs"])
 
     @property
-    def epochs_closed(self) -> int:
-        """The number of epochs trained, including one whose validation was postponed."""
-        closed: int = self.master["marks"]["epochs_closed"]
-        return closed
-
-    @property
     def last_started_epoch(self) -> int:
         """The last epoch, from 1, of which batches were assigned."""
-        scheduler = self.master.get("dealer")
+        scheduler = self.master.scheduler
         if scheduler is None:
-            return self.epochs_closed + 1
+            return self.master.epochs_closed + 1
         spans = [span for granted in scheduler["granted"].values() for span in granted]
         spans += [span for pool in scheduler["pools"] for span in pool["returned"]]
         pools = [pool["epoch"] + 1 for pool in scheduler["pools"] if pool["next"]]
         return max([*pools, *(span[0] + 1 for span in spans)], default=0)
+
+    def find_oldest_epoch(self) -> int | None:
+        """The earliest epoch of which a worker has batches left; None if all workers begin an epoch together."""
+        if scheduler := self.master.scheduler:
+            epochs = [pool["epoch"] for pool in scheduler["pools"]]
+            spans = list(scheduler["granted"].values())
+        else:
+            epochs = []
+            spans = [self.read_worker(number).spans for number in range(1, self.master.workers + 1)]
+        return min([*epochs, *(epoch for own in spans for epoch, _, _ in own)], default=None)
 
     def describe_place(self, step: int) -> str:
         """The checkpoint's folder, its epoch and `step`, for a message."""
@@ -87,24 +80,24 @@ class RestoredCheckpoint:
 
     def count_rounds(self, job: Job) -> int:
         """The steps so far, as the job's `rounds` and schedulers count them."""
-        if job.counts_batches and "applied_batches" in self.master:
-            return int(self.master["applied_batches"]) // job.round_batches
-        return int(self.checkpoint.manifest["rounds"])
+        if job.counts_batches and self.master.applied_batches is not None:
+            return self.master.applied_batches // job.round_batches
+        return self.rounds
 
     def finished_reason(self, job: Job) -> str | None:
         """Why nothing is left to train with the job's epochs or rounds and its stopping rules; None if something is."""
         epochs = job.epochs
-        if job.kind.has_all_steps(self.master["marks"].get("step", 0)):
+        if job.kind.has_all_steps(self.master.loop_step):
             return "all steps are done: give run.steps() more to go on"
         if job.rounds is not None:
             if job.is_last_step(self.count_rounds(job)):
                 return f"all {job.rounds} rounds are done: ask for more --rounds to go on"
-        elif self.epochs_closed >= epochs:
+        elif self.master.epochs_closed >= epochs:
             return f"all {epochs} epochs are done: ask for more --epochs to go on"
         elif self.last_started_epoch > epochs:
             return f"some of epoch {self.last_started_epoch} is done already: ask for more --epochs to go on"
-        reason: str = self.record["stop"] or ""
-        stopped = self.record["stopping"] and self.checkpoint.manifest["over"]
+        reason = self.record.stop_reason
+        stopped = self.record.is_stopping and self.is_over
         if stopped and reason.startswith(tuple(f"{rule.flag} {rule}: " for rule in job.config.rules)):
             return f"it was stopped ({reason}): drop that rule to go on"
         return None
@@ -119,9 +112,9 @@ class RestoredCheckpoint:
         """Whether the checkpoint has the state of worker `number`."""
         return worker_file(number) in self.checkpoint.manifest["files"]
 
-    def read_worker(self, number: int) -> Tree:
+    def read_worker(self, number: int) -> WorkerState:
         """Read the state of worker `number`. Raises DataError if it is damaged."""
-        return self.checkpoint.read_tree(worker_file(number))
+        return WorkerState(self.checkpoint.read_tree(worker_file(number)))
 
     def drop_tensors(self) -> None:
         """Let go of the training state's tensors, once all ranks have theirs. A subclass may hold further ones."""
@@ -129,7 +122,7 @@ class RestoredCheckpoint:
 
     def drop_master_tensors(self) -> None:
         """Let go of the tensors of `master`, once they have been restored."""
-        self.master.update(map_tensors(self.master, lambda tensor: None))
+        vars(self.master).update(map_tensors(vars(self.master), lambda tensor: None))
 
 
 def describe_resume(place: str, saved_rate: float | None, rate: float | None) -> str:

@@ -41,7 +41,7 @@ def has_trained_rates(job: Job, restored: RestoredCheckpoint, use: OptimizerUse,
 
     `may_change_rates` if the job has a scheduler, or a callback that may change the training.
     """
-    control = restored.master["control"]
+    control = restored.master.controller
     first = use.read_first(control["optimizer_use"])
     if not use.is_since(first) or (job.torch_optimizer and "lr" in job.torch_optimizer.settings):
         return False
@@ -75,7 +75,7 @@ def has_used_scheduler(control: Tree, schedule: Tree) -> bool:
 
 def check_scaled_rate(restored: RestoredCheckpoint, schedule: Tree) -> None:
     """Raises OptionsError if the saved run has scaled a rate, and this job's optimizer has a schedule in its place."""
-    control = restored.master["control"]
+    control = restored.master.controller
     if not schedule["in_optimizer"] or control["schedule"]["in_optimizer"]:
         return
     has_schedule = restored.history["arguments"]["schedule"] != Constant().recorded()
@@ -135,7 +135,7 @@ def find_formula_changes(job: Job, restored: RestoredCheckpoint, schedule: Tree)
     if isinstance(old, dict) and _name_schedule(old) != _name_schedule(new):
         changes.append(Change(_name_schedule(old), _name_schedule(new)))
     inner = schedule["in_optimizer"]
-    saved_inner = restored.master["control"]["schedule"]["in_optimizer"]
+    saved_inner = restored.master.controller["schedule"]["in_optimizer"]
     if saved_inner != inner:
         changes.append(Change(saved_inner or "a constant rate", inner or "a constant rate"))
     return changes
@@ -156,14 +156,14 @@ def replay_schedulers(
     stepwise = [config for config in schedulers if config.interval == "step"]
     steps = _count_steps(job, restored, epoch_batches) if stepwise else 0
     taken = 0
-    for epoch in range(restored.epochs_closed + 1):
+    for epoch in range(restored.master.epochs_closed + 1):
         entry = entries[epoch] if epoch < len(entries) else {}
-        until = min(steps, round(steps * entry["samples"] / max(1, restored.master["clock"]))) if entry else steps
+        until = min(steps, round(steps * entry["samples"] / max(1, restored.master.samples_done))) if entry else steps
         for _ in range(taken, until):
             for config in stepwise:
                 config.end_interval()
         taken = until
-        for config in schedulers if epoch < restored.epochs_closed else ():
+        for config in schedulers if epoch < restored.master.epochs_closed else ():
             if config.follows_validation and _has_extra_validation(job, restored, entry):
                 continue
             if repeats_training_scores(entry) and config.monitor in entries[epoch - 1]:
@@ -188,5 +188,5 @@ def _count_steps(job: Job, restored: RestoredCheckpoint, batches: int) -> int:
     ranks = {part["ranks"] for part in (history, *history.get("restored", ()))}
     if job.rounds is not None or job.splits_batches or job.data.is_full_batch or ranks == {job.topology.size}:
         return restored.count_rounds(job)
-    within_epoch = max(0, restored.master["batches"] - restored.epochs_closed * batches)
-    return int(restored.epochs_closed * math.ceil(batches / job.round_batches) + within_epoch // job.round_batches)
+    within_epoch = max(0, restored.master.batches_done - restored.master.epochs_closed * batches)
+    return restored.master.epochs_closed * math.ceil(batches / job.round_batches) + within_epoch // job.round_batches

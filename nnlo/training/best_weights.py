@@ -71,12 +71,12 @@ class BestWeightsRestorer(ScoreKeeper):
     def state_dict(self) -> dict[str, Any]:
         return self._state
 
-    def resume(self, record: Mapping[str, Any]) -> None:
-        """Take over the best weights in a checkpoint's record, which is left without them."""
-        saved = find_saved_best(record)
+    def resume(self, states: Sequence[tuple[str, Any]], has_epochs: bool) -> None:
+        """Take over the best weights among the callbacks' saved `states`, which are left without them."""
+        saved = find_saved_best(states)
         if saved and (saved["best"]["metric"], saved["mode"]) == (self._monitor.name, self._monitor.mode):
             self._state = dict(saved)
-        elif record["history"]["epochs"]:
+        elif has_epochs:
             fault = f"the checkpoint has no best weights by {self._monitor.name}, so only later epochs count"
             kept = keep_earlier_best(self._list_final_files() if saved else [])
             LOG.warning("%s: %s", FLAG, "; ".join([fault, *kept]))
@@ -130,9 +130,9 @@ class BestWeightsRestorer(ScoreKeeper):
         self._state = {}
 
 
-def find_saved_best(record: Mapping[str, Any]) -> dict[str, Any]:
-    """The state of `BestWeightsRestorer` in a checkpoint's record; empty if it has none."""
-    states = (state for name, state in record["callbacks"] if name == BestWeightsRestorer.__name__)
+def find_saved_best(callbacks: Sequence[tuple[str, Any]]) -> dict[str, Any]:
+    """The state of `BestWeightsRestorer` among the saved names and states of callbacks; empty if there is none."""
+    states = (state for name, state in callbacks if name == BestWeightsRestorer.__name__)
     return next((state for state in states if state.keys() == {"best", "mode", "tensors", "extra"}), {})
 
 

@@ -11,7 +11,7 @@ or if the training has changed them.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from operator import add
 
 from nnlo.combinations import DIVIDED_STATE, OTHER_CHECKPOINT, refuse
@@ -24,6 +24,7 @@ from nnlo.loop.values import digest_tree, has_changed_values
 from nnlo.released.added_parameters import check_optimized_names
 from nnlo.released.loop_state import WorkerReader, upgrade_script_state
 from nnlo.resume.checkpoint import RestoredCheckpoint
+from nnlo.resume.state import WorkerState
 from nnlo.roles.context import RankContext
 from nnlo.roles.validation.model import ValidationModel
 from nnlo.storage.checkpoint.serialize import Tree
@@ -33,16 +34,17 @@ from nnlo.tensors.named import as_real, find_parameter
 _VALUES = "the dict run.state"
 
 
-@dataclass(frozen=True)
 class LoopCheckpoint(RestoredCheckpoint):
     """A checkpoint for the roles, without the scripts' states. `first_worker` caches the state already read."""
 
-    reader: WorkerReader
-    first_worker: dict[int, Tree]
+    def __init__(self, restored: RestoredCheckpoint, reader: WorkerReader, first_worker: dict[int, Tree]) -> None:
+        vars(self).update(vars(restored))  # shared, so that dropping the tensors frees them
+        self.reader = reader
+        self.first_worker = first_worker
 
-    def read_worker(self, number: int) -> Tree:
+    def read_worker(self, number: int) -> WorkerState:
         saved = self.first_worker.get(number) or self.reader.read(number)
-        return {**saved, "computing": {**saved["computing"], "loop": None}, "ranges": []}
+        return WorkerState({**saved, "computing": {**saved["computing"], "loop": None}, "ranges": []})
 
     def drop_tensors(self) -> None:
         super().drop_tensors()
@@ -67,9 +69,9 @@ class ScriptStates:
 
     def __init__(self, restored: RestoredCheckpoint, workers: int, batches: int, epoch_steps: int) -> None:
         self._restored = restored
-        numbers = list(filter(restored.has_worker, range(1, restored.history["ranks"])))
+        numbers = restored.worker_numbers
         self._first_number = numbers[0]
-        self._reader = WorkerReader(restored, numbers, batches)
+        self._reader = WorkerReader(restored, batches)
         self._first = self._reader.read(numbers[0])
         if "loop" not in self._first["computing"]:
             refuse(OTHER_CHECKPOINT, folder=restored.checkpoint.folder)
@@ -84,13 +86,11 @@ class ScriptStates:
                     self._keep_logs(self._read(number)["computing"]["loop"])
         self._step_ratio = self._find_step_ratio(len(numbers), workers, epoch_steps)
         self._shard_index = index_shards(restored.checkpoint)
-        self.for_roles = LoopCheckpoint(
-            restored.checkpoint, restored.master, restored.record, self._reader, {numbers[0]: self._first}
-        )
+        self.for_roles = LoopCheckpoint(restored, self._reader, {numbers[0]: self._first})
 
     def _find_step_ratio(self, saved_workers: int, workers: int, epoch_steps: int) -> float:
         """Return a worker's steps in an epoch, divided by those in the saved run; 1 if that is not known."""
-        job = self._restored.checkpoint.manifest["job"]
+        job = self._restored.checkpoint.fingerprint
         if saved_workers == workers or job.get("split_batches") or not (epoch_steps and isinstance(job["batch"], int)):
             return 1.0
         saved_steps: int = math.ceil(job["samples"] / (job["batch"] * saved_workers))
@@ -131,7 +131,6 @@ class ScriptStates:
             own = self._read(number)["computing"]
         else:
             own = {**first, "loop": {**first["loop"], "logs": {}, "recent_logs": {}}}
-        centre = self._restored.master.get("stepper", self._restored.master)
         return {
             **own["loop"],
             "shards": self._shard_index,
@@ -140,8 +139,8 @@ class ScriptStates:
             "all_passes": [entry for position in self._positions.values() for entry in position["passes"]],
             "is_own": self._has_same_workers,
             "local": own["local"],
-            "weights": {name: centre[name] for name in ("vector", "buffers", "counters")},
-            "epoch": self._restored.epochs_closed,
+            "weights": dict(self._restored.master.weights),
+            "epoch": self._restored.master.epochs_closed,
             "step_ratio": self._step_ratio,
             "is_first": number == 1,
             "place": self._restored.describe_place(first["loop"]["position"]["step"]),

@@ -393,7 +393,7 @@ class AllreduceCoordinator(LoopPeerCoordinator):
     def _restore(self) -> None:
         super()._restore()
         if self._restored:
-            self._step_recorder.steps = self._restored.master.get("script_steps", self._steps)
+            self._step_recorder.steps = self._restored.master.script_steps
 
 
 class LoopGossipCoordinator(LoopPeerCoordinator, GossipCoordinator):

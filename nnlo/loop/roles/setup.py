@@ -267,7 +267,7 @@ class LoopRoles(TrainingKind):
         counts_steps = self.length.steps is not None
         clock = rank_zero.EpochClock(context.train_data.samples if self.has_dataset and not counts_steps else 0)
         if context.restored:
-            sync_points.step = context.restored.master["marks"].get("step", 0)
+            sync_points.step = context.restored.master.loop_step
             for entry in context.restored.history["epochs"]:
                 clock.close_epoch(entry["samples"])
         heartbeats = HeartbeatReceiver(transport, list(announcer.channels))
@@ -315,7 +315,7 @@ class LoopRoles(TrainingKind):
                 await channel.send_tree(message)
             context = replace(context, restored=states.for_roles)
             if not context.layout.parameters:
-                states.for_roles.master["vector"] = torch.zeros(0, device="cpu")
+                states.for_roles.master.weights["vector"] = torch.zeros(0, device="cpu")
         if follower:
             self.restored = await follower.channel.receive_tree("the checkpoint") or self.restored
         await run_on_all(transport, lambda: load_script_state(self.state, context, self.restored) if follower else None)

@@ -27,7 +27,7 @@ async def plan_shares(transport: Transport, job: Job, context: RankContext, plan
 def _allows_shares(job: Job, context: RankContext) -> bool:
     """A run that began without shares, as all did up to version 0.9.0, resumes and replays without them."""
     if context.restored:
-        return EPOCH_SHARES in context.restored.checkpoint.manifest["job"]
+        return EPOCH_SHARES in context.restored.checkpoint.fingerprint
     if job.config.replay.replay:
         return EPOCH_SHARES in read_recorded_run(job.config.replay.replay).job_info
     return True

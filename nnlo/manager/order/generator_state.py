@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import copy
 from contextlib import nullcontext
-from itertools import chain
 from typing import Any
 
 from nnlo.comm.agreement import run_and_gather, run_on_all
@@ -71,32 +70,16 @@ async def start_generator(
     if message := (await transport.all_gather_bytes(message))[0]:
         starts.load(deserialize(message, "rank 0"), plan.is_replicated)
     if plan.is_replicated and job.topology.workers > 1 and not job.splits_batches:
-        by_rank = await run_and_gather(transport, lambda: restored and _find_oldest_epoch(job, restored))
+        unresized = restored if restored and restored.master.workers == job.topology.workers else None
+        by_rank = await run_and_gather(transport, lambda: unresized and unresized.find_oldest_epoch())
         starts.resume_with_others(by_rank[0])
-
-
-def _find_oldest_epoch(job: Job, restored: RestoredCheckpoint) -> int | None:
-    """Return the earliest epoch of which a worker has batches left; None if all workers begin an epoch together."""
-    if dealer := restored.master.get("dealer"):
-        workers = dealer["workers"]
-        epochs = [pool["epoch"] for pool in dealer["pools"]]
-        spans = list(dealer["granted"].values())
-    else:
-        workers = restored.master["workers"]
-        epochs = []
-        spans = [restored.read_worker(number)["ranges"] for number in range(1, workers + 1)]
-    if workers != job.topology.workers:
-        return None
-    epochs += [epoch for epoch, _, _ in chain.from_iterable(spans)]
-    return min(epochs, default=None)
 
 
 def _read_epoch_starts(job: Job, restored: RestoredCheckpoint) -> dict[int, Any]:
     """Return what the workers have saved of their generators, by their numbers from 0."""
     saved = {}
-    for number in filter(restored.has_worker, range(1, restored.history["ranks"])):
-        state = restored.read_worker(number).get("computing", {}).get("generator")
-        if state:
+    for number in restored.worker_numbers:
+        if state := restored.read_worker(number).generator:
             saved[number - 1] = state
         if job.splits_batches or not saved:  # the others have the same, or nothing either
             break

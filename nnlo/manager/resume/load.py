@@ -83,26 +83,27 @@ def load_checkpoint(
     own = fingerprint(job, context.layout, context.train_data, context.provenance, as_earlier=True)
     own["shuffle_buffer"] = job.config.data.shuffle_buffer  # to compare with the settings of the stored order
     with catch_malformed_checkpoint(saved.folder):
-        check_fingerprint(source, saved.manifest["job"], own)
-        restored = RestoredCheckpoint.read(saved)
+        check_fingerprint(source, saved.fingerprint, own)
+        restored = RestoredCheckpoint(saved)
     state.warnings.prepend(restored.read_warnings())
     if reason := restored.finished_reason(job):
         warn_of_outdated_stop(restored, context.provenance)
-        if job.config.training.restore_best_weights and not (job.config.is_trial or find_saved_best(restored.record)):
+        lacks_best = job.config.training.restore_best_weights and not find_saved_best(restored.record.callbacks)
+        if lacks_best and not job.config.is_trial:
             LOG.warning("--restore-best-weights has no effect, since the finished run has not kept its best weights")
         is_own = job.config.checkpoints.checkpoint == source
         lacks_files = files is not None and is_own and _has_missing_results(restored)
         if lacks_files or state.keeps_result:
             state.history = load_result(restored, context.module, context.layout)
             keep_finished_state(job, restored)
-        if state.to_test and (changes := restored.master.get("control", {}).get("attributes")):
+        if state.to_test and (changes := restored.master.attributes):
             _restore_attributes(AttributeWatcher(job, context), changes)
             state.to_test.is_set_by_callbacks = True
         if files and state.history and lacks_files:
             _write_missing_results(state.history, job, context, files)
             reason = f"{reason}; its results, which were missing, are now in {files.folder}"
         if is_own:
-            outcome = "stopped" if restored.record["stopping"] else "done"
+            outcome = "stopped" if restored.record.is_stopping else "done"
             state.guard.report(state=outcome, checkpoint=saved.folder.name, exit_code=0)
         job.kind.end_finished_run(f"{saved.folder}: {reason}")
         return restored
@@ -124,7 +125,7 @@ def _restore_attributes(watcher: AttributeWatcher, changes: dict[str, str]) -> N
 def _has_missing_results(restored: RestoredCheckpoint) -> bool:
     """Whether the training wrote its last checkpoint, but not its output files."""
     folder = restored.checkpoint.folder
-    return read_status(folder.parent).get("results") != folder.name and bool(restored.checkpoint.manifest["over"])
+    return read_status(folder.parent).get("results") != folder.name and restored.is_over
 
 
 def _write_missing_results(history: History, job: Job, context: RankContext, files: OutputFiles) -> None:

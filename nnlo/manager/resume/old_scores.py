@@ -26,7 +26,7 @@ from nnlo.training.stopping import EarlyStopping
 
 def warn_of_outdated_stop(restored: RestoredCheckpoint, provenance: Provenance) -> None:
     """Warn if the patience of a finished run has run out on other validation data."""
-    if not (restored.record["stop"] or "").startswith(f"{EarlyStopping.flag} val_"):
+    if not restored.record.stop_reason.startswith(f"{EarlyStopping.flag} val_"):
         return
     change = compare_validation(restored.provenance, provenance)
     if change is not ValidationChange.NONE:
@@ -62,7 +62,7 @@ def review_old_scores(coordinator: Coordinator, context: RankContext, callbacks:
     if change is ValidationChange.NONE:
         return
     keepers = [callback for callback in callbacks if isinstance(callback, ScoreKeeper)]
-    keeps_best_by_validation = (restored.record["keep_best"] or "").startswith("val_")
+    keeps_best_by_validation = restored.record.best_metric.startswith("val_")
     best_files = _list_best_checkpoint(coordinator.job) if keeps_best_by_validation else []
     for keeper in keepers:
         best_files += keeper.list_best_files()
@@ -92,10 +92,10 @@ def review_old_scores(coordinator: Coordinator, context: RankContext, callbacks:
 def _review_keep_best(coordinator: Coordinator, context: RankContext, restored: RestoredCheckpoint) -> list[FreshStart]:
     """Reset --keep-best if it has another metric or direction."""
     monitor = keep_best_monitor(coordinator.job, context)
-    if monitor is None or not restored.record["keep_best"]:
+    if monitor is None or not restored.record.best_metric:
         return []
     rule = ScoreRule.of("--keep-best", monitor.name, monitor.mode, _list_best_checkpoint(coordinator.job))
-    earlier = ScoreRule.of(rule.name, restored.record["keep_best"], restored.record.get("keep_best_mode"))
+    earlier = ScoreRule.of(rule.name, restored.record.best_metric, restored.record.best_mode)
     if rule.has_same_scores(earlier):
         return []
     coordinator.checkpointer.best = math.nan

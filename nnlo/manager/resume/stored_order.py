@@ -66,7 +66,7 @@ def read_order_entries(job: Job, context: RankContext) -> dict[str, Any] | None:
     """
     if context.restored:
         flag = "--restore"
-        stored = context.restored.checkpoint.manifest["job"]
+        stored = context.restored.checkpoint.fingerprint
     elif job.config.replay.replay:
         flag = "--replay"
         stored = read_recorded_run(job.config.replay.replay).job_info

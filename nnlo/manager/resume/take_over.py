@@ -37,7 +37,7 @@ def earlier_fingerprint(source: Path | None, replay: Path | None) -> dict[str, A
         folders = [source / name for name in CheckpointStore(source).list_names()]
     for folder in reversed(folders):
         with suppress_bad_file(folder), suppress(KeyError, TypeError, ValueError):
-            return dict(SavedCheckpoint(folder).manifest["job"])
+            return SavedCheckpoint(folder).fingerprint
     if replay:
         with suppress_bad_file(replay):
             return read_recorded_run(replay).job_info

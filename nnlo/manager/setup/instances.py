@@ -63,12 +63,13 @@ def keep_finished_state(job: Job, restored: RestoredCheckpoint) -> None:
     """Keep the optimizer and scheduler state of a finished run's checkpoint, for the script's own objects."""
     if job.instances is None:
         return
-    job.instances.keep_control(restored.master["control"])
-    saved = restored.master.get("stepper")
+    job.instances.keep_control(restored.master.controller)
+    algorithm = restored.master.algorithm
     if not _master_steps(job):
-        worker = restored.read_worker(next(filter(restored.has_worker, range(1, restored.history["ranks"])), 1))
-        saved = worker.get("alike", saved) if "optimizer" in job.algorithm.alike else worker
-    job.instances.trained[0] = saved["algorithm"]["optimizer"]
+        worker = restored.read_worker(min(restored.worker_numbers, default=1))
+        is_replicated = "optimizer" in job.algorithm.alike
+        algorithm = (worker.replicated_algorithm or algorithm) if is_replicated else worker.algorithm
+    job.instances.trained[0] = algorithm["optimizer"]
 
 
 async def share_trained_state(transport: Transport, job: Job) -> None:

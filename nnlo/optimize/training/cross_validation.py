@@ -31,6 +31,7 @@ from nnlo.optimize.training.callbacks import FoldProgressCallback, ParameterCoun
 from nnlo.optimize.training.trainer import TrainingRunner
 from nnlo.optimize.trial import TIMED_OUT, Metrics, Status
 from nnlo.resume.callback_states import load_callback_states
+from nnlo.resume.state import RunRecord
 from nnlo.runtime.scoped import collect_now
 from nnlo.runtime.watchdog import interrupt_hangs
 from nnlo.storage.checkpoint.store import RECORD_FILE, find_latest_checkpoint
@@ -214,10 +215,9 @@ def _read_finished_fold(checkpoints: Path | None, callbacks: Sequence[Callback])
     checkpoint = find_latest_checkpoint(checkpoints) if checkpoints is not None else None
     if checkpoint is None:
         return None
-    record = checkpoint.read_tree(RECORD_FILE)
+    record = RunRecord(checkpoint.read_tree(RECORD_FILE))
     load_callback_states(callbacks, record)
-    history: dict[str, Any] = record["history"]
-    return history
+    return record.history
 
 
 def fold_group_of(rank: int, ranks: int, folds: int, topology: TopologyFactory) -> FoldGroup:

@@ -202,7 +202,7 @@ class Coordinator(ABC):
         if self._rate_schedule:
             rate = self._rate_schedule(self._count_optimizer_steps())
         place = restored.describe_place(restored.count_rounds(self.job))
-        announce(describe_resume(place, restored.master["rate"], rate), self.job.config.verbose)
+        announce(describe_resume(place, restored.master.rate, rate), self.job.config.verbose)
 
     def _end_step(self, rounds: int) -> None:
         """After a step of a stepwise training, update the moving average and the controller.
@@ -218,9 +218,11 @@ class Coordinator(ABC):
 
     def restore_control(self, after_epoch_begin: bool) -> None:
         """After a resume, undo what callbacks have changed in hooks that had already run before the checkpoint."""
-        state = self._restored.master if self._restored else {}
-        if "control" in state and (state["epoch_begun"] == self.validation.announced_epoch or not after_epoch_begin):
-            self.controller.load_state_dict(state["control"])
+        state = self._restored.master if self._restored else None
+        if state is None or state.controller is None:
+            return
+        if state.announced_epoch == self.validation.announced_epoch or not after_epoch_begin:
+            self.controller.load_state_dict(state.controller)
 
     async def _preempt(self) -> None:
         """End the run because of a signal, once the checkpoint under way is on disk."""
@@ -262,23 +264,23 @@ class Coordinator(ABC):
             return
         state = self._restored.master
         with catch_malformed_checkpoint(self._restored.checkpoint.folder):
-            if "control" in state:  # first, so that a new scheduler may do what it may before the first step
+            if state.controller:  # first, so that a new scheduler may do what it may before the first step
                 self.controller.resume(self._restored)
-            self._stopwatch.add(state["seconds"])
-            self.samples_done = state["clock"]
-            self.batches_done = state["batches"]
-            self.recorder.total_steps = self._restored.checkpoint.manifest.get("rounds", 0)
-            self._sync_points.load_state_dict(state["marks"])
+            self._stopwatch.add(state.seconds)
+            self.samples_done = state.samples_done
+            self.batches_done = state.batches_done
+            self.recorder.total_steps = self._restored.rounds
+            self._sync_points.load_state_dict(state.sync_points)
             self._warn_of_cut_epoch()
             if self.job.config.ema is not None:
-                self.validation.model.average = state.get("ema")
+                self.validation.model.average = state.average
             if self._load_pattern_state(self._restored):
-                self.recorder.load_state_dict(state["recorder"])
-                if self._step_recorder.step_log and "step_log" in state:
-                    self._step_recorder.step_log.load_state_dict(state["step_log"])
+                self.recorder.load_state_dict(state.recorder)
+                if self._step_recorder.step_log and state.step_log is not None:
+                    self._step_recorder.step_log.load_state_dict(state.step_log)
             steps = self._history.get("steps", [])
             while steps and steps[-1]["samples"] > self.samples_done:  # trained while the checkpoint was completed
                 steps.pop()
-            self._update_filter.load_state_dict(state["judge"])
+            self._update_filter.load_state_dict(state.update_filter)
             self.validation.model.copy_from(self.arena)
-            RngState.from_state_dict(state["random"]).restore()
+            RngState.from_state_dict(state.random).restore()

@@ -83,8 +83,8 @@ class Checkpointer:
         self._saved_seconds = self.seconds()
         self._saved_before = (self._saved_epochs, self._saved_seconds)
         if self.context.restored:
-            self._saved_epochs = self.context.restored.master["marks"]["epochs_closed"]
-            self._saved_seconds = self.context.restored.master["seconds"]
+            self._saved_epochs = self.context.restored.master.epochs_closed
+            self._saved_seconds = self.context.restored.master.seconds
         self._draft: CheckpointDraft | None = None
         self._log = HistoryLog(RECORD_FILE, options.keep)
         self._about: dict[str, Any] = {}
@@ -97,9 +97,9 @@ class Checkpointer:
         if self._store:
             self.last = next(reversed(self._store.list_names()), None)
         self._monitor = keep_best_monitor(self.job, self.context)
-        if self._monitor and self.context.restored and self.context.restored.record["keep_best"]:
+        if self._monitor and self.context.restored:
             # `review_old_scores` forgets this value if it is one of another metric.
-            self.best = self.context.restored.record["best"]
+            self.best = self.context.restored.record.best_score
 
     def check(self) -> None:
         """Raise TrainingError now if the state of a callback cannot be saved, and not at the first checkpoint."""

@@ -359,12 +359,12 @@ class TrainingController:
     def _find_saved_start(self) -> list[float]:
         """The saved run's initial rates if they have to replace those of a used optimizer; else none."""
         restored = self._context.restored
-        if restored is None or "control" not in restored.master:
+        if restored is None or restored.master.controller is None:
             return []
         may_change_rates = self._watches_callbacks or self._job.scheduler is not None
         if not fit_schedule.has_trained_rates(self._job, restored, self._use, may_change_rates):
             return []
-        rates: list[Any] = restored.master["control"]["initial_lrs"]
+        rates: list[Any] = restored.master.controller["initial_lrs"]
         own = [group.get("lr") for group in self.idle.optimizer.param_groups]
         return rates if len(rates) == len(own) and None not in (*rates, *own) else []
 
@@ -427,7 +427,7 @@ class TrainingController:
         Raises:
             OptionsError: If the new schedule cannot be taken to the saved step.
         """
-        state = restored.master["control"]
+        state = restored.master.controller
         if self._schedule is None:  # `Coordinator` skips `note_schedule` for a custom loop, which has its own
             self.load_state_dict(state)
             return
@@ -460,7 +460,7 @@ class TrainingController:
 
     def _start_new_schedule(self, restored: RestoredCheckpoint, changes: list[Change], needs_replay: bool) -> None:
         """Load the saved state but for its schedule, and put this job's schedule there, as it is at the saved step."""
-        state = restored.master["control"]
+        state = restored.master.controller
         groups = self.idle.optimizer.param_groups
         try:
             if needs_replay:

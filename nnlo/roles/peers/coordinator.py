@@ -102,7 +102,7 @@ class PeerCoordinator(Coordinator):
         membership = self._membership
         await self.transport.split(None)  # the workers form a group of their own
         if self._restored:
-            await self.validation.resume(self._restored.master.get("validation"))
+            await self.validation.resume(self._restored.master.deferred_validation)
         start = {**self._model_parts(), "control": vars(self.controller.control)}
         if self._common_weights:
             del start["vector"]
@@ -297,13 +297,13 @@ class PeerCoordinator(Coordinator):
         It does if the workers have data of their own, which they do not cycle through, and their number has changed.
         """
         state = restored.master
-        for number in range(1, state["workers"] + 1):
+        for number in range(1, state.workers + 1):
             if not restored.has_worker(number):
                 raise KeyError(worker_file(number))
         for name, memory in self._model_parts().items():
-            memory.copy_(state[name])
-        self._steps = state["steps"]
-        resized = state["workers"] != len(self._workers)
+            memory.copy_(state.weights[name])
+        self._steps = state.peer_steps
+        resized = state.workers != len(self._workers)
         if resized and len(self._pools) > 1 and not self.job.cycles_data:
             self.samples_done -= self.samples_done % self._epoch_samples
             return False

@@ -30,23 +30,22 @@ async def send_states(
     """
     restored.drop_master_tensors()
     first = restored.read_worker(1)
-    epoch = first["epoch"]
-    saved_workers = restored.master["workers"]
-    ranges = [first["ranges"], *(restored.read_worker(number)["ranges"] for number in range(2, saved_workers + 1))]
-    assigned = None if is_full_batch else _reassign_batches(ranges, epoch, len(channels), pools)
+    saved_workers = restored.master.workers
+    ranges = [first.spans, *(restored.read_worker(number).spans for number in range(2, saved_workers + 1))]
+    assigned = None if is_full_batch else _reassign_batches(ranges, first.epoch, len(channels), pools)
     if cycles_data and saved_workers != len(channels):
         assigned = None
-    replicated = {**first["alike"], "clock": samples_done}
-    if first["weights"] and saved_workers != len(channels):  # each had weights of its own: all start from the mean
+    replicated = {**first.replicated, "clock": samples_done}
+    if first.has_own_weights and saved_workers != len(channels):  # each had weights of its own: all start from the mean
         saved_workers = 0
     # The first worker comes last: in this process, it would begin to train while the saved state is still held.
     for number, channel in reversed(list(enumerate(channels, 1))):
         has_own = number <= saved_workers
-        await channel.send_tree({"own": has_own, "alike": replicated, "epoch": epoch, "spans": assigned})
+        await channel.send_tree({"own": has_own, "alike": replicated, "epoch": first.epoch, "spans": assigned})
         if has_own and number == 1:
-            await channel.send_tree({**first, "alike": None})
+            await channel.send_tree({**first.tree, "alike": None})
         elif has_own:
-            await channel.send_tree(restored.read_worker(number))
+            await channel.send_tree(restored.read_worker(number).tree)
     restored.drop_tensors()
 
 

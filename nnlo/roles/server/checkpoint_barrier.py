@@ -48,7 +48,7 @@ class CheckpointBarrier:
 
         These are the workers whose state was saved, provided that the number of workers is unchanged.
         """
-        if restored.master["dealer"]["workers"] != len(self.numbers):
+        if restored.master.workers != len(self.numbers):
             return {}
         return {number: peer for peer, number in self.numbers.items() if restored.has_worker(number)}
 
@@ -62,15 +62,15 @@ class CheckpointBarrier:
             spans: The batches that each worker still has to compute.
             uses_deltas: Whether replies are differences to the weights that a worker holds, and those were saved.
         """
-        same_workers = restored.master["dealer"]["workers"] == len(self.numbers)
+        same_workers = restored.master.workers == len(self.numbers)
         for peer, number in self.numbers.items():
             has_own = restored.has_worker(number)
             preamble = {
                 "own": has_own,
                 "ranges": [[span.epoch, span.first, span.count] for span in spans[peer]],
-                "alike": restored.master["stepper"]["algorithm"],  # the master has kept only what all ranks share
+                "alike": restored.master.algorithm,  # the master has kept only what all ranks share
                 "delta": uses_deltas and same_workers and has_own,
             }
             await self._channels[peer].send_tree(preamble)
             if has_own:
-                await self._channels[peer].send_tree(restored.read_worker(number))
+                await self._channels[peer].send_tree(restored.read_worker(number).tree)

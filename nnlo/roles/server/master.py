@@ -154,7 +154,7 @@ class Master(Coordinator):
             return None
         pacer = Pacer(self.transport, self.job.scale, self._scheduler, self.job.config.verbose)
         if self._restored:
-            pacer.resume(self._restored.master.get("unequal", False))
+            pacer.resume(bool(self._restored.master.has_unequal_speeds))
         return pacer
 
     @property
@@ -612,23 +612,24 @@ class Master(Coordinator):
     def _load_pattern_state(self, restored: RestoredCheckpoint) -> bool:
         state = restored.master
         peers = self._checkpoint_barrier.resuming_workers(restored)
-        self._needs_weights = {peers[number] for number in state["owed"] if number in peers}
+        self._needs_weights = {peers[number] for number in state.awaiting_weights if number in peers}
         self.controller.control.configure(self._store.state)  # its settings decide which state an optimizer has
-        stepper = state["stepper"]
-        self._store.load_state_dict(stepper, peers)
-        self._applied_batches = state.get("applied_batches", self._store.version * self.plan.sync_every)
+        self._store.load_state_dict(state.store, peers)
+        applied = state.applied_batches
+        self._applied_batches = self._store.version * self.plan.sync_every if applied is None else applied
         # Only what the workers need is kept, since the rest may now be copied once more, into shared memory.
-        del stepper["vector"]
-        stepper["algorithm"] = split_replicated(stepper["algorithm"], self.job.algorithm.alike)[1]
-        epoch_restarts = self._scheduler.load_state_dict(state["dealer"], peers, self._sync_points.epochs_closed)
+        state.store = None
+        state.weights.clear()
+        state.algorithm = split_replicated(state.algorithm, self.job.algorithm.alike)[1]
+        epoch_restarts = self._scheduler.load_state_dict(state.scheduler, peers, self._sync_points.epochs_closed)
         if epoch_restarts:
             self.samples_done = self._scheduler.epoch * self._epoch_samples
         return not epoch_restarts
 
     async def _resume(self, restored: RestoredCheckpoint) -> None:
         """Send the workers their saved states, and catch up on what was left open when the checkpoint was saved."""
-        has_deltas = self._store.deltas is not None and bool(restored.master["stepper"]["moves"])
+        has_deltas = self._store.deltas is not None and restored.master.has_deltas
         await self._checkpoint_barrier.send_states(restored, self._scheduler.assigned, has_deltas)
-        await self.validation.resume(restored.master.get("validation"))
+        await self.validation.resume(restored.master.deferred_validation)
         restored.drop_tensors()
         await self._run_sync_point()

@@ -113,7 +113,7 @@ class ShardedMaster(Master):
     def _restore(self) -> None:
         if restored := self._restored:
             with catch_malformed_checkpoint(restored.checkpoint.folder):
-                restored.master["recorder"] = _shift_ranks(restored.master["recorder"], self.job.topology.servers - 1)
+                restored.master.recorder = _shift_ranks(restored.master.recorder, self.job.topology.servers - 1)
         super()._restore()
 
 

@@ -482,7 +482,7 @@ def _find_centre_to_validate(
     """
     if context.device != HOST or context.plan.is_in_place:
         return None
-    is_deferred = context.restored is not None and context.restored.master.get("validation") is not None
+    is_deferred = context.restored is not None and context.restored.master.deferred_validation is not None
     if is_deferred or job.config.ema is not None or context.layout.mutated or adapter_of(context.module).is_keras:
         return None
     if callbacks.may_change_training:

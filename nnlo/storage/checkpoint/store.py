@@ -387,7 +387,17 @@ class SavedCheckpoint:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.manifest = _read_manifest(folder)
+        self.is_sharded: bool = self.manifest["format"] == SHARDED_FORMAT
         self._verified_crcs: dict[str, int] = {}
+
+    @property
+    def fingerprint(self) -> dict[str, Any]:
+        """What the checkpoint stores to recognise the job that wrote it."""
+        return dict(self.manifest["job"])
+
+    @property
+    def provenance(self) -> dict[str, Any]:
+        return dict(self.fingerprint.get("provenance", {}))
 
     @staticmethod
     def is_checkpoint(path: Path) -> bool:

@@ -1,0 +1,80 @@
+"""The files of a checkpoint as typed state. A `Tree` in it is the `state_dict` of one owner, which alone loads it."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+from torch import Tensor
+
+from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.training.score_rules import read_saved_rules
+
+_WEIGHTS = ("vector", "buffers", "counters")
+
+
+class MasterState:
+    """Rank 0's training state, parsed from a result of `Coordinator.state_dict`."""
+
+    def __init__(self, tree: Tree) -> None:
+        self.samples_done: int = tree["clock"]
+        self.batches_done: int = tree["batches"]
+        self.seconds: float = tree["seconds"]
+        self.rate: float | None = tree["rate"]
+        self.epochs_closed: int = tree["marks"]["epochs_closed"]  # including an epoch whose validation was postponed
+        self.announced_epoch: int | None = tree.get("epoch_begun")
+        self.loop_step: int = tree["marks"].get("step", 0)
+        self.weights: dict[str, Tensor] = {name: tree.get("stepper", tree)[name] for name in _WEIGHTS}
+        self.average: Tensor | None = tree.get("ema")
+        self.sync_points: Tree = tree["marks"]
+        self.recorder: Tree = tree["recorder"]
+        self.update_filter: Tree = tree["judge"]
+        self.random: Tree = tree["random"]
+        self.controller: Tree = tree.get("control")
+        self.attributes: dict[str, str] = tree.get("control", {}).get("attributes", {})  # that callbacks have set
+        self.step_log: Tree = tree.get("step_log")
+        self.deferred_validation: Tree = tree.get("validation")
+
+        # With a parameter server.
+        self.store: Tree = tree.get("stepper")
+        self.algorithm: Tree = self.store and self.store["algorithm"]
+        self.has_deltas = bool(self.store and self.store.get("moves"))
+        self.scheduler: Tree = tree.get("dealer")
+        self.awaiting_weights: list[int] = tree["owed"] if self.store else []
+        self.has_unequal_speeds: bool | None = tree.get("unequal")  # None without a pacer
+        self.applied_batches: int | None = tree.get("applied_batches")
+
+        self.workers: int = (self.scheduler or tree)["workers"]
+        self.peer_steps: int = 0 if self.store else tree["steps"]
+        self.script_steps: int = tree.get("script_steps", self.peer_steps)
+
+
+class RunRecord:
+    """The history, the callbacks' states and any request to stop, parsed from a result of `Checkpointer._record`."""
+
+    def __init__(self, tree: Tree) -> None:
+        self.history: dict[str, Any] = tree["history"]
+        self.callbacks: list[tuple[str, Tree]] = tree["callbacks"]  # each with the name of its class
+        self.rules = read_saved_rules(tree)
+        self.is_stopping: bool = tree["stopping"]
+        self.stop_reason: str = tree["stop"] or ""
+        self.best_metric: str = tree.get("keep_best") or ""  # of --keep-best, like the next two
+        self.best_mode: str | None = tree.get("keep_best_mode")
+        self.best_score: float = tree["best"] if self.best_metric else math.nan
+
+
+class WorkerState:
+    """A worker's state, with the parts that rank 0 needs. The worker loads the whole `tree`."""
+
+    def __init__(self, tree: Tree) -> None:
+        self.tree = tree
+        self.algorithm: Tree = tree.get("algorithm")
+        self.local: Tree = tree.get("computing", {}).get("local", {})
+        self.generator: Tree = tree.get("computing", {}).get("generator")
+
+        # Without a parameter server.
+        self.epoch: int = tree.get("epoch")
+        self.spans: list[list[int]] = tree.get("ranges")  # the batches that are left: [epoch, first, count]
+        self.replicated: Tree = tree.get("alike")
+        self.replicated_algorithm: Tree = self.replicated and self.replicated["algorithm"]
+        self.has_own_weights = bool(tree.get("weights"))
