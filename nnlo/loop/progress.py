@@ -170,14 +170,14 @@ class Progress:
         if self._handover.stage is Stage.DONE:
             self.state.logs.clear()
         elif saved is not None:
-            positions = (saved["position"], saved["all_passes"], saved["is_own"])
+            positions = (saved.position, saved.all_passes, saved.has_same_workers)
             self._load_positions = partial(self.state.iterators.load_state_dict, *positions)
-            self.state.passes.to_skip = saved.get("epoch_passes", {}).get("skipped", 0)
+            self.state.passes.to_skip = saved.skipped_passes
             self.restoring = ExitStack()
             self.restoring.enter_context(RngState())
             self.restoring.callback(objects.load_late_objects)
-            self.restoring.callback(objects.load_trainable, saved["objects"])
-            self.restoring.callback(self.state.load_state_dict, saved)
+            self.restoring.callback(objects.load_trainable, saved.objects)
+            self.restoring.callback(self.state.load_state_dict, saved.loop)
             self.restoring.callback(objects.save_tensors(with_parameters=True))
             self.restoring.callback(objects.distributed.reshard)
 

@@ -11,6 +11,7 @@ from nnlo.logs import LOG
 from nnlo.loop.data.shards import WorkerRank
 from nnlo.loop.data.source import FIRST, LoaderSource
 from nnlo.loop.objects import LoopObjects
+from nnlo.loop.resume.saved_script import SavedScript
 from nnlo.loop.state import LoopState
 from nnlo.manager.data_setup import DATASET_ORDER
 from nnlo.released.compiled_names import rename_modules
@@ -91,23 +92,23 @@ class WorkerReader:
         return {"step": step, "is_within_epoch": is_within_epoch, "loaders": {}, "passes": passes}
 
 
-def upgrade_script_state(saved: Tree, state: LoopState) -> None:
+def upgrade_script_state(saved: SavedScript, state: LoopState) -> None:
     """Upgrade what needs the script's objects and loaders in a result of `ScriptStates.read`, before it is loaded."""
-    if "optimizer_uses" not in saved["objects"]:  # up to version 0.7.0
+    if "optimizer_uses" not in saved.objects:  # up to version 0.7.0
         _upgrade_objects(saved, state.objects)
-    if saved["position"].get("draws") is None:
+    if saved.position.get("draws") is None:
         _keep_old_cut(state)
-    for entry in saved["position"]["passes"]:
+    for entry in saved.position["passes"]:
         if "index" not in entry:
-            entry["index"] = _count_done_steps(entry, state.iterators.sources.get(FIRST), len(saved["all_passes"]))
+            entry["index"] = _count_done_steps(entry, state.iterators.sources.get(FIRST), len(saved.all_passes))
 
 
-def _upgrade_objects(saved: Tree, objects: LoopObjects) -> None:
-    old = saved["objects"]
+def _upgrade_objects(saved: SavedScript, objects: LoopObjects) -> None:
+    old = saved.objects
     optimizers = old["optimizers"]
     defaults: Tree = {"initial_settings": {}, "meters": [], "late": {}, "attached": {}, "trainable": []}
     defaults |= {"groups": [[] for _ in optimizers], "optimizer_uses": [None for _ in optimizers]}
-    new = saved["objects"] = defaults | old
+    new = saved.loop["objects"] = defaults | old
     if "schedulers" in old:
         return
     own = objects.state_dict()
@@ -120,9 +121,9 @@ def _upgrade_objects(saved: Tree, objects: LoopObjects) -> None:
     new["schedulers"] = [_infer_start(saved, objects, index) for index in range(len(old["others"]))]
 
 
-def _infer_start(saved: Tree, objects: LoopObjects, index: int) -> Tree | None:
+def _infer_start(saved: SavedScript, objects: LoopObjects, index: int) -> Tree | None:
     """The start of one of the saved "others"; None if it is no scheduler, which the checkpoint does not say."""
-    others = saved["objects"]["others"]
+    others = saved.objects["others"]
     name, state = others[index]
     counts_steps = read_position(state) is not None
     if len(others) != len(objects.first_others):
@@ -134,10 +135,10 @@ def _infer_start(saved: Tree, objects: LoopObjects, index: int) -> Tree | None:
         return name_start(name) | {"optimizer": own["optimizer"]} if counts_steps else None
 
     def warn(text: str) -> None:
-        if saved["is_first"] and not saved["is_finished"]:
+        if saved.is_first_worker and not saved.is_finished:
             LOG.warning("restore: %s", text)
 
-    old_rates = objects.read_initial_rates(saved["objects"]["initial_settings"], own["optimizer"])
+    old_rates = objects.read_initial_rates(saved.objects["initial_settings"], own["optimizer"])
     new_rates = objects.read_initial_rates(objects.initial_settings, own["optimizer"])
     return infer_start(state, objects.first_others[index], own, bool(find_other_rate(old_rates, new_rates)), warn)
 

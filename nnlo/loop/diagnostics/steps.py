@@ -17,7 +17,6 @@ from nnlo.loop.progress import Progress
 from nnlo.loop.roles.setup import Length
 from nnlo.reporting.tracking.client import has_open_run
 from nnlo.resume.checkpoint import describe_resume
-from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.torch_compat import has_scheduler
 
 #: After this many steps in a row, the script is assumed to do the same in every step.
@@ -34,7 +33,7 @@ class StepWarnings:
         self._warn = progress.warnings.warn
         self._options = options
         self._verbose = verbose
-        self._resumed: Tree | None = None  # on the first worker, until the first step after a resume
+        self._resumed: tuple[str, list[float | None]] | None = None  # on the first worker, until its first step
         self._equal_losses = 0
         self._synced_steps = range(0)
         self._micro_steps_at_validation: int | None = None
@@ -48,8 +47,8 @@ class StepWarnings:
         rank, workers = driver.worker
         if roles.restored:
             if rank == 0:
-                self._resumed = {key: roles.restored[key] for key in ("place", "saved_rates")}
-            for name in find_differences(roles.restored.get("contents", {}), self._state.contents)[:1]:
+                self._resumed = roles.restored.place, roles.restored.rates
+            for name in find_differences(roles.restored.loop.get("contents", {}), self._state.contents)[:1]:
                 self._warn(f"restore: the saved run had other training data, or another order of them ({name} differs)")
         elif rank == 0:
             sharers = 1 if self._options.get("split_batches") else workers
@@ -65,8 +64,9 @@ class StepWarnings:
     def announce_resume(self, optimizer: Optimizer) -> None:
         """Log the line about a resume, once. Call this after each step, since a loop may set the rate just before."""
         if self._resumed is not None:
-            saved_rates = dict(zip(self._state.objects.first_optimizers, self._resumed["saved_rates"], strict=True))
-            line = describe_resume(self._resumed["place"], saved_rates.get(optimizer), read_rate(optimizer))
+            place, rates = self._resumed
+            saved_rates = dict(zip(self._state.objects.first_optimizers, rates, strict=True))
+            line = describe_resume(place, saved_rates.get(optimizer), read_rate(optimizer))
             announce(line, self._verbose)
             self._resumed = None
 

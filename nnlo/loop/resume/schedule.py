@@ -17,11 +17,10 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 from nnlo.errors import OptionsError, describe_error
 from nnlo.logs import LOG
 from nnlo.loop.objects import LoopObjects, name_setting
-from nnlo.loop.optimizer_state import read_saved_groups
+from nnlo.loop.resume.saved_script import SavedScript, drives
 from nnlo.optim.use import OptimizerUse
 from nnlo.resume.schedule_changes import (
     Change,
-    SavedScheduler,
     describe_changes,
     find_other_count,
     find_other_rate,
@@ -30,62 +29,6 @@ from nnlo.resume.schedule_changes import (
 )
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.torch_compat import mark_stepped
-
-
-class _SavedLoop:
-    """Names the parts of a worker's saved state that concern schedules. It reads them in place, and copies nothing.
-
-    Args:
-        saved: A result of `ScriptStates.read`.
-
-    Attributes:
-        objects: The saved result of `LoopObjects.state_dict`, which `follow_script` edits.
-        step: The steps that the saved run has taken.
-        epochs: The epochs that it has completed.
-        step_ratio: The steps of the resumed run for each step of the saved run; not 1 if the workers have changed.
-        is_first_worker: Whether this worker is the first, which alone warns.
-    """
-
-    def __init__(self, saved: Tree) -> None:
-        self.objects: dict[str, Tree] = saved["objects"]
-        self.step: int = saved["position"]["step"]
-        self.epochs: int = saved["epoch"]
-        self.step_ratio: float = saved["step_ratio"]
-        self.is_first_worker: bool = saved["is_first"]
-
-    @property
-    def initial_settings(self) -> dict[str, str]:
-        """The numbers in the optimizers' groups when the saved run began, by `name_setting`."""
-        settings: dict[str, str] = self.objects["initial_settings"]
-        return settings
-
-    def read_groups(self, number: int) -> list[dict[str, Any]]:
-        """Return the parameter groups of optimizer `number`."""
-        _class_name, state = self.objects["optimizers"][number]
-        return read_saved_groups(state)
-
-    def list_schedulers(self, number: int) -> list[SavedScheduler]:
-        """Return the schedulers of optimizer `number` that were prepared before the training."""
-        pairs = zip(self.objects["others"], self.objects["schedulers"], strict=True)
-        return [SavedScheduler(state, start) for (_, state), start in pairs if _drives(start, number)]
-
-    def list_non_schedulers(self) -> list[Tree]:
-        """Return [class name, state] of each prepared object that is no model, optimizer or scheduler."""
-        pairs = zip(self.objects["others"], self.objects["schedulers"], strict=True)
-        return [entry for entry, start in pairs if not start]
-
-    def has_late_scheduler(self) -> bool:
-        """Whether a scheduler that was prepared during the training has taken steps."""
-        for states_by_moment, _ in self.objects["late"].values():
-            for states in states_by_moment.values():
-                if any(read_position(state) for state in states):
-                    return True
-        return False
-
-
-def _drives(start: Tree | None, number: int) -> bool:
-    """Whether an entry of `LoopObjects.scheduler_starts` describes a scheduler of optimizer `number`."""
-    return bool(start and start["optimizer"] == number)
 
 
 class _Schedule:
@@ -103,7 +46,7 @@ class _Schedule:
         is_delayed: Whether a changed scheduler sets the new rate only at its next step.
     """
 
-    def __init__(self, objects: LoopObjects, saved: _SavedLoop, number: int) -> None:
+    def __init__(self, objects: LoopObjects, saved: SavedScript, number: int) -> None:
         self._objects = objects
         self._saved = saved
         self._number = number
@@ -112,7 +55,7 @@ class _Schedule:
         self.optimizer = objects.first_optimizers[number]
         self._groups = objects.number_groups(number)
         pairs = zip(objects.first_others, objects.scheduler_starts, strict=True)
-        own: list[tuple[Any, Tree]] = [(item, start) for item, start in pairs if _drives(start, number)]
+        own: list[tuple[Any, Tree]] = [(item, start) for item, start in pairs if drives(start, number)]
         self.schedulers = [scheduler for scheduler, _ in own]
         self._starts = [start for _, start in own]
         self._new_rates = objects.read_initial_rates(objects.initial_settings, number)
@@ -293,7 +236,7 @@ def _counts_steps(scheduler: Any) -> bool:
     return True
 
 
-def follow_script(objects: LoopObjects, saved: Tree) -> None:
+def follow_script(objects: LoopObjects, saved: SavedScript) -> None:
     """Replace the rates and schedulers in a worker's saved state by the script's, where these have changed.
 
     Args:
@@ -303,11 +246,10 @@ def follow_script(objects: LoopObjects, saved: Tree) -> None:
     Raises:
         OptionsError: If a new schedule cannot be taken to the saved step.
     """
-    loop = _SavedLoop(saved)
-    saved_classes = [class_name for class_name, _ in loop.objects["optimizers"]]
+    saved_classes = [class_name for class_name, _ in saved.objects["optimizers"]]
     if saved_classes != [type(optimizer).__name__ for optimizer in objects.first_optimizers]:
         return  # loading refuses other optimizers
-    schedules = [_Schedule(objects, loop, number) for number in range(len(objects.first_optimizers))]
+    schedules = [_Schedule(objects, saved, number) for number in range(len(objects.first_optimizers))]
     changed = [schedule for schedule in schedules if schedule.changes]
     if not changed:
         return
@@ -315,16 +257,16 @@ def follow_script(objects: LoopObjects, saved: Tree) -> None:
         schedule.follow()
 
     # The saved list of objects gets the script's schedulers, at the script's places.
-    others = loop.list_non_schedulers()
+    others = saved.list_non_schedulers()
     states = [iter(schedule.states) for schedule in schedules]
     for index, start in enumerate(objects.scheduler_starts):
         if start:
             others.insert(index, [start["name"], next(states[start["optimizer"]])])
-    loop.objects["others"] = others
+    saved.objects["others"] = others
 
-    if loop.is_first_worker:
+    if saved.is_first_worker:
         changes = describe_changes([change for schedule in changed for change in schedule.changes])
-        outcome = f"the new schedule goes on from step {loop.step}"
+        outcome = f"the new schedule goes on from step {saved.step}"
         if any(schedule.is_delayed for schedule in changed):
             outcome = "the new schedule begins only when the loop next steps the scheduler, since nnlo cannot step it"
         LOG.warning("restore: %s: %s", changes, outcome)

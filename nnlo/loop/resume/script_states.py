@@ -18,6 +18,7 @@ from nnlo.combinations import DIVIDED_STATE, OTHER_CHECKPOINT, refuse
 from nnlo.logs import LOG
 from nnlo.loop.distributed.checkpoints import load_shards
 from nnlo.loop.optimizer_state import read_saved_groups
+from nnlo.loop.resume.saved_script import SavedScript
 from nnlo.loop.resume.schedule import follow_script
 from nnlo.loop.state import LoopState
 from nnlo.loop.values import digest_tree, has_changed_values
@@ -124,27 +125,28 @@ class ScriptStates:
     def _read(self, number: int) -> Tree:
         return self._first if number == self._first_number else self._reader.read(number)
 
-    def read(self, number: int) -> Tree:
+    def read(self, number: int, is_finished: bool) -> SavedScript:
         """Return the saved state to send to worker `number`, which passes it to `load_script_state`."""
         first = self._first["computing"]
         if number in self._positions:
             own = self._read(number)["computing"]
         else:
             own = {**first, "loop": {**first["loop"], "logs": {}, "recent_logs": {}}}
-        return {
-            **own["loop"],
-            "shards": self._shard_index,
-            "objects": first["loop"]["objects"] | own["loop"]["objects"],
-            "position": self._positions[number if self._has_same_workers else self._first_number],
-            "all_passes": [entry for position in self._positions.values() for entry in position["passes"]],
-            "is_own": self._has_same_workers,
-            "local": own["local"],
-            "weights": dict(self._restored.master.weights),
-            "epoch": self._restored.master.epochs_closed,
-            "step_ratio": self._step_ratio,
-            "is_first": number == 1,
-            "place": self._restored.describe_place(first["loop"]["position"]["step"]),
-        }
+        objects = first["loop"]["objects"] | own["loop"]["objects"]
+        position = self._positions[number if self._has_same_workers else self._first_number]
+        return SavedScript(
+            loop={**own["loop"], "objects": objects, "position": position},
+            weights=dict(self._restored.master.weights),
+            local=own["local"],
+            shards=self._shard_index,
+            all_passes=[entry for position in self._positions.values() for entry in position["passes"]],
+            has_same_workers=self._has_same_workers,
+            epochs=self._restored.master.epochs_closed,
+            step_ratio=self._step_ratio,
+            is_first_worker=number == 1,
+            place=self._restored.describe_place(first["loop"]["position"]["step"]),
+            is_finished=is_finished,
+        )
 
 
 def _digest_own_states(loop: Tree) -> set[tuple[str, int, int]]:
@@ -159,26 +161,28 @@ def _read_saved_rate(optimizer: Tree) -> float | None:
     return None if rate is None else float(rate)
 
 
-def load_script_state(state: LoopState, context: RankContext, saved: Tree) -> None:
+def load_script_state(state: LoopState, context: RankContext, saved: SavedScript) -> None:
     """Load a result of `ScriptStates.read` into this worker. Raise OptionsError if it does not fit the script."""
     module = context.module
     layout = context.optimized.layout
-    weights = saved.pop("weights")
+    weights = saved.weights
     for slot in layout.parameters:
         as_real(find_parameter(module, slot.name).data).copy_(slot.view(weights["vector"]))
     ValidationModel(module, replace(layout, parameters=())).load_state_dict(weights | {"vector": weights["vector"][:0]})
-    context.local_state.restore(saved.pop("local"), trains_on=not saved["is_finished"])
+    context.local_state.restore(saved.local, trains_on=not saved.is_finished)
     state.objects.restored_checks.callback(context.local_state.check_removed)
-    if shards := saved.pop("shards"):
-        load_shards(shards, state.objects, saved)
+    if saved.shards:
+        load_shards(saved.shards, state.objects, saved.loop)
+    saved.weights = {}  # `saved` is kept until the first step
+    saved.local = saved.shards = None
     upgrade_script_state(saved, state)
-    check_optimized_names(module, saved["objects"], trains_on=not saved["is_finished"])
-    state.values.load_state_dict(saved)  # already here, since the function of a LambdaLR may read `run.state`
-    saved["saved_rates"] = [_read_saved_rate(optimizer) for _, optimizer in saved["objects"]["optimizers"]]
-    if not saved["is_finished"]:
+    check_optimized_names(module, saved.objects, trains_on=not saved.is_finished)
+    state.values.load_state_dict(saved.loop)  # already here, since the function of a LambdaLR may read `run.state`
+    saved.rates = [_read_saved_rate(optimizer) for _, optimizer in saved.objects["optimizers"]]
+    if not saved.is_finished:
         follow_script(state.objects, saved)
-    if saved["is_first"]:
-        state.objects.warn_of_other_settings(saved["objects"])
-    state.load_state_dict(saved)
-    state.iterators.load_state_dict(saved["position"], saved["all_passes"], saved["is_own"])
-    state.epoch = saved["epoch"]
+    if saved.is_first_worker:
+        state.objects.warn_of_other_settings(saved.objects)
+    state.load_state_dict(saved.loop)
+    state.iterators.load_state_dict(saved.position, saved.all_passes, saved.has_same_workers)
+    state.epoch = saved.epochs

@@ -32,6 +32,7 @@ from nnlo.loop.distributed.checkpoints import check_shared_folder
 from nnlo.loop.handover import OPEN_END, Handover
 from nnlo.loop.logs import LOOP_SUMS, LoggedNames
 from nnlo.loop.optimizers import OptimizerLink
+from nnlo.loop.resume.saved_script import SavedScript
 from nnlo.loop.resume.script_states import ScriptStates, load_script_state
 from nnlo.loop.roles import rank_zero
 from nnlo.loop.roles.dispatcher import BatchDispatcher, Claims
@@ -56,7 +57,6 @@ from nnlo.roles.coordinator.parts import CoordinatorParts
 from nnlo.roles.heartbeats import HeartbeatReceiver, HeartbeatSender
 from nnlo.roles.peers.coordinator import PeerCoordinator
 from nnlo.roles.peers.worker import PeerWorker
-from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.flat import StateChanges, is_all_finite
 from nnlo.tensors.named import find_owner
 from nnlo.tensors.ownership import ModelTurn
@@ -143,7 +143,7 @@ class LoopRoles(TrainingKind):
     monitored: list[str] = field(init=False, default_factory=LoggedNames)
     seeds: JobSeeds = field(init=False)
     finished_reason: str | None = None
-    restored: Tree | None = None
+    restored: SavedScript | None = None
     follower: Follower | None = None
     claims: Claims | None = None
     allreduce: AllreduceWorker | None = None
@@ -307,18 +307,17 @@ class LoopRoles(TrainingKind):
         )
         if states and announcer:
             for number, channel in enumerate(announcer.channels.values(), 1):
-                message = states.read(number)
-                message["is_finished"] = self.finished_reason is not None
+                saved = states.read(number, is_finished=self.finished_reason is not None)
                 if number == 1 and transport.shares_process:  # which needs no copy
-                    self.restored = message
-                    message = None
-                await channel.send_tree(message)
+                    self.restored = saved
+                await channel.send_tree(None if saved is self.restored else vars(saved))
             context = replace(context, restored=states.for_roles)
             if not context.layout.parameters:
                 states.for_roles.master.weights["vector"] = torch.zeros(0, device="cpu")
-        if follower:
-            self.restored = await follower.channel.receive_tree("the checkpoint") or self.restored
-        await run_on_all(transport, lambda: load_script_state(self.state, context, self.restored) if follower else None)
+        if follower and (message := await follower.channel.receive_tree("the checkpoint")):
+            self.restored = SavedScript(**message)
+        own = self.restored if follower else None
+        await run_on_all(transport, lambda: load_script_state(self.state, context, own) if own else None)
         await raise_on_all(transport, Finished(self.finished_reason) if announcer and self.finished_reason else None)
         return context
 
