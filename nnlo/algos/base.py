@@ -22,7 +22,7 @@ from nnlo.compress.levels import IntegerLevels
 from nnlo.optim import FlatOptimizer, OptimizerSpec, ParameterGroup
 from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.instances import OptimizerInstances
-from nnlo.options import Options, option
+from nnlo.options import Options, option, to_plain_value
 from nnlo.tensors.flat import Layout
 
 State: TypeAlias = "dict[str, Any]"
@@ -123,6 +123,16 @@ class ServerOptions(SyncEveryOptions):
     )
 
 
+class AgreedOption(NamedTuple):
+    """An option of a mode that a resumed run must share with its checkpoint; see `Algorithm.must_agree`."""
+
+    name: str
+    key: str  # under which checkpoints store the value
+    label: str  # what messages call the option; "{}" stands for the value
+    describe: Callable[[Any], Any] = to_plain_value  # gives the value to store
+    stores_false: bool = True
+
+
 class Algorithm(ABC):
     """The base of all training algorithms: what a worker does with its gradients, and what it sends.
 
@@ -179,6 +189,8 @@ class Algorithm(ABC):
     fixed: frozenset[str] = frozenset()
     #: State entries that are the same on all ranks that hold the same weights.
     alike: frozenset[str] = frozenset()
+    #: The fields of `self.options` that a checkpoint must agree with, such as those that decide what the state holds.
+    must_agree: tuple[AgreedOption, ...] = ()
 
     def check(self, workers: int, epochs: int) -> None:  # noqa: B027
         """Raises OptionsError for settings that do not work with this number of workers or epochs."""

@@ -25,8 +25,8 @@ from typing import Any, Self
 import torch
 from torch import Tensor
 
-from nnlo.algos.base import InitContext, ServerAlgorithm, ServerOptions, State, Update, UpdateInfo, total
-from nnlo.algos.worker_optimizer import SGD_RATE, WorkerOptimizerOptions
+from nnlo.algos.base import AgreedOption, InitContext, ServerAlgorithm, ServerOptions, State, Update, UpdateInfo, total
+from nnlo.algos.worker_optimizer import SAME_OPTIMIZER, SGD_RATE, WorkerOptimizerOptions
 from nnlo.compress.options import CompressOptions
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
@@ -187,6 +187,7 @@ class Easgd(ServerAlgorithm):
 
     rate_flag = "--elastic-lr"
     fixed = frozenset(("alpha",))
+    must_agree = (SAME_OPTIMIZER, AgreedOption("elastic_momentum", "elastic", "elastic momentum: {}", bool))
 
     def __init__(self, options: EasgdOptions) -> None:
         self.options = options

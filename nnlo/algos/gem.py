@@ -27,7 +27,16 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from nnlo.algos.base import InitContext, ServerAlgorithm, State, SyncEveryOptions, Update, UpdateInfo, total
+from nnlo.algos.base import (
+    AgreedOption,
+    InitContext,
+    ServerAlgorithm,
+    State,
+    SyncEveryOptions,
+    Update,
+    UpdateInfo,
+    total,
+)
 from nnlo.options import option
 from nnlo.tensors.fused import run_fused
 from nnlo.tensors.ops import iter_blocks
@@ -78,6 +87,7 @@ class Gem(ServerAlgorithm):
     """The steps of the module's docstring; the memory that is sent holds the sum of gradients, then u, then q."""
 
     rate_flag = "--gem-lr"
+    must_agree = (AgreedOption("gem_adaptive", "gem_adaptive", "--gem-adaptive: {}", bool, stores_false=False),)
     pull_first = True
     reply_is_weights = workers_may_step = meets = True
 

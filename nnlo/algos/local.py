@@ -25,7 +25,7 @@ import torch
 from torch import Tensor
 
 from nnlo.algos.base import CollectiveAlgorithm, InitContext, State, SyncEveryOptions
-from nnlo.algos.worker_optimizer import WorkerOptimizerOptions, finite_state
+from nnlo.algos.worker_optimizer import SAME_OPTIMIZER, WorkerOptimizerOptions, finite_state
 from nnlo.compress.options import CompressOptions
 from nnlo.errors import OptionsError
 from nnlo.options import option
@@ -59,6 +59,7 @@ class Local(CollectiveAlgorithm):
     rate_flag = "--worker-optimizer-params lr=..."
     keeps_missing = True
     alike = frozenset(("w", "u", "u_factor", "averages"))
+    must_agree = (SAME_OPTIMIZER,)
 
     def __init__(self, options: LocalOptions) -> None:
         self.options = options

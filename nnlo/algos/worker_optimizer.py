@@ -9,6 +9,7 @@ from typing import Any
 
 import torch
 
+from nnlo.algos.base import AgreedOption
 from nnlo.combinations import Facts, describe_option
 from nnlo.errors import OptionsError
 from nnlo.optim import OPTIMIZERS, FlatOptimizer, OptimizerSpec
@@ -17,6 +18,9 @@ from nnlo.options import Options, option
 
 #: Default learning rate of a worker's SGD without momentum: ten times what suits SGD with a momentum of 0.9.
 SGD_RATE = 0.1
+SAME_OPTIMIZER = AgreedOption(
+    "worker_optimizer", "worker_optimizer", "--worker-optimizer {}", lambda given: given and optimizer_name(given)
+)
 
 
 @dataclass(frozen=True, kw_only=True)

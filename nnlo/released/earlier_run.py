@@ -5,6 +5,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
+from nnlo.algos import Easgd, Gem
+
+#: Fingerprints have always had these options for every mode, also for a custom mode that declares nothing.
+OPTIONS_OF_ALL_MODES = (*Easgd.must_agree, *Gem.must_agree)
 SEEDED_BATCHES = "seeded_batches"
 EXACT_VAL_BATCHES = "exact_val_batches"
 GROWING_BUFFER = "growing_buffer"

@@ -11,9 +11,9 @@ those of a custom loop. `storage/` reads the files, and `released/` gives what a
 2. Once the model and the data are known, `load_checkpoint` (`manager/resume/load.py`) finds the latest intact
    checkpoint on rank 0. If there is none, `--restore auto` begins a new run.
 3. `check_fingerprint` (`resume/fingerprint.py`) refuses the checkpoint of another job, such as one with another model,
-   mode or batch size. Another loss or other training files only give a warning.
-4. Rank 0 reads its part as a `RestoredCheckpoint` (`resume/checkpoint.py`). If `finished_reason` finds nothing left to
-   train, the job writes any results that are missing, and ends.
+   mode or batch size. The mode adds the options in its `must_agree`. Another loss or other files only give a warning.
+4. Rank 0's `RestoredCheckpoint` (`resume/checkpoint.py`) parses its part into typed state (`resume/state.py`). If
+   `finished_reason` finds nothing left to train, the job writes any results that are missing, and ends.
 5. The samples keep their order, which `read_order_entries` (`manager/resume/stored_order.py`) finds in the manifest.
 6. `Coordinator._restore` (`roles/coordinator/base.py`) loads the weights and the counters. If the job has another
    learning rate or scheduler, `find_changes` (`resume/fit_schedule.py`) notices that, and `replay_schedulers` takes the
@@ -28,7 +28,7 @@ A custom loop resumes when the script enters `run.epochs` or `run.steps`. The sc
 the loaders, so it gets their state between steps 5 and 6, even if step 4 has found the run finished:
 
 a. On rank 0, `ScriptStates` (`loop/resume/script_states.py`) reads each worker's state. A new worker gets the first's.
-b. On each worker, `load_script_state` loads it into the script's objects. Its call of `follow_script`
+b. On each worker, `load_script_state` loads that `SavedScript` into the script's objects. Its call of `follow_script`
    (`loop/resume/schedule.py`) converts a changed schedule, which step 6 then leaves alone.
 
 Both kinds of training compare a scheduler with a saved one by `resume/schedule_changes.py`.

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 from torch import nn
 
-from nnlo.algos import Pattern
+from nnlo.algos import Algorithm, Pattern
 from nnlo.combinations import OWN_ORDER
 from nnlo.compress import CodecSpec
 from nnlo.data.arrays.names import find_difference
@@ -20,7 +20,7 @@ from nnlo.data.plan import TrainingDataPlan
 from nnlo.data.share_scheduler import EPOCH_SHARES
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
-from nnlo.optim.spec import optimizer_name
+from nnlo.released.earlier_run import OPTIONS_OF_ALL_MODES
 from nnlo.storage.provenance import (
     TOLERANCE,
     Provenance,
@@ -54,13 +54,10 @@ _FINGERPRINT_LABELS = {
     "seed": "--seed {}",
     "compress": "--compress {}",
     "compress_down": "--compress-down {}",
-    "worker_optimizer": "--worker-optimizer {}",
     "amp": "--amp {}",
     "pipeline": "pipeline: {}",
     "synchronous": "synchronous: {}",
     "feedback": "error feedback: {}",
-    "elastic": "elastic momentum: {}",
-    "gem_adaptive": "--gem-adaptive: {}",
     "exchange": "exchanges by way of {}",
     "graph": "the graph {}",
 }
@@ -72,7 +69,6 @@ def fingerprint(
     """What a checkpoint or a record stores to recognise the job that wrote it; `as_earlier`, to compare them."""
     algorithm = job.algorithm
     server = job.algorithm.pattern is Pattern.SERVER
-    worker_optimizer = getattr(getattr(algorithm, "options", None), "worker_optimizer", None)
     classes = job.config.data_loading.classes or "all"
     # The steps of a single worker are not stale, so its recipe may go on with synchronous steps of several.
     is_undecided = job.auto_scale and job.auto_scale.is_for_recipe and job.topology.workers == 1 and not job.scale
@@ -81,12 +77,11 @@ def fingerprint(
     return {
         **_codec_fingerprint(algorithm.codec, "compress"),
         **_codec_fingerprint(getattr(algorithm, "down", None), "compress_down"),
-        "worker_optimizer": worker_optimizer and optimizer_name(worker_optimizer),
+        **_mode_fingerprint(algorithm),
         "amp": job.amp and str(job.amp).removeprefix("torch."),
         "pipeline": server and job.server.pipelined,
         **({} if is_undecided else {"synchronous": algorithm.synchronous}),
         "feedback": algorithm.codec is not None and algorithm.feedback,
-        "elastic": bool(getattr(getattr(algorithm, "options", None), "elastic_momentum", False)),
         "exchange": algorithm.pattern.value,
         "graph": algorithm.pattern is Pattern.GOSSIP and job.gossip.is_tied_to_graph and str(job.gossip.graph),
         "digest": layout.earlier_digest if as_earlier and layout.earlier_digest else layout.digest,
@@ -108,7 +103,6 @@ def fingerprint(
         "files": data.files_digest,  # a difference gives only a warning
         "order": data.order,  # which a job takes over from its checkpoint
         **({"generator": job.generator_state} if job.generator_state else {}),
-        **({"gem_adaptive": True} if getattr(getattr(algorithm, "options", None), "gem_adaptive", False) else {}),
         **({"scale": job.scale.recorded()} if job.scale else {}),
         **({EPOCH_SHARES: True} if data.locator.share else {}),
         **({ORDER_SETTINGS: data.order_settings} if data.order_settings else {}),
@@ -117,11 +111,18 @@ def fingerprint(
     }
 
 
+def _mode_fingerprint(algorithm: Algorithm) -> dict[str, Any]:
+    options = getattr(algorithm, "options", None)
+    agreed = (*OPTIONS_OF_ALL_MODES, *algorithm.must_agree)
+    values = {option: option.describe(getattr(options, option.name, None)) for option in agreed}
+    return {option.key: value for option, value in values.items() if value or option.stores_false}
+
+
 def _codec_fingerprint(codec: CodecSpec | None, key: str) -> dict[str, str]:
     return {key: "none" if codec is None else f"{codec.name}:{codec.settings.recorded()}"}
 
 
-def check_fingerprint(base: Path, saved: Mapping[str, Any], current: Mapping[str, Any]) -> None:
+def check_fingerprint(base: Path, saved: Mapping[str, Any], current: Mapping[str, Any], algorithm: Algorithm) -> None:
     """Raise OptionsError if the checkpoint in `base` is that of another job; warn of what may differ."""
     saved = {**dict.fromkeys(("sharded", "split_batches", "in_order", "drop_last", "cycle_data"), False), **saved}
     if _has_rebatched(saved, current) and not saved["split_batches"]:
@@ -129,7 +130,8 @@ def check_fingerprint(base: Path, saved: Mapping[str, Any], current: Mapping[str
     order = saved.get(ORDER_SETTINGS)
     if isinstance(order, dict) and order.get("shuffle_buffer") == current.get("shuffle_buffer"):
         current = {**current, "grain": ANY}  # the run takes over the stored buffer, whatever the default is now
-    for name, template in _FINGERPRINT_LABELS.items():
+    mode_labels = {option.key: option.label for option in (*OPTIONS_OF_ALL_MODES, *algorithm.must_agree)}
+    for name, template in (_FINGERPRINT_LABELS | mode_labels).items():
         if name in saved and current.get(name, False) not in (saved[name], ANY):
             old, new = (template.format(value) for value in (saved[name], current.get(name, False)))
             difference = (

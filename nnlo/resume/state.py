@@ -32,6 +32,7 @@ class MasterState:
         self.random: Tree = tree["random"]
         self.controller: Tree = tree.get("control")
         self.attributes: dict[str, str] = tree.get("control", {}).get("attributes", {})  # that callbacks have set
+        self.initial_rates: list[Any] = tree.get("control", {}).get("initial_lrs", [])
         self.step_log: Tree = tree.get("step_log")
         self.deferred_validation: Tree = tree.get("validation")
 

@@ -83,7 +83,7 @@ def load_checkpoint(
     own = fingerprint(job, context.layout, context.train_data, context.provenance, as_earlier=True)
     own["shuffle_buffer"] = job.config.data.shuffle_buffer  # to compare with the settings of the stored order
     with catch_malformed_checkpoint(saved.folder):
-        check_fingerprint(source, saved.fingerprint, own)
+        check_fingerprint(source, saved.fingerprint, own, job.algorithm)
         restored = RestoredCheckpoint(saved)
     state.warnings.prepend(restored.read_warnings())
     if reason := restored.finished_reason(job):

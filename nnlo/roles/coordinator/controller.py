@@ -364,7 +364,7 @@ class TrainingController:
         may_change_rates = self._watches_callbacks or self._job.scheduler is not None
         if not fit_schedule.has_trained_rates(self._job, restored, self._use, may_change_rates):
             return []
-        rates: list[Any] = restored.master.controller["initial_lrs"]
+        rates: list[Any] = restored.master.initial_rates
         own = [group.get("lr") for group in self.idle.optimizer.param_groups]
         return rates if len(rates) == len(own) and None not in (*rates, *own) else []
 
