@@ -21,12 +21,12 @@ def _default_device(device):
 
 @pytest.fixture
 def generator_class(device, monkeypatch):
-    """torch has no generators for a device in Python, so the stand-in gets one that only its tensors can use."""
+    """A generator that only the device's tensors can use. The stand-in's own would also serve the CPU's."""
     if device.type != "standin":
         yield torch.Generator
         return
 
-    class Generator(torch.Generator):
+    class Generator(torch._C.Generator):
         def __new__(cls, place):
             assert place == device
             return super().__new__(cls)

@@ -2,23 +2,25 @@
 
 import os
 import sys
+from pathlib import Path
 
 import pytest
 
+from nnlo.data.prepare import prepare
 from tests.mpi.launch import forking_prefix, launch
-from tests.mpi.test_docs import DOCS, home  # noqa: F401
 from tests.support.pages import blocks_of
 
 pytestmark = pytest.mark.slow
 
-ROOT = DOCS.parent
+ROOT = Path(__file__).parents[2]
+DOCS = ROOT / "docs"
 HOW_TO = [
     page
     for page in sorted((DOCS / "howto").glob("*.md"))
     if any(block.language in ("sh", "python") and block.mark != "not run" for block in blocks_of(page.read_text()))
 ]
-#: The other pages run only with --all-cases.
-IN_CI = ("keras", "loop", "loop-patterns")
+#: The pages on Keras and those with loops. The other pages run only with --all-cases.
+IN_CI = ("keras", "loop", "loop-patterns", "ddp", "search-function")
 CASES = [
     pytest.param(page, id=page.stem, marks=[] if page.stem in IN_CI else pytest.mark.sweep)
     for page in (ROOT / "README.md", DOCS / "tutorial.md", *HOW_TO)
@@ -26,8 +28,10 @@ CASES = [
 
 
 @pytest.fixture
-def follow(device, home, tmp_path):  # noqa: F811
+def follow(device, tmp_path, tmp_path_factory):
     """Follows a page in a process of its own, since this process may have a stand-in with only one device."""
+    home = tmp_path_factory.mktemp("data")
+    prepare("digits", home)
     variables = {"NNLO_DATA": str(home), "MPLBACKEND": "Agg", "PYTHONPATH": str(ROOT)}
     if device.type == "standin":
         everywhere = ROOT / "tests" / "support" / "standin" / "everywhere"

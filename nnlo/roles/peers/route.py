@@ -67,7 +67,9 @@ async def choose_route(world: World, transport: Transport, job: Job, context: Ra
             obstacle = str(error)
     if wanted == "torch":
         await raise_on_all(transport, OptionsError(f"{FLAG} torch: {obstacle}: use {FLAG} mpi"))
-    if backend is not None and transport.rank == 0 and not isinstance(world, VirtualWorld):
+    # Virtual ranks and the trials of a search can never have the backend, so their user has nothing to correct.
+    has_choice = backend is not None and not (isinstance(world, VirtualWorld) or world.outlives_errors)
+    if has_choice and transport.rank == 0:
         slower = f"the workers exchange through the host and MPI, which is slower than {backend}"
         warn_once(f"{obstacle}, so {slower}: if that is meant, give {FLAG} mpi")
     return _with_route(context, f"through the host and MPI ({obstacle})")
