@@ -31,6 +31,7 @@ class RestoredCheckpoint:
         self.master = MasterState(master)
         self.record = RunRecord(record)
         self.history = self.record.history
+        self.num_epochs = len(self.history["epochs"])
         self.provenance: Provenance = saved.provenance
         self.rounds: int = saved.manifest.get("rounds", 0)
         self.is_over = bool(saved.manifest["over"])  # whether the training has ended with this checkpoint
@@ -46,11 +47,6 @@ class RestoredCheckpoint:
         entries = {name: earlier[name] for name in ("epochs", "validations", "lost")}
         entries |= {name: earlier[name] for name in ("steps", "batch_shares", "kept_val_batch") if name in earlier}
         return {**entries, "restored": [*earlier.get("restored", []), restart]}
-
-    @property
-    def num_epochs(self) -> int:
-        """The number of epochs in the history."""
-        return len(self.history["epochs"])
 
     @property
     def last_started_epoch(self) -> int:

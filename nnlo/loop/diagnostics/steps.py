@@ -48,7 +48,7 @@ class StepWarnings:
         if roles.restored:
             if rank == 0:
                 self._resumed = roles.restored.place, roles.restored.rates
-            for name in find_differences(roles.restored.loop.get("contents", {}), self._state.contents)[:1]:
+            for name in find_differences(roles.restored.contents, self._state.contents)[:1]:
                 self._warn(f"restore: the saved run had other training data, or another order of them ({name} differs)")
         elif rank == 0:
             sharers = 1 if self._options.get("split_batches") else workers

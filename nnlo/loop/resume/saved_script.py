@@ -22,6 +22,9 @@ class SavedScript:
     shards: Tree  # a result of `index_shards`
     all_passes: list[Tree]  # the passes over loaders that were under way, of all workers
     has_same_workers: bool
+    step: int  # the steps that the saved run has taken
+    skipped_passes: int  # the passes over loaders that the resumed epoch has done already
+    contents: Tree  # describes the training data
     epochs: int  # that the saved run has completed
     step_ratio: float  # the steps of the resumed run for each saved step; not 1 if the workers have changed
     is_first_worker: bool  # which alone warns
@@ -37,14 +40,6 @@ class SavedScript:
     @property
     def position(self) -> Tree:
         return self.loop["position"]
-
-    @property
-    def step(self) -> int:
-        return int(self.position["step"])
-
-    @property
-    def skipped_passes(self) -> int:
-        return int(self.loop["epoch_passes"].get("skipped", 0))
 
     @property
     def initial_settings(self) -> dict[str, str]:

@@ -9,9 +9,9 @@ from nnlo.comm.agreement import run_and_broadcast
 from nnlo.comm.base import Transport
 from nnlo.data.plan import TrainingDataPlan
 from nnlo.data.share_scheduler import EPOCH_SHARES, count_share
+from nnlo.manager.resume.stored_order import read_stored_fingerprint
 from nnlo.roles.context import RankContext
 from nnlo.training.job import Job
-from nnlo.training.replay import read_recorded_run
 
 
 async def plan_shares(transport: Transport, job: Job, context: RankContext, plan: TrainingDataPlan) -> TrainingDataPlan:
@@ -26,8 +26,5 @@ async def plan_shares(transport: Transport, job: Job, context: RankContext, plan
 
 def _allows_shares(job: Job, context: RankContext) -> bool:
     """A run that began without shares, as all did up to version 0.9.0, resumes and replays without them."""
-    if context.restored:
-        return EPOCH_SHARES in context.restored.checkpoint.fingerprint
-    if job.config.replay.replay:
-        return EPOCH_SHARES in read_recorded_run(job.config.replay.replay).job_info
-    return True
+    stored = read_stored_fingerprint(job, context)
+    return stored is None or EPOCH_SHARES in stored

@@ -58,20 +58,23 @@ def record_settings(choice: OrderChoice, job: Job) -> dict[str, Any]:
     }
 
 
+def read_stored_fingerprint(job: Job, context: RankContext) -> dict[str, Any] | None:
+    """On rank 0, the fingerprint of the checkpoint or of the replayed record; None for a new run."""
+    if context.restored:
+        return context.restored.checkpoint.fingerprint
+    return read_recorded_run(job.config.replay.replay).job_info if job.config.replay.replay else None
+
+
 def read_order_entries(job: Job, context: RankContext) -> dict[str, Any] | None:
     """On rank 0, what the checkpoint or the replayed record has about its order; None for a new run.
 
     Raises:
         DataError: If the record cannot be read, or the settings are damaged.
     """
-    if context.restored:
-        flag = "--restore"
-        stored = context.restored.checkpoint.fingerprint
-    elif job.config.replay.replay:
-        flag = "--replay"
-        stored = read_recorded_run(job.config.replay.replay).job_info
-    else:
+    stored = read_stored_fingerprint(job, context)
+    if stored is None:
         return None
+    flag = "--restore" if context.restored else "--replay"
     if ORDER_SETTINGS in stored and not _are_valid(stored[ORDER_SETTINGS]):
         raise DataError(f"{flag}: the stored '{ORDER_SETTINGS}' are damaged: name an intact copy, or drop {flag}")
     return {key: stored.get(key) for key in ("order", ORDER_SETTINGS, "grain")}

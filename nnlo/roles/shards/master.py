@@ -8,7 +8,7 @@ from nnlo.comm.base import Transport, Waitable
 from nnlo.comm.messages import Header
 from nnlo.comm.trace import Mark
 from nnlo.errors import PeerLost
-from nnlo.resume.checkpoint import catch_malformed_checkpoint
+from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.server.master import Master
@@ -110,11 +110,9 @@ class ShardedMaster(Master):
         state = super().state_dict()
         return {**state, "recorder": _shift_ranks(state["recorder"], 1 - self.job.topology.servers)}
 
-    def _restore(self) -> None:
-        if restored := self._restored:
-            with catch_malformed_checkpoint(restored.checkpoint.folder):
-                restored.master.recorder = _shift_ranks(restored.master.recorder, self.job.topology.servers - 1)
-        super()._restore()
+    def _load_pattern_state(self, restored: RestoredCheckpoint) -> bool:
+        restored.master.recorder = _shift_ranks(restored.master.recorder, self.job.topology.servers - 1)
+        return super()._load_pattern_state(restored)
 
 
 def _shift_ranks(recorder_state: Tree, by: int) -> Tree:
