@@ -22,7 +22,7 @@ class MasterState:
         self.seconds: float = tree["seconds"]
         self.rate: float | None = tree["rate"]
         self.epochs_closed: int = tree["marks"]["epochs_closed"]  # including an epoch whose validation was postponed
-        self.announced_epoch: int | None = tree.get("epoch_begun")
+        self.announced_epoch: int | None = tree["epoch_begun"] if "control" in tree else None
         self.loop_step: int = tree["marks"].get("step", 0)
         self.weights: dict[str, Tensor] = {name: tree.get("stepper", tree)[name] for name in _WEIGHTS}
         self.average: Tensor | None = tree.get("ema")
@@ -45,7 +45,7 @@ class MasterState:
         self.has_unequal_speeds: bool | None = tree.get("unequal")  # None without a pacer
         self.applied_batches: int | None = tree.get("applied_batches")
 
-        self.workers: int = (self.scheduler or tree)["workers"]
+        self.workers: int = (tree["dealer"] if self.store else tree)["workers"]
         self.peer_steps: int = 0 if self.store else tree["steps"]
         self.script_steps: int = tree.get("script_steps", self.peer_steps)
 

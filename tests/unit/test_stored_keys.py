@@ -8,12 +8,15 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import torch
 
+import nnlo
 from nnlo.algos import Easgd, EasgdOptions, Gem, GemOptions
 from nnlo.algos.base import AgreedOption
-from nnlo.errors import OptionsError
+from nnlo.errors import DataError, OptionsError
 from nnlo.options import fields_of
 from nnlo.resume.fingerprint import _mode_fingerprint, check_fingerprint
+from nnlo.storage.checkpoint.store import SavedCheckpoint
 
 ROOT = Path(__file__).parents[2]
 KEEPERS = ("nnlo/storage/", "nnlo/resume/", "nnlo/released/")
@@ -64,3 +67,18 @@ def test_a_checkpoint_must_agree_with_a_declared_option() -> None:
     check_fingerprint(Path("cp"), saved, saved, modes[0])
     with pytest.raises(OptionsError, match=r"had --gem-clip 1\.0, and this run has --gem-clip 2\.0"):
         check_fingerprint(Path("cp"), saved, current, modes[1])
+
+
+@pytest.mark.parametrize("key", ["clock", "epoch_begun", "dealer", "stopping"])
+def test_a_missing_key_is_named_in_one_line(key, tmp_path, monkeypatch) -> None:
+    data = (torch.ones(8, 2), torch.ones(8, 1))
+    options = {"loss": "mse", "batch": 4, "mode": "easgd", "verbose": False}
+    nnlo.fit(torch.nn.Linear(2, 1), data, epochs=1, checkpoint=tmp_path / "cp", **options)
+    read_tree = SavedCheckpoint.read_tree
+
+    def read_without_key(saved: SavedCheckpoint, name: str) -> dict:
+        return {stored: value for stored, value in read_tree(saved, name).items() if stored != key}
+
+    monkeypatch.setattr(SavedCheckpoint, "read_tree", read_without_key)
+    with pytest.raises(DataError, match=rf"not a checkpoint of this job .*KeyError: '{key}'"):
+        nnlo.fit(torch.nn.Linear(2, 1), data, epochs=2, restore=tmp_path / "cp", **options)
