@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
-from nnlo.algos import Easgd, Gem
+from nnlo.algos.easgd import Easgd
+from nnlo.algos.gem import Gem
 
 #: Fingerprints have always had these options for every mode, also for a custom mode that declares nothing.
 OPTIONS_OF_ALL_MODES = (*Easgd.must_agree, *Gem.must_agree)
