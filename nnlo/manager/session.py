@@ -323,7 +323,7 @@ class Session:
         device_options = self.job.config.devices.recorded()
         header = flatten_settings({name: value for name, value in self.settings.items() if name not in device_options})
         header |= {"ranks": ranks, "threads": threads, "checkpoints": str(context.checkpointing)}
-        if job.server.pipelined and job.earlier.keeps_pipeline:
+        if job.is_pipelined and job.earlier.keeps_pipeline:
             header[WHOLE_PIPELINE] = True
         return header | fingerprint(job, context.layout, context.train_data, context.provenance, as_earlier=True)
 

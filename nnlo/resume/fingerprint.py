@@ -68,7 +68,6 @@ def fingerprint(
 ) -> dict[str, Any]:
     """What a checkpoint or a record stores to recognise the job that wrote it; `as_earlier`, to compare them."""
     algorithm = job.algorithm
-    server = job.algorithm.pattern is Pattern.SERVER
     classes = job.config.data_loading.classes or "all"
     # The steps of a single worker are not stale, so its recipe may go on with synchronous steps of several.
     is_undecided = job.auto_scale and job.auto_scale.is_for_recipe and job.topology.workers == 1 and not job.scale
@@ -79,7 +78,7 @@ def fingerprint(
         **_codec_fingerprint(getattr(algorithm, "down", None), "compress_down"),
         **_mode_fingerprint(algorithm),
         "amp": job.amp and str(job.amp).removeprefix("torch."),
-        "pipeline": server and job.server.pipelined,
+        "pipeline": job.is_pipelined,
         **({} if is_undecided else {"synchronous": algorithm.synchronous}),
         "feedback": algorithm.codec is not None and algorithm.feedback,
         "exchange": algorithm.pattern.value,

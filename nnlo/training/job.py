@@ -316,6 +316,10 @@ class Job:
         return self.kind.sum_names or sum_names(self.loss, self.metrics)
 
     @property
+    def is_pipelined(self) -> bool:
+        return self.algorithm.pattern is Pattern.SERVER and self.server.pipelined
+
+    @property
     def server(self) -> ServerAlgorithm:
         """The algorithm, which must have the server pattern."""
         assert isinstance(self.algorithm, ServerAlgorithm)

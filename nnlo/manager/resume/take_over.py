@@ -54,7 +54,7 @@ async def follow_earlier_run(transport: Transport, job: Job, cleanup: ExitStack)
     if earlier:
         has_global_batch = job.splits_batches or job.data.is_full_batch
         job = replace(job, earlier=job.earlier.follow(earlier, isinstance(job.data, PyDatasetData), has_global_batch))
-    if job.config.replay.replay and job.server.pipelined:
+    if job.config.replay.replay and job.is_pipelined:
         keeps_pipeline = await run_and_broadcast(transport, partial(_has_whole_pipeline, job.config.replay.replay))
         job = replace(job, earlier=job.earlier._replace(keeps_pipeline=keeps_pipeline))
     job = await _align_generators(transport, job, earlier, cleanup)
