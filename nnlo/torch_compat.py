@@ -79,6 +79,8 @@ own_buffers = _getter(nn.Module(), "_buffers")
 conversion_method = _getter(nn.Module, "_apply")
 own_modules = _getter(nn.Module(), "_modules")
 module_hooks = _getter(nn.Module(), "_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
+forward_pre_hooks = _getter(nn.Module(), "_forward_pre_hooks")
+_load_hooks = _getter(nn.Module(), "_load_state_dict_pre_hooks", "_load_state_dict_post_hooks")
 non_persistent_buffers = _getter(nn.Module(), "_non_persistent_buffers_set")
 #: The attributes that every module has.
 MODULE_INTERNALS = frozenset(vars(nn.Module()))
@@ -132,6 +134,12 @@ def saved_argument(node: object, name: str) -> Any:
 def is_packed(node: object, name: str) -> bool:
     """Whether a hook, as of a checkpoint, has to restore a tensor that a node has kept; True if torch does not tell."""
     return bool(getattr(getattr(node, f"_raw_saved_{name}", None), "unpack_hook", True))
+
+
+def list_load_functions(module: nn.Module) -> list[Any]:
+    """The methods and hooks by which a module, without its submodules, loads a state_dict."""
+    hooks = [getattr(hook, "hook", hook) for table in _load_hooks(module) for hook in table.values()]
+    return [module.load_state_dict, _read(module, "_load_from_state_dict"), *hooks]
 
 
 def get_metadata(state: Mapping[str, Any]) -> dict[str, Any]:

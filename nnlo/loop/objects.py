@@ -25,6 +25,7 @@ from nnlo.resume.schedule_changes import Change, compare_torch_settings, describ
 from nnlo.storage.checkpoint.serialize import Tree, load_object_state
 from nnlo.storage.provenance import find_changed_params, format_params, read_literals, spell_value
 from nnlo.tensors import module_state
+from nnlo.tensors.loading.hooks import ENTRIES_KEY, describe_entries, run_load_hooks
 from nnlo.tensors.named import (
     as_real,
     find_owner,
@@ -449,7 +450,10 @@ def _save_module(module: nn.Module) -> Tree:
         owner, leaf = find_owner(module, name)
         if leaf in non_persistent_buffers(owner):
             del tensors[name]
-    return {_MODULE_KEY: [tensors, module_state.encode_extra(module_state.read_extra(module))]}
+    state: Tree = {_MODULE_KEY: [tensors, module_state.encode_extra(module_state.read_extra(module))]}
+    if entries := describe_entries(module):
+        state[ENTRIES_KEY] = entries
+    return state
 
 
 def _load_module(module: nn.Module, saved: Tree) -> None:
@@ -462,6 +466,7 @@ def _load_module(module: nn.Module, saved: Tree) -> None:
     if unknown := tensors.keys() - module_state.list_tensors(module).keys():
         refuse(OTHER_OBJECTS, saved=f"a model with '{min(unknown)}'", prepared="one without it")
     module_state.write_encoded_extra(module, extra)
+    run_load_hooks(module, saved.get(ENTRIES_KEY))
 
 
 def list_parameters(*optimizers: Optimizer) -> list[nn.Parameter]:

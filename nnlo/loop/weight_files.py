@@ -21,6 +21,7 @@ from nnlo.storage.checkpoint.serialize import StoredTensor, encode_header, has_h
 from nnlo.storage.checkpoint.shards import copy_overlap
 from nnlo.storage.io.atomic import atomic_write
 from nnlo.storage.io.weights import copy_state_dict, drop_tied_tensors, safetensors_metadata, write_pt
+from nnlo.tensors.loading.hooks import run_load_hooks
 from nnlo.tensors.module_state import read_state_dict
 from nnlo.tensors.named import encode_unknown_dtypes, parse_encoded_name
 from nnlo.tensors.sharded import has_shards, is_sharded
@@ -108,6 +109,7 @@ def _read_shards(model: nn.Module, path: Path) -> None:
         raise OptionsError("run.load(): the model is on the meta device: first call model.to_empty(device=run.device)")
     for name, tensor in stored.items():
         copy_overlap(state[name], tensor, [0] * len(tensor.shape))
+    run_load_hooks(model)
 
 
 def _locate_tensors(path: Path, state: Mapping[str, Any]) -> dict[str, StoredTensor]:

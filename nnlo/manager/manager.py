@@ -491,9 +491,10 @@ class MPIManager(LegacyAttributes):
                     result = await session.train(transport)
             except TrainingError as error:
                 if type(error) is TrainingError and error.agreed and self.job.config.training.restore_best_weights:
-                    await broadcast_model(transport, model, is_trained=True)  # rank 0 has restored them
+                    await broadcast_model(transport, model, is_trained=True, is_loaded=True)  # the best weights
                 raise
-            await broadcast_model(transport, model, is_trained=True)
+            is_loaded = result is None or "best_weights" in result.history  # on rank 0, no result means a finished run
+            await broadcast_model(transport, model, is_trained=True, is_loaded=is_loaded)
             await share_trained_state(transport, self.job)
             history = result.history if result else self.history
             own_history = history if transport.rank == 0 else None

@@ -15,7 +15,7 @@ from nnlo.adapter import adapter_of
 from nnlo.errors import DataError
 from nnlo.io_errors import is_file
 from nnlo.logs import LOG
-from nnlo.model.local_state import LocalState
+from nnlo.model.local_state import LocalState, find_saved_entries
 from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.roles.validation.model import ValidationModel
 from nnlo.storage.checkpoint.serialize import read_tree, write_tree
@@ -52,11 +52,13 @@ def load_result(restored: RestoredCheckpoint, module: nn.Module, layout: Layout,
     ValidationModel(module, layout).load_state_dict(weights)
     adapter_of(module).enforce_constraints()
     local_state = watch_all_tensors(module, layout, watches=False)
-    if numbers := restored.worker_numbers:
-        local_state.restore(restored.read_worker(numbers[0]).local, trains_on=False)
-        local_state.check_removed()
+    changes = restored.read_local_state()
+    local_state.restore(changes, trains_on=False)
+    local_state.check_removed()
     if (takes_best or restored.is_over) and (best := find_saved_best(restored.record.callbacks)):
         restore_best(best, module, restored.history)
+    else:
+        local_state.run_load_hooks(changes, find_saved_entries(changes))
     path = restored.checkpoint.folder / RESULT_FILE
     if not is_file(path):
         outcome = "stopped" if restored.record.is_stopping else "done"
@@ -64,5 +66,7 @@ def load_result(restored: RestoredCheckpoint, module: nn.Module, layout: Layout,
         return {**restored.history, "seconds": restored.master.seconds, **ending}
     result = read_tree(path)
     local_state.load_state_dict(result["changes"])
+    if result["changes"]:
+        local_state.run_load_hooks(result["changes"], None)
     history: History = result["history"]
     return history

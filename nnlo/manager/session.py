@@ -50,6 +50,7 @@ from nnlo.manager.preflight import prepare_rank
 from nnlo.manager.provenance import fingerprint_training_data, with_provenance
 from nnlo.manager.rank_zero import Reporting, RunState, run_rank_zero
 from nnlo.manager.resume.load import is_restart, load_checkpoint, open_checkpoint_folder
+from nnlo.manager.resume.load_hooks import needs_load_hooks, run_hooks_on_all
 from nnlo.manager.resume.take_over import follow_earlier_run
 from nnlo.manager.resume.validation_data import describe_validation
 from nnlo.manager.schedule_check import check_optimizer_schedule, check_scheduler, describe_epoch_steps
@@ -230,8 +231,11 @@ class Session:
             if source is not None:
                 load = partial(load_checkpoint, source, job, context, self.reporting.files, overwrite, self.state)
                 restored = await run_on_rank_zero(transport, load)
-                resuming = (await all_gather_object(transport, restored is not None))[0]
+                own = [restored is not None, restored is not None and needs_load_hooks(context)]
+                resuming, has_hooks = (await all_gather_object(transport, own))[0]
                 context = replace(context, resuming=resuming, restored=restored)
+                if has_hooks:
+                    await run_hooks_on_all(transport, job, context)
         return replace(context, checkpointing=context.resuming or folder is not None, signals=self.signals)
 
     async def _try_exports(self, transport: Transport, job: Job, context: RankContext) -> ModelExporter | None:

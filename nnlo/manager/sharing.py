@@ -20,6 +20,7 @@ from nnlo.optim.saved_state import load_optimizer, save_optimizer
 from nnlo.optim.wrappers import is_wrapper, keep_containers, list_states
 from nnlo.roles.broadcast import broadcast_state, broadcast_tensors, find_room
 from nnlo.storage.checkpoint.serialize import save_to_bytes
+from nnlo.tensors.loading.hooks import describe_entries, run_load_hooks
 from nnlo.tensors.module_state import check_parameters, keep_state, list_tensors, read_extra, write_extra, write_tensors
 from nnlo.tensors.named import compute_checksum
 from nnlo.tensors.outline import is_dense, make_outline
@@ -33,11 +34,15 @@ async def all_gather_tensors(transport: Transport, value: Any) -> list[Any]:
     return [torch.load(io.BytesIO(part), map_location="cpu", weights_only=False) for part in parts]
 
 
-async def broadcast_model(transport: Transport, model: nn.Module, root: int = 0, is_trained: bool = False) -> None:
+async def broadcast_model(
+    transport: Transport, model: nn.Module, root: int = 0, is_trained: bool = False, is_loaded: bool = False
+) -> None:
     """Give each rank's model the tensors and the extra state of rank `root`'s; all ranks that are not lost call this.
 
     Dense tensors arrive piece by piece in the model's own memory, so no rank holds a second copy of the model. An
     extra entry that cannot be pickled, as with a lambda in it, is left out: each rank keeps its own.
+
+    If the root's model `is_loaded`, from a checkpoint or with the best weights, the others run their load hooks too.
 
     Raises:
         OptionsError: On every rank, if the models have other parameters; unless it `is_trained`, which may resize them.
@@ -45,8 +50,9 @@ async def broadcast_model(transport: Transport, model: nn.Module, root: int = 0,
     is_root = transport.rank == root
     extra = {name: value for name, value in read_extra(model).items() if can_pickle(value)} if is_root else {}
     tensors = list_tensors(model) if is_root else {}
-    message = (*_outline_tensors(tensors), extra) if is_root else None
-    names, outline, extra = (await all_gather_tensors(transport, message))[root]
+    entries = describe_entries(model) if is_root and is_loaded else None
+    message = (*_outline_tensors(tensors), extra, is_loaded, entries) if is_root else None
+    names, outline, extra, is_loaded, entries = (await all_gather_tensors(transport, message))[root]
     if not is_root:
         own = list_tensors(model)  # only now, since a root in this process may have moved them meanwhile
         memory = {name: find_room(outline[name], own.get(name)) for name in dict.fromkeys(names.values())}
@@ -59,6 +65,8 @@ async def broadcast_model(transport: Transport, model: nn.Module, root: int = 0,
         if not is_root:
             write_tensors(model, tensors)
             write_extra(model, extra)
+            if is_loaded and not transport.shares_process:  # else it has the model of rank 0
+                run_load_hooks(model, entries)
 
     await run_on_all(transport, adopt)
 

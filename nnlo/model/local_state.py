@@ -16,8 +16,17 @@ from nnlo.logs import LOG
 from nnlo.model.inspect.state import DECLARATION
 from nnlo.tensors.extra_state import EXTRA_KEY
 from nnlo.tensors.flat import Layout
+from nnlo.tensors.loading.hooks import ENTRIES_KEY, SavedEntries, describe_entries, run_load_hooks
 from nnlo.tensors.module_state import describe_entry, encode_extra, read_extra, write_encoded_extra, write_tensors
-from nnlo.tensors.named import as_bytes, compute_checksum, find_owner, name_parameters, named_tensors, saved_name
+from nnlo.tensors.named import (
+    as_bytes,
+    as_real,
+    compute_checksum,
+    find_owner,
+    name_parameters,
+    named_tensors,
+    saved_name,
+)
 from nnlo.torch_compat import non_persistent_buffers
 
 #: The key of the added and the removed parameters in a checkpoint.
@@ -56,6 +65,8 @@ class LocalState:
         self.warns = warns
         self._shapes = {name: tensor.shape for name, tensor in tensors.items()}
         unsent = [name for name in tensors if name not in sent]
+        self._sent = set(map(saved_name, sent))
+        self._adopted: Mapping[str, Tensor] = {}  # the last result of `run_load_hooks`
         self._checksums = {name: compute_checksum(tensors[name]) for name in unsent if watches}
         self._first_parameters = set(name_parameters(module))
         self._trained = {saved_name(slot.name) for slot in layout.parameters}
@@ -141,6 +152,8 @@ class LocalState:
         if self._warns_of_checkpoints and (changes := self._find_lost_changes(state, added, removed)):
             self._warns_of_checkpoints = False
             LOG.warning("the checkpoints cannot be resumed, since the run has %s: %s", _describe(changes), _CURE)
+        if entries := describe_entries(self._module):
+            state[ENTRIES_KEY] = entries
         return state | {PARAMETERS_KEY: [added, removed]} if added or removed else state
 
     def _find_lost_changes(
@@ -160,6 +173,7 @@ class LocalState:
         Unless the run `trains_on`, parameters that have given way to others get only a warning.
         """
         tensors = dict(state)
+        tensors.pop(ENTRIES_KEY, None)
         trainable, removed = tensors.pop(PARAMETERS_KEY, ({}, []))
         known = name_parameters(self._module)
         added = [name for name in trainable if name not in known]
@@ -174,6 +188,23 @@ class LocalState:
             empty = next(iter(known.values())).new_empty(0, dtype=getattr(torch, tensors[name][0]))
             setattr(owner, leaf, nn.Parameter(empty, trainable[name]))
         self.load_state_dict(tensors)
+
+    def run_load_hooks(self, state: Mapping[str, Any], entries: SavedEntries | None) -> None:
+        """Run the module's load hooks, once it has its weights and `state`, which is a result of `save`."""
+        self.note_load_hooks(run_load_hooks(self._module, entries, kept=self._sent | state.keys()), state)
+
+    def note_load_hooks(self, adopted: Mapping[str, Tensor], state: Mapping[str, Any]) -> None:
+        """Keep the result of `run_load_hooks`, and do not count a cache that the hooks have computed as a change."""
+        self._adopted = adopted
+        for name, tensor in named_tensors(self._module).items():
+            if name in self._checksums and saved_name(name) not in state and not self._is_persistent(name):
+                self._checksums[name] = compute_checksum(tensor)
+
+    def write_adopted(self, vector: Tensor, layout: Layout) -> None:
+        """Give a saved vector of weights the values that the load hooks have put in the place of saved ones."""
+        for slot in layout.parameters:
+            if (value := self._adopted.get(saved_name(slot.name))) is not None:
+                slot.view(vector).copy_(as_real(value))
 
     def watch_removed(self) -> None:
         """Let `check_removed` refuse only the parameters that get a gradient from now on."""
@@ -204,19 +235,32 @@ class LocalState:
         """Give the module the contents of a `state_dict`."""
         device = next(self._module.parameters()).device
         tensors = {}
-        for name in state.keys() - {EXTRA_KEY}:
-            dtype, shape, data = state[name]
-            value = torch.empty(shape, dtype=getattr(torch, dtype), device="cpu")
-            as_bytes(value).copy_(data)
+        for name, value in decode_tensors(state).items():
             owner, leaf = find_owner(self._module, name)
             if not hasattr(owner, leaf):
                 owner.register_buffer(leaf, None)
             if (layout := getattr(getattr(owner, leaf), "layout", torch.strided)) is not torch.strided:
                 value = value.to_sparse(layout=layout)
-            tensors[saved_name(name)] = value.to(device)
+            tensors[name] = value.to(device)
         write_tensors(self._module, tensors)
         if EXTRA_KEY in state:
             write_encoded_extra(self._module, state[EXTRA_KEY])
+
+
+def decode_tensors(state: Mapping[str, Any]) -> dict[str, Tensor]:
+    """The tensors in a result of `LocalState.state_dict` or `LocalState.save`, dense and on the CPU."""
+    tensors = {}
+    for name in state.keys() - {EXTRA_KEY, PARAMETERS_KEY, ENTRIES_KEY}:
+        dtype, shape, data = state[name]
+        value = torch.empty(shape, dtype=getattr(torch, dtype), device="cpu")
+        as_bytes(value).copy_(data)
+        tensors[saved_name(name)] = value
+    return tensors
+
+
+def find_saved_entries(state: Mapping[str, Any]) -> SavedEntries | None:
+    """What `run_load_hooks` needs of a result of `LocalState.save`; None for a model without load hooks."""
+    return state.get(ENTRIES_KEY)
 
 
 def refuse_parameters(cure: str = _CURE, **changes: Collection[str]) -> NoReturn:

@@ -13,7 +13,8 @@ those of a custom loop. `storage/` reads the files, and `released/` gives what a
 3. `check_fingerprint` (`resume/fingerprint.py`) refuses the checkpoint of another job, such as one with another model,
    mode or batch size. The mode adds the options in its `must_agree`. Another loss or other files only give a warning.
 4. Rank 0's `RestoredCheckpoint` (`resume/checkpoint.py`) parses its part into typed state (`resume/state.py`). If
-   `finished_reason` finds nothing left to train, the job writes any results that are missing, and ends.
+   `finished_reason` finds nothing left to train, the job writes any results that are missing, and ends. Otherwise,
+   `run_hooks_on_all` (`manager/resume/load_hooks.py`) runs the model's load hooks on every rank, if it has any.
 5. The samples keep their order, which `read_order_entries` (`manager/resume/stored_order.py`) finds in the manifest.
 6. `Coordinator._restore` (`roles/coordinator/base.py`) loads the weights and the counters. If the job has another
    learning rate or scheduler, `find_changes` (`resume/fit_schedule.py`) notices that, and `replay_schedulers` takes the
@@ -28,8 +29,9 @@ A custom loop resumes when the script enters `run.epochs` or `run.steps`. The sc
 the loaders, so it gets their state between steps 5 and 6, even if step 4 has found the run finished:
 
 a. On rank 0, `ScriptStates` (`loop/resume/script_states.py`) reads each worker's state. A new worker gets the first's.
-b. On each worker, `load_script_state` loads that `SavedScript` into the script's objects. Its call of `follow_script`
-   (`loop/resume/schedule.py`) converts a changed schedule, which step 6 then leaves alone.
+b. On each worker, `load_script_state` loads that `SavedScript` into the script's objects, and runs the model's load
+   hooks. Its call of `follow_script` (`loop/resume/schedule.py`) converts a changed schedule, which step 6 then leaves
+   alone.
 
 Both kinds of training compare a scheduler with a saved one by `resume/schedule_changes.py`.
 """

@@ -12,7 +12,7 @@ from typing import Any
 from nnlo.errors import DataError
 from nnlo.released.master_state import add_score_rules, upgrade_master
 from nnlo.resume.state import MasterState, RunRecord, WorkerState
-from nnlo.storage.checkpoint.serialize import read_outline
+from nnlo.storage.checkpoint.serialize import Tree, read_outline
 from nnlo.storage.checkpoint.store import MASTER_FILE, RECORD_FILE, SavedCheckpoint, worker_file
 from nnlo.storage.provenance import Provenance
 from nnlo.tensors.structure import map_tensors
@@ -111,6 +111,10 @@ class RestoredCheckpoint:
     def read_worker(self, number: int) -> WorkerState:
         """Read the state of worker `number`. Raises DataError if it is damaged."""
         return WorkerState(self.checkpoint.read_tree(worker_file(number)))
+
+    def read_local_state(self) -> Tree:
+        """What the first worker has saved of its `LocalState`; empty if nothing. Raises DataError."""
+        return self.read_worker(self.worker_numbers[0]).local if self.worker_numbers else {}
 
     def drop_tensors(self) -> None:
         """Let go of the training state's tensors, once all ranks have theirs. A subclass may hold further ones."""

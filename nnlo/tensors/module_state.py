@@ -1,8 +1,8 @@
 """Reads and writes the state of a user's model. All calls of its `state_dict` and `load_state_dict` are here.
 
 A model may override these methods, and save only some of its tensors. So they serve for files of weights, and for
-"extra" entries, which are neither parameters nor buffers. The tensors themselves are read and written directly.
-No name here has the parts that torch.compile adds.
+"extra" entries, which are neither parameters nor buffers. The tensors themselves are read and written directly,
+and `loading/hooks.py` then runs what the model does on loading. No name here has the parts that torch.compile adds.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from torch.nn.parameter import is_lazy
 from nnlo.errors import OptionsError, describe_error
 from nnlo.logs import warn_once
 from nnlo.tensors.extra_state import Decoder, Encoder
+from nnlo.tensors.loading.pruning import refresh_pruned_weights
 from nnlo.tensors.named import compute_checksum, find_owner, memory_key, saved_name, uncompiled, with_data
 from nnlo.tensors.placement import deep_copy
 from nnlo.tensors.sharded import has_shards, is_sharded
@@ -62,7 +63,7 @@ def load_state_dict(model: nn.Module, state: Mapping[str, Any]) -> None:
     versions = {saved_name(name): entry for name, entry in get_metadata(state).items()}
     for prefix, part in _list_models(model).items():
         own = part.state_dict()
-        names = {saved_name(name): name for name in own}
+        names = {saved_name(name): name for name in (*dict(part.named_parameters()), *dict(part.named_buffers()), *own)}
         given = {saved_name(name).removeprefix(prefix): state[name] for name in state if name.startswith(prefix)}
         loaded = OrderedDict((names.get(name, name), value) for name, value in given.items())
         paths = {name: saved_name(prefix + name).rstrip(".") for name in get_metadata(own)}
@@ -72,6 +73,7 @@ def load_state_dict(model: nn.Module, state: Mapping[str, Any]) -> None:
         except RuntimeError:
             if not (loaded.keys() >= own.keys() and _load_partly(part, loaded)):
                 raise
+    refresh_pruned_weights(model)
 
 
 def _load_partly(model: nn.Module, state: Mapping[str, Any]) -> bool:
@@ -201,7 +203,7 @@ def keep_state(model: nn.Module, names: Collection[str]) -> Iterator[None]:
     before = _name_tensors(model)
     tensors = list_tensors(model)
     saved = {name: tensors[name].to("cpu", copy=True) for name in names}
-    extra = {name: _copy_entry(value) for name, value in read_extra(model).items()}
+    extra = {name: copy_entry(value) for name, value in read_extra(model).items()}
     with ExitStack() as versions:
         for tensor in tensors.values():
             if not tensor.is_inference():
@@ -216,7 +218,7 @@ def keep_state(model: nn.Module, names: Collection[str]) -> Iterator[None]:
                     _write_tensor(*find_owner(model, name), saved[name])
 
 
-def _copy_entry(value: Any) -> Any:
+def copy_entry(value: Any) -> Any:
     """A copy of an extra entry, which loading another may change in place; the entry itself if it has no copy."""
     try:
         return deep_copy(value)

@@ -138,6 +138,13 @@ def view_bytes(tensor: Tensor) -> Tensor:
     return tensor.contiguous().as_strided((tensor.numel(),), (1,)).view(torch.uint8)
 
 
+def are_identical(first: Tensor, second: Tensor) -> bool:
+    """Compare by bytes, so that NaN equals itself. Those of a quantized tensor lack its scale."""
+    if first.is_quantized or (first.shape, first.dtype) != (second.shape, second.dtype):
+        return False
+    return torch.equal(as_bytes(first), as_bytes(second))
+
+
 def split_elements(tensor: Tensor) -> Tensor:
     """A dense tensor as uint8 with a last axis for the bytes of each element, for a file that lacks its dtype."""
     return view_bytes(tensor.detach().resolve_conj()).view(*tensor.shape, tensor.itemsize)

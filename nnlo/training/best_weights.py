@@ -10,14 +10,14 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-import torch
-from torch import Tensor, nn
+from torch import nn
 
 from nnlo.logs import LOG
 from nnlo.storage.io.earlier_best import keep_earlier_best
 from nnlo.tensors.flat import Layout
+from nnlo.tensors.loading.hooks import ENTRIES_KEY, describe_entries, run_load_hooks
 from nnlo.tensors.module_state import encode_extra, list_tensors, read_extra, write_encoded_extra, write_tensors
-from nnlo.tensors.named import as_bytes, saved_name
+from nnlo.tensors.named import are_identical, saved_name
 from nnlo.tensors.structure import map_tensors
 from nnlo.training.callbacks import Callback, Logs
 from nnlo.training.history import History
@@ -114,7 +114,9 @@ class BestWeightsRestorer(ScoreKeeper):
             return
         model = self.manager.model
         tensors = {name: tensor for name, tensor in list_tensors(model).items() if name in self._names}
-        weights = {"tensors": tensors, "extra": encode_extra(read_extra(model))}
+        weights: dict[str, Any] = {"tensors": tensors, "extra": encode_extra(read_extra(model))}
+        if entries := describe_entries(model):
+            weights[ENTRIES_KEY] = entries
         best = {"metric": self._monitor.name, "value": value, "epoch": logs["epoch"], "samples": logs["samples"]}
         self._state = {"best": best, "mode": self._monitor.mode}  # which frees the earlier copy first
         self._state |= map_tensors(weights, lambda tensor: tensor.to("cpu", copy=True))
@@ -133,7 +135,7 @@ class BestWeightsRestorer(ScoreKeeper):
 def find_saved_best(callbacks: Sequence[tuple[str, Any]]) -> dict[str, Any]:
     """The state of `BestWeightsRestorer` among the saved names and states of callbacks; empty if there is none."""
     states = (state for name, state in callbacks if name == BestWeightsRestorer.__name__)
-    return next((state for state in states if state.keys() == {"best", "mode", "tensors", "extra"}), {})
+    return next((state for state in states if state.keys() >= {"best", "mode", "tensors", "extra"}), {})
 
 
 def restore_best(state: Mapping[str, Any], model: nn.Module, history: History) -> None:
@@ -143,13 +145,7 @@ def restore_best(state: Mapping[str, Any], model: nn.Module, history: History) -
     buffers = {saved_name(name) for name, _ in model.named_buffers(remove_duplicate=False)}
     saved = state["tensors"]
     # A constant buffer may be read-only memory, such as a mapped file.
-    unchanged = {name for name in buffers & own.keys() & saved.keys() if _are_identical(own[name], saved[name])}
+    unchanged = {name for name in buffers & own.keys() & saved.keys() if are_identical(own[name], saved[name])}
     write_tensors(model, {name: tensor for name, tensor in saved.items() if name not in unchanged})
+    run_load_hooks(model, state.get(ENTRIES_KEY))
     history["best_weights"] = state["best"]
-
-
-def _are_identical(first: Tensor, second: Tensor) -> bool:
-    """Compare by bytes, so that NaN equals itself. Those of a quantized tensor lack its scale."""
-    if first.is_quantized or (first.shape, first.dtype) != (second.shape, second.dtype):
-        return False
-    return torch.equal(as_bytes(first), as_bytes(second))

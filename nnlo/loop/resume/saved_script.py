@@ -19,6 +19,7 @@ class SavedScript:
     loop: Tree  # a result of `LoopState.state_dict`
     weights: dict[str, Tensor]
     local: Tree  # a result of `LocalState.state_dict`
+    entries: Tree  # a result of `describe_entries`
     shards: Tree  # a result of `index_shards`
     all_passes: list[Tree]  # the passes over loaders that were under way, of all workers
     has_same_workers: bool

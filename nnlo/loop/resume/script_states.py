@@ -11,7 +11,6 @@ or if the training has changed them.
 from __future__ import annotations
 
 import math
-from dataclasses import replace
 from operator import add
 
 from nnlo.combinations import DIVIDED_STATE, OTHER_CHECKPOINT, refuse
@@ -22,15 +21,15 @@ from nnlo.loop.resume.saved_script import SavedScript
 from nnlo.loop.resume.schedule import follow_script
 from nnlo.loop.state import LoopState
 from nnlo.loop.values import digest_tree, has_changed_values
+from nnlo.model.local_state import find_saved_entries
 from nnlo.released.added_parameters import check_optimized_names
 from nnlo.released.loop_state import WorkerReader, upgrade_script_state
 from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.resume.state import WorkerState
 from nnlo.roles.context import RankContext
-from nnlo.roles.validation.model import ValidationModel
+from nnlo.roles.validation.model import write_weights
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.storage.checkpoint.shards import index_shards
-from nnlo.tensors.named import as_real, find_parameter
 
 _VALUES = "the dict run.state"
 
@@ -138,6 +137,7 @@ class ScriptStates:
             loop={**own["loop"], "objects": objects, "position": position},
             weights=dict(self._restored.master.weights),
             local=own["local"],
+            entries=find_saved_entries(first["local"]),  # the same for all, so that their weights stay equal
             shards=self._shard_index,
             all_passes=[entry for position in self._positions.values() for entry in position["passes"]],
             has_same_workers=self._has_same_workers,
@@ -167,17 +167,14 @@ def _read_saved_rate(optimizer: Tree) -> float | None:
 def load_script_state(state: LoopState, context: RankContext, saved: SavedScript) -> None:
     """Load a result of `ScriptStates.read` into this worker. Raise OptionsError if it does not fit the script."""
     module = context.module
-    layout = context.optimized.layout
-    weights = saved.weights
-    for slot in layout.parameters:
-        as_real(find_parameter(module, slot.name).data).copy_(slot.view(weights["vector"]))
-    ValidationModel(module, replace(layout, parameters=())).load_state_dict(weights | {"vector": weights["vector"][:0]})
+    write_weights(module, context.optimized.layout, saved.weights)
     context.local_state.restore(saved.local, trains_on=not saved.is_finished)
     state.objects.restored_checks.callback(context.local_state.check_removed)
     if saved.shards:
         load_shards(saved.shards, state.objects, saved.loop)
+    context.local_state.run_load_hooks(saved.local, saved.entries)
     saved.weights = {}  # `saved` is kept until the first step
-    saved.local = saved.shards = None
+    saved.local = saved.shards = saved.entries = None
     upgrade_script_state(saved, state)
     check_optimized_names(module, saved.objects, trains_on=not saved.is_finished)
     state.values.load_state_dict(saved.loop)  # already here, since the function of a LambdaLR may read `run.state`

@@ -3,7 +3,8 @@
 A rank trains the user's own model object; only virtual ranks copy it. Its parameters become views of flat vectors, and
 `BorrowedModel` gives them their own memory back when the run ends or fails. If two roles of one process need the model,
 a `ModelTurn` swaps their weights. Only `tensors/module_state.py` calls a model's `state_dict` and `load_state_dict`:
-for files of weights, and for entries that are no parameters or buffers. Stored names have no parts of `torch.compile`.
+for files of weights, for entries that are no parameters or buffers, and to run load hooks (`tensors/loading/hooks.py`).
+Stored names have no parts of `torch.compile`.
 
 A script's optimizer and scheduler objects become a function that copies them (`optim/instances.py`), and get the
 trained state at the end (`manager/setup/instances.py`). That state, like a checkpoint, is loaded in place, also into

@@ -471,6 +471,10 @@ class GradientEngine:
         if generator and state.get("device") is not None and state["device"].shape == generator.get_state().shape:
             generator.set_state(state["device"])  # else it is from another kind of device
 
+    def complete_own_weights(self) -> None:
+        """After a worker has loaded weights of its own, change them as the load hooks have changed those of rank 0."""
+        self._local_state.write_adopted(self.flat.vector, self.flat.layout)
+
     def _restore_local_state(self, saved: dict[str, Any]) -> None:
         self._local_state.restore(saved)
         self._local_state.watch_removed()

@@ -416,6 +416,7 @@ class PeerWorker(ABC):
         algorithm = self._job.algorithm
         if saved["weights"]:
             model.load_weights(saved["weights"])
+            self._engine.complete_own_weights()
             algorithm.start(model.x, model.x, model.state)  # for what lies in the update's memory, and is not saved
         load_algorithm_state(model.state, saved["algorithm"])
         algorithm.scale(self.progress.lr_factor, model.state)  # again, as it may depend on what was restored

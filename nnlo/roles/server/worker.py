@@ -560,6 +560,7 @@ class Worker:
         """Restore a `_state_dict`. The master's first `reply` stands in for one that was held at the checkpoint."""
         if saved["x"] is not None:
             self.x.copy_(saved["x"])
+            self._engine.complete_own_weights()
         load_algorithm_state(self._state, saved["algorithm"])
         if self._compressor:
             self._compressor.state = saved["compressor"]

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from dataclasses import replace
+
 import torch
 from torch import Tensor, nn
 
 from nnlo.adapter import adapter_of
 from nnlo.tensors.flat import Arena, FlatModel, Layout
+from nnlo.tensors.named import as_real, find_parameter
 from nnlo.tensors.ownership import ModelTurn
 from nnlo.tensors.placement import device_of
 
@@ -68,6 +72,15 @@ class ValidationModel:
 
     def load_state_dict(self, state: dict[str, Tensor]) -> None:
         self._flat.load(**state)
+
+
+def write_weights(module: nn.Module, layout: Layout, weights: Mapping[str, Tensor]) -> None:
+    """Copy a result of `ValidationModel.state_dict` into a module, whose parameters keep their memory."""
+    for slot in layout.parameters:
+        as_real(find_parameter(module, slot.name).data).copy_(slot.view(weights["vector"]))
+    ValidationModel(module, replace(layout, parameters=(), mutated=())).load_state_dict(
+        {**weights, "vector": weights["vector"][:0]}
+    )
 
 
 class SecondValidationModel(ValidationModel):

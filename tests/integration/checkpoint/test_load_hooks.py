@@ -1,0 +1,123 @@
+"""Loading has the effects of `load_state_dict`, and leaves the saved tensors exact."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.utils import prune
+from torch.utils.data import DataLoader, TensorDataset
+
+import nnlo
+from tests.support import load_hooks as models
+from tests.support.loops import Alone, assert_close, assert_same, batches, classify, dataset, plain_sgd, running
+
+WAYS = ["fit", "loop"]
+
+
+def loop(run, model, epochs):
+    model, optimizer, loader = run.prepare(model, plain_sgd(model), batches(15))
+    for _ in run.epochs(epochs):
+        for batch in loader:
+            optimizer.zero_grad()
+            run.backward(classify(model, batch))
+            optimizer.step()
+
+
+def train(way, model, epochs, **options):
+    """The tensors of the trained model."""
+    options |= {"split_batches": True, "verbose": False}
+    if way == "fit":
+        nnlo.fit(
+            model,
+            DataLoader(TensorDataset(*dataset(45).tensors[:2]), 15),
+            optimizer=plain_sgd(model),
+            epochs=epochs,
+            **options,
+        )
+    else:
+        with running(**options) as run:
+            loop(run, model, epochs)
+    return {name: tensor.cpu() for name, tensor in (*model.named_parameters(), *model.named_buffers())}
+
+
+@pytest.fixture
+def saved(tmp_path):
+    return {"checkpoint": tmp_path / "saved", "restore": "auto"}
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("steps", [2, 100], ids=["learning", "estimating"])
+def test_a_module_goes_on_in_the_phase_that_torch_would_load(way, steps, saved):
+    first = models.calibrated(steps)
+    loop(Alone(), first, 1)
+    expected = models.calibrated(steps)
+    expected.load_state_dict(first.state_dict())
+    loop(Alone(), expected, 1)
+    train(way, models.calibrated(steps), 1, **saved)
+    resumed = models.calibrated(steps)
+    train(way, resumed, 2, **saved)
+    assert_close(resumed.state_dict(), expected.state_dict())
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("build", [models.Plain, models.Rounding, models.Converting, models.Assigning, models.Counting])
+def test_hooks_leave_a_resume_exact(way, build, saved, caplog):
+    train(way, build(), 1, **saved)
+    assert_same(train(way, build(), 2, **saved), train(way, build(), 2))
+    assert not caplog.text
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("epochs", [1, 2], ids=["finished", "extended"])
+def test_a_hook_sees_the_saved_weights_once_and_its_cache_stays(way, epochs, saved, caplog):
+    weights = train(way, models.Noting(), 1, **saved)["0.weight_orig"]
+    model = models.Noting()
+    assert torch.equal(train(way, model, epochs, **saved)["cache"], weights)
+    assert model.loaded == [weights.tolist()]
+    assert epochs == 2 or model.is_pruned_weight_current()
+    assert "has changed" not in caplog.text
+
+
+def test_a_prepared_module_that_is_not_trained_runs_its_hooks(saved):
+    for epochs in (1, 2):
+        teacher = models.Noting().requires_grad_(False)
+        with running(**saved) as run:
+            run.prepare(teacher)
+            loop(run, nn.Linear(6, 3), epochs)
+    assert teacher.loaded[-1] == teacher[0].weight_orig.tolist()
+
+
+def test_a_load_that_fails_gets_a_warning_and_the_run_resumes(saved, caplog):
+    class Refusing(models.Plain):
+        def load_state_dict(self, state):
+            self[0].bias.data.zero_()
+            raise NotImplementedError("only for another format")
+
+    train("fit", Refusing(), 1, **saved)
+    assert_same(train("fit", Refusing(), 2, **saved), train("fit", Refusing(), 2))
+    assert "load_state_dict() has failed (NotImplementedError: only for another format)" in caplog.text
+
+
+def test_run_load_refreshes_a_pruned_weight(tmp_path):
+    trained = models.Noting()
+    loop(Alone(), trained, 1)
+    prune.l1_unstructured(trained[0], "weight", 0.5)
+    torch.save(trained.state_dict(), tmp_path / "weights.pt")
+    model = models.Noting()
+    with running() as run:
+        run.load(model, tmp_path / "weights.pt")
+    assert torch.equal(model[0].weight, trained[0].weight)
+    assert len(model.loaded) == 1
+
+
+@pytest.mark.parametrize("counter", ["epochs", "steps"])
+def test_each_epoch_and_step_begins_with_current_pruned_weights(counter):
+    model = models.Noting()
+    with running() as run:
+        model, optimizer, loader = run.prepare(model, plain_sgd(model), batches(45))
+        for _ in getattr(run, counter)(3):
+            assert model.is_pruned_weight_current()
+            for batch in loader:
+                run.backward(classify(model, batch))
+                optimizer.step()

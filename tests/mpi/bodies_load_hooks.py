@@ -1,0 +1,77 @@
+"""Every rank that holds the model runs its load hooks, and has current pruned weights after loading."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+import nnlo
+from tests.mpi.bodies import bodies_test
+from tests.support.load_hooks import Noting, calibrated
+from tests.support.loops import assert_close, assert_same, batches, classify, dataset, plain_sgd, running
+from tests.support.rank_files import shared_folder
+
+test = bodies_test(ranks=(3,), seconds=120, others=())
+
+LAYOUTS = {
+    "peers": {"split_batches": True},
+    "server": {"mode": "downpour", "synchronous": True},
+    "servers": {"mode": "downpour", "n_masters": 2},
+    "team": {"mode": "downpour", "n_processes": 2},
+    "easgd": {"mode": "easgd"},
+    "gossip": {"mode": "dsgd"},
+}
+
+
+def fit(comm, model, epochs, **options):
+    options = {"optimizer": "sgd", "lr": 0.1, "batch": 6, "verbose": False, **options}
+    nnlo.fit(model, dataset(48).tensors[:2], epochs=epochs, comm=comm, **options)
+    return model
+
+
+@pytest.mark.parametrize("layout", list(LAYOUTS))
+def body_a_resumed_fit_runs_the_hooks_with_the_saved_weights(comm, layout):
+    with shared_folder(comm) as folder:
+        options = {"checkpoint": folder, "restore": "auto", **LAYOUTS[layout]}
+        first = fit(comm, Noting(), 1, **options)
+        finished = fit(comm, Noting(), 1, **options)
+        extended = fit(comm, Noting(), 2, **options)
+    assert finished.is_pruned_weight_current()
+    assert_close(torch.tensor(finished.loaded), first[0].weight_orig[None])
+    assert_close(torch.tensor(extended.loaded), first[0].weight_orig[None])
+
+
+@pytest.mark.parametrize("layout", ["peers", "server", "easgd"])
+def body_an_estimate_becomes_the_scale_on_all_ranks(comm, layout):
+    """Hardly anything is learnt, so the scale stays at the estimate, which is far from its initial 1."""
+    with shared_folder(comm) as folder:
+        options = {"checkpoint": folder, "restore": "auto", "lr": 1e-6, **LAYOUTS[layout]}
+        estimate = fit(comm, calibrated(100), 1, **options)[1].estimate.item()
+        resumed = fit(comm, calibrated(100), 2, **options)[1]
+    assert resumed.seen == 100
+    assert resumed.scale.item() == pytest.approx(estimate, abs=0.1)
+    assert estimate < 0.8
+
+
+def body_the_best_weights_run_the_hooks(comm):
+    x, y = dataset(48).tensors[:2]
+    model = fit(comm, Noting(), 3, val_data=(x, (y + 1) % 3), restore_best_weights=True, split_batches=True)
+    assert model.loaded[-1] == model[0].weight_orig.tolist()
+    assert model.is_pruned_weight_current()
+
+
+def body_a_resumed_loop_is_the_unbroken_one(comm):
+    def train(epochs, **options):
+        model = calibrated()
+        with running(comm, split_batches=True, **options) as run:
+            model, optimizer, loader = run.prepare(model, plain_sgd(model), batches(15))
+            for _ in run.epochs(epochs):
+                for batch in loader:
+                    optimizer.zero_grad()
+                    run.backward(classify(model, batch))
+                    optimizer.step()
+        return model.state_dict()
+
+    with shared_folder(comm) as folder:
+        train(1, checkpoint=folder)
+        assert_same(train(2, checkpoint=folder, restore="auto"), train(2))

@@ -1,0 +1,123 @@
+"""Models that do more on loading than to copy their tensors."""
+
+from __future__ import annotations
+
+import torch
+from torch import nn
+from torch.nn.utils import parametrizations, prune
+
+
+class Calibrated(nn.Module):
+    """Estimates a scale for some steps, and then learns it. As with a quantiser, only loading tells it the phase."""
+
+    def __init__(self, steps):
+        super().__init__()
+        self.steps = steps
+        self.seen = 0
+        self.scale = nn.Parameter(torch.ones(()))
+        self.register_buffer("estimate", torch.ones(()), persistent=False)
+
+    def forward(self, x):
+        if self.training and self.seen < self.steps:
+            self.estimate.mul_(0.9)
+            self.seen += 1
+            if self.seen == self.steps:
+                self.scale.data.copy_(self.estimate)
+        return x * (self.scale if self.seen == self.steps else self.estimate + 0 * self.scale)
+
+    def _save_to_state_dict(self, destination, prefix, keep_vars):
+        if self.seen:
+            destination[f"{prefix}scale"] = self.scale.detach() if self.seen == self.steps else self.estimate
+
+    def _load_from_state_dict(self, state, prefix, *arguments):
+        super()._load_from_state_dict(state, prefix, *arguments)
+        if f"{prefix}scale" in state:
+            self.seen = self.steps
+
+
+def calibrated(steps=2):
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(6, 3), Calibrated(steps))
+
+
+class Noting(nn.Sequential):
+    """Has a pruned layer. On loading, it notes that layer's weights in a list and in a cache."""
+
+    def __init__(self):
+        torch.manual_seed(0)
+        super().__init__(nn.Linear(6, 4), nn.Tanh(), nn.Linear(4, 3))
+        prune.l1_unstructured(self[0], "weight", 0.25)
+        with torch.no_grad():
+            self[0](torch.zeros(6))  # virtual ranks cannot copy a weight that is part of a graph
+        self.loaded = []
+        self.register_buffer("cache", torch.zeros(4, 6), persistent=False)
+        self.register_load_state_dict_post_hook(Noting._note)
+
+    def _note(self, _):
+        self.loaded.append(self[0].weight_orig.tolist())
+        self.cache.copy_(self[0].weight_orig.detach())
+
+    def is_pruned_weight_current(self):
+        return torch.equal(self[0].weight, self[0].weight_orig * self[0].weight_mask)
+
+
+class Plain(nn.Sequential):
+    """Has tied weights, a parametrization, a lazy layer and buffers, and a hook that does nothing."""
+
+    def __init__(self):
+        torch.manual_seed(0)
+        first = nn.Linear(6, 6)
+        tied = nn.Linear(6, 6)
+        tied.weight = first.weight
+        normed = parametrizations.spectral_norm(nn.Linear(6, 5))
+        super().__init__(first, nn.BatchNorm1d(6), tied, nn.Tanh(), normed, nn.LazyLinear(3))
+        self.register_load_state_dict_post_hook(lambda module, keys: None)
+
+
+class Rounding(Plain):
+    def state_dict(self, **keywords):
+        state = super().state_dict(**keywords)
+        return {name: value if nn.parameter.is_lazy(value) else value.half() for name, value in state.items()}
+
+
+class Converting(Plain):
+    """Saves one entry under another name, and one with other values."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_state_dict_post_hook(lambda *arguments: Converting._convert(*arguments[1:3]))
+        self.register_load_state_dict_pre_hook(lambda *arguments: Converting._convert_back(*arguments[1:3]))
+
+    @staticmethod
+    def _convert(state, prefix):
+        state[f"{prefix}offset"] = state.pop(f"{prefix}0.bias")
+        state[f"{prefix}2.bias"] = state[f"{prefix}2.bias"] + 100
+
+    @staticmethod
+    def _convert_back(state, prefix):
+        state[f"{prefix}0.bias"] = state.pop(f"{prefix}offset")
+        state[f"{prefix}2.bias"] = state[f"{prefix}2.bias"] - 100
+
+
+class Assigning(Plain):
+    def load_state_dict(self, state):
+        super().load_state_dict({name: value.clone() for name, value in state.items()}, assign=True)
+
+
+class Counting(Plain):
+    """Its extra state changes its outputs, and is loaded in place."""
+
+    def __init__(self):
+        super().__init__()
+        self.counts = {"steps": 0}
+
+    def forward(self, x):
+        self.counts["steps"] += self.training
+        return super().forward(x) * (1 + self.counts["steps"] / 100)
+
+    def get_extra_state(self):
+        return self.counts
+
+    def set_extra_state(self, state):
+        self.counts.clear()
+        self.counts.update(state)
