@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import shutil
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -76,23 +76,47 @@ class SaveBest(OutputCallback, ScoreKeeper):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the best value with its files, which are copied if this run's have other names.
 
-        If they no longer exist, the best value is forgotten as well.
+        If the files are gone, a warning says so. The best value stays, so that worse weights are not saved as the best.
         """
-        for path, earlier_path in zip(self._paths, state.get("files", ()), strict=False):
-            is_start = math.isnan(state["best"]) and self.manager.files.is_start(Path(earlier_path))
-            if Path(earlier_path).exists() and not path.exists() and not is_start:
-                with atomic_write(path) as scratch:
-                    shutil.copyfile(earlier_path, scratch)
-        if all(path.exists() for path in self.weights):
-            self.best = state["best"]
-            self.epoch = state["epoch"]
-        if not self.manager.files.is_unnamed:
+        self.best = state["best"]
+        self.epoch = state["epoch"]
+        for path, saved_path in zip(self._paths, state.get("files", ()), strict=False):
+            self._take_over(Path(saved_path), path)
+        if not (math.isnan(self.best) or all(path.exists() for path in self.weights)):
+            self._warn_of_lost_files(state.get("files") or self._paths)
+
+        files = self.manager.files
+        if not files.is_unnamed:
             return
         checkpoints = self.manager.job.config.checkpoints
         if checkpoints.source == checkpoints.checkpoint:
-            folder = self.manager.files.folder.absolute()
-            beside = (prefix for prefix in state.get("unnamed", ()) if Path(prefix).parent == folder)
-            self._interrupted = [prefix for prefix in beside if not _has_final_weights(prefix)]
+            prefixes = (str(files.folder.absolute() / Path(prefix).name) for prefix in state.get("unnamed", ()))
+            self._interrupted = [prefix for prefix in prefixes if not _has_final_weights(prefix)]
+
+    def _take_over(self, saved_path: Path, path: Path) -> None:
+        """Copy a best file of the saved run to `path`. The run may have moved, so the output folder comes first."""
+        places = (path.with_name(saved_path.name), saved_path)
+        source = next((place for place in places if place.exists()), None)
+        if source is None or path.exists():
+            return
+        if math.isnan(self.best) and self.manager.files.is_start(source):
+            return
+        with atomic_write(path) as scratch:
+            shutil.copyfile(source, scratch)
+
+    def _warn_of_lost_files(self, saved_paths: Sequence[str | Path]) -> None:
+        pairs = zip(self.weights, saved_paths, strict=False)
+        names = [Path(saved_path).name for path, saved_path in pairs if not path.exists()]
+        LOG.warning(
+            "%s: the best weights so far (%s %.6g, in epoch %.4g) are gone, and only a better score saves new ones: "
+            "bring %s along with the checkpoints, into the folder %s",
+            _FLAG,
+            self._monitor.name,
+            self.best,
+            self.epoch,
+            " and ".join(names),
+            self.manager.files.folder.absolute(),
+        )
 
     def describe_rule(self) -> ScoreRule:
         return ScoreRule.of(type(self).__name__, self._monitor.name, self._monitor.mode, self._paths)

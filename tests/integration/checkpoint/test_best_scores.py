@@ -1,5 +1,6 @@
 """The best weights survive a divergence, and the scores of other validation data do not count."""
 
+import shutil
 from pathlib import Path
 
 import h5py
@@ -16,7 +17,9 @@ from nnlo.resolve.training import build_manager
 from nnlo.storage.checkpoint.store import SavedCheckpoint
 from nnlo.tensors.module_state import encode_extra
 from nnlo.training.best_weights import restore_best
+from nnlo.training.save_best import SaveBest
 from tests.support.driving import write_h5
+from tests.support.stateful_generators import record_warnings
 
 X = torch.randn(40, 4, generator=torch.Generator().manual_seed(0))
 Y = X.sum(1, keepdim=True)
@@ -260,3 +263,33 @@ def test_the_error_for_a_damaged_file_says_how_to_go_on():
     Path(files[1]).write_bytes(b"damaged")
     with pytest.raises(DataError, match=r"b.h5.*a resumed run needs all its samples"):
         fit(None, 3, files, **options)
+
+
+@pytest.mark.parametrize("trial_name", ["t", None])
+@pytest.mark.parametrize("brought", [("cp", "out"), ("cp",)])
+def test_a_moved_run_keeps_its_best_score(brought, trial_name, monkeypatch, tmp_path):
+    """The labels of the validation are negated, so the first epoch is the best."""
+
+    def train_in(folder, epochs):
+        monkeypatch.chdir(tmp_path / folder)
+        monkeypatch.setattr("nnlo.reporting.files.time_stamp", lambda: folder)
+        saver = SaveBest()
+        with record_warnings() as texts:
+            fit((X, -Y), epochs, callbacks=[saver], output="out", trial_name=trial_name)
+        return (saver.best, saver.epoch), texts
+
+    Path("first").mkdir()
+    Path("second").mkdir()
+    best, _ = train_in("first", 2)
+    for name in brought:
+        Path(name).rename(tmp_path / "second" / name)
+    shutil.rmtree(tmp_path / "first")
+    resumed_best, texts = train_in("second", 4)
+
+    assert resumed_best == best
+    if "out" in brought:
+        assert_weights(f"out/*_{trial_name or 'second'}_best.pt", 1)
+        assert texts == []
+    else:
+        assert list(Path("out").glob("*_best.*")) == []
+        assert [f"_{trial_name or 'first'}_best.pt along" in text for text in texts] == [True]
