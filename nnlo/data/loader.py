@@ -11,7 +11,7 @@ from __future__ import annotations
 import random
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import islice
 from typing import Any
@@ -46,6 +46,7 @@ from nnlo.data.datasets.order_digest import OrderDigest
 from nnlo.data.order.balance import BalanceMonitor
 from nnlo.data.order.epoch_starts import EpochStarts
 from nnlo.data.order.first_pass import PassWatcher
+from nnlo.data.order.replay_check import ReplayCheck
 from nnlo.data.scheduler import BatchLocator, BatchSpan
 from nnlo.runtime.rng import RNG_LOCK, RngState, derive_numpy_seed, isolated_rng
 from nnlo.tensors.structure import count_samples, is_array, isolate_batch, map_leaves
@@ -84,6 +85,7 @@ class GeneratorLoader(BatchLoader):
         digests: Receives the `OrderDigest` of each epoch that has been read to its end.
         numpy_seed: Like `epoch_seed`, but only for the streams of NumPy and Python, so a background thread may read.
         starts: Keeps the order of the files and the random generators of `data`, so that an epoch can begin again.
+        replay_check: Is told the order of each epoch.
         watchers: Are shown all batches of the first epoch, also those of other workers.
         end_watcher: Is shown the batches of all epochs.
         keeps_reading_thread: With `epoch_seed`, whether the generator runs on the background thread while training
@@ -99,6 +101,7 @@ class GeneratorLoader(BatchLoader):
     digests: dict[int, int] | None = None
     numpy_seed: Callable[[int], int] | None = None
     starts: EpochStarts | None = None
+    replay_check: ReplayCheck = field(default_factory=ReplayCheck)
     watchers: Sequence[PassWatcher] = ()
     end_watcher: PassWatcher | None = None
     keeps_reading_thread: bool = False
@@ -121,6 +124,8 @@ class GeneratorLoader(BatchLoader):
         if epoch != self._epoch:
             self._make_missed_passes(epoch)
             self._epoch = epoch
+            if k:
+                self.replay_check.resume_within(epoch, k * self.turn[1])
             self._batches = self._start_pass(epoch)
             deque(islice(self._batches, k), maxlen=0)  # when training resumes within an epoch
         for x, y in self._batches:
@@ -156,15 +161,20 @@ class GeneratorLoader(BatchLoader):
         if self.locator and hasattr(self.data, "set_epoch"):
             self.data.set_epoch(epoch)
         digest = OrderDigest()
+        check = self.replay_check
         for number, batch in enumerate(self.data.checked_batches()):
-            if self.digests is not None:
+            if self.digests is not None or check.is_active:
                 digest.update(*batch)
+            if check.is_active:
+                check.note(epoch, digest.batches, digest.value)
             for watcher in watchers:
                 watcher.observe(*batch)
             if number % self.turn[1] == self.turn[0]:
                 yield batch
         if self.digests is not None:
             self.digests[epoch] = digest.value
+        if check.is_active:
+            check.note(epoch, digest.batches, digest.value, is_complete=True)
         for watcher in watchers:
             watcher.finish()
         if self.starts:

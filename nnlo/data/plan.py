@@ -12,10 +12,12 @@ import torch
 from nnlo.data.arrays.named_inputs import name_inputs
 from nnlo.data.base import Array, Data, as_list, count_rows, describe_form
 from nnlo.data.cut import BatchCut
+from nnlo.data.datasets.samplers import SampledEpochs
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import Batch, BatchLoader, as_batch, cast_numpy_floats
 from nnlo.data.order.epoch_starts import EpochStarts
 from nnlo.data.order.label_sample import LabelSample
+from nnlo.data.order.replay_check import ReplayCheck
 from nnlo.data.order.shuffle import WindowShuffle
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator
 from nnlo.data.schema import Schema
@@ -129,7 +131,9 @@ class TrainingDataPlan:
         window_batches: The number of batches in a window of the shuffle buffer; 0 if the data stay in memory.
         reading: What a dry run says of how often the files are read; empty without files.
         rewind: Gives the generators that the data hold their states from before the set-up has read any batch.
-        epoch_starts: What a checkpoint keeps of a subclass with `generate_data`; None for other data.
+        epoch_starts: What a checkpoint keeps of a stream, or of a subclass with `generate_data`; None for other data.
+        replay_check: Is told the order of each epoch, if the user's code decides that order.
+        sampler: The user's sampler, if there is one.
     """
 
     samples: int
@@ -157,6 +161,8 @@ class TrainingDataPlan:
     reading: str = field(default="", kw_only=True)
     rewind: Callable[[], None] | None = field(default=None, kw_only=True)
     epoch_starts: EpochStarts | None = field(default=None, kw_only=True)
+    replay_check: ReplayCheck | None = field(default=None, kw_only=True)
+    sampler: SampledEpochs | None = field(default=None, kw_only=True)
 
     @property
     def batches(self) -> int:

@@ -24,6 +24,7 @@ from nnlo.data.index import SampleIndex
 from nnlo.data.loader import IndexedLoader, RowsLoader, mix_seed
 from nnlo.data.order.balance import has_simple_labels, label_skew, read_label_groups
 from nnlo.data.order.label_sample import LabelSample
+from nnlo.data.order.replay_check import ReplayCheck
 from nnlo.data.order.shuffle import SequentialOrder, WindowShuffle, count_training_batches
 from nnlo.data.partition import Classes, DataSplit, SampleSubset, read_classes, restrict_split
 from nnlo.data.plan import BatchRange, FileSource, ProbeBatch, TrainingDataPlan
@@ -257,6 +258,8 @@ def _plan_sampler(
         order=f"{DATASET_ORDER}{stride}",
         locator=locator,
         digest_order=sampler.digest,
+        replay_check=ReplayCheck(),
+        sampler=sampler,
     )
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import zlib
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import replace
@@ -26,6 +27,7 @@ from nnlo.manager.data_probe import read_first_batch, reads_with_rank_zero
 from nnlo.manager.data_setup import unsharded_copy
 from nnlo.manager.evaluation.split_files import describe_files, is_plain_h5
 from nnlo.manager.evaluation.trained_rows import warn_of_trained_rows
+from nnlo.manager.order.loader_state import LoaderState
 from nnlo.manager.weighting import has_balanced_weights, weighting_of
 from nnlo.model import ModelBuilder, ModelPytorch
 from nnlo.model.losses import get_loss
@@ -34,6 +36,7 @@ from nnlo.model.weighted_loss import LabelWeightedLoss
 from nnlo.roles.context import RankContext
 from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
+from nnlo.storage.checkpoint.serialize import serialize
 from nnlo.storage.io.weights import recall_training, set_provenance
 from nnlo.storage.provenance import (
     DataFingerprint,
@@ -81,13 +84,16 @@ def with_provenance(
     if isinstance(job.loss, LabelWeightedLoss) and has_balanced_weights(job):
         provenance["class_weights"] = job.loss.list_class_weights()
     set_provenance(context.module, provenance)
-    for_checkpoints = {
+    for_checkpoints: dict[str, Any] = {
         "initial_weights": initial and str(initial.absolute()),
         "buffers": [slot.name for slot in layout.buffers],
         "counters": [slot.name for slot in layout.counters],
         "mutations": [slot.name for slot in layout.mutations],
         **({"validation": validation} if validation else {}),
     }
+    loader = LoaderState.find(job.data) if job.config.checkpoints.is_used else None
+    if loader and loader.first is not None:
+        for_checkpoints["loader_state"] = zlib.crc32(serialize(loader.first))
     return replace(context, provenance=provenance | for_checkpoints)
 
 
@@ -111,7 +117,7 @@ def _describe_split(job: Job, plan: TrainingDataPlan, earlier: Provenance) -> di
 
 def _is_stored(job: Job) -> bool:
     config = job.config
-    return bool(config.folder or config.checkpoints.checkpoint or config.checkpoints.source)
+    return bool(config.folder or config.checkpoints.is_used)
 
 
 def _find_loss_name(job: Job) -> str | None:

@@ -43,7 +43,7 @@ from nnlo.manager.devices import DeviceAssignment, log_assignment, options_for_a
 from nnlo.manager.evaluation.run import Evaluator
 from nnlo.manager.evaluation.worker import measure_worker
 from nnlo.manager.order.file_lookup import share_file_list
-from nnlo.manager.order.generator_state import start_generator
+from nnlo.manager.order.generator_state import start_generator, start_replay_check
 from nnlo.manager.order.sample_order import choose_order
 from nnlo.manager.outputs import prepare_exports, record_late_warnings
 from nnlo.manager.preflight import prepare_rank
@@ -267,6 +267,7 @@ class Session:
             plan = await follow_torch_group(transport, job, context.train_data, context.torch_group is not None)
             context = replace(context, train_data=plan)
         await start_generator(transport, job, context.train_data, context.restored)
+        await start_replay_check(transport, job, context)
         await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=False)
         await self._gather_warnings(transport)
         context = await job.kind.connect(transport, job, context)

@@ -16,6 +16,8 @@ those of a custom loop. `storage/` reads the files, and `released/` gives what a
    `finished_reason` finds nothing left to train, the job writes any results that are missing, and ends. Otherwise,
    `run_hooks_on_all` (`manager/resume/load_hooks.py`) runs the model's load hooks on every rank, if it has any.
 5. The samples keep their order, which `read_order_entries` (`manager/resume/stored_order.py`) finds in the manifest.
+   `start_generator` (`manager/order/generator_state.py`) gives a user's stream the state in which it began its epoch,
+   and starts the `ReplayCheck`, which warns if a stream or a sampler has another order all the same.
 6. `Coordinator._restore` (`roles/coordinator/base.py`) loads the weights and the counters. If the job has another
    learning rate or scheduler, `find_changes` (`resume/fit_schedule.py`) notices that, and `replay_schedulers` takes the
    new schedule to the saved step. `optim/use.py` tells an edited rate from one that a training has left behind.

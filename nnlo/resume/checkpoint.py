@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from nnlo.data.order.replay_check import Orders
 from nnlo.errors import DataError
 from nnlo.released.master_state import add_score_rules, upgrade_master
 from nnlo.resume.state import MasterState, RunRecord, WorkerState
@@ -69,6 +70,12 @@ class RestoredCheckpoint:
             spans = [self.read_worker(number).spans for number in range(1, self.master.workers + 1)]
         return min([*epochs, *(epoch for own in spans for epoch, _, _ in own)], default=None)
 
+    @property
+    def interrupted_epoch(self) -> int | None:
+        """The epoch, from 0, within which the checkpoint was saved; None at the end of an epoch."""
+        samples_at_end = max((entry["samples"] for entry in self.history["epochs"]), default=0)
+        return self.master.epochs_closed if self.master.samples_done > samples_at_end else None
+
     def describe_place(self, step: int) -> str:
         """The checkpoint's folder, its epoch and `step`, for a message."""
         epoch = self.checkpoint.manifest["epoch"]  # 0 throughout a loop that only counts steps
@@ -115,6 +122,13 @@ class RestoredCheckpoint:
     def read_local_state(self) -> Tree:
         """What the first worker has saved of its `LocalState`; empty if nothing. Raises DataError."""
         return self.read_worker(self.worker_numbers[0]).local if self.worker_numbers else {}
+
+    def read_orders(self) -> Orders:
+        """What the first worker's `ReplayCheck` has recorded; empty if there is no record. Raises DataError."""
+        if not self.has_worker(1):
+            return {}
+        orders: Orders = read_outline(self.checkpoint.folder / worker_file(1)).get("computing", {}).get("orders", {})
+        return orders
 
     def drop_tensors(self) -> None:
         """Let go of the training state's tensors, once all ranks have theirs. A subclass may hold further ones."""

@@ -198,8 +198,16 @@ def _list_changes(saved: Provenance, current: Provenance) -> Iterator[tuple[str,
         yield f"another model, with the layer {old}", new, not replaced
     if saved["loss"] != current["loss"]:
         yield f"the loss {saved['loss']}", current["loss"], True
-    if has_other_samples(saved["data"], current["data"]):
+    if has_other_data(saved, current):
         yield "other training data", "as many samples with other values, or in another order", True
+
+
+def has_other_data(saved: Provenance, current: Provenance) -> bool:
+    """Whether the first training samples of two runs differ, and the state of a loader does not explain that."""
+    states = {saved.get("loader_state"), current.get("loader_state")}
+    if len(states - {None}) > 1:
+        return False
+    return has_other_samples(saved.get("data"), current.get("data"))
 
 
 def _is_replacement(old: str, new: str) -> bool:

@@ -92,7 +92,7 @@ def test_run_keeps_the_file_of_its_best_weights_in_another_folder(name):
     expected = read_expected("best", name)
     assert np.argmin(expected["run"]["val_loss"]) == 0
     assert_close(resume("best", name, v0_12_0.fit_with_best), expected["run"])
-    assert expected["best"] in v0_12_0.read_best_weights()
+    assert v0_12_0.read_best_weights() == [expected["best"]]
 
 
 @pytest.mark.parametrize("name", v0_12_0.KERAS_FITS)

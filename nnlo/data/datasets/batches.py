@@ -102,6 +102,12 @@ class _BatchStream(IterableDataset[Any]):
         return copy.copy(batches) if batches is self.source else batches
 
 
+def find_batch_source(data: Data) -> Any:
+    """The user's iterable, if `data` is a result of `wrap_batches`; else None."""
+    stream = data.stream if isinstance(data, IterableData) else None
+    return stream.source if isinstance(stream, _BatchStream) else None
+
+
 def wrap_batches(source: Any) -> IterableData:
     """The `Data` of an iterable of batches. Its batch size is that of the first batch."""
     data = IterableData(DataLoader(_BatchStream(source), batch_size=None), 1)

@@ -35,19 +35,21 @@ class OrderDigest:
     """Digests the labels, since features may be augmented at random; the features only if the labels tell nothing."""
 
     def __init__(self) -> None:
+        self.batches = 0
         self._features = 0
         self._labels = 0
         self._label_values: set[float] = set()
 
     def update(self, x: Any, y: Any) -> None:
         """Add a batch, which `y` None marks as whole."""
-        for array in list_arrays(y):
+        self.batches += 1
+        for array in filter(_has_plain_numbers, list_arrays(y)):
             numbers = _pick_numbers(array)
             self._labels = zlib.crc32(numbers.tobytes(), self._labels)
             if len(self._label_values) < 2:
                 self._label_values.update(np.nan_to_num(numbers).tolist())
         if len(self._label_values) < 2:
-            for array in list_arrays(x):
+            for array in filter(_has_plain_numbers, list_arrays(x)):
                 self._features = zlib.crc32(_pick_numbers(array).tobytes(), self._features)
 
     @property
@@ -116,8 +118,18 @@ def to_numpy(array: Any) -> np.ndarray[Any, Any]:
     return np.asarray(array)
 
 
+def _has_plain_numbers(array: Any) -> bool:
+    """Whether `_pick_numbers` can read an array, which may also hold text, or rows of several lengths."""
+    if isinstance(array, torch.Tensor):
+        return not (array.is_nested or array.is_quantized)
+    return np.asarray(array).dtype.kind in "biufc"
+
+
 def _pick_numbers(array: Any) -> np.ndarray[Any, Any]:
     """Some numbers from all over an array, as doubles; floats are rounded."""
+    if isinstance(array, torch.Tensor) and array.layout is not torch.strided:  # it may be too large to make dense
+        entries = array.detach().to_sparse().coalesce()
+        return np.concatenate([_pick_numbers(entries.indices()), _pick_numbers(entries.values())])
     array = to_numpy(array)
     places = np.linspace(0, array.size - 1, min(array.size, _COMPARED_NUMBERS)).astype(int)
     numbers = np.asarray(array.flat[places].real, np.float64)

@@ -12,6 +12,7 @@ import numpy as np
 from torch.utils.data import BatchSampler, DistributedSampler
 
 from nnlo.data.loader import mix_seed
+from nnlo.data.order.replay_check import ReplayCheck
 from nnlo.errors import DataError
 from nnlo.runtime.rng import isolated_rng
 
@@ -42,6 +43,17 @@ class SampledEpochs:
         self._counts: list[int] = []
         self._starts = [0]
         self._digests: list[int] = []
+        self._replay_check: ReplayCheck | None = None
+
+    def report_to(self, check: ReplayCheck) -> None:
+        """Tell `check` the order of each epoch: of those that have been drawn, and of later ones when they are."""
+        self._replay_check = check
+        for epoch in range(len(self._counts)):
+            self._report(epoch)
+
+    def _report(self, epoch: int) -> None:
+        if self._replay_check:
+            self._replay_check.note(epoch, 1, self._digests[epoch])  # an epoch is drawn in one piece
 
     def start(self, seed: int, epochs: int) -> None:
         """Draw from `seed`, for so many epochs; later ones, which workers may read ahead, repeat the last."""
@@ -91,6 +103,7 @@ class SampledEpochs:
             self._starts.append(self._starts[-1] + sum(map(len, batches)))
             self._digests.append(digest_batches(batches))
             self._counts.append(len(batches))
+            self._report(len(self._counts) - 1)
         return epoch
 
     def _draw(self, epoch: int) -> list[Any]:

@@ -384,6 +384,11 @@ class IterableData(Data):
         self._epoch: int | None = None
 
     @property
+    def stream(self) -> Any:
+        """The IterableDataset."""
+        return self._loader.dataset
+
+    @property
     def can_change_batch_size(self) -> bool:
         """Whether this process makes the batches from single samples."""
         return self._loader.batch_size is not None and not self.processes.count

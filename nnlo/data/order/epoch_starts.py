@@ -1,10 +1,10 @@
-"""Remembers the state in which a user's `generate_data` began its latest epochs, so that it can begin them again."""
+"""Remembers the state in which a user's stream of batches began its latest epochs, so that it can begin them again."""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Protocol
 
 from nnlo.data.base import Data
 
@@ -12,9 +12,20 @@ from nnlo.data.base import Data
 _KEPT_EPOCHS = 3
 
 
-class EpochStarts:
-    """The order of the file names, and the random generators, of one worker's `Data` at the start of its latest epochs.
+class StateBetweenPasses(Protocol):
+    """Saves the state that a user's loader has between two passes. A state that cannot be saved is None."""
 
+    first: Any
+
+    def save(self) -> Any: ...
+
+    def restore(self, saved: Any) -> None: ...
+
+
+class EpochStarts:
+    """The state of one worker's `Data` at the start of its latest epochs.
+
+    The state has the order of the file names, the random generators, and the `state_dict` of a loader.
     Other attributes belong to the user, and so does a list that the generator assigns to `file_names`: nnlo cannot know
     what else has to stay in step with them. Create this object before the first pass; it records from `watch` on.
     """
@@ -24,6 +35,7 @@ class EpochStarts:
         self._names = data.file_names  # the list that the generator may shuffle in place
         self._listed = list(self._names)
         self._generators: Mapping[str, Any] | None = None
+        self._loader: StateBetweenPasses | None = None
         self._states: dict[int, Any] = {}
         self._next_epoch: int | None = None
         self._oldest_resumed: int | None = None
@@ -31,6 +43,10 @@ class EpochStarts:
     def watch(self, generators: Mapping[str, Any]) -> None:
         """Start to record. `generators` has a `GeneratorState` for each random generator that the object holds."""
         self._generators = generators
+
+    def watch_loader(self, loader: StateBetweenPasses | None) -> None:
+        """Record the state of a loader too. Its `first` state stands for the start of the first epoch."""
+        self._loader = loader
 
     def resume_with_others(self, oldest_epoch: int | None) -> None:
         """Note the earliest epoch in which any worker that shares these batches resumes."""
@@ -50,22 +66,30 @@ class EpochStarts:
         if epoch != self._next_epoch and epoch in self._states:
             self._restore(self._states[epoch])
         self._next_epoch = None
-        self._record(epoch)
+        loader_state = self._states.get(epoch, {}).get("loader")
+        if self._loader and epoch == 0 and loader_state is None:
+            loader_state = self._loader.first
+        self._record(epoch, loader_state)
 
     def end(self, epoch: int) -> None:
         """A pass has come to its end."""
         self._next_epoch = epoch + 1
-        self._record(epoch + 1)
+        self._record(epoch + 1, self._loader.save() if self._loader else None)
 
-    def _record(self, epoch: int) -> None:
+    def _record(self, epoch: int, loader_state: Any) -> None:
         if self._generators is None:
             return
         generators = {path: (_name_kind(held), held.state_dict()) for path, held in self._generators.items()}
+        state = {"file_order": self._find_file_order(), "generators": generators}
+        if loader_state is not None:
+            state["loader"] = loader_state
         kept = {number: state for number, state in self._states.items() if epoch - _KEPT_EPOCHS < number < epoch}
         # A new dict, since another thread may be writing the old one to a checkpoint.
-        self._states = {**kept, epoch: {"file_order": self._find_file_order(), "generators": generators}}
+        self._states = {**kept, epoch: state}
 
     def _restore(self, state: Mapping[str, Any]) -> None:
+        if self._loader and "loader" in state:  # first, since loading may draw from the generators
+            self._loader.restore(state["loader"])
         order = state["file_order"] or range(len(self._listed))
         if self._has_listed_names() and len(order) == len(self._listed):
             self._names[:] = [self._listed[place] for place in order]
@@ -88,7 +112,7 @@ class EpochStarts:
     def state_dict(self) -> dict[str, Any]:
         """Empty if the passes leave nothing behind. The keys are part of the file format."""
         states = self._states
-        if not any(state["file_order"] or state["generators"] for state in states.values()):
+        if not any(state["file_order"] or state["generators"] or "loader" in state for state in states.values()):
             return {}
         return {"workers": self.data.num_workers, "epochs": states}
 

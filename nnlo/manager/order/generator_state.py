@@ -1,21 +1,26 @@
-"""Keeps the state of a user's `generate_data` alike on all workers, and hands it its state from a checkpoint."""
+"""Keeps the state of a user's stream of batches alike on all workers, and hands it its state from a checkpoint."""
 
 from __future__ import annotations
 
 import copy
 from contextlib import nullcontext
+from functools import partial
 from typing import Any
 
 from nnlo.comm.agreement import run_and_gather, run_on_all
 from nnlo.comm.base import Transport
+from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.data.base import Data
 from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.datasets.wrappers import IterableData
 from nnlo.data.order.epoch_starts import EpochStarts
 from nnlo.data.plan import TrainingDataPlan
 from nnlo.manager.data_probe import read_on_all
+from nnlo.manager.order.loader_state import LoaderState
 from nnlo.manager.setup.held_generators import find_generators
 from nnlo.resume.checkpoint import RestoredCheckpoint
+from nnlo.resume.fingerprint import has_other_data
+from nnlo.roles.context import RankContext
 from nnlo.runtime.rng import isolated_rng
 from nnlo.storage.checkpoint.serialize import deserialize, serialize
 from nnlo.training.job import Job
@@ -42,7 +47,7 @@ async def share_object(transport: Transport, job: Job, data: Data) -> tuple[Data
 
     if has_own_generator(data):
         return await read_on_all(transport, prepare)
-    return data, None
+    return data, EpochStarts(data) if isinstance(data, IterableData) else None
 
 
 def copy_with_own_list(data: Data) -> Data:
@@ -51,6 +56,18 @@ def copy_with_own_list(data: Data) -> Data:
     if "file_names" in vars(twin):  # not through the setter, since a subclass's may change the names
         vars(twin)["file_names"] = list(vars(twin)["file_names"])
     return twin
+
+
+async def watch_loader(transport: Transport, job: Job, starts: EpochStarts | None) -> None:
+    """Have checkpoints keep the state of the training loader, if it has one.
+
+    Every rank must call this right after the pass that counts the samples, since later probes stop within a pass.
+    """
+    # Virtual workers share one loader, whose state is that of whichever pass has begun last.
+    worker_ranks = sum(bool(node.worker) for node in job.topology.nodes)
+    shares_loader = isinstance(transport, VirtualTransport) and worker_ranks > 1
+    if starts and job.config.checkpoints.is_used and not shares_loader:
+        starts.watch_loader(await read_on_all(transport, partial(LoaderState.find, starts.data)))
 
 
 async def start_generator(
@@ -73,6 +90,33 @@ async def start_generator(
         unresized = restored if restored and restored.master.workers == job.topology.workers else None
         by_rank = await run_and_gather(transport, lambda: unresized and unresized.find_oldest_epoch())
         starts.resume_with_others(by_rank[0])
+
+
+async def start_replay_check(transport: Transport, job: Job, context: RankContext) -> None:
+    """Have the first worker record the order of its epochs, and compare the order of an interrupted epoch.
+
+    Every rank must call this.
+    """
+    plan = context.train_data
+    check = plan.replay_check
+    if check is None or not job.config.checkpoints.is_used:
+        return
+
+    def read() -> bytes:
+        restored = context.restored
+        if not restored or has_other_data(restored.provenance, context.provenance):  # which has its own warning
+            return serialize(({}, None))
+        return serialize((restored.read_orders(), restored.interrupted_epoch))
+
+    message = await run_on_all(transport, lambda: read() if transport.rank == 0 else b"")
+    orders, interrupted_epoch = deserialize((await transport.all_gather_bytes(message))[0], "rank 0")
+    if transport.rank != job.topology.leads[0]:
+        return
+    check.start(orders)
+    if plan.sampler:  # the loader of a stream knows by itself where it resumes, and reports each batch
+        if interrupted_epoch is not None:
+            check.resume_within(interrupted_epoch)
+        plan.sampler.report_to(check)
 
 
 def _read_epoch_starts(job: Job, restored: RestoredCheckpoint) -> dict[int, Any]:

@@ -26,6 +26,7 @@ from nnlo.data.datasets.wrappers import IterableData
 from nnlo.data.loader import GeneratorLoader, RewindingGeneratorLoader, RowsLoader, join_sides, mix_seed
 from nnlo.data.order.balance import BalanceMonitor
 from nnlo.data.order.first_pass import EndlessWatcher
+from nnlo.data.order.replay_check import ReplayCheck
 from nnlo.data.plan import BatchRange, ProbeBatch, TrainingDataPlan, ValidationDataPlan, ValidationSource
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator
 from nnlo.errors import DataError, OptionsError
@@ -38,7 +39,7 @@ from nnlo.manager.data_probe import (
     read_first_batch,
     read_on_all,
 )
-from nnlo.manager.order.generator_state import copy_with_own_list, has_own_generator, share_object
+from nnlo.manager.order.generator_state import copy_with_own_list, has_own_generator, share_object, watch_loader
 from nnlo.manager.order.generator_warnings import (
     has_own_count,
     warn_of_nested_lists,
@@ -108,6 +109,7 @@ async def plan_generator(
         await _warn_of_rank_shards(transport, job, copy_with_own_list(data))
     is_worker = job.topology.nodes[transport.rank].worker
     probe = await _probe_on_workers(transport, job, data)
+    await watch_loader(transport, job, starts)
     size = count_batch(probe.sample.x, probe.sample.y) if probe.sample else 1
     by_rank = await all_gather_object(transport, [probe.in_turn, probe.samples, probe.order, probe.needs_stream, size])
     in_turn, counts, orders, need_streams, sizes = zip(*(by_rank[lead] for lead in job.topology.leads), strict=True)
@@ -140,6 +142,7 @@ async def plan_generator(
         *watch_count(transport, job, data, probe.sample, counts[:1] if in_turn[0] else counts),
         *await watch_classes(transport, job, data, probe.sample if probe.shards_files else None, checks_balance),
     ]
+    replay_check = ReplayCheck()
     make_loader = partial(
         loader,
         data,
@@ -149,6 +152,7 @@ async def plan_generator(
         digests=digests if len(distinct_orders) == 1 else None,
         numpy_seed=partial(mix_seed, seed) if has_own_order else None,
         starts=starts,
+        replay_check=replay_check,
         watchers=watchers,
     )
     pools = (UNBOUNDED,) * len(counts)
@@ -167,6 +171,7 @@ async def plan_generator(
         digest_order=digests.get,
         rewind=unread.restore,
         epoch_starts=starts,
+        replay_check=replay_check,
     )
 
 
@@ -181,6 +186,7 @@ async def _plan_split_generator(
         await run_on_all(transport, partial(refuse, OWN_SHARDS, fault="the training data have shards_itself = True"))
     is_worker = job.topology.nodes[transport.rank].worker
     probe = await _probe_on_workers(transport, job, data)
+    await watch_loader(transport, job, starts)
     by_rank = await all_gather_object(transport, [probe.samples, probe.order, probe.needs_stream])
     first, *others = (by_rank[lead] for lead in job.topology.leads)
     if any(other != first for other in others):
@@ -203,6 +209,7 @@ async def _plan_split_generator(
     if probe.sample and transport.rank == job.topology.leads[0]:
         warn_of_nested_lists(data, probe.sample)
     watchers = watch_count(transport, job, data, probe.sample, [samples])
+    replay_check = ReplayCheck()
     make_whole = partial(
         RewindingGeneratorLoader,
         data,
@@ -211,6 +218,7 @@ async def _plan_split_generator(
         keeps_reading_thread=probe.in_turn and not probe.draws,
         locator=alone,
         starts=starts,
+        replay_check=replay_check,
         watchers=watchers,
     )
     digests: dict[int, int] = {}
@@ -229,6 +237,7 @@ async def _plan_split_generator(
         digest_order=digests.get,
         rewind=unread.restore,
         epoch_starts=starts,
+        replay_check=replay_check,
     )
 
 

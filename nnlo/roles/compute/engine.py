@@ -171,6 +171,7 @@ class GradientEngine:
         self._local_state = context.local_state
         self._locator = context.train_data.locator
         self._epoch_starts = context.train_data.epoch_starts
+        self._replay_check = context.train_data.replay_check
         self._updates = 0
         self._loss: Tensor | float = 0.0  # that of the last batch, as it was differentiated
         loader = context.train_data.make_loader(context.layout.input_dtype)
@@ -456,11 +457,14 @@ class GradientEngine:
         """The state of the random generators, here and on a GPU, the loss scale of fp16, and unsent buffers."""
         generator = device_generator(self._device)
         device_state = generator.get_state() if generator else None
-        state = {"random": RngState().state_dict(), "step": self._step.state_dict(), "device": device_state}
+        state: dict[str, Any] = {"random": RngState().state_dict(), "step": self._step.state_dict()}
+        state["device"] = device_state
         if local := self._local_state.save():
             state["local"] = local
         if self._epoch_starts and (starts := self._epoch_starts.state_dict()):
             state["generator"] = starts  # the set-up loads it, since workers without a saved state may need it too
+        if self._replay_check and self._replay_check.orders:
+            state["orders"] = self._replay_check.orders
         return state
 
     async def load_state_dict(self, state: dict[str, Any]) -> None:

@@ -63,6 +63,11 @@ class CheckpointArguments(Options):
         return self.checkpoint if self.is_auto_restore else self.restore
 
     @property
+    def is_used(self) -> bool:
+        """Whether the run writes or reads checkpoints."""
+        return bool(self.checkpoint or self.source)
+
+    @property
     def seconds(self) -> float | None:
         """The time between two checkpoints; None for no limit. Raises OptionsError."""
         return None if self.checkpoint_every is None else parse_duration("--checkpoint-every", self.checkpoint_every)
