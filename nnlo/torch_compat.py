@@ -136,6 +136,11 @@ def is_packed(node: object, name: str) -> bool:
     return bool(getattr(getattr(node, f"_raw_saved_{name}", None), "unpack_hook", True))
 
 
+def pruned_name(method: Any) -> str:
+    """The name of the attribute that a method of `torch.nn.utils.prune` computes, such as "weight"."""
+    return str(_read(method, "_tensor_name"))
+
+
 def list_load_functions(module: nn.Module) -> list[Any]:
     """The methods and hooks by which a module, without its submodules, loads a state_dict."""
     hooks = [getattr(hook, "hook", hook) for table in _load_hooks(module) for hook in table.values()]

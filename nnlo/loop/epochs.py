@@ -21,7 +21,6 @@ from nnlo.loop.rendezvous import END_EPOCH, END_PHASE, FINISH, FOLLOW
 from nnlo.loop.roles.setup import Length
 from nnlo.loop.roles.step_rendezvous import RECORD, Call
 from nnlo.runtime.rng import RngState
-from nnlo.tensors.loading.pruning import list_pruned_layers, refresh_pruned_weights
 
 
 def _start_at_loss(progress: Progress, length: Length, iterator: LoaderIterator | None) -> None:
@@ -140,11 +139,7 @@ class CountedLoop(EpochPolicy):
         try:
             self._begin_phase()
             if progress.phases == self._state.phase:  # else the checkpoint is from a later phase
-                pruned_layers = [layer for model in self._state.objects.modules for layer in list_pruned_layers(model)]
                 for number in self._iterate():
-                    # A resumed run may begin here, with current pruned weights, so an unbroken run must have them too.
-                    for layer in pruned_layers:
-                        refresh_pruned_weights(layer)
                     yield number
                     self._start_if_postponed()
             progress.driver.repeat_swallowed_error()

@@ -26,6 +26,7 @@ from nnlo.storage.checkpoint.serialize import Tree, load_object_state
 from nnlo.storage.provenance import find_changed_params, format_params, read_literals, spell_value
 from nnlo.tensors import module_state
 from nnlo.tensors.loading.hooks import ENTRIES_KEY, describe_entries, run_load_hooks
+from nnlo.tensors.loading.pruning import read_lagging_weights, write_lagging_weights
 from nnlo.tensors.named import (
     as_real,
     find_owner,
@@ -41,7 +42,7 @@ from nnlo.torch_compat import non_persistent_buffers
 #: The `EpochPolicy.moment` of objects that are prepared outside `Run.epochs` and `Run.steps`.
 OUTSIDE_LOOP = "no epoch"
 #: The entries of `LoopObjects.state_dict` that may be as large as a model.
-LARGE_ENTRIES = ("modules", "optimizers", "late", "attached")
+LARGE_ENTRIES = ("modules", "optimizers", "late", "attached", "pruned")
 #: The only key in the saved state of a module, unless that is its `state_dict`.
 _MODULE_KEY = "nnlo.module"
 
@@ -293,6 +294,8 @@ class LoopObjects:
         state["meters"] = [[_name_class(item), self._save(item)] for item in self._list_meters()]
         state["late"] = {name: self._describe_late(moments) for name, moments in self._late.items()}
         state["attached"] = self.list_attached()
+        if lagging := read_lagging_weights(self.module):
+            state["pruned"] = lagging
         state["trainable"] = [parameter.requires_grad for parameter in self.module.parameters()]
         state["parameter_names"] = list(name_parameters(self.module))
         names = {parameter: name for name, parameter in self.module.named_parameters()}
@@ -340,6 +343,7 @@ class LoopObjects:
             name, _, key = path.rpartition(".")
             parameter = find_parameter(self.module, name)
             setattr(parameter, key, value.to(parameter.device, copy=True))
+        write_lagging_weights(self.module, state.get("pruned", {}))
 
     @contextmanager
     def edit_saved_optimizer(self, state: Tree, number: int) -> Iterator[None]:

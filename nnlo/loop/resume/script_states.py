@@ -132,6 +132,8 @@ class ScriptStates:
         else:
             own = {**first, "loop": {**first["loop"], "logs": {}, "recent_logs": {}}}
         objects = first["loop"]["objects"] | own["loop"]["objects"]
+        if is_finished:  # its result is a model whose pruned weights are current
+            objects.pop("pruned", None)
         position = self._positions[number if self._has_same_workers else self._first_number]
         return SavedScript(
             loop={**own["loop"], "objects": objects, "position": position},

@@ -382,7 +382,7 @@ class AllreduceWorker(LoopCollectiveWorker):
             computing["loop"]["has_own_optimizers"] = not are_alike
         if self._workers.rank and not computing["loop"].get("has_own_optimizers"):
             for name in LARGE_ENTRIES:
-                del computing["loop"]["objects"][name]
+                computing["loop"]["objects"].pop(name, None)
         return state
 
     async def _join(self, group: NewGroup) -> None:

@@ -36,6 +36,8 @@ A checkpoint opens without any of these keys; docs/upgrading.md says how it then
 - `unsent` (a worker's state, with `--pipeline`): the message of an update that a stop has kept the worker from sending.
   Without this key, its batches are computed again.
 - `finished` (the same): marks that the only worker has done all epochs, so that an extended run refills the pipeline.
+- `pruned` (a custom loop's state): the pruned weights of the last forward pass, if a step has outdated them.
+  Without this key, they are computed from the loaded tensors.
 - `parameter_names` (a custom loop's state): the parameters whose `requires_grad` is in `trainable`. Without this key,
   they are the model's, in its order.
 

@@ -111,13 +111,36 @@ def test_run_load_refreshes_a_pruned_weight(tmp_path):
     assert len(model.loaded) == 1
 
 
-@pytest.mark.parametrize("counter", ["epochs", "steps"])
-def test_each_epoch_and_step_begins_with_current_pruned_weights(counter):
+def prune_in_second_epoch(run, epochs):
+    """Returns the model, and the `weight` by which it was pruned."""
     model = models.Noting()
-    with running() as run:
-        model, optimizer, loader = run.prepare(model, plain_sgd(model), batches(45))
-        for _ in getattr(run, counter)(3):
-            assert model.is_pruned_weight_current()
-            for batch in loader:
-                run.backward(classify(model, batch))
-                optimizer.step()
+    model, optimizer, loader = run.prepare(model, plain_sgd(model), batches(15))
+    scores = None
+    for epoch in run.epochs(epochs):
+        if epoch == 1:
+            scores = model[0].weight.detach().cpu().clone()
+            prune.l1_unstructured(model[0], "weight", 0.5)
+        for batch in loader:
+            optimizer.zero_grad()
+            run.backward(classify(model, batch))
+            optimizer.step()
+    return model, scores
+
+
+@pytest.mark.parametrize("earlier_epochs", [0, 1], ids=["unbroken", "resumed"])
+def test_a_loop_prunes_by_the_weights_of_plain_torch(earlier_epochs, saved):
+    plain, expected = prune_in_second_epoch(Alone(), 2)
+    if earlier_epochs:
+        with running(**saved) as run:
+            prune_in_second_epoch(run, earlier_epochs)
+    with running(**saved) as run:
+        model, scores = prune_in_second_epoch(run, 2)
+    torch.testing.assert_close(scores, expected)
+    assert_close(model.state_dict(), plain.state_dict())
+
+
+def test_a_finished_loop_opens_with_current_pruned_weights(saved):
+    train("loop", models.Noting(), 1, **saved)
+    model = models.Noting()
+    train("loop", model, 1, **saved)
+    assert model.is_pruned_weight_current()
