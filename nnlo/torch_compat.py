@@ -121,6 +121,11 @@ def may_share_storage(tensor: Tensor) -> bool:
         return True
 
 
+def find_iterator_factory(kind: Any) -> object:
+    """The method by which `DataLoader.__iter__` makes its iterator, for this class of loader."""
+    return kind._get_iterator
+
+
 def forget_iterator(loader: Any) -> None:
     """Have a copy of a DataLoader start persistent processes of its own."""
     loader._iterator = None

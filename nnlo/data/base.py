@@ -105,6 +105,8 @@ class Data:
     marks_numpy_floats = False
     #: Whether torch's `default_collate` makes the batches, and whether `batch_size` is a guess from the first batch.
     stacks_samples = guesses_batch_size = False
+    #: Whether that guess is left to the set-up of a training, which reads the first batch anyway. Until then, it is 1.
+    awaits_batch_size = False
     #: Whether `y` is a list whose last element holds a weight for each sample: floats of shape (N,).
     has_sample_weights = False
     #: Puts them there, if `load_data` or `generate_data` does not.

@@ -24,6 +24,7 @@ from nnlo.adapter import is_keras
 from nnlo.data.arrays.dataset import ArrayDataset, holds_arrays
 from nnlo.data.arrays.names import DataNames
 from nnlo.data.base import DEFAULT_MICRO_BATCH, BatchSize, Data
+from nnlo.data.batches.library_loaders import ends_in_batches, has_own_iterator, is_web_loader, with_graph_filter
 from nnlo.data.datasets.batches import PyDatasetData, wrap_batches
 from nnlo.data.datasets.keys import SampleKeys
 from nnlo.data.datasets.lengths import find_length
@@ -154,7 +155,7 @@ def _wrap_samples(source: Any, batch_size: int | None, name: str) -> Data:
     if yields_batches(source):
         return wrap_batches(source)
     if isinstance(source, DataLoader):
-        return _wrap_loader(source, batch_size, name)
+        return _wrap_loader(with_graph_filter(source), batch_size, name)
     size = DEFAULT_BATCH_SIZE if batch_size is None else batch_size
     if names_files(source):
         return H5Data(size)
@@ -177,7 +178,9 @@ def yields_batches(source: Any) -> bool:
     """Whether a source can only be iterated, in each epoch anew; its items then count as batches."""
     if isinstance(source, DataLoader):
         is_unbatched = source.batch_sampler is None and type(source.sampler) in (SequentialSampler, RandomSampler)
-        return is_unbatched or type(source).__iter__ is not DataLoader.__iter__
+        return is_unbatched or has_own_iterator(source)
+    if is_web_loader(source):
+        return bool(ends_in_batches(source))
     if not isinstance(source, Iterable) or isinstance(source, Data | IterableDataset | Mapping):
         return False
     if (hasattr(source, "__getitem__") and isinstance(source, Sized)) or is_keras(source, "PyDataset"):
@@ -200,6 +203,11 @@ def check_batching(source: Any, data: Data, name: str, is_batch_chosen: bool) ->
         if name != "val_data" and not data.is_full_batch:
             return f"--batch {data.batch_size} replaces the batch_size {source.batch_size} of {name}: give only one"
         return ""
+    if isinstance(source, IterableDataset) and not is_batch_chosen and _may_yield_batches(source):
+        return (
+            f"nnlo stacks the items of {name} ({type(source).__name__}) as samples: if they are batches, give "
+            f"DataLoader({name}, batch_size=None); else give --batch"
+        )
     if not isinstance(source, list) or not source or holds_arrays(source) or not _looks_like_batch(source[0]):
         return ""
     message = (
@@ -210,6 +218,12 @@ def check_batching(source: Any, data: Data, name: str, is_batch_chosen: bool) ->
     if is_collated and not is_batch_chosen:
         raise OptionsError(message)
     return message if is_collated or not is_batch_chosen else ""
+
+
+def _may_yield_batches(stream: IterableDataset[Any]) -> bool:
+    """Whether a stream is a pipeline of webdataset that ends in batches, or a `WebLoader` that does not tell."""
+    is_batched = ends_in_batches(stream)
+    return is_web_loader(stream) if is_batched is None else is_batched
 
 
 def _looks_like_batch(item: Any) -> bool:
@@ -241,7 +255,9 @@ def _has_only_arrays(part: Any) -> bool:
 
 def _wrap_loader(loader: DataLoader[Any], batch_size: int | None, name: str) -> Data:
     if isinstance(loader.dataset, IterableDataset):
-        return IterableData(loader, (loader.batch_size or 1) if batch_size is None else batch_size)
+        stream = IterableData(loader, (loader.batch_size or 1) if batch_size is None else batch_size)
+        stream.guesses_batch_size = stream.awaits_batch_size = loader.batch_size is None and batch_size is None
+        return stream
     if has_own_batches(loader):
         return _wrap_batch_sampler(loader, batch_size, name)
     batches = loader.batch_sampler

@@ -429,6 +429,8 @@ class Session:
     ) -> History:
         files = self.reporting.files
         arguments = {**self.job.config.arguments, **self.settings, **job.kind.describe_arguments()}
+        if job.data.awaits_batch_size:
+            arguments["batch"] = job.data.requested_batch
         if job.seeds.is_from_script:
             arguments["seed"] = job.seeds.base
         history = begin_history(

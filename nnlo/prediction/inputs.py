@@ -28,6 +28,7 @@ from nnlo.data.arrays.dataset import ArrayDataset
 from nnlo.data.arrays.named_inputs import name_inputs
 from nnlo.data.arrays.names import FIRST_INPUT, DataNames, find_order
 from nnlo.data.base import Arrays, Data, count_rows, list_input_keys, slice_rows
+from nnlo.data.batches.library_loaders import with_graph_filter
 from nnlo.data.buffer import map_arrays
 from nnlo.data.datasets.collate import Collate
 from nnlo.data.datasets.keys import SampleKeys
@@ -213,7 +214,7 @@ class DatasetInputs:
             source = DataLoader(source, batch_size=None)
         self._is_batched = isinstance(source, DataLoader) and source.batch_sampler is None
         if isinstance(source, DataLoader):
-            source = _read_in_order(source, batch)
+            source = _read_in_order(with_graph_filter(source), batch)
         elif _holds_samples(source):
             source = DatasetData(source, batch)
         try:

@@ -93,7 +93,8 @@ def fingerprint(
         **({"cycle_data": True} if job.config.data.cycle_data else {}),
         "samples": data.samples,
         "split": f"data_split: {job.data_split or 'as the mode says'}, classes: {classes}",
-        "batch": job.data.requested_batch,
+        # A stream that makes its own batches has no setting to agree with, and its first batch may vary.
+        "batch": 1 if job.data.awaits_batch_size and not job.data.is_full_batch else job.data.requested_batch,
         **({"in_order": True} if job.config.keeps_order and not has_own_order else {}),
         **job.earlier.mark(isinstance(job.data, PyDatasetData)),
         # A full-batch step is a whole epoch, whose micro-batches may get another size.

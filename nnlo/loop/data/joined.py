@@ -20,13 +20,14 @@ from torch.utils.data import (
 )
 
 from nnlo.data.base import Data
+from nnlo.data.batches.library_loaders import has_own_iterator
 from nnlo.data.datasets.generators import with_generator
 from nnlo.data.datasets.self_sharding import LocatedStream
 from nnlo.data.loader import iterate_isolated
 from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
 from nnlo.loop.data.orders import find_batch_sampler, find_rows
-from nnlo.loop.data.reading import copy_loader, is_plain
+from nnlo.loop.data.reading import copy_loader
 from nnlo.loop.data.source import FIRST, LoaderSource
 from nnlo.loop.data.streams import Sharding
 from nnlo.runtime.worker_info import WorkerInfo
@@ -56,7 +57,7 @@ def join_shards(source: LoaderSource, dtype: torch.dtype, predicts: bool, allows
             "torch.distributed: give a loader of all samples, or else set shards_itself = False in its dataset"
         )
     loader = make_copy(dtype=None)
-    if not is_plain(loader) or (predicts and find_rows(loader) is None):
+    if has_own_iterator(loader) or (predicts and find_rows(loader) is None):
         return batches
     loader.worker_init_fn = original.worker_init_fn  # without one, a prediction needs no loader processes
     return loader

@@ -18,6 +18,7 @@ import torch
 from torch.utils.data import DataLoader, get_worker_info
 
 from nnlo.combinations import OWN_ITERATOR, refuse
+from nnlo.data.batches.library_loaders import has_own_iterator
 from nnlo.data.cut import ALL_ROWS, reorder
 from nnlo.data.datasets.collate import choose_collate, is_marking
 from nnlo.data.datasets.reading import PartKeys, Reading
@@ -149,7 +150,7 @@ def is_plain(loader: DataLoader[Any]) -> bool:
 
 def find_arrays(loader: DataLoader[Any]) -> DatasetData | None:
     """Return a reader that gets the loader's batches by indexing arrays; None if user code shapes the batches."""
-    if not is_plain(loader) or loader.batch_sampler is None:
+    if has_own_iterator(loader) or loader.batch_sampler is None:
         return None
     data = DatasetData(loader.dataset, 1, loader)
     return data if data.indexes_arrays else None

@@ -323,6 +323,8 @@ async def _probe_on_workers(transport: Transport, job: Job, data: Data) -> _Gene
     """
     has_worker = job.topology.nodes[transport.rank].worker or transport.shares_process
     probe = await read_on_all(transport, partial(_probe_generator, job, data) if has_worker else _GeneratorProbe)
+    if data.awaits_batch_size:
+        data.batch_size = job.data.batch_size = max(await all_gather_object(transport, data.batch_size))
     if isinstance(data, PyDatasetData):
         data.shuffles = not job.config.keeps_order
     return probe
@@ -445,6 +447,8 @@ def _inspect_generator(job: Job, data: Data, probe: _GeneratorProbe) -> None:
     data.reads_worker = False
     with context:
         probe.sample = read_first_batch(data)
+    if data.awaits_batch_size and probe.sample:
+        data.batch_size = count_batch(probe.sample.x, probe.sample.y)
     probe.shards_files = data.reads_files and not job.splits_batches
     probe.in_turn = job.splits_batches or not (data.reads_files or data.shards_itself)
     if probe.in_turn and context.was_asked and data.num_workers > 1:

@@ -1,0 +1,103 @@
+"""`fit` trains on the batches that a loader yields, as a plain loop does."""
+
+import copy
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+import nnlo
+from nnlo.comm.virtual import VirtualWorld
+from tests.support.split_cases import Stream, assert_same_weights
+
+GENERATOR = torch.Generator().manual_seed(0)
+X = torch.randn(22, 4, dtype=torch.float64, generator=GENERATOR)
+Y = torch.randn(22, 1, dtype=torch.float64, generator=GENERATOR)
+BATCHES = list(zip(X.split(8), Y.split(8), strict=True))
+
+
+class Doubling(DataLoader):
+    def _get_iterator(self):
+        return ((2 * x, y) for x, y in super()._get_iterator())
+
+
+def step(model, batch):
+    x, y = (batch.x, batch.y) if hasattr(batch, "x") else batch
+    return nn.functional.mse_loss(model(x), y)
+
+
+def build_model():
+    torch.manual_seed(0)
+    return nn.Linear(4, 1).double()
+
+
+def fit(model, loader, **options):
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    options = {"epochs": 2, "split_batches": True, "comm": VirtualWorld(3), "verbose": False} | options
+    return nnlo.fit(model, loader, step=step, optimizer=optimizer, **options)
+
+
+def assert_trains_as_plain_loop(loader, batches=None, **options):
+    model = build_model()
+    plain = copy.deepcopy(model)
+    optimizer = torch.optim.SGD(plain.parameters(), lr=0.1)
+    for _ in range(2):
+        for batch in batches or loader:
+            optimizer.zero_grad()
+            step(plain, batch).backward()
+            optimizer.step()
+    history = fit(model, loader, **options)
+    assert_same_weights(model.state_dict(), plain.state_dict())
+    assert history["train_samples"] == len(X)
+    assert history["arguments"]["batch"] == 8
+
+
+@pytest.mark.parametrize("options", [{}, {"batch": 8}])
+def test_a_stream_of_batches_has_the_size_of_its_first(options):
+    assert_trains_as_plain_loop(DataLoader(Stream(BATCHES), batch_size=None), **options)
+
+
+def test_a_subclass_with_an_iterator_of_its_own_is_iterated():
+    assert_trains_as_plain_loop(Doubling(TensorDataset(X, Y), batch_size=8))
+
+
+def test_a_stream_of_batches_resumes_whatever_its_first_batch(tmp_path):
+    fit(build_model(), DataLoader(Stream(BATCHES), batch_size=None), checkpoint=tmp_path, epochs=1, mode="allreduce")
+    reordered = DataLoader(Stream(BATCHES[::-1]), batch_size=None)
+    history = fit(build_model(), reordered, restore=tmp_path, mode="allreduce")
+    assert [epoch["samples"] for epoch in history["epochs"]] == [22, 44]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("make_loader", "options"),
+    [
+        (lambda wds, samples: wds.WebLoader(samples, batch_size=8), {}),
+        (lambda wds, samples: wds.WebLoader(wds.DataPipeline(samples, wds.batched(8)), batch_size=None), {}),
+        (lambda wds, samples: wds.WebLoader(samples, batch_size=5).unbatched().batched(8), {}),
+        (lambda wds, samples: wds.WebLoader(samples, batch_size=5).unbatched(), {"batch": 8}),
+        (lambda wds, samples: wds.WebLoader(samples, batch_size=None), {"batch": 8}),
+    ],
+)
+def test_a_web_loader_is_stacked_only_if_it_yields_samples(make_loader, options):
+    loader = make_loader(pytest.importorskip("webdataset"), Stream(list(zip(X, Y, strict=True))))
+    assert_trains_as_plain_loop(loader, BATCHES, **options)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")
+@pytest.mark.parametrize("filter_per_worker", [False, True])
+def test_a_graph_loader_gives_finished_subgraphs(filter_per_worker):
+    pyg = pytest.importorskip("torch_geometric")
+    no_edges = torch.zeros(0, dtype=torch.long)
+
+    class Seeds(pyg.sampler.BaseSampler):
+        sample_from_edges = None
+
+        def sample_from_nodes(self, seeds):
+            return pyg.sampler.SamplerOutput(seeds.node, no_edges, no_edges, None, metadata=(seeds.input_id, None))
+
+    graph = pyg.data.Data(x=X, y=Y, edge_index=no_edges.view(2, 0))
+    loader = pyg.loader.NodeLoader(graph, Seeds(), batch_size=8, filter_per_worker=filter_per_worker)
+    assert_trains_as_plain_loop(loader)
