@@ -185,7 +185,7 @@ def _input_error(x: Any, error: Exception) -> OptionsError:
             advice = "if it needs floats, store the features as float32, or convert them in forward()"
         return ModelError(f"the model fails on input {format_shapes(x)} {dtype} ({cause}): {advice}")
     advice = "correct the model, or give a step(model, batch) that calls it"
-    if isinstance(x, Mapping) and (keys := [key for key in x if _is_column_list(x[key])]):
+    if isinstance(x, Mapping) and (keys := [key for key, value in x.items() if _is_column_list(value)]):
         advice = f"'{keys[0]}' of each sample is a list: give it as torch.tensor(values), or correct the model"
     return ModelError(f"the model fails on a batch of type {type(x).__name__} ({cause}): {advice}")
 

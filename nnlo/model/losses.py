@@ -73,7 +73,7 @@ class Loss:
     def __call__(self, output: Tensors, target: Tensors) -> Tensor:
         if self.labels is None:
             with EndForks():
-                return self.function(output, target)
+                return _as_scalar(self.function(output, target))
         if isinstance(output, Tensor) and isinstance(target, Tensor):
             return self.function(output, self.labels.prepare(output, target))
         terms = [
@@ -113,6 +113,7 @@ class Loss:
             value = result.criterion.function(*result.criterion.arguments)
         else:
             value = self(result.loss_input, result.labels)
+        value = _as_scalar(value)
         return value if result.penalty is None else value + result.penalty
 
     def with_step(self, step: BatchStep) -> Self:
@@ -431,3 +432,8 @@ def _from_torch(name: str) -> Loss:
     classifies = name in _TORCH_CLASSIFIERS
     threshold = 0.5 if name == "BCELoss" else _threshold(labels, classifies)
     return Loss(name, function, labels, classifies, threshold, unreduced)
+
+
+def _as_scalar(value: Tensor) -> Tensor:
+    """A loss of one element without its axes, which `backward()` accepts too. The checks report any other result."""
+    return value.reshape(()) if isinstance(value, Tensor) and value.dim() and value.numel() == 1 else value

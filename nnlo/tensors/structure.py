@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import dataclasses
 import inspect
+import sys
 from collections.abc import Callable, Mapping, MutableMapping
 from contextlib import suppress
 from functools import cache, partial
@@ -39,6 +40,11 @@ def map_leaves(batch: Any, is_leaf: Callable[[Any], bool], function: Callable[[A
         return function(batch)
     if isinstance(batch, (tuple, list)):
         return getattr(batch, "_make", type(batch))([map_leaves(item, is_leaf, function) for item in batch])
+    if is_tensordict(batch):
+        entries = _read_tensordict(batch)
+        mapped = {key: map_leaves(value, is_leaf, function) for key, value in entries.items()}
+        is_unchanged = all(mapped[key] is value for key, value in entries.items())
+        return batch.copy() if is_unchanged else _rebuild_tensordict(batch, mapped)
     if isinstance(batch, MutableMapping):
         mapping = copy.copy(batch)
         for key, value in list(batch.items()):
@@ -58,9 +64,59 @@ def list_children(part: Any) -> list[Any] | None:
     """The entries of a container, in the order of `map_leaves`; None for anything else."""
     if isinstance(part, (tuple, list)):
         return list(part)
+    if is_tensordict(part):
+        return list(_read_tensordict(part).values())
     if isinstance(part, Mapping):
         return list(part.values())
     return [getattr(part, name) for name in _attribute_names(part)] or None
+
+
+def is_tensordict(part: Any) -> bool:
+    """Whether this is a TensorDict or a tensorclass. Its entries share the leading axes that `batch_size` states."""
+    library = sys.modules.get("tensordict")
+    return library is not None and not isinstance(part, type) and library.is_tensor_collection(type(part))
+
+
+def _read_tensordict(part: Any) -> dict[str, Any]:
+    """The entries of a TensorDict. Other data than tensors are a single value, or a list with an item for each row."""
+    is_non_tensor = sys.modules["tensordict"].utils.is_non_tensor
+    entries = {}
+    for key, value in part.items():
+        if is_non_tensor(value):
+            value = value.tolist() if isinstance(value, Mapping) else value.data
+        entries[key] = value
+    return entries
+
+
+def _rebuild_tensordict(original: Any, entries: dict[str, Any]) -> Any:
+    """A TensorDict like `original`, with these entries and their batch size; a dict if they do not fit into one."""
+    library = sys.modules["tensordict"]
+    values = {}
+    constants = {}
+    for key, old in original.items():
+        value = entries[key]
+        if not library.utils.is_non_tensor(old):
+            values[key] = value
+        elif isinstance(old, Mapping) and isinstance(value, list):
+            stack = library.NonTensorStack
+            values[key] = stack.from_list(value) if old.ndim > 1 else stack(*value)
+        else:
+            constants[key] = value
+    if not all(isinstance(value, Tensor) or is_tensordict(value) for value in values.values()):
+        return entries
+    sizes = {tuple(value.shape[: original.ndim]) for value in values.values()} or {tuple(original.shape)}
+    if len(sizes) > 1:
+        return entries
+    devices = {value.device for value in values.values() if isinstance(value, Tensor)}
+    rebuilt = library.TensorDict({}, sizes.pop(), device=original.device if devices == {original.device} else None)
+    for key in entries:  # in their order, by which the entries of a batch are told apart
+        if key in values:
+            rebuilt.set(key, values[key])
+        else:
+            rebuilt.set_non_tensor(key, constants[key])
+    if any(original.names) and rebuilt.ndim == original.ndim:
+        rebuilt.names = original.names
+    return rebuilt if isinstance(original, Mapping) else type(original).from_tensordict(rebuilt)
 
 
 def _attribute_names(part: Any) -> list[str]:
@@ -143,6 +199,8 @@ def count_samples(batch: Any) -> int:
     """
     if isinstance(batch, PackedSequence):
         return int(batch.batch_sizes[0])
+    if is_tensordict(batch) and batch.ndim:
+        return len(batch)
     if isinstance(graphs := getattr(batch, "num_graphs", None), int):
         return graphs
     if isinstance(batch, (tuple, list)) and batch:

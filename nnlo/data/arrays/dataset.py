@@ -25,7 +25,7 @@ from nnlo.data.base import is_pair
 from nnlo.data.datasets.keys import SampleKeys
 from nnlo.errors import OptionsError
 from nnlo.io_errors import suppress_unless_io_error
-from nnlo.tensors.structure import Inputs, map_leaves
+from nnlo.tensors.structure import Inputs, is_tensordict, map_leaves
 
 #: Where the lengths allow both, a list of up to this many arrays is several inputs, and a longer list the rows of one.
 _MOST_INPUTS = 8
@@ -115,7 +115,7 @@ def holds_arrays(source: Any) -> bool:
 def _has_rows(part: Any) -> bool:
     """Whether an object has rows, or consists of such objects. A sample such as (image, 3) does not."""
     if _is_mapping(part):
-        return bool(part) and all(map(_has_rows, _iterate_values(part)))
+        return (is_tensordict(part) or bool(part)) and all(map(_has_rows, _iterate_values(part)))
     if isinstance(part, (tuple, list)):
         return len(set(map(_has_rows, part[:_MOST_INPUTS]))) == 1
     if isinstance(part, (str, bytes, type, np.generic, Dataset)):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any
 
 import numpy as np
@@ -11,7 +11,7 @@ from torch.utils.data import default_collate, default_convert
 
 from nnlo.data.arrays.masks import fill_masked
 from nnlo.data.loader import NumpyFloats
-from nnlo.tensors.structure import map_leaves
+from nnlo.tensors.structure import is_array, is_tensordict, list_children, map_leaves
 from nnlo.torch_compat import collate
 
 Collate = Callable[[Any], Any]
@@ -56,7 +56,15 @@ def _stack(parts: list[Any], **_: Any) -> Any:
 
 def _convert(batch: Any) -> Any:
     marked = map_leaves(fill_masked(batch), _is_numpy_float, lambda array: array.view(NumpyFloats))
+    if _holds_tensordict(marked):  # on which `default_convert` fails
+        return map_leaves(marked, is_array, default_convert)
     return default_convert(marked)  # type: ignore[no-untyped-call]
+
+
+def _holds_tensordict(part: Any) -> bool:
+    if is_tensordict(part):
+        return True
+    return isinstance(part, tuple | list | Mapping) and any(map(_holds_tensordict, list_children(part) or ()))
 
 
 def _is_numpy_float(part: Any) -> bool:

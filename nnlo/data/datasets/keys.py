@@ -86,7 +86,7 @@ class SampleKeys:
         if self.features:
             x = self.take_features(batch)
         elif isinstance(batch, Mapping):
-            x = {key: batch[key] for key in batch if key not in self.labels}
+            x = {key: value for key, value in batch.items() if key not in self.labels}
         usual = [key for key in LABEL_NAMES if key not in self.features and find_entry(batch, key) is not None]
         names = self.labels or usual[:1]
         if not names or not (self.needs_labels or all(find_entry(batch, key) is not None for key in names)):

@@ -28,7 +28,7 @@ from nnlo.combinations import NO_ROWS, TWO_READINGS, refuse
 from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
 from nnlo.tensors.gather.parts import PerSample
-from nnlo.tensors.structure import is_array, list_arrays, map_leaves
+from nnlo.tensors.structure import is_array, is_tensordict, list_arrays, map_leaves
 
 #: Stands for the length of an array or a list that has had a row or an item for each sample.
 _PER_SAMPLE = -1
@@ -214,7 +214,7 @@ def describe_batch(batch: Any) -> Hashable:
 
 def _describe_item(part: Any) -> Hashable:
     """What all samples in a list have in common: a class, a first key, and the type and axes of a first array."""
-    key = next(iter(part), None) if isinstance(part, Mapping) else None
+    key = next(iter(part.keys()), None) if isinstance(part, Mapping) else None
     return type(part), key, *((array.dtype, array.ndim) for array in list_arrays(part)[:1])
 
 
@@ -226,6 +226,8 @@ def fits(part: Any, samples: int, place: str = _TOP, is_strict: bool = False) ->
     """Whether a batch, or its part at `place`, can be cut into so many samples; if `is_strict`, into like ones."""
     if is_array(part):
         return _count_rows(part) == samples or _is_one_value(part)
+    if is_tensordict(part) and _count_rows(part) == samples:
+        return True
     if _count_rows(part) == samples and (_are_alike(part) if is_strict else place != _TOP or type(part) is not tuple):
         return True
     return all(fits(child, samples, inner, is_strict) for inner, child in _list_children(place, part))
@@ -234,14 +236,14 @@ def fits(part: Any, samples: int, place: str = _TOP, is_strict: bool = False) ->
 def _has_rows(part: Any, samples: int) -> bool:
     """Whether `part` has an array with so many rows, or a list with so many like items that hold arrays."""
     candidates = (child for _, child in _walk(_TOP, part) if _count_rows(child) == samples)
-    return any(list_arrays(child) and (is_array(child) or _are_alike(child)) for child in candidates)
+    return any(list_arrays(child) and (not _is_list(child) or _are_alike(child)) for child in candidates)
 
 
 def name_entry(part: Any, place: str) -> str:
     """The Python expression for a place in the batch `part`."""
     name = "batch"
     for number in map(int, place.split("/")[1:]):
-        keys = list(part if isinstance(part, Mapping) else getattr(part, "__dict__", ()))
+        keys = list(part.keys() if isinstance(part, Mapping) else getattr(part, "__dict__", ()))
         name += f"[{keys[number] if number < len(keys) else number!r}]"
         part = _list_children(_TOP, part)[number][1]
     return name
@@ -261,8 +263,8 @@ def _is_sparse(part: Any) -> bool:
 
 
 def _count_rows(part: Any) -> int | None:
-    """The length of a list or of an array's first axis; None for anything else."""
-    if isinstance(part, Tensor):
+    """The length of a list, or of the first axis of an array or a TensorDict; None for anything else."""
+    if isinstance(part, Tensor) or is_tensordict(part):
         return part.size(0) if part.ndim else None
     return len(part) if _is_list(part) or (isinstance(part, np.ndarray) and part.ndim) else None
 
@@ -270,7 +272,7 @@ def _count_rows(part: Any) -> int | None:
 def _slice(part: Any, rows: slice) -> Any:
     if isinstance(part, Tensor) and part.is_nested:  # which torch cannot slice
         return torch.nested.as_nested_tensor(list(part.unbind()[rows]), layout=part.layout)
-    if isinstance(part, Tensor) and part.requires_grad:
+    if is_tensordict(part) or (isinstance(part, Tensor) and part.requires_grad):
         with torch.enable_grad():  # a validation may take derivatives by the rows
             return part[rows]
     return PerSample(part[rows]) if isinstance(part, PerSample) else part[rows]

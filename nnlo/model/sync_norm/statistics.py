@@ -86,7 +86,8 @@ def batch_norm(
     weight = torch.ones_like(unbiased) if weight is None else _cast(weight, moments)
     bias = torch.zeros_like(unbiased) if bias is None else _cast(bias, moments)
     y: Tensor = _Normalize.apply(x, weight, bias, statistics, count, sums)  # type: ignore[no-untyped-call]
-    return y
+    # A subclass of Tensor wraps its results as views, and autograd lets nobody write to a view that a Function returns.
+    return y if type(y) is Tensor else y.clone()
 
 
 def pool_moments(sums: LayerSums, count: int | Tensor, mean: Tensor, variance: Tensor) -> tuple[Tensor, Tensor]:

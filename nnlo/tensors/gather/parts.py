@@ -212,7 +212,7 @@ class Piece:
         has_rows = (has_lists or bool(rows)) and all(length == (samples,) for length in rows)
         kind: Hashable = None
         if leaves and not (tensors and tensors[0].shape == (0,)):  # `torch.tensor([])` may stand for no boxes
-            key = str(next(iter(item))) if isinstance(item, Mapping) else None
+            key = str(next(iter(item.keys()))) if isinstance(item, Mapping) else None
             content = (tensors[0].dtype, tensors[0].dim()) if tensors else type(leaves[0][1]).__name__
             kind = type(item).__name__, key, content
         forms: list[Form] = [(tensor.dtype, tuple(tensor.shape)) for tensor in tensors]

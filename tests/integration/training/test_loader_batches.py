@@ -1,4 +1,4 @@
-"""`fit` trains on the batches that a loader yields, as a plain loop does."""
+"""`fit` trains on the batches that a loader yields, of whatever kind, as a plain loop does."""
 
 import copy
 
@@ -34,8 +34,8 @@ def build_model():
 
 def fit(model, loader, **options):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    options = {"epochs": 2, "split_batches": True, "comm": VirtualWorld(3), "verbose": False} | options
-    return nnlo.fit(model, loader, step=step, optimizer=optimizer, **options)
+    options = {"epochs": 2, "split_batches": True, "comm": VirtualWorld(3), "verbose": False, "step": step} | options
+    return nnlo.fit(model, loader, optimizer=optimizer, **options)
 
 
 def assert_trains_as_plain_loop(loader, batches=None, **options):
@@ -101,3 +101,30 @@ def test_a_graph_loader_gives_finished_subgraphs(filter_per_worker):
     graph = pyg.data.Data(x=X, y=Y, edge_index=no_edges.view(2, 0))
     loader = pyg.loader.NodeLoader(graph, Seeds(), batch_size=8, filter_per_worker=filter_per_worker)
     assert_trains_as_plain_loop(loader)
+
+
+@pytest.mark.parametrize("options", [{}, {"gather_loss": False}, {"micro_batch": 2}])
+def test_a_loss_may_have_one_element(options):
+    loader = DataLoader(TensorDataset(X, Y), batch_size=8)
+    assert_trains_as_plain_loop(loader, step=None, loss=lambda output, y: (output - y).square().mean(0), **options)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")
+@pytest.mark.parametrize("is_stream", [False, True])
+def test_a_tensordict_is_cut_and_gathered_with_all_its_entries(is_stream):
+    tensordict = pytest.importorskip("tensordict")
+    data = tensordict.TensorDict({"x": X, "y": Y, "unit": "GeV", "meta": {}}, [len(X)])
+    data["meta", "name"] = tensordict.NonTensorStack(*map(str, range(len(X))))
+
+    def gathering_step(model, batch):
+        assert batch.batch_size == batch["x"].shape[:1]
+        whole = nnlo.gather(batch.copy().set("output", model(batch["x"])))
+        assert torch.equal(whole["x"], X[[int(row["meta", "name"]) for row in whole]])
+        assert whole["unit"] == "GeV"
+        return nn.functional.mse_loss(whole["output"], whole["y"])
+
+    loader = DataLoader(data, batch_size=8, collate_fn=lambda batch: batch)
+    if is_stream:
+        loader = DataLoader(list(loader), batch_size=None, collate_fn=lambda batch: batch)
+    assert_trains_as_plain_loop(loader, BATCHES, step=gathering_step)

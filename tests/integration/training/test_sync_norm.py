@@ -38,6 +38,22 @@ def test_a_device_may_lack_the_kernel_for_the_statistics(name, monkeypatch):
     assert_exact(fit(network(name)).state_dict(), train_plain(network(name), batches(), plain_entropy).state_dict())
 
 
+def test_a_subclass_of_tensor_stays_one_and_may_be_changed_in_place():
+    class Tagged(torch.Tensor):
+        pass
+
+    def make():
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(6, 3), nn.BatchNorm1d(3), nn.ReLU(inplace=True)).double()
+        model[0].register_forward_pre_hook(lambda _, inputs: inputs[0].as_subclass(Tagged))
+        model[2].register_forward_pre_hook(lambda _, inputs: kinds.add(type(inputs[0])))
+        return model
+
+    kinds = set()
+    assert_exact(fit(make()).state_dict(), train_plain(make(), batches(), plain_entropy).state_dict())
+    assert kinds == {Tagged}
+
+
 def test_a_lazy_layer_sees_the_global_batch():
     def make():
         torch.manual_seed(0)
