@@ -155,7 +155,7 @@ def _wrap_samples(source: Any, batch_size: int | None, name: str) -> Data:
     if yields_batches(source):
         return wrap_batches(source)
     if isinstance(source, DataLoader):
-        return _wrap_loader(with_graph_filter(source), batch_size, name)
+        return wrap_loader(with_graph_filter(source), batch_size, name)
     size = DEFAULT_BATCH_SIZE if batch_size is None else batch_size
     if names_files(source):
         return H5Data(size)
@@ -253,7 +253,8 @@ def _has_only_arrays(part: Any) -> bool:
     return is_array(part)
 
 
-def _wrap_loader(loader: DataLoader[Any], batch_size: int | None, name: str) -> Data:
+def wrap_loader(loader: DataLoader[Any], batch_size: int | None, name: str) -> Data:
+    """The `Data` that makes a loader's batches from its dataset, sampler and `collate_fn`, without its iterator."""
     if isinstance(loader.dataset, IterableDataset):
         stream = IterableData(loader, (loader.batch_size or 1) if batch_size is None else batch_size)
         stream.guesses_batch_size = stream.awaits_batch_size = loader.batch_size is None and batch_size is None

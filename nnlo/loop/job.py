@@ -15,7 +15,7 @@ from nnlo.combinations import NO_MODEL, refuse
 from nnlo.comm.base import World
 from nnlo.data.datasets.lengths import find_length
 from nnlo.data.datasets.wrappers import DatasetData
-from nnlo.data.sources import as_data
+from nnlo.data.sources import wrap_loader
 from nnlo.loop.data.contents import describe_contents
 from nnlo.loop.data.reading import is_plain
 from nnlo.loop.data.source import LoaderSource
@@ -115,7 +115,7 @@ def _describe_data(first: LoaderSource, seed: int) -> DatasetData | None:
         return None
     if find_length(loader.dataset) == 0:  # the loop fills it
         return None
-    data = as_data(loader)
+    data = wrap_loader(loader, None, "data")
     assert isinstance(data, DatasetData)
     if data.sampler is not None:
         # The set-up gets a list of batches in the place of the script's sampler, which it must not advance.

@@ -83,9 +83,14 @@ def _read_tensordict(part: Any) -> dict[str, Any]:
     entries = {}
     for key, value in part.items():
         if is_non_tensor(value):
-            value = value.tolist() if isinstance(value, Mapping) else value.data
+            value = value.tolist() if _is_stack(value) else value.data
         entries[key] = value
     return entries
+
+
+def _is_stack(entry: Any) -> bool:
+    """Whether an entry of a TensorDict has a Python object for each row."""
+    return isinstance(entry, sys.modules["tensordict"].NonTensorStack)
 
 
 def _rebuild_tensordict(original: Any, entries: dict[str, Any]) -> Any:
@@ -97,7 +102,7 @@ def _rebuild_tensordict(original: Any, entries: dict[str, Any]) -> Any:
         value = entries[key]
         if not library.utils.is_non_tensor(old):
             values[key] = value
-        elif isinstance(old, Mapping) and isinstance(value, list):
+        elif _is_stack(old) and isinstance(value, list):
             stack = library.NonTensorStack
             values[key] = stack.from_list(value) if old.ndim > 1 else stack(*value)
         else:

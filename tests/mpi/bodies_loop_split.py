@@ -243,3 +243,14 @@ def body_another_mode_is_refused(comm):
         running(comm, split_batches=True, mode="local") as run,
     ):
         train(run, network(), batches(10))
+
+
+def body_a_subclass_keeps_its_own_iterator(comm):
+    class Doubling(DataLoader):
+        def _get_iterator(self):
+            return ((2 * x, y) for x, y in super()._get_iterator())
+
+    loader = Doubling(loops.dataset(), 15)
+    with running(comm, split_batches=True) as run:
+        state = train(run, network(), loader)
+    assert_close(state, train(Alone(), network(), loader))
