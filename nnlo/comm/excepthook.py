@@ -7,6 +7,7 @@ with checkpoints and, under a launcher that nnlo does not know, `MpiWorld`.
 from __future__ import annotations
 
 import io
+import os
 import sys
 import time
 from types import TracebackType
@@ -26,6 +27,8 @@ def install() -> None:
     """Install the hook, which calls the previous one first; does nothing if it is the current hook."""
     global _is_active
     _is_active = True
+    # Otherwise `hydra.main` turns each exception into `sys.exit(1)`, which the hook does not see.
+    os.environ.setdefault("HYDRA_FULL_ERROR", "1")
     if getattr(sys.excepthook, "__module__", None) == __name__:
         return
     previous = sys.excepthook

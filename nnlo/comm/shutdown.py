@@ -2,9 +2,6 @@
 
 In a job that survives the loss of ranks, it ends without finalising MPI, which would wait for dead ranks.
 Under srun, it keeps its exit code although another rank has ended first.
-
-`sys.exit` has to remember the exit code from the import of nnlo on: in `sys.exit(main())`, the function is looked up
-before `main` runs.
 """
 
 from __future__ import annotations
@@ -66,12 +63,6 @@ def _forget_ranks() -> None:
 
 
 reset_in_children(_forget_ranks)
-
-
-def record_exit_codes() -> None:
-    """Have `sys.exit` remember the exit code, if this job may survive the loss of ranks."""
-    if ULFM_VARIABLE in os.environ:
-        record_exits()
 
 
 def _flush_files() -> None:

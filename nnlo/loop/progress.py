@@ -16,6 +16,7 @@ from nnlo.loop.logs import Means
 from nnlo.loop.rendezvous import END_EPOCH, END_PASS, END_PHASE, FINISH, PAUSE, START, TRAIN, Rendezvous
 from nnlo.loop.roles.setup import Length
 from nnlo.loop.seeding import Seeding
+from nnlo.runtime.forks import note_exit
 from nnlo.runtime.rng import RngState
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.torch_compat import is_in_backward_pass
@@ -227,6 +228,7 @@ class Progress:
             for warning in state.objects.end_restoring():
                 self.warnings.warn(f"restore: {warning}")
         self.micro_steps += 1
+        note_exit(None)  # the loop goes on, so the script has caught any earlier exit
         self.trained_sums = None
         state.is_within_epoch = True
         self._handover.micro_step = MicroStep(samples)

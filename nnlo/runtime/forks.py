@@ -23,6 +23,7 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
+from importlib.machinery import SourceFileLoader
 from types import TracebackType
 from typing import Any, NoReturn
 
@@ -97,11 +98,24 @@ def note_exit(status: object) -> None:
 
 def find_exit_code() -> int:
     """The exit code, which Python does not tell exit handlers: 1 after an exception, else that of the noted exit."""
-    return 1 if hasattr(sys, "last_value") else _exit_code
+    if hasattr(sys, "last_value"):
+        return 1
+    return 0 if _has_script_returned() else _exit_code
+
+
+def _has_script_returned() -> bool:
+    """Whether the script has run to its last line, and so has caught any exit. False if that is not known.
+
+    Python removes `__file__` from a script that has returned, but not from a script that `SystemExit` has ended.
+    A module that runs by `-m` leaves no such trace.
+    """
+    main = sys.modules.get("__main__")
+    return isinstance(getattr(main, "__loader__", None), SourceFileLoader) and not hasattr(main, "__file__")
 
 
 def _recording_exit(status: Any = None) -> NoReturn:
-    note_exit(status)
+    if threading.current_thread() is threading.main_thread():  # another thread ends only itself
+        note_exit(status)
     _sys_exit(status)
 
 

@@ -20,7 +20,7 @@ from typing import Any
 from nnlo.errors import Cause, FileSystemError, Finished, NnloError, Preempted, describe_with_location
 from nnlo.io_errors import find_io_error, fsync_path, read_file
 from nnlo.observer import Observer
-from nnlo.runtime.forks import reset_in_children
+from nnlo.runtime.forks import exit_code_of, reset_in_children
 from nnlo.runtime.launcher import launched_rank
 from nnlo.text.redaction import redact_message
 
@@ -179,9 +179,17 @@ def describe_ending(error: BaseException) -> dict[str, Any]:
     if isinstance(error, Preempted) and error.exit_code == Preempted.exit_code:
         return {"state": "preempted", "exit_code": error.exit_code}
     if not isinstance(error, NnloError):
-        return {"state": "failed", "exit_code": 1, "cause": _find_cause(error), "error": describe_with_location(error)}
+        text = describe_with_location(error)
+        return {"state": "failed", "exit_code": choose_failure_code(error), "cause": _find_cause(error), "error": text}
     state = "preempted" if isinstance(error, Preempted) else "failed"
     return {"state": state, "exit_code": error.exit_code, "cause": error.cause, "error": str(error)}
+
+
+def choose_failure_code(error: BaseException) -> int:
+    """The exit code of a job that this exception aborts: the code that the script has given to `sys.exit`, or 1."""
+    if isinstance(error, SystemExit):
+        return exit_code_of(error.code) or 1
+    return 1
 
 
 def _find_cause(error: BaseException) -> Cause:

@@ -194,7 +194,7 @@ def become(told: dict[str, Any], files: list[int]) -> None:
     import numpy as np
 
     from nnlo.comm import excepthook
-    from nnlo.comm.shutdown import record_exit_codes
+    from nnlo.runtime.forks import record_exits
 
     libc = ctypes.CDLL(None)
     libc.on_exit(libc._exit, None)  # skips the destructors of the libraries that are loaded by now, such as torch's
@@ -220,7 +220,7 @@ def become(told: dict[str, Any], files: list[int]) -> None:
             setattr(module, name, blank)
     np.random.seed()
     excepthook.install()  # both as the import of nnlo does in a job of several ranks
-    record_exit_codes()
+    record_exits()
     atexit.unregister(gc.unfreeze)  # to look for garbage at the end would copy all memory that forks have in common
     sys.argv = told["arguments"]
 

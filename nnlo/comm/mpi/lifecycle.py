@@ -136,8 +136,8 @@ def unlink_mpich_memory() -> None:
             os.unlink(path)
 
 
-def abort() -> NoReturn:
-    """End all ranks with exit code 1.
+def abort(code: int = 1) -> NoReturn:
+    """End all ranks with this exit code.
 
     If ranks can survive the loss of others, the launcher ends only this one. The others see in `MpiFailures` that the
     world is revoked, and call this too; they are killed, as the launcher may hang if several abort at once.
@@ -152,9 +152,9 @@ def abort() -> NoReturn:
             os.kill(os.getpid(), signal.SIGKILL)
         MPI.COMM_WORLD.Revoke()
     time.sleep(OUTPUT_DELAY)
-    MPI.COMM_WORLD.Abort(1)
+    MPI.COMM_WORLD.Abort(code)
     time.sleep(KILL_DELAY)
-    os._exit(1)
+    os._exit(code)
 
 
 def abort_with_code(code: int) -> None:

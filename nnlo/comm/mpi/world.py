@@ -43,7 +43,7 @@ from nnlo.logs import EACH_TIME, LOG, log_fatal_error, warn_once
 from nnlo.open_loop import OPEN_LOOPS
 from nnlo.runtime.forks import EndForks
 from nnlo.runtime.launcher import OPEN_MPI
-from nnlo.runtime.status import report_error
+from nnlo.runtime.status import choose_failure_code, report_error
 
 T = TypeVar("T")
 
@@ -222,7 +222,7 @@ class MpiWorld(World):
         text = _describe_error(error, f"nnlo: rank {MPI.COMM_WORLD.rank} on {MPI.Get_processor_name()}")
         log_fatal_error(text)
         print(text, file=sys.stderr, flush=True)
-        abort()
+        abort(choose_failure_code(error))
 
 
 class HostingWorld(MpiWorld):
@@ -271,6 +271,8 @@ def _describe_error(error: BaseException, where: str) -> str:
         )
     if isinstance(error, NnloError):
         return f"{where}: {error}"
+    if isinstance(error, SystemExit) and isinstance(error.code, int):
+        return f"{where}: the script has exited with code {error.code} before the end of its training"
     if isinstance(error, MPI.Exception) and error.Get_error_class() in (MPI.ERR_PROC_FAILED, MPI.ERR_REVOKED):
         return f"{where}: another rank has died, and what was under way needs all of them: start the job again"
     return f"{where} failed:\n{''.join(traceback.format_exception(error))}"
