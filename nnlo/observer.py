@@ -5,9 +5,20 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
+from enum import StrEnum
 from typing import Any, ClassVar
 
 _Function = Callable[[Any], Any]
+
+
+class Feature(StrEnum):
+    """What `nnlo check` may name as a cure, although some jobs cannot use it. Each value is spelt as in the cures."""
+
+    COLLATE_WHOLE = "collate_whole"
+    GATHER = "nnlo.gather"
+    GATHER_LOSS = "gather_loss"
+    MICRO_BATCH = "micro_batch"
+    SYNC_BATCHNORM = "sync_batchnorm"
 
 
 class ReadingWatcher(ABC):
@@ -34,6 +45,10 @@ class Observer(ABC):
     @abstractmethod
     def begin_training(self, options: dict[str, Any]) -> dict[str, Any]:
         """The options to use in the place of all those of a training."""
+
+    @abstractmethod
+    def see_obstacles(self, feature: Feature, fixes: Sequence[str]) -> None:
+        """The job would refuse this feature, unless the user makes these changes."""
 
     @abstractmethod
     def see_model(self, model: Any) -> None:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from nnlo.check.arrays import Match, are_close, compare_all, is_part_of
-from nnlo.check.finding import COLLATE_WHOLE, SEED_RANKS, Finding, list_some
+from nnlo.check.cures import name_collation_cure
+from nnlo.check.finding import SEED_RANKS, Finding, list_some
 from nnlo.check.randomness import find_batch_draws, list_reading_scopes
 from nnlo.check.record import Record, Rereading, State
 
@@ -66,7 +67,7 @@ def _name_cursor(state: State) -> str:
 
 
 def _use_global_generators(alone: Record) -> str:
-    further = "" if alone.options & {"collate_whole", "fixed_micro_batches"} else f", and {COLLATE_WHOLE}"
+    further = "" if alone.options & {"collate_whole", "fixed_micro_batches"} else f", and {name_collation_cure(alone)}"
     return f"draw from the global generators instead{further}"
 
 
@@ -80,8 +81,7 @@ def _explain_dataset(state: State, seeds_samples: bool, alone: Record) -> Findin
     place = f"in the dataset, where {_name_generator(state)} gives a sample other numbers than in one process"
     if not seeds_samples:
         return Finding(place, _use_global_generators(alone))
-    example = "transform.set_random_seed(np.random.randint(2**31)) in __getitem__"
-    return Finding(place, f"seed it for each sample from a global generator, as by {example}")
+    return Finding(place, "seed it for each sample, in __getitem__, with a number such as np.random.randint(2**31)")
 
 
 def _explain_collate_fn(state: State, alone: Record) -> Finding:
@@ -105,7 +105,7 @@ def explain_batch(alone: Record, ranks: Sequence[Record], rereading: Rereading) 
         return Finding(place, ruled_out="collate_fn, and a dataset that returns other samples for the same index")
     if lines := find_batch_draws(list_reading_scopes(alone, ranks)):
         cause = f"in {' and in '.join(lines)}, collate_fn draws other random numbers for each part"
-        return Finding(f"{_IN_BATCH}: {cause}", COLLATE_WHOLE)
+        return Finding(f"{_IN_BATCH}: {cause}", name_collation_cure(alone))
     mixes = Match.VALUES in rereading.pieces and "collate_whole" not in alone.options
     batches = zip(alone.batches, ranks[0].batches, strict=False)
     arrays = (pair for whole, first in batches for pair in zip(whole, first, strict=False))
@@ -113,7 +113,7 @@ def explain_batch(alone: Record, ranks: Sequence[Record], rereading: Rereading) 
         return Finding(f"{_IN_BATCH}: it agrees only on rank 0, which has the same seeds", SEED_RANKS)
     if "collate_whole" in alone.options or not alone.reading:
         return Finding(_IN_BATCH, ruled_out="a collate_fn that mixes or pads the samples, since batches are made whole")
-    return Finding(f"{_IN_BATCH}: a sample depends on the others that are collated with it", COLLATE_WHOLE)
+    return Finding(f"{_IN_BATCH}: a sample depends on the others that are collated with it", name_collation_cure(alone))
 
 
 def has_other_samples(alone: Record, ranks: Sequence[Record]) -> bool:

@@ -29,7 +29,8 @@ import numpy as np
 from nnlo.check.arrays import Match, are_close, compare_all, is_part_of
 from nnlo.check.batches import compare_batches, explain_batch, has_other_samples, is_padded
 from nnlo.check.constants import find_own_constants
-from nnlo.check.finding import COLLATE_WHOLE, SEED_RANKS, Finding, list_some
+from nnlo.check.cures import GATHER_LOSS, can_collate_whole, fit_to_script, name_collation_cure
+from nnlo.check.finding import SEED_RANKS, Finding, list_some
 from nnlo.check.randomness import find_batch_draws, list_reading_scopes
 from nnlo.check.record import (
     DrawKind,
@@ -92,6 +93,10 @@ def locate(alone: Record, ranks: Sequence[Record], step: int, rereading: Rereadi
     It examines the batch, the layers, the loss and the backward pass. Call it for a step whose gradients differ, if
     neither random draws for the whole batch nor a state of the dataset or `collate_fn` explain that.
     """
+    return fit_to_script(_find_cause(alone, ranks, step, rereading), ranks)
+
+
+def _find_cause(alone: Record, ranks: Sequence[Record], step: int, rereading: Rereading) -> Finding:
     in_batches = compare_batches(alone, ranks)
     is_in_batch = Match.VALUES in in_batches
     if Match.SHAPES in in_batches or not in_batches:
@@ -111,7 +116,8 @@ def locate(alone: Record, ranks: Sequence[Record], step: int, rereading: Rereadi
     if "micro_batch" in alone.options and not any(isinstance(meeting.event, LayerCall) for meeting in meetings):
         finding = Finding("in the step", ruled_out="the batch; for the layer and the cure, check without micro_batch")
         if has_padding:
-            finding = _add_padding(finding._replace(cure="for the layer, check without micro_batch"), "micro-batch")
+            finding = finding._replace(cure="for the layer, check without micro_batch")
+            finding = _add_padding(finding, alone, "micro-batch")
         return _add_constants(finding, constants)
     first = next((index for index, meeting in enumerate(meetings) if _differs(meeting)), None)
     finding_in_loss = _find_loss_fault(meetings[:first], constants)  # whose gradient may change the layers after it
@@ -126,7 +132,7 @@ def locate(alone: Record, ranks: Sequence[Record], step: int, rereading: Rereadi
         if finding.is_in_backward and not finding.cure:
             return finding
         if has_padding and _has_padded_output(meetings):
-            finding = _add_padding(finding)
+            finding = _add_padding(finding, alone)
     return _find_permutation(ranks[-1].steps[step]) or finding
 
 
@@ -196,9 +202,9 @@ def _add_constants(finding: Finding, constants: Sequence[str]) -> Finding:
     return finding._replace(place=place, cure=f"{SEED_RANKS}; then check again")
 
 
-def _add_padding(finding: Finding, unit: str = "part") -> Finding:
+def _add_padding(finding: Finding, alone: Record, unit: str = "part") -> Finding:
     """Add that the padding may be the cause. It is harmless only if the model and the loss mask it."""
-    cure = f"unless the model and the loss mask the padding, {COLLATE_WHOLE}"
+    cure = f"unless the model and the loss mask the padding, {name_collation_cure(alone)}"
     place = f"{finding.place}; or in the batch, where each {unit} is padded by itself"
     return finding._replace(place=place, cure="; ".join(filter(None, (finding.cure, cure))))
 
@@ -240,7 +246,8 @@ def _explain_forward(
     if is_first_right and constants:
         return Finding(f"{where}, where each rank has drawn its own {list_some(constants)}", SEED_RANKS)
     if is_longest_right:
-        cure = f"mask the padding in the model, and give a mean over tokens its samples=; or {COLLATE_WHOLE}"
+        mask = "mask the padding in the model, and give a mean over tokens its samples="
+        cure = f"{mask}; or {name_collation_cure(alone)}"
         return Finding(f"{where}, which agrees only for the part that is padded as much as the whole batch", cure)
     if is_first_right:
         ruled_out = "the batch and the layers before it; but not a value that differs between the ranks"
@@ -248,7 +255,7 @@ def _explain_forward(
     else:
         finding = _explain_values(meetings, alone)
     if has_padding and (is_longest_right is None or not finding.cure):
-        finding = _add_padding(finding)
+        finding = _add_padding(finding, alone)
     return _add_constants(finding, constants) if is_first_right is None else finding
 
 
@@ -283,8 +290,8 @@ def _explain_values(meetings: Sequence[_Meeting], alone: Record) -> Finding:
     if place.is_time_first and not place.is_input:
         cure = "if your batches have time first, put the samples first, since nnlo cuts the first axis"
         return Finding(f"{where}, since it takes the first axis for time", f"give it batch_first=True; {cure}")
-    if place.is_input and place.is_model and "collate_whole" not in alone.options:
-        return Finding(where, f"{_GATHER_ROWS}, or move it into collate_fn and {COLLATE_WHOLE}")
+    if place.is_input and place.is_model and "collate_whole" not in alone.options and can_collate_whole(alone):
+        return Finding(where, f"{_GATHER_ROWS}, or move it into collate_fn and {name_collation_cure(alone)}")
     return Finding(where, _GATHER_ROWS)
 
 
@@ -419,7 +426,7 @@ def _explain_value_of_loss(
     if constants and not is_sum:
         return _add_constants(Finding("in the loss, which may be no mean over the samples"), constants)
     if of_ranks[0].is_of_fit:
-        return Finding(place, "give gather_loss=True (--gather-loss)")
+        return Finding(place, GATHER_LOSS)
     cure = "compute the loss from the whole batch, by output, y = nnlo.gather((model(x), y))"
     if loss.is_summed:
         return Finding("in the loss, whose parts do not add up to that of one process", f"{cure}, without reduction=")

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-COLLATE_WHOLE = "give collate_whole=True (--collate-whole)"
 SEED_RANKS = "seed all ranks alike at the start of the script: random.seed(0); np.random.seed(0); torch.manual_seed(0)"
 _MOST_NAMES = 3
 

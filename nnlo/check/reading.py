@@ -13,6 +13,8 @@ from nnlo.check.mode import CheckMode
 from nnlo.check.record import Randomness
 from nnlo.check.shared_log import OwnErrors, SharedLog
 from nnlo.data.datasets.collate import Collate
+from nnlo.data.datasets.layout import BatchLayout
+from nnlo.data.datasets.micro_batches import has_rows
 from nnlo.data.datasets.reading import GetSamples, PartKeys
 from nnlo.observer import Observer, ReadingWatcher
 
@@ -36,12 +38,14 @@ class PartWatcher(ReadingWatcher):
         self._takes_batches = keys.reading.takes_batches
         self._draws = make_draws(self._scope)
         self._draws.parts.append((slice(self._rows.start, self._rows.stop), keys.global_samples))
+        self._has_micro_batches = keys.reading.size is not None
         self._log = log
         self._errors = errors
 
     @contextmanager
     def watch(self, dataset: Any, get_samples: GetSamples, collate: Collate) -> Iterator[tuple[GetSamples, Collate]]:
         digests: list[float] = []
+        can_cut: list[bool] = []
 
         def get_logged(keys: Any) -> Any:
             with Draws.use(None if self._seeds_samples else self._draws), watch_sample({}):
@@ -53,14 +57,32 @@ class PartWatcher(ReadingWatcher):
             return samples
 
         def collate_aligned(samples: Any) -> Any:
+            count = self._count(samples)
             with Draws.use(self._draws):
-                return collate(samples)
+                batch = collate(samples)
+            if count is not None:
+                can_cut.append(_can_cut(batch, count))
+            return batch
 
         states = digest_own()
         with enter_reader():
             yield get_logged, collate_aligned
         samples = dict(zip(self._rows, digests, strict=False))
-        self._log.write(self._scope, Randomness(self._draws.made, digest_own() - states, samples))
+        self._log.write(self._scope, Randomness(self._draws.made, digest_own() - states, samples, all(can_cut)))
+
+    def _count(self, samples: Any) -> int | None:
+        """Return how many samples `collate_fn` is given; None if that is not known."""
+        if type(samples) is list and not self._takes_batches:
+            return len(samples)
+        return None if self._has_micro_batches else len(self._rows)
+
+
+def _can_cut(batch: Any, samples: int) -> bool:
+    """Return whether `collate_whole` could cut a collated batch of so many samples."""
+    try:
+        return has_rows(batch, samples, BatchLayout(warns=False))
+    except Exception:  # the script's own class, or a sparse tensor, may fail to be copied or sliced
+        return False
 
 
 def enter_reader() -> AbstractContextManager[object]:

@@ -7,6 +7,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from nnlo.check.arrays import Match, Numbers, Summary
+from nnlo.observer import Feature
 
 
 class Source(Enum):
@@ -56,11 +57,13 @@ class Randomness:
         draws: The draws from torch and from the global generators.
         states: Checksums of the states of the script's own NumPy and Python generators that were used.
         samples: By row in the global batch, a checksum of each sample that was read, as it is before `collate_fn`.
+        has_rows: Whether nnlo could cut the collated batch by rows.
     """
 
     draws: DrawsByLine = field(default_factory=dict)
     states: set[int] = field(default_factory=set)
     samples: dict[int, float] = field(default_factory=dict)
+    has_rows: bool = True
 
 
 class State(NamedTuple):
@@ -173,6 +176,7 @@ class Record:
         constants: Checksums of the values that a step may use, from before the first step; see `digest_values`.
         unfinished: The random draws since the last completed step.
         options: The names of the training options that are set and matter for the diagnosis.
+        obstacles: For each feature that the job would refuse, what the user has to change first.
         fixed_size: The samples in a micro-batch, with `fixed_micro_batches`.
         has_other_micro_batches: Whether a part has begun within a micro-batch of the single-process run.
         taken_out: What the check has turned off in this script, apart from noise.
@@ -190,6 +194,7 @@ class Record:
     constants: dict[str, int] = field(default_factory=dict)
     unfinished: Randomness = field(default_factory=Randomness)
     options: set[str] = field(default_factory=set)
+    obstacles: dict[Feature, list[str]] = field(default_factory=dict)
     fixed_size: int | None = None
     has_other_micro_batches: bool = False
     taken_out: set[str] = field(default_factory=set)

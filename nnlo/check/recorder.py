@@ -44,7 +44,7 @@ from nnlo.check.shared_log import OwnErrors, SharedLog
 from nnlo.data.datasets.reading import PartKeys
 from nnlo.errors import NnloError, OptionsError, describe_with_location
 from nnlo.model.inspect.walker import is_users
-from nnlo.observer import Observer, ReadingWatcher
+from nnlo.observer import Feature, Observer, ReadingWatcher
 from nnlo.reporting.callback_options import CallbackArguments
 from nnlo.torch_compat import BATCH_NORMS, COMPILED_MODULE
 from nnlo.training.config.checkpoint import CheckpointArguments
@@ -139,6 +139,11 @@ class Recorder(Observer):
     def adapt_options(self, options: dict[str, Any]) -> dict[str, Any]:
         if options.get("amp"):
             self.record.taken_out.add(_MIXED_PRECISION)
+        if options.get("amp") == "fp16":  # the job learns of neither this option nor the next
+            for feature in (Feature.GATHER, Feature.SYNC_BATCHNORM):
+                self.see_obstacles(feature, ["give --amp bf16 instead of fp16"])
+        if options.get("compile"):
+            self.see_obstacles(Feature.SYNC_BATCHNORM, ["drop --compile"])
         self._draws.leaves_all |= bool(options.get("fixed_micro_batches"))
         options = {name: value for name, value in options.items() if name not in _DROPPED}
         if self._ranks == 1:  # which exchanges nothing
@@ -162,6 +167,11 @@ class Recorder(Observer):
         self._micro_batch = options.get("micro_batch") or 1
         generators.find_own()
         return self.adapt_options(options) | {"output": None}
+
+    def see_obstacles(self, feature: Feature, fixes: Sequence[str]) -> None:
+        if fixes:
+            known = self.record.obstacles.get(feature, [])
+            self.record.obstacles[feature] = list(dict.fromkeys([*known, *fixes]))
 
     @_own_code
     def see_model(self, model: nn.Module) -> None:

@@ -16,7 +16,8 @@ import numpy as np
 from nnlo.check.arrays import TOLERANCE, ZERO, Match, measure_distance
 from nnlo.check.batches import blame_state, compare_batches, is_padded, may_be_read_otherwise
 from nnlo.check.causes import describe_draws, locate
-from nnlo.check.finding import COLLATE_WHOLE, Finding
+from nnlo.check.cures import name_collation_cure
+from nnlo.check.finding import Finding
 from nnlo.check.randomness import Scope, find_batch_draws, find_doubt, find_lines, list_reading_scopes, list_step_scopes
 from nnlo.check.record import DrawKind, Record, Rereading
 from nnlo.text.formatting import pluralize
@@ -117,7 +118,7 @@ def judge(alone: Record, ranks: Sequence[Record], repeat: Repeat, reread: Reread
     elif _has_untested_collation(alone, ranks, reread):
         lines.append(
             "collate_fn makes something else of a micro-batch than of the whole batch, and both runs had the same "
-            f"micro-batches: unless the model and the loss ignore that, {COLLATE_WHOLE}"
+            f"micro-batches: unless the model and the loss ignore that, {name_collation_cure(alone)}"
         )
     idle = [f"a later effect of each rank's own draw in {line}" for line in find_batch_draws(scopes)]
     return Judgement(SAME, "\n".join([*lines, _describe_omissions(alone, idle)]))
@@ -125,7 +126,7 @@ def judge(alone: Record, ranks: Sequence[Record], repeat: Repeat, reread: Reread
 
 def _suggest_equal_noise(alone: Record, ranks: Sequence[Record]) -> str:
     lines = find_lines(list_reading_scopes(alone, ranks), DrawKind.ROWS, DrawKind.CONSTANT)
-    return f"; for equal noise in {' and in '.join(lines)}, {COLLATE_WHOLE}" if lines else ""
+    return f"; for equal noise in {' and in '.join(lines)}, {name_collation_cure(alone)}" if lines else ""
 
 
 def _has_untested_collation(alone: Record, ranks: Sequence[Record], reread: Reread) -> bool:
@@ -140,9 +141,9 @@ def _has_untested_collation(alone: Record, ranks: Sequence[Record], reread: Rere
 def _suggest_whole_collation(alone: Record, ranks: Sequence[Record]) -> str:
     """Return a line with a cure for draws that cannot be aligned, if they come from collating each part; else ""."""
     if "collate_whole" not in alone.options and find_doubt(list_reading_scopes(alone, ranks)):
-        return f"\ncure: each part of a batch is read with other random numbers, so {COLLATE_WHOLE}"
+        return f"\ncure: each part of a batch is read with other random numbers, so {name_collation_cure(alone)}"
     if is_padded(compare_batches(alone, ranks), alone):
-        return f"\ncure: the parts are padded to different lengths, so {COLLATE_WHOLE}"
+        return f"\ncure: the parts are padded to different lengths, so {name_collation_cure(alone)}"
     return ""
 
 

@@ -31,6 +31,7 @@ from nnlo.loop.stepping.base import Stepping
 from nnlo.loop.stepping.lazy import awaits_first_loss, check_shapes, seed_lazy_layers
 from nnlo.manager.sharing import broadcast_model
 from nnlo.model.replica import place_model
+from nnlo.observer import Feature, Observer
 from nnlo.optim.saved_state import list_tables
 from nnlo.optim.use import note_final_rates, note_training, read_use
 from nnlo.optim.wrappers import is_plain, list_states, named_optimizers
@@ -92,6 +93,8 @@ class Preparation:
         is_unbatched = loader.batch_sampler is None and type(loader.sampler) in (SequentialSampler, RandomSampler)
         facts = {"--sample-sizes": True, terms.GENERATOR: is_unbatched or isinstance(loader.dataset, IterableDataset)}
         check_rules(build_options(RanksArguments, self._collectives.options).facts() | facts)
+        if Observer.current:
+            Observer.current.see_obstacles(Feature.COLLATE_WHOLE, ["drop sample_sizes"])
         sizes = SampleSizes.of(given)
         if (samples := find_length(loader.dataset)) is not None:
             sizes.require_count(samples)

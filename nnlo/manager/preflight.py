@@ -48,6 +48,7 @@ from nnlo.manager.setup.collation import plan_training_collation, plan_validatio
 from nnlo.manager.setup.lightning import attach_stand_ins, count_optimizer_steps, list_stand_ins, warn_of_hooks
 from nnlo.manager.setup.loss_rule import choose_loss_rule, count_global_batch, plan_gathers, with_one_batch
 from nnlo.manager.setup.norms import plan_norms
+from nnlo.manager.setup.obstacles import show_obstacles
 from nnlo.manager.setup.own_model import borrow_model, forbid_old_views, forbid_original, shape_and_place
 from nnlo.manager.setup.probe import (
     NO_FACTS,
@@ -291,6 +292,8 @@ async def build_rank(
     model = await run_on_all(transport, partial(_describe_for_optimizer, agreement, module))
     release_freed_memory(layout.numel * layout.dtype.itemsize)  # that of the trials
     job, plan = await run_on_all(transport, partial(plan_steps, job, agreement.plan, model, module, train_data, node))
+    if Observer.current:
+        show_obstacles(Observer.current, job, plan, module)
     plan = await run_on_all(transport, partial(plan_norms, job, plan, module, warns=transport.rank == 0))
     plan = await run_on_all(transport, partial(plan_gathers, job, plan, module))
     plan = await run_on_all(transport, partial(plan_shared_weights, job, plan, module))

@@ -33,3 +33,28 @@ def test_the_cure_that_is_named_gives_the_same(words, way, tmp_path):
     assert FAULTS[words][1] in cure, result
     cured = launch(3, [*command, "cured"], cwd=tmp_path)
     assert (cured.code, cured.stdout.partition(":")[0]) == (0, "the same"), cured
+
+
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("way", ["fit", "loop"])
+def test_batches_that_cannot_be_cut_by_rows_get_another_cure(way, tmp_path):
+    command = ["nnlo", "check", "--steps", "1", SCRIPT, way, "centre", "time_first"]
+    result = launch(2, command, cwd=tmp_path)
+    assert "give fixed_micro_batches=True" in result.stdout and "collate_whole" not in result.stdout, result
+    cured = launch(2, [*command, "cured"], cwd=tmp_path)
+    assert (cured.code, cured.stdout.partition(":")[0]) == (0, "the same"), cured
+
+
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize(
+    ("words", "cure"),
+    [
+        ("fit centre sizes", "cure: drop sample_sizes, and give collate_whole=True"),
+        ("loop centre sizes", "cure: drop sample_sizes, and give collate_whole=True"),
+        ("fit packed fp16", "; for nnlo.gather, also give --amp bf16 instead of fp16"),
+        ("fit norm compile", "; for sync_batchnorm, also drop --compile"),
+    ],
+)
+def test_a_cure_includes_the_options_that_stand_in_its_way(words, cure, tmp_path):
+    result = launch(2, ["nnlo", "check", "--steps", "1", SCRIPT, *words.split()], cwd=tmp_path)
+    assert cure in result.stdout, result

@@ -61,7 +61,7 @@ from nnlo.model.inspect.walker import Member
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.scores.pairing import Pairing
 from nnlo.model.sync_norm import list_norms
-from nnlo.observer import Observer
+from nnlo.observer import Feature, Observer
 from nnlo.roles.compute.loss_joiner import FOR_MEAN
 from nnlo.roles.plan import ExchangePlan
 from nnlo.tensors.named import parameter_dtype
@@ -258,6 +258,8 @@ def _decide(
         check_facts(job, {SUMMED_LOSS: is_sum, AVERAGING: _averages(job), "loss": job.loss.name})
     fault = "is not a mean over samples, so nnlo trains the mean of the batches' losses, not that of the global batch"
     cure = _name_cure(job, steps[0], findings, is_optional=rule.decision == "part")
+    if Observer.current and (any(found.obstacle for found in findings) or not _can_defer(job, steps[0])):
+        Observer.current.see_obstacles(Feature.GATHER_LOSS, [cure])
     masked = "for a masked mean, a step can return {'loss': loss, 'samples': mask.sum()} instead"
     is_no_mean = any(found.is_no_mean for found in findings)
     irreversible = next((found.irreversible for found in findings if found.irreversible), "")

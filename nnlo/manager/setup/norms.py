@@ -43,7 +43,7 @@ def plan_norms(job: Job, plan: ExchangePlan, module: nn.Module, warns: bool) -> 
         )
     if not chosen:
         return plan
-    if fixes := "; ".join(_list_fixes(job, plan, module)):
+    if fixes := "; ".join(list_fixes_for_norms(job, plan, module)):
         if option:
             refuse(UNSYNCED_NORMS, fixes=fixes)
         if warns:
@@ -74,7 +74,7 @@ def _is_frozen(job: Job, layer: Any) -> bool:
     return not job.kind.is_loop and not layer.training and getattr(layer, "running_mean", None) is not None
 
 
-def _list_fixes(job: Job, plan: ExchangePlan, module: nn.Module) -> list[str]:
+def list_fixes_for_norms(job: Job, plan: ExchangePlan, module: nn.Module) -> list[str]:
     """Return what the user has to change before BatchNorm can be synchronised across workers; [] if nothing."""
     obstacles = {
         "give --mode allreduce": not isinstance(job.algorithm, Allreduce),

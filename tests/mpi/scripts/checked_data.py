@@ -51,6 +51,8 @@ class Collator:
             x = x + torch.from_numpy((np.random if IS_CURED else self.rng).random(x.shape)).to(x)
         if "centre" in WORDS:
             x = x - x.mean(0)
+        if "time_first" in WORDS:
+            x = x.transpose(0, 1)[:7]
         return x, torch.tensor([len(x) for x, _ in samples]), torch.stack([y for _, y in samples])
 
 
@@ -69,12 +71,13 @@ class Net(nn.Module):
     def __init__(self):
         super().__init__()
         self.rnn = nn.GRU(3, 3, batch_first=True)
+        self.norm = nn.BatchNorm1d(3) if "norm" in WORDS else nn.Identity()
         self.mix = Mix()
 
     def forward(self, x, lengths):
         if "packed" in WORDS:
             x = pack_padded_sequence(x, lengths, batch_first=True, enforce_sorted=False)
-        return self.mix(self.rnn(x)[1][0])
+        return self.mix(self.norm(self.rnn(x)[1][0]))
 
 
 def make_step():
@@ -82,6 +85,8 @@ def make_step():
 
     def step(model, batch):
         x, lengths, y = batch
+        if "time_first" in WORDS:
+            x = x.transpose(0, 1)
         return F.mse_loss(model(x, lengths), scale * y)
 
     return step
@@ -95,14 +100,21 @@ def main():
     options["collate_whole"] = IS_CURED and bool(WORDS & {"collate_generator", "centre", "padding"})
     if "micro" in WORDS:
         options["micro_batch"] = 3
+    if IS_CURED and "time_first" in WORDS:
+        options |= {"collate_whole": False, "micro_batch": 2, "fixed_micro_batches": True}
+    if "fp16" in WORDS:
+        options["amp"] = "fp16"
+    if "compile" in WORDS:
+        options["compile"] = True
+    sizes = {"sample_sizes": [1] * SAMPLES} if "sizes" in WORDS else {}
     loader = DataLoader(Sequences(), BATCH, collate_fn=Collator(), num_workers=int("processes" in WORDS))
     model = Net()
     step = make_step()
     if "fit" in WORDS:
-        nnlo.fit(model, loader, step=step, **options)
+        nnlo.fit(model, loader, step=step, **options, **sizes)
         return
     run = nnlo.init(**options)
-    model, optimizer, loader = run.prepare(model, torch.optim.SGD(model.parameters(), 0.1), loader)
+    model, optimizer, loader = run.prepare(model, torch.optim.SGD(model.parameters(), 0.1), loader, **sizes)
     for _ in run.epochs(1):
         for batch in loader:
             optimizer.zero_grad()
