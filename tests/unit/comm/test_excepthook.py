@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from types import SimpleNamespace
 from typing import Any
@@ -29,6 +30,16 @@ def end(error: Exception, monkeypatch: pytest.MonkeyPatch, size: int | None, run
 def test_with_several_ranks_the_job_is_aborted(monkeypatch: pytest.MonkeyPatch) -> None:
     assert end(KeyError("x"), monkeypatch, size=3) == [KeyError, "abort"]
     assert end(OptionsError("x"), monkeypatch, size=3) == [OptionsError, "abort"]
+
+
+@pytest.mark.parametrize(("given", "expected"), [({}, "1"), ({"HYDRA_FULL_ERROR": "0"}, "0")])
+def test_hydra_is_asked_to_let_exceptions_pass(
+    monkeypatch: pytest.MonkeyPatch, given: dict[str, str], expected: str
+) -> None:
+    monkeypatch.setattr(os, "environ", dict(given))
+    monkeypatch.setattr(sys, "excepthook", sys.__excepthook__)
+    excepthook.install()
+    assert os.environ["HYDRA_FULL_ERROR"] == expected
 
 
 def test_an_error_that_all_ranks_raise_does_not_abort(monkeypatch: pytest.MonkeyPatch) -> None:

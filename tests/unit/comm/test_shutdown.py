@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
-
-from nnlo.comm.shutdown import ULFM_VARIABLE
 
 PROGRAM = """
 import atexit, sys
@@ -44,8 +41,14 @@ sys.exit(main())
 
 def test_the_exit_code_returned_by_main_is_kept() -> None:
     """Python looks up `sys.exit` before it calls the function."""
-    env = {**os.environ, ULFM_VARIABLE: "1"}
-    assert subprocess.run([sys.executable, "-c", MAIN], env=env).returncode == 3
+    assert subprocess.run([sys.executable, "-c", MAIN]).returncode == 3
+
+
+@pytest.mark.parametrize(("ending", "code"), [("except SystemExit: pass", 0), ("finally: pass", 3)])
+def test_an_exit_that_a_script_catches_does_not_count(tmp_path: Path, ending: str, code: int) -> None:
+    script = tmp_path / "script.py"
+    script.write_text(PROGRAM.format(f"try: sys.exit(3)\n{ending}"))
+    assert subprocess.run([sys.executable, script]).returncode == code
 
 
 def test_open_files_are_flushed(tmp_path: Path) -> None:
