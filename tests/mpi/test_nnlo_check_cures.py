@@ -58,3 +58,25 @@ def test_batches_that_cannot_be_cut_by_rows_get_another_cure(way, tmp_path):
 def test_a_cure_includes_the_options_that_stand_in_its_way(words, cure, tmp_path):
     result = launch(2, ["nnlo", "check", "--steps", "1", SCRIPT, *words.split()], cwd=tmp_path)
     assert cure in result.stdout, result
+
+
+WEIGHT_AS_OUTPUT = """
+import nnlo, torch
+
+class Net(torch.nn.Linear):
+    def forward(self, x):
+        return super().forward(x), self.weight.clone()
+
+def loss(outputs, y):
+    return (outputs[0] - y).norm() + outputs[1].norm()
+
+torch.manual_seed(0)
+nnlo.fit(Net(6, 2), (torch.randn(32, 6), torch.randn(32, 2)), loss=loss, batch=16, split_batches=True)
+"""
+
+
+@pytest.mark.slow
+def test_gather_loss_is_not_named_for_outputs_without_rows(tmp_path):
+    (tmp_path / "train.py").write_text(WEIGHT_AS_OUTPUT)
+    result = launch(2, ["nnlo", "check", "--steps", "1", "train.py"], cwd=tmp_path)
+    assert "cure: give the loss only tensors with a row for each sample" in result.stdout, result
