@@ -61,8 +61,7 @@ def load_result(restored: RestoredCheckpoint, module: nn.Module, layout: Layout,
         local_state.run_load_hooks(changes, find_saved_entries(changes))
     path = restored.checkpoint.folder / RESULT_FILE
     if not is_file(path):
-        outcome = "stopped" if restored.record.is_stopping else "done"
-        ending = {"outcome": outcome, "stop_reason": restored.record.stop_reason or None}
+        ending = {"outcome": restored.record.outcome, "stop_reason": restored.record.stop_reason or None}
         return {**restored.history, "seconds": restored.master.seconds, **ending}
     result = read_tree(path)
     local_state.load_state_dict(result["changes"])

@@ -58,6 +58,7 @@ class RunRecord:
         self.callbacks: list[tuple[str, Tree]] = tree["callbacks"]  # each with the name of its class
         self.rules = read_saved_rules(tree)
         self.is_stopping: bool = tree["stopping"]
+        self.outcome = "stopped" if self.is_stopping else "done"  # if the run has nothing left to train
         self.stop_reason: str = tree["stop"] or ""
         self.best_metric: str = tree.get("keep_best") or ""  # of --keep-best, like the next two
         self.best_mode: str | None = tree.get("keep_best_mode")

@@ -17,7 +17,7 @@ from nnlo.resume.fingerprint import check_fingerprint, fingerprint
 from nnlo.roles.attributes import AttributeWatcher
 from nnlo.roles.context import RankContext
 from nnlo.runtime.status import read_status
-from nnlo.storage.checkpoint.store import CheckpointStore, SavedCheckpoint, find_latest_checkpoint
+from nnlo.storage.checkpoint.store import CheckpointStore, find_latest_checkpoint, list_checkpoints
 from nnlo.storage.io.atomic import merge_write_errors
 from nnlo.training.best_weights import find_saved_best
 from nnlo.training.history import History
@@ -31,12 +31,7 @@ def is_restart(source: Path | None, files: OutputFiles | None) -> bool:
     """
     if source is None:
         return False
-    store = CheckpointStore(source)
-    return (
-        SavedCheckpoint.is_checkpoint(source)
-        or bool(store.list_names())
-        or (files is not None and read_status(source).get("output") == files.prefix)
-    )
+    return bool(list_checkpoints(source)) or (files is not None and read_status(source).get("output") == files.prefix)
 
 
 def open_checkpoint_folder(folder: Path, source: Path | None, overwrite: bool) -> None:
@@ -103,8 +98,7 @@ def load_checkpoint(
             _write_missing_results(state.history, job, context, files)
             reason = f"{reason}; its results, which were missing, are now in {files.folder}"
         if is_own:
-            outcome = "stopped" if restored.record.is_stopping else "done"
-            state.guard.report(state=outcome, checkpoint=saved.folder.name, exit_code=0)
+            state.guard.report(state=restored.record.outcome, checkpoint=saved.folder.name, exit_code=0)
         job.kind.end_finished_run(f"{saved.folder}: {reason}")
         return restored
     if files and not overwrite and restored.history.get("trial") != files.trial_name:

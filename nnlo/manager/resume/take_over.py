@@ -18,7 +18,7 @@ from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.datasets.seeded_order import find_any_sampler_generator
 from nnlo.io_errors import suppress_bad_file
 from nnlo.released.earlier_run import WHOLE_PIPELINE
-from nnlo.storage.checkpoint.store import CheckpointStore, SavedCheckpoint
+from nnlo.storage.checkpoint.store import SavedCheckpoint, list_checkpoints
 from nnlo.training.job import Job
 from nnlo.training.replay import read_recorded_run
 from nnlo.training.seeds import JobSeeds
@@ -30,11 +30,7 @@ def earlier_fingerprint(source: Path | None, replay: Path | None) -> dict[str, A
     It is None if there is no such run, or it cannot be read. What is wrong with a checkpoint or a record is reported
     when it is loaded.
     """
-    folders = []
-    if source is not None and SavedCheckpoint.is_checkpoint(source):
-        folders = [source]
-    elif source is not None:
-        folders = [source / name for name in CheckpointStore(source).list_names()]
+    folders = list_checkpoints(source) if source else []
     for folder in reversed(folders):
         with suppress_bad_file(folder), suppress(KeyError, TypeError, ValueError):
             return SavedCheckpoint(folder).fingerprint

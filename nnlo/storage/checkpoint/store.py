@@ -494,6 +494,13 @@ def _read_manifest(folder: Path) -> dict[str, Any]:
     return content
 
 
+def list_checkpoints(base: Path) -> list[Path]:
+    """The checkpoints in the folder `base`, oldest first; only `base` if it is a checkpoint. Raises DataError."""
+    if SavedCheckpoint.is_checkpoint(base):
+        return [base]
+    return [base / name for name in CheckpointStore(base).list_names()]
+
+
 def find_latest_checkpoint(base: Path) -> SavedCheckpoint | None:
     """Find the checkpoint to resume from; damaged ones are skipped with a warning.
 
