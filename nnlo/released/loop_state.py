@@ -7,7 +7,6 @@ from functools import cached_property
 from nnlo.algos import Pattern
 from nnlo.data.datasets.lengths import find_length
 from nnlo.data.scheduler import UNBOUNDED
-from nnlo.logs import LOG
 from nnlo.loop.data.shards import WorkerRank
 from nnlo.loop.data.source import FIRST, LoaderSource
 from nnlo.loop.objects import LoopObjects
@@ -133,14 +132,9 @@ def _infer_start(saved: SavedScript, objects: LoopObjects, index: int) -> Tree |
         return None
     if own["name"] != name:
         return name_start(name) | {"optimizer": own["optimizer"]} if counts_steps else None
-
-    def warn(text: str) -> None:
-        if saved.is_first_worker and not saved.is_finished:
-            LOG.warning("restore: %s", text)
-
-    old_rates = objects.read_initial_rates(saved.objects["initial_settings"], own["optimizer"])
+    old_rates = objects.read_initial_rates(saved.initial_settings, own["optimizer"])
     new_rates = objects.read_initial_rates(objects.initial_settings, own["optimizer"])
-    return infer_start(state, objects.first_others[index], own, bool(find_other_rate(old_rates, new_rates)), warn)
+    return infer_start(state, objects.first_others[index], own, bool(find_other_rate(old_rates, new_rates)), saved.warn)
 
 
 def _count_done_steps(saved: Tree, source: LoaderSource | None, workers: int) -> int:

@@ -7,6 +7,7 @@ from typing import Any
 
 from torch import Tensor
 
+from nnlo.logs import LOG
 from nnlo.loop.optimizer_state import read_saved_groups
 from nnlo.resume.schedule_changes import SavedScheduler, read_position
 from nnlo.storage.checkpoint.serialize import Tree
@@ -47,6 +48,11 @@ class SavedScript:
         """The numbers in the optimizers' groups when the saved run began, by `name_setting`."""
         settings: dict[str, str] = self.objects["initial_settings"]
         return settings
+
+    def warn(self, text: str) -> None:
+        """Warn of a change to the schedule: on the first worker only, and only if something is left to train."""
+        if self.is_first_worker and not self.is_finished:
+            LOG.warning("restore: %s", text)
 
     def read_groups(self, number: int) -> list[dict[str, Any]]:
         """Return the parameter groups of optimizer `number`."""

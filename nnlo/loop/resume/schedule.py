@@ -15,7 +15,6 @@ from typing import Any, NoReturn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from nnlo.errors import OptionsError, describe_error
-from nnlo.logs import LOG
 from nnlo.loop.objects import LoopObjects, name_setting
 from nnlo.loop.resume.saved_script import SavedScript, drives
 from nnlo.optim.use import OptimizerUse
@@ -127,13 +126,9 @@ class _Schedule:
             self._needs_replay = True
             return
         for old, scheduler, start in zip(self._saved_schedulers, self.schedulers, self._starts, strict=True):
-            if change := old.find_change(scheduler, start, self._warn, has_other_rate=rate_change is not None):
+            if change := old.find_change(scheduler, start, self._saved.warn, has_other_rate=rate_change is not None):
                 self.changes.append(change)
                 self._needs_replay |= _counts_steps(scheduler) or old.name != start["name"]
-
-    def _warn(self, text: str) -> None:
-        if self._saved.is_first_worker:
-            LOG.warning("restore: %s", text)
 
     def follow(self) -> None:
         """Set `states`, and give the saved optimizer the rates of the script's schedule. May raise OptionsError."""
@@ -264,9 +259,8 @@ def follow_script(objects: LoopObjects, saved: SavedScript) -> None:
             others.insert(index, [start["name"], next(states[start["optimizer"]])])
     saved.objects["others"] = others
 
-    if saved.is_first_worker:
-        changes = describe_changes([change for schedule in changed for change in schedule.changes])
-        outcome = f"the new schedule goes on from step {saved.step}"
-        if any(schedule.is_delayed for schedule in changed):
-            outcome = "the new schedule begins only when the loop next steps the scheduler, since nnlo cannot step it"
-        LOG.warning("restore: %s: %s", changes, outcome)
+    changes = describe_changes([change for schedule in changed for change in schedule.changes])
+    outcome = f"the new schedule goes on from step {saved.step}"
+    if any(schedule.is_delayed for schedule in changed):
+        outcome = "the new schedule begins only when the loop next steps the scheduler, since nnlo cannot step it"
+    saved.warn(f"{changes}: {outcome}")
