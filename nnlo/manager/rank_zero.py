@@ -242,7 +242,10 @@ def _restore_callbacks(restored: RestoredCheckpoint, callbacks: Sequence[Callbac
     warn_of_fresh_starts(load_callback_states(callbacks, restored.record))
     CallbackList([callback for callback in callbacks if callback.retells]).replay_history(restored.history)
     if restored.record.is_stopping and not restored.is_over:
-        state.stop(restored.record.stop_reason)
+        if restored.record.stop_reason:
+            state.stop(restored.record.stop_reason)
+        else:  # as the callback had done
+            state.stop_training = True
 
 
 def _untrained_error(history: History) -> TrainingError | None:

@@ -16,7 +16,7 @@ from nnlo.algos.base import AgreedOption
 from nnlo.errors import DataError, OptionsError
 from nnlo.options import fields_of
 from nnlo.resume.fingerprint import _mode_fingerprint, check_fingerprint
-from nnlo.storage.checkpoint.store import SavedCheckpoint
+from nnlo.storage.checkpoint.store import RECORD_FILE, SavedCheckpoint
 
 ROOT = Path(__file__).parents[2]
 KEEPERS = ("nnlo/storage/", "nnlo/resume/", "nnlo/released/")
@@ -82,3 +82,23 @@ def test_a_missing_key_is_named_in_one_line(key, tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(SavedCheckpoint, "read_tree", read_without_key)
     with pytest.raises(DataError, match=rf"not a checkpoint of this job .*KeyError: '{key}'"):
         nnlo.fit(torch.nn.Linear(2, 1), data, epochs=2, restore=tmp_path / "cp", **options)
+
+
+@pytest.mark.parametrize("reason", [None, "enough"])
+def test_a_pending_stop_keeps_its_reason(reason, tmp_path, monkeypatch) -> None:
+    data = (torch.ones(8, 2), torch.ones(8, 1))
+    options = {"loss": "mse", "batch": 4, "epochs": 2, "verbose": False}
+    nnlo.fit(torch.nn.Linear(2, 1), data, checkpoint=tmp_path, checkpoint_interval=1, **options)
+    read_tree = SavedCheckpoint.read_tree
+    seen = []
+
+    def read_with_stop(saved: SavedCheckpoint, name: str) -> dict:
+        return read_tree(saved, name) | ({"stopping": True, "stop": reason} if name == RECORD_FILE else {})
+
+    class Watcher(nnlo.Callback):
+        def on_train_end(self, logs) -> None:
+            seen.append((self.manager.stop_training, self.manager.stop_reason))
+
+    monkeypatch.setattr(SavedCheckpoint, "read_tree", read_with_stop)
+    nnlo.fit(torch.nn.Linear(2, 1), data, restore=tmp_path / "000001", callbacks=[Watcher()], **options)
+    assert seen == [(True, reason)]
