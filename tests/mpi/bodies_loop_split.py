@@ -248,7 +248,7 @@ def body_another_mode_is_refused(comm):
 def body_a_subclass_keeps_its_own_iterator(comm):
     class Doubling(DataLoader):
         def _get_iterator(self):
-            return ((2 * x, y) for x, y in super()._get_iterator())
+            return ((2 * x, y) for x, y, _ in super()._get_iterator())
 
     loader = Doubling(loops.dataset(), 15)
     with running(comm, split_batches=True) as run:
