@@ -36,6 +36,7 @@ from nnlo.manager.manager import keep_warnings
 from nnlo.model import load_model
 from nnlo.model.spec import ModelSpec
 from nnlo.options import Options, build_options, flag_of
+from nnlo.released.own_iterators import read_as_released
 from nnlo.reporting.callback_options import CallbackArguments
 from nnlo.resolve.compiled import OPTIMIZER_OPTIONS, select_compiled_optimizer
 from nnlo.resolve.data_lists import (
@@ -164,7 +165,7 @@ class ResolvedConfig:
             val = DataPart()
         resolved = cls(
             source, train.files, val.files, dataset_defaults, layers, train.source, val.source, val_names=val_names
-        )
+        )._with_released_reading()
         return resolved.with_test_names(user_options) if tests_only else resolved
 
     def with_test_names(self, user_options: Values) -> ResolvedConfig:
@@ -185,7 +186,12 @@ class ResolvedConfig:
 
     def with_options(self, option_set: OptionSet, user_options: Values) -> ResolvedConfig:
         """The same model and data with other options. Raises OptionsError."""
-        return replace(self, layers=resolve_layers(option_set, self.source, self.dataset_defaults, user_options))
+        layers = resolve_layers(option_set, self.source, self.dataset_defaults, user_options)
+        return replace(self, layers=layers)._with_released_reading()
+
+    def _with_released_reading(self) -> ResolvedConfig:
+        train_set = read_as_released(self.train_set, "train_data", self.layers)
+        return replace(self, train_set=train_set, val_set=read_as_released(self.val_set, "val_data", self.layers))
 
     @property
     def training(self) -> TrainingArguments:

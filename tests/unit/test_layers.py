@@ -61,6 +61,7 @@ ALIASES = {
     "nnlo.released.master_state": "resume",
     "nnlo.released.schedules": "roles",
     "nnlo.released.val_batches": "manager",
+    "nnlo.released.own_iterators": "resolve",
     "nnlo.released.added_parameters": "loop",
     "nnlo.released.batch_groups": "loop",
     "nnlo.released.compiled_names": "loop",

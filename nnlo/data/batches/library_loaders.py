@@ -12,13 +12,23 @@ from torch.utils.data import DataLoader
 
 from nnlo.torch_compat import find_iterator_factory
 
+#: The attribute that marks a result of `without_own_iterator`.
+_SKIPS_ITERATOR = "_nnlo_skips_iterator"
+
 
 def has_own_iterator(loader: DataLoader[Any]) -> bool:
     """Whether the loader's batches can be had only by iterating it, and not from its dataset and its `collate_fn`."""
     if type(loader).__iter__ is not DataLoader.__iter__:
         return True
     is_overridden = find_iterator_factory(type(loader)) is not find_iterator_factory(DataLoader)
-    return is_overridden and not _is_graph_loader(loader)
+    return is_overridden and not (_is_graph_loader(loader) or hasattr(loader, _SKIPS_ITERATOR))
+
+
+def without_own_iterator(loader: DataLoader[Any]) -> DataLoader[Any]:
+    """A copy of the loader that nnlo reads as a plain one, although its class overrides `_get_iterator`."""
+    twin = copy.copy(loader)
+    setattr(twin, _SKIPS_ITERATOR, True)
+    return twin
 
 
 def _is_graph_loader(loader: DataLoader[Any]) -> bool:

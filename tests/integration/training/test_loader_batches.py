@@ -128,3 +128,30 @@ def test_a_tensordict_is_cut_and_gathered_with_all_its_entries(is_stream):
     if is_stream:
         loader = DataLoader(list(loader), batch_size=None, collate_fn=lambda batch: batch)
     assert_trains_as_plain_loop(loader, BATCHES, step=gathering_step)
+
+
+class Passing(DataLoader):
+    def _get_iterator(self):
+        return super()._get_iterator()
+
+
+@pytest.mark.parametrize("options", [{"batch": 5}, {"train_split": 0.75}], ids=["batch", "train_split"])
+def test_an_option_that_needs_indices_leaves_out_an_own_iterator_and_warns(options, caplog):
+    samples = list(zip(X, Y, strict=True))
+    expected, model = build_model(), build_model()
+    fit(expected, DataLoader(samples, 8, shuffle=True), seed=0, **options)
+    fit(model, Passing(samples, 8, shuffle=True), seed=0, **options)
+    assert torch.equal(model.weight, expected.weight)
+    assert caplog.text.count("without the _get_iterator() of Passing") == 1
+
+
+def test_a_run_that_was_read_by_indices_resumes_without_an_own_iterator(tmp_path, caplog):
+    """Releases up to 0.12.0 read such a subclass as a plain loader."""
+    samples = list(zip(X, Y, strict=True))
+    saved = {"checkpoint": tmp_path, "restore": "auto", "seed": 0}
+    expected, model = build_model(), build_model()
+    fit(expected, DataLoader(samples, 8, shuffle=True), seed=0)
+    fit(build_model(), DataLoader(samples, 8, shuffle=True), epochs=1, **saved)
+    fit(model, Passing(samples, 8, shuffle=True), **saved)
+    assert torch.equal(model.weight, expected.weight)
+    assert "because of the stored run" in caplog.text

@@ -1,0 +1,60 @@
+"""Keeps programs working that give a `DataLoader` subclass with its own `_get_iterator`.
+
+Releases up to 0.12.0 read such a loader's dataset by indices, as for a plain loader. It is now iterated, which rules
+out the options that need indices, and the checkpoints of those releases. Such a job is still read by indices.
+"""
+
+from __future__ import annotations
+
+from collections import ChainMap
+from collections.abc import Sequence
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+from nnlo.data.batches.library_loaders import has_own_iterator, without_own_iterator
+from nnlo.logs import warn_once
+from nnlo.manager.data_setup import DATASET_ORDER
+from nnlo.manager.resume.take_over import earlier_fingerprint
+from nnlo.options import build_options, flag_of
+from nnlo.resolve.option_set import Values
+from nnlo.runtime.launcher import launched_rank
+from nnlo.training.config.checkpoint import CheckpointArguments
+from nnlo.training.replay import ReplayArguments
+
+#: The options that a stream of ready-made batches refuses, by the argument that they concern.
+_NEED_INDICES = {
+    "train_data": ("batch", "train_split", "data_split", "classes", "preload_data", "sample_sizes", "drop_last"),
+    "val_data": ("val_batch",),
+}
+
+
+def read_as_released(source: Any, name: str, layers: Sequence[Values]) -> Any:
+    """The source of the argument `name`, or a copy whose iterator is left out if the job cannot iterate it."""
+    if not (isinstance(source, DataLoader) and has_own_iterator(source)):
+        return source
+    twin = without_own_iterator(source)
+    if has_own_iterator(twin):  # it overrides `__iter__`, by which all releases have read it
+        return source
+    reason = _find_need_for_indices(name, layers)
+    if not reason:
+        return source
+    if launched_rank() == 0:
+        warn_once(
+            f"because of {reason}, nnlo reads the dataset of {name} itself, without the _get_iterator() of "
+            f"{type(source).__name__}: if that method changes the batches, train anew without {reason}"
+        )
+    return twin
+
+
+def _find_need_for_indices(name: str, layers: Sequence[Values]) -> str:
+    """The option or the stored run that needs the dataset's indices; empty if there is none."""
+    options = ChainMap(*map(dict, layers))
+    for option in _NEED_INDICES[name]:
+        value = options.get(option)
+        if value is not None and value is not False and not (option == "batch" and value == "all"):
+            return flag_of(option)
+    source = build_options(CheckpointArguments, *layers).source
+    earlier = earlier_fingerprint(source, build_options(ReplayArguments, *layers).replay) or {}
+    is_indexed = str(earlier.get("order")).startswith(DATASET_ORDER)
+    return "the stored run" if is_indexed and name == "train_data" else ""
