@@ -6,6 +6,7 @@
 # make test-newest  runs the quick tests with the newest tested Python on the PATH and the highest versions, in .venv-newest
 # make test-gpu     runs the tests of devices on a real one; DEVICE=xpu selects another type than cuda
 #                   DEVICE=standin runs every row of the conformance table on the stand-in, which takes an hour
+# make test-libraries proves the table of docs/howto/libraries.md on 3 ranks, in .venv-libraries; ARGS=zuko runs one program
 # make lint         runs ruff and mypy, the latter also on the calls of fit, init, predict and search in the manual
 # make check        does test, lint and test-slow, which every change must pass
 # make docs         builds the documentation into site/; open site/index.html
@@ -20,6 +21,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 OLDEST := .venv-oldest
 NEWEST := .venv-newest
+LIBRARIES := .venv-libraries
 WHEELS ?= /opt/wheels
 METADATA := pyproject.toml setup.py constraints.txt nnlo/tensors/fused.c
 # What is never imported need not be compiled, and most of it never is; what is, is compiled once, before ranks need it.
@@ -59,9 +61,11 @@ default. To use a torch that you have: make $(GOAL) TORCH_FROM=/path/to/python)
 else ifneq ($(filter $(GOAL),test-oldest test-newest),)
 $(info make $(GOAL) takes about as long as make test after its installation, and 6 GB in $(GOAL:test-%=.venv-%), with \
 torch's CUDA build.)
+else ifeq ($(GOAL),test-libraries)
+$(info make $(GOAL) takes about 5 minutes on two cores, and 2 GB in $(LIBRARIES), or 4 GB more with torch's CUDA build.)
 endif
 
-.PHONY: demo test test-slow test-standin test-oldest test-newest test-gpu check lint docs options
+.PHONY: demo test test-slow test-standin test-oldest test-newest test-gpu test-libraries check lint docs options
 .NOTPARALLEL:
 .DELETE_ON_ERROR:
 
@@ -85,6 +89,9 @@ test-oldest test-newest: test-%: .venv-%/.quick
 test-gpu: $(VENV)/.test
 	@$(PYTEST) --all-cases --device $(DEVICE) $(ON_DEVICE) $(ARGS)
 
+test-libraries: $(LIBRARIES)/.libraries
+	@PATH="$(CURDIR)/$(LIBRARIES)/bin:$$PATH" $(KEEP) python -m tests.libraries $(ARGS)
+
 check: test lint test-slow
 
 lint: $(VENV)/.dev
@@ -102,7 +109,8 @@ options: $(VENV)/.dev
 
 $(VENV)/.python: CHOICE := $(if $(TORCH_FROM),--has-torch '$(TORCH_FROM)',--usual '$(PYTHON)')
 $(OLDEST)/.python: CHOICE := --oldest '$(PYTHON)'
-$(VENV)/.python $(OLDEST)/.python:
+$(LIBRARIES)/.python: CHOICE := --usual '$(PYTHON)'
+$(VENV)/.python $(OLDEST)/.python $(LIBRARIES)/.python:
 	@python=$$(sh .ci/find-python $(CHOICE)) && \
 	    echo "Making $(@D) with $$("$$python" --version)" && \
 	    "$$python" -m venv $(@D)
@@ -152,6 +160,13 @@ $(NEWEST)/.quick:
 	@echo "Installing the highest versions for nnlo[$(EXTRAS)] into $(NEWEST)"
 	@$(NEWEST)/bin/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt uv
 	@$(NEWEST)/bin/uv pip install --quiet --system-certs --python $(NEWEST) --upgrade --editable '.[$(EXTRAS)]'
+
+$(LIBRARIES)/.libraries: $(LIBRARIES)/.python $(METADATA) $(wildcard tests/libraries/*.txt)
+	@echo "Installing nnlo[mpi,plot,pytest] and tests/libraries/requirements.txt into $(LIBRARIES)"
+	@$(LIBRARIES)/bin/python -m pip install --quiet --disable-pip-version-check --constraint constraints.txt uv
+	@$(LIBRARIES)/bin/uv pip install --quiet --system-certs --python $(LIBRARIES) $(addprefix --find-links ,$(wildcard $(WHEELS))) \
+	    --requirement tests/libraries/requirements.txt --excludes tests/libraries/excluded.txt --editable '.[mpi,plot,pytest]'
+	@touch $@
 
 $(VENV)/.uv: $(VENV)/.python constraints.txt
 	@$(PIP) uv

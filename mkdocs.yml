@@ -59,6 +59,7 @@ nav:
       - Write your own step: howto/steps.md
       - Train a Keras model: howto/keras.md
       - From Hugging Face's Trainer: reference/trainer.md
+      - Your field's libraries: howto/libraries.md
       - Write a model file: howto/model.md
       - Use a model without nnlo: howto/deploy.md
       - Read data from files: howto/data.md
