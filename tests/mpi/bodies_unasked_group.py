@@ -18,6 +18,7 @@ from nnlo.logs import WARNED_ONCE
 from tests.mpi.bodies import bodies_test
 from tests.support.loops import running, warnings_of_nnlo
 
+pytestmark = pytest.mark.slow  # the quick tier has no extras
 test = bodies_test(ranks=(3,), seconds=60, sampled=True)  # torchmetrics imports transformers
 
 X = torch.randn(12, 4, generator=torch.Generator().manual_seed(0))
