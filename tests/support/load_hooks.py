@@ -121,3 +121,15 @@ class Counting(Plain):
     def set_extra_state(self, state):
         self.counts.clear()
         self.counts.update(state)
+
+
+class Rebuilding(Plain):
+    """Builds its first layer anew when it loads, as brevitas does with a quantiser."""
+
+    def __init__(self):
+        super().__init__()
+        self.insert(0, nn.Linear(6, 6))
+
+    def _load_from_state_dict(self, *arguments):
+        self[0] = nn.Linear(6, 6).to(self[0].weight.device)
+        super()._load_from_state_dict(*arguments)

@@ -138,18 +138,20 @@ def _adopt_substitutes(model: nn.Module, substitutes: Mapping[str, Tensor]) -> d
 def _keep_tensors(model: nn.Module, kept: Collection[str]) -> Iterator[None]:
     """A context after which parameters, persistent buffers and `kept` buffers are as before. Copies are on the CPU."""
     places = []
-    for path, owner in model.named_modules():
-        for table in (own_parameters(owner), own_buffers(owner)):
-            for leaf, tensor in table.items():
+    for path, owner in model.named_modules(remove_duplicate=False):
+        for read_table in (own_parameters, own_buffers):
+            for leaf, tensor in read_table(owner).items():
                 name = saved_name(f"{path}.{leaf}".lstrip("."))
                 if tensor is not None and (leaf not in non_persistent_buffers(owner) or name in kept):
-                    places.append((table, leaf, tensor))
-    shaped = {tensor for _, _, tensor in places if not nn.parameter.is_lazy(tensor)}
+                    places.append((path, read_table, leaf, tensor))
+    shaped = {tensor for *_, tensor in places if not nn.parameter.is_lazy(tensor)}
     memory = {tensor: tensor.data for tensor in shaped}
     values = {tensor: _local_part(data).to("cpu", copy=True) for tensor, data in memory.items()}
     yield
-    for table, leaf, tensor in places:
-        table[leaf] = tensor
+    owners = dict(model.named_modules(remove_duplicate=False))  # a hook may have built a submodule anew
+    for path, read_table, leaf, tensor in places:
+        if path in owners:
+            read_table(owners[path])[leaf] = tensor
     for tensor, data in memory.items():
         if tensor.layout is torch.strided and not is_sharded(tensor):
             tensor.data = data

@@ -61,7 +61,9 @@ def test_a_module_goes_on_in_the_phase_that_torch_would_load(way, steps, saved):
 
 
 @pytest.mark.parametrize("way", WAYS)
-@pytest.mark.parametrize("build", [models.Plain, models.Rounding, models.Converting, models.Assigning, models.Counting])
+@pytest.mark.parametrize(
+    "build", [models.Plain, models.Rounding, models.Converting, models.Assigning, models.Counting, models.Rebuilding]
+)
 def test_hooks_leave_a_resume_exact(way, build, saved, caplog):
     train(way, build(), 1, **saved)
     assert_same(train(way, build(), 2, **saved), train(way, build(), 2))
