@@ -6,10 +6,11 @@ import math
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-from nnlo.doctor import drivers, fabric, files, memory, network, software, sums
+from nnlo.doctor import contents, drivers, fabric, files, memory, network, software, sums
 from nnlo.doctor.hosts import RankInfo, check_cores, check_gpus, check_hosts, list_workers, ranks_by_host
 from nnlo.doctor.verdict import FAIL, WARN, Verdict, merge_verdicts
 from nnlo.errors import NnloError, OptionsError, describe_error
@@ -76,6 +77,14 @@ class CheckRunner:
             self.verdicts.append(run_check("libraries", drivers.check_libraries, loaded_library()))
         self.verdicts.append(run_check("thread level", fabric.check_thread_level, query_thread_level()))
         self._announce_risk(before_mpi, _network_failure())
+        if MPI.COMM_WORLD.size > 1:
+            announce = partial(self._announce_risk, before_mpi)
+            verdict = contents.check_contents(MPI.COMM_WORLD, loaded_library(), announce)
+            if verdict.status == FAIL:  # the other checks of the job would fail in their own messages
+                self._check_without_mpi(verdict)
+                return
+            self.verdicts.append(verdict)
+            self._announce_risk(before_mpi, _network_failure())
         MpiWorld(MPI.COMM_WORLD).run(self._check_with_mpi)
         if self.gpu_workers:
             self._check_gpu_sums(MPI.COMM_WORLD, before_mpi)
@@ -161,7 +170,7 @@ def _start_failure() -> Verdict:
     by = f"started by {started_by.name}" if started_by else "without a launcher"
     fix = (
         "see what MPI wrote above, open the ports between the hosts if there are several, and start ranks with the "
-        "mpirun of the library that MPI4PY_LIBMPI or pip brings"
+        "mpirun of the library that mpi4py loads"
     )
     return Verdict("MPI", FAIL, f"it did not start ({by})", fix)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -46,6 +47,7 @@ def test_a_job_that_is_well(mpi: str, tmp_path: Path) -> None:
         r"\d+ us a message, [\d.e+]+ GB/s between rank 0 \(.*\) and rank 1 \(.*\)", found["within a host"]
     )
     assert "between hosts" not in found
+    assert found["large messages"] == "MPI delivers a message of 4 MiB unchanged to each rank"
     assert list(tmp_path.iterdir()) == []
 
 
@@ -97,6 +99,49 @@ def test_workers_that_share_one_core(mpi: str, tmp_path: Path) -> None:
     assert result.code == 0, result
     told = f"2 workers on .* share 1 of its {os.cpu_count()} cores: start them with mpirun --bind-to none"
     assert re.search(rf"^warn  cores  +{told}", result.stdout, re.MULTILINE), result
+
+
+UNSHARE = ["unshare", "--user", "--map-current-user"]
+
+
+def launched_in_user_namespaces(tmp_path: Path, **variables: str) -> Result:
+    if not shutil.which("unshare") or subprocess.run([*UNSHARE, "true"], capture_output=True).returncode:
+        pytest.skip("no user namespaces can be made here")
+    program = [shutil.which("unshare"), *UNSHARE[1:], sys.executable, "-m", "nnlo", "doctor"]
+    return launch(2, program, mpi="mpich", timeout=60, cwd=tmp_path, env=variables, forks=False)
+
+
+@pytest.mark.slow
+def test_the_setting_that_is_named_for_separate_user_namespaces_cures_mpich(tmp_path: Path) -> None:
+    told = failed(launched_in_user_namespaces(tmp_path), "large messages")
+    assert "user namespaces of their own" in told
+    ((name, value),) = re.findall(r"set (\w+)=(\w+)", told)
+    cured = launched_in_user_namespaces(tmp_path, **{name: value})
+    assert cured.code == 0 and "ok    large messages" in cured.stdout, cured
+
+
+CHANGES_A_BYTE = """
+from nnlo.comm.mpi.lifecycle import MPI
+from nnlo.doctor import contents
+
+class Faulty(MPI.Intracomm):
+    def Sendrecv(self, *arguments, recvbuf, source):
+        super().Sendrecv(*arguments, recvbuf=recvbuf, source=source)
+        if self.rank == 2:
+            recvbuf[-1] ^= 1
+
+exchange = contents._arrives_unchanged
+contents._arrives_unchanged = lambda ring: exchange(Faulty(ring))
+from nnlo.main import main
+main(["doctor", "--train"])
+"""
+
+
+def test_one_wrong_byte_on_one_rank_fails_the_job(tmp_path: Path) -> None:
+    result = launch(3, [sys.executable, "-c", CHANGES_A_BYTE], mpi="mpich", timeout=60, cwd=tmp_path)
+    told = failed(result, "large messages")
+    assert "unchanged within a host" in told and "namespace" not in told
+    assert re.search(r"^warn  training +not tried", result.stdout, re.MULTILINE), result
 
 
 HANGS = """
