@@ -5,7 +5,9 @@ If they do not match, MPI either aborts the process when it is initialised, or t
 
 from __future__ import annotations
 
+import importlib.machinery
 import importlib.metadata
+import importlib.util
 import os
 import re
 import shlex
@@ -45,7 +47,8 @@ NETMOD_VARIABLES = ("MPIR_CVAR_CH4_NETMOD", "MPIR_PARAM_CH4_NETMOD", "MPICH_CH4_
 #: Timeout of `mpirun --version` in seconds.
 VERSION_TIMEOUT = 5.0
 THREAD_LEVELS = ("single", "funneled", "serialized", "multiple")
-CLUSTER_ADVICE = "load the MPI module of your cluster and name its library, MPI4PY_LIBMPI=/path/to/libmpi.so"
+#: The command that links mpi4py to another MPI library.
+REBUILD = "MPICC=/path/to/mpicc pip install --force-reinstall --no-cache-dir --no-binary mpi4py mpi4py"
 
 
 @dataclass(frozen=True)
@@ -187,15 +190,38 @@ def _suggest_fix(starter: Launcher, library: MpiLibrary) -> str:
             return f"{fix}, or without --mpi for the site's default"
         return f"{fix}, or with {own} within the allocation" if own else fix
     if not starter.family:
-        return f"use the MPI library that {starter.name} is for: {CLUSTER_ADVICE}"
+        return f"use the MPI library that {starter.name} is for: {_advise_cluster_library()}"
     wheels = installed_wheels()
     fixes = [f"start them with {find_mpirun(library) or f'the mpirun of {library.name}'}"]
     theirs = _launcher_library(starter)
-    if theirs and starter.family != library.family:
-        fixes.append(f"set MPI4PY_LIBMPI={theirs}")
+    if theirs and starter.family != library.family and not is_mpi4py_linked():
+        fixes.append(f"set {_format_choice(theirs)}")
     if len(wheels) > 1:
         fixes.append(f"keep one MPI in this environment: {reinstall_advice(wheels)}")
     return ", or ".join(fixes)
+
+
+def is_mpi4py_linked() -> bool:
+    """Whether mpi4py was built for one MPI library, as by conda or from source, and so ignores MPI4PY_LIBMPI.
+
+    Its wheels have no file for the module `mpi4py.MPI` under the usual name: they choose among several at the import.
+    """
+    package = importlib.util.find_spec("mpi4py")
+    folders = package.submodule_search_locations if package else None
+    return bool(folders and importlib.machinery.PathFinder.find_spec("mpi4py.MPI", folders))
+
+
+def _format_choice(library: Path | str) -> str:
+    """The setting with which a wheel of mpi4py loads `library`. MPI4PY_MPIABI would take precedence."""
+    setting = f"MPI4PY_LIBMPI={library}"
+    return f"{setting} and unset MPI4PY_MPIABI" if os.environ.get("MPI4PY_MPIABI") else setting
+
+
+def _advise_cluster_library() -> str:
+    """How to make the installed mpi4py use the MPI library of a cluster."""
+    if is_mpi4py_linked():
+        return f"load the MPI module of your cluster and build mpi4py with it, {REBUILD}"
+    return f"load the MPI module of your cluster and name its library, {_format_choice('/path/to/libmpi.so')}"
 
 
 def find_mpirun(library: MpiLibrary) -> Path | None:
@@ -243,6 +269,10 @@ def reinstall_advice(wheels: list[str]) -> str:
 
 def describe_missing_library(error: Exception) -> str:
     """The error message for an MPI library that cannot be loaded."""
-    named = os.environ.get("MPI4PY_LIBMPI")
-    why = f"MPI4PY_LIBMPI={named} cannot be loaded" if named else str(error).splitlines()[0]
-    return f"no MPI library can be loaded ({why}): pip install mpich, or {CLUSTER_ADVICE}"
+    why = str(error).splitlines()[0]
+    fix = "pip install mpich"
+    if is_mpi4py_linked():
+        fix = "install or load the MPI that mpi4py was built with"
+    elif named := os.environ.get("MPI4PY_LIBMPI"):
+        why = f"MPI4PY_LIBMPI={named} cannot be loaded"
+    return f"no MPI library can be loaded ({why}): {fix}, or {_advise_cluster_library()}"

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import re
+import sys
+from importlib.machinery import EXTENSION_SUFFIXES
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -279,9 +281,50 @@ def test_where_there_is_no_library_both_ways_to_one_are_named(monkeypatch: pytes
     error = RuntimeError("cannot load MPI library\nlibmpi.so: no such file")
     said = describe_missing_library(error)
     assert said.startswith("no MPI library can be loaded (cannot load MPI library): pip install mpich, or load ")
-    assert said.endswith(mpi_library.CLUSTER_ADVICE) and "\n" not in said
+    assert said.endswith("name its library, MPI4PY_LIBMPI=/path/to/libmpi.so") and "\n" not in said
     monkeypatch.setenv("MPI4PY_LIBMPI", "/nonexistent")
     assert "(MPI4PY_LIBMPI=/nonexistent cannot be loaded)" in describe_missing_library(error)
+
+
+@pytest.fixture
+def advice(started, tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    """The messages for another MPI's mpirun, for jsrun and for no library, with an mpi4py that has a file `module`."""
+
+    def collect(module: str) -> list[str]:
+        (tmp_path / "mpi4py").mkdir()
+        for name in ("__init__.py", module + EXTENSION_SUFFIXES[0]):
+            (tmp_path / "mpi4py" / name).touch()
+        monkeypatch.syspath_prepend(tmp_path)
+        monkeypatch.delitem(sys.modules, "mpi4py", raising=False)
+        (tmp_path / "lib").mkdir()
+        (tmp_path / "lib" / "libmpi.so.12").touch()
+        monkeypatch.setattr(mpi_library, "find_launcher_processes", lambda: {1: tmp_path / "bin" / "mpirun"})
+        messages = [describe_missing_library(ImportError("libmpi.so.40: no such file"))]
+        for variables in (BY_HYDRA, {"JSM_NAMESPACE_SIZE": "6"}):
+            started(variables)
+            with pytest.raises(MpiFault) as caught:
+                check_launched_alone(MpiLibrary(OPEN_MPI))
+            messages.append(str(caught.value))
+            for name in variables:
+                monkeypatch.delenv(name)
+        return messages
+
+    return collect
+
+
+def test_an_mpi4py_that_is_linked_to_its_library_gets_other_advice(advice, monkeypatch) -> None:
+    monkeypatch.setenv("MPI4PY_LIBMPI", "/ignored")
+    missing, by_mpirun, by_jsrun = advice("MPI")
+    assert "MPI4PY_LIBMPI" not in missing + by_mpirun + by_jsrun
+    assert "(libmpi.so.40: no such file)" in missing and "pip install mpich" not in missing
+    assert "start them with the mpirun of Open MPI" in by_mpirun
+    assert "--no-binary mpi4py" in by_jsrun
+
+
+def test_a_wheel_of_mpi4py_is_told_its_library(advice, monkeypatch) -> None:
+    monkeypatch.setenv("MPI4PY_MPIABI", "openmpi")
+    for message in advice("MPI.mpich"):
+        assert re.search(r"MPI4PY_LIBMPI=/\S+ and unset MPI4PY_MPIABI", message)
 
 
 def test_a_command_that_is_one_process_is_not_several(started) -> None:
