@@ -8,7 +8,7 @@ from typing import Any
 
 from nnlo.data import H5Data
 from nnlo.data.datasets.keys import find_entry
-from nnlo.data.prepare import prepare, preparers, ready
+from nnlo.data.prepare import prepare_for_run, preparers, ready
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.model.spec import ModelSpec
@@ -47,7 +47,7 @@ def find_data_lists(data: DataArguments, source: ModelSpec, splits: bool, evalua
     name = ready(candidates)
     if name is None:
         raise _no_data_error(source, data.data, "--val-data" if evaluates and not splits else "--train-data")
-    lists = prepare(name)
+    lists = prepare_for_run(name)
     if launched_rank() == 0:
         why = "no --train-data: " if data.data is None else ""
         if not evaluates:

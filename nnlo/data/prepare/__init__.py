@@ -14,7 +14,7 @@ from pathlib import Path
 
 from nnlo.data.prepare import cifar10, cifar100, digits, fashion_mnist, imagenet, mnist, showers
 from nnlo.data.prepare.base import Prepared, Preparer
-from nnlo.data.prepare.home import data_home, listed_files, prepared
+from nnlo.data.prepare.home import data_home, listed_files, make_spare_home, prepared
 from nnlo.data.prepare.writer import Images, Samples, Split, write_data_set
 from nnlo.errors import DataError, OptionsError
 from nnlo.options import expand_user, flag_of
@@ -100,6 +100,17 @@ def prepare(
     train, test = (default if count is None else count for count, default in counts)
     write_data_set(name, folder, split, (train, test), overwrite=overwrite)
     return _describe_data_set(name, folder, (len(split.train), len(split.test)))
+
+
+def prepare_for_run(name: str) -> Prepared:
+    """The data set that `ready` has named. If the home folder cannot take it, it is made among the temporary files."""
+    try:
+        return prepare(name)
+    except DataError:
+        spare = make_spare_home() if preparers[name].at_hand else None
+        if spare is None:
+            raise
+    return prepare(name, spare)
 
 
 def _check_piece_counts(existing: Prepared, train_pieces: int | None, test_pieces: int | None) -> Prepared:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import stat
+import tempfile
 from pathlib import Path
 
 from nnlo.data.lists import read_list_lines
@@ -11,14 +13,36 @@ from nnlo.text.decoding import TextError
 
 
 def data_home() -> Path:
-    """`$NNLO_DATA`, or else `nnlo` in the user's cache folder (`$XDG_CACHE_HOME`, `~/.cache`); it may not exist yet."""
+    """`$NNLO_DATA`, or else `nnlo` in the user's cache folder (`$XDG_CACHE_HOME`, `~/.cache`); it may not exist yet.
+
+    A user without a home folder gets a folder among the temporary files.
+    """
     try:
         if folder := os.environ.get("NNLO_DATA"):
             return Path(folder).expanduser().absolute()
         cache = os.environ.get("XDG_CACHE_HOME") or "~/.cache"
         return (Path(cache).expanduser() / "nnlo").absolute()
     except RuntimeError:
+        if spare := make_spare_home():
+            return spare
         raise DataError("no home folder to keep data in: set NNLO_DATA to a folder") from None
+
+
+def make_spare_home() -> Path | None:
+    """Make the user's folder among the temporary files, for data that the home folder cannot take.
+
+    Returns None if `$NNLO_DATA` names a folder, which nothing may replace, or if the user cannot have such a folder.
+    """
+    if os.environ.get("NNLO_DATA"):
+        return None
+    try:
+        folder = Path(tempfile.gettempdir()) / f"nnlo_data_{os.getuid()}"
+        folder.mkdir(mode=0o700, exist_ok=True)
+        found = folder.lstat()
+    except OSError:
+        return None
+    is_own = stat.S_ISDIR(found.st_mode) and found.st_uid == os.getuid()  # any user can take the name first
+    return folder if is_own else None
 
 
 def list_paths(name: str, folder: Path) -> tuple[Path, Path]:
@@ -49,5 +73,5 @@ def prepared(name: str, folder: Path | None = None) -> tuple[Path, Path] | None:
 
 
 def _is_complete(path: Path) -> bool:
-    pieces = listed_files(path) if path.is_file() else []
+    pieces = listed_files(path) if os.path.isfile(path) else []  # Path.is_file raises in a closed folder
     return bool(pieces) and all(piece.is_file() for piece in pieces)

@@ -19,12 +19,15 @@ import h5py
 import numpy as np
 import pytest
 
-from nnlo.data.prepare import Images, Split, data_home, mnist, prepare, prepared, preparers, writer
+from nnlo.data.prepare import Images, Split, data_home, mnist, prepare, prepare_for_run, prepared, preparers, writer
 from nnlo.data.prepare.home import listed_files
 from nnlo.data.prepare.mnist import parse_idx, read_decompressed
 from nnlo.data.prepare.writer import publish, write_data_set, write_part
 from nnlo.drivers import GetData
 from nnlo.errors import DataError, OptionsError
+from nnlo.model import load_model
+from nnlo.resolve.data_lists import find_data_lists
+from nnlo.training.config.core import DataArguments
 from tests.support.disks import small_files
 
 REAL = Path(os.environ.get("NNLO_TEST_MNIST") or Path(__file__).parents[3] / "../shared/data/mnist")
@@ -101,6 +104,41 @@ def test_home_follows_the_environment(monkeypatch, tmp_path):
     monkeypatch.delenv("XDG_CACHE_HOME")
     monkeypatch.setenv("HOME", str(tmp_path))
     assert data_home() == tmp_path / ".cache/nnlo"
+
+
+@pytest.fixture
+def spare(monkeypatch, tmp_path):
+    """The folder that replaces a home folder which is a file, so that not even root can write there."""
+    (tmp_path / "file").touch()
+    monkeypatch.setenv("HOME", str(tmp_path / "file"))
+    monkeypatch.delenv("NNLO_DATA")
+    monkeypatch.delenv("XDG_CACHE_HOME", raising=False)
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    return tmp_path / f"nnlo_data_{os.getuid()}"
+
+
+def test_a_run_makes_its_digits_elsewhere_if_home_cannot_be_written(spare):
+    train, val, _ = find_data_lists(DataArguments(), load_model("mlp"), splits=False, evaluates=False)
+    assert (train, val) == prepared("digits", spare)
+    assert spare.stat().st_mode & 0o077 == 0
+
+
+def test_a_user_without_a_home_has_the_spare_folder(spare, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", "~no-such-user/.cache")
+    assert data_home() == spare
+
+
+def test_a_folder_that_the_user_has_named_is_not_replaced(spare, monkeypatch, tmp_path):
+    monkeypatch.setenv("NNLO_DATA", str(tmp_path / "file"))
+    with pytest.raises(DataError, match="file: cannot write 'digits'"):
+        prepare_for_run("digits")
+    assert not spare.exists()
+
+
+def test_a_link_in_place_of_the_spare_folder_is_not_followed(spare, tmp_path):
+    spare.symlink_to(tmp_path)
+    with pytest.raises(DataError, match=r"cannot write 'digits'.*NNLO_DATA"):
+        prepare_for_run("digits")
 
 
 def test_prepared_needs_both_lists_and_every_piece(home):
