@@ -8,7 +8,7 @@ training or search. `nnlo supervise` and its job talk only through the checkpoin
 
 A call of nnlo undoes its changes to the process. What stays is MPI, the clock's thread, the handlers for forks and for
 the exit, `sys.excepthook`, which gives a job its exit code, and the thresholds of malloc, which glibc cannot reset.
-After a preemption, SIGTERM and SIGUSR1 keep a handler that ignores late copies for 5 s (`training/signals.py`). `import
+After a preemption, its signals keep a handler that ignores their late copies for 5 s (`training/signals.py`). `import
 nnlo` also leaves variables in the environment: `KERAS_BACKEND=torch`, and for some scripts the address and the port of
 torch's group. Under a launcher, the start of MPI leaves `NNLO_RANK_PROCESS=` with the rank's process id, so that a
 child process does not take itself for a rank, unless it inherits the launcher's world size. `import nnlo` replaces

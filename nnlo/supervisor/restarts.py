@@ -28,6 +28,7 @@ from nnlo.runtime.clock import running_time
 from nnlo.runtime.reservation import LEASE_SECONDS, LOCK_FILE, Reservation
 from nnlo.runtime.status import ATTEMPTS_FILE, COMPLETE, StatusFile, has_begun, read_attempts, read_status
 from nnlo.runtime.supervision import SUPERVISOR_FILE
+from nnlo.runtime.time_limit import list_time_limit_signals
 from nnlo.supervisor import slurm
 from nnlo.supervisor.attempt import STEP_SECONDS, Attempt, cleanup_command
 from nnlo.supervisor.cores import count_cores
@@ -106,7 +107,8 @@ class Supervisor:
     def run(self) -> int:
         """Run attempts until the training has ended, or none can succeed; returns the exit code."""
         with ExitStack() as stack:
-            watched = [number for number in _SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
+            signals = (*_SIGNALS, *list_time_limit_signals())
+            watched = [number for number in signals if signal.getsignal(number) is not signal.SIG_IGN]
             handlers = {number: signal.signal(number, self._on_signal) for number in watched}
             stack.callback(lambda: restore_handlers(handlers, expects_copies=self._signal is not None))
             stack.callback(self._probes.close)

@@ -22,6 +22,7 @@ from nnlo.errors import Preempted
 from nnlo.runtime.forks import ParentOnly, reset_in_children
 from nnlo.runtime.launcher import is_launched
 from nnlo.runtime.supervision import is_save_requested
+from nnlo.runtime.time_limit import list_time_limit_signals
 
 PREEMPTION_SIGNALS = (signal.SIGUSR1, signal.SIGTERM, signal.SIGINT)
 #: Seconds after a job has stopped in which a copy of its signal may still arrive, as by way of a launcher.
@@ -62,7 +63,7 @@ def _ignore_copy(number: int, _: FrameType | None) -> None:
 @atexit.register
 def _ignore_copies_at_exit() -> None:
     """Python drops its handlers before it unloads torch and ends MPI, and a copy would then replace the exit code."""
-    for number in PREEMPTION_SIGNALS:
+    for number in (*PREEMPTION_SIGNALS, *list_time_limit_signals()):
         if signal.getsignal(number) is _ignore_copy and time.monotonic() <= _copies_end:
             signal.signal(number, signal.SIG_IGN)
 
@@ -72,6 +73,22 @@ def _die_of(number: int) -> None:
     signal.raise_signal(number)
 
 
+def _list_watched_signals() -> list[signal.Signals]:
+    watched = [number for number in PREEMPTION_SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
+    if not _script_uses_alarm():
+        watched += list_time_limit_signals()
+    return watched
+
+
+def _script_uses_alarm() -> bool:
+    """Whether the script handles or ignores SIGALRM, or has started a timer that is to end the process."""
+    handler = signal.getsignal(signal.SIGALRM)
+    is_ours = handler is _ignore_copy or isinstance(getattr(handler, "__self__", None), SignalCatcher)
+    has_handler = handler is not signal.SIG_DFL and not is_ours
+    seconds_left, _ = signal.getitimer(signal.ITIMER_REAL)
+    return has_handler or seconds_left > 0
+
+
 reset_in_children(lambda: _set_copies_end(0.0))
 
 
@@ -79,7 +96,8 @@ class SignalCatcher:
     """A context that catches such signals and keeps the first one's name as `caught`. A second Ctrl-C ends the process.
 
     Signals that the process ignores stay ignored. Outside the main thread, where Python cannot handle signals, none are
-    caught. A request of `nnlo supervise` to save counts as a signal, on any thread.
+    caught. A request of `nnlo supervise` to save counts as a signal, on any thread. Under Flux, SIGALRM is caught too,
+    unless the script uses it.
 
     Args:
         parent: An enclosing context, which catches the signals for both.
@@ -110,7 +128,7 @@ class SignalCatcher:
         self._is_preempted = False
         self._is_entered = True
         if self._parent is None and threading.current_thread() is threading.main_thread():
-            watched = [number for number in PREEMPTION_SIGNALS if signal.getsignal(number) is not signal.SIG_IGN]
+            watched = _list_watched_signals()
             self._previous_handlers = {number: signal.signal(number, self._handle) for number in watched}
             self._parent_only = ParentOnly(self._give_up)
         return self
@@ -129,14 +147,17 @@ class SignalCatcher:
         self._is_entered = False
         if self._parent_only is not None:
             self._parent_only.release()
+        if signal.getsignal(signal.SIGALRM) != self._handle:  # a handler that the script has set meanwhile stays
+            self._previous_handlers.pop(signal.SIGALRM, None)
         restore_handlers(self._previous_handlers, expects_copies)
         self._previous_handlers = {}
 
     def _give_up(self) -> None:
-        """A forked child gets the earlier handlers, but survives the SIGUSR1 that a launcher sends to all processes."""
+        """A forked child gets the earlier handlers, but survives a launcher's SIGUSR1 and Flux's SIGALRM."""
         self._leave(expects_copies=False)
-        if signal.getsignal(signal.SIGUSR1) in (signal.SIG_DFL, _ignore_copy):
-            signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+        for number in (signal.SIGUSR1, *list_time_limit_signals()):
+            if signal.getsignal(number) in (signal.SIG_DFL, _ignore_copy):
+                signal.signal(number, signal.SIG_IGN)
 
     def _handle(self, number: int, _: FrameType | None) -> None:
         if self._first_signal_at is None:

@@ -43,6 +43,7 @@ from nnlo.logs import LOG
 from nnlo.runtime.clock import wait_running
 from nnlo.runtime.launcher import LAUNCHERS
 from nnlo.runtime.rng import isolated_rng
+from nnlo.runtime.time_limit import list_time_limit_signals, survive_time_limit
 from nnlo.tensors.default_device import redirect_default_device
 from nnlo.torch_compat import set_worker_info
 
@@ -225,8 +226,9 @@ def _start_interpreter(work: ProcessPickle, connection: Connection, number: int,
     environment = {name: value for name, value in os.environ.items() if not name.startswith(marks)}
     environment |= {"PYTHONPATH": os.pathsep.join(map(str, sys.path)), "MPI4PY_RC_INITIALIZE": "0"}
     descriptor = connection.fileno()
+    ignored = [int(each) for each in (*_IGNORED_SIGNALS, *list_time_limit_signals())]
     program = (
-        f"import signal; [signal.signal(number, signal.SIG_IGN) for number in {list(map(int, _IGNORED_SIGNALS))}]; "
+        f"import signal; [signal.signal(number, signal.SIG_IGN) for number in {ignored}]; "
         f"from {__name__} import run_interpreter; run_interpreter({descriptor}, {os.getpid()}, {number}, {count})"
     )
     command = [sys.executable, "-c", program]
@@ -255,6 +257,7 @@ def _run_fork(
     gc.freeze()  # a collection would copy the rank's pages, and run the finalizers of the rank's garbage
     for ignored in _IGNORED_SIGNALS:
         signal.signal(ignored, signal.SIG_IGN)
+    survive_time_limit()
     ranks_end.close()
     _unshare_file_positions()
     with suppress(EOFError, OSError):

@@ -27,6 +27,7 @@ from nnlo.data.loader import NumpyFloats, adopt_batch, cast_numpy_floats
 from nnlo.loop.data.orders import PassOrder
 from nnlo.loop.data.proxy import hide_proxy
 from nnlo.runtime.rng import RngState, isolated_rng
+from nnlo.runtime.time_limit import survive_time_limit
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.tensors.default_device import allow_host_seed
 from nnlo.tensors.structure import list_arrays
@@ -111,6 +112,7 @@ def _start_process(users_function: Callable[[int], None] | None, number: int) ->
     """
     hide_proxy()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    survive_time_limit()
     if hasattr(signal, "sigwaitinfo"):
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
         threading.Thread(target=_exit_when_told, args=(os.getppid(),), daemon=True).start()

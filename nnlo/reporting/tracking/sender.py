@@ -35,6 +35,7 @@ from nnlo.reporting.tracking.points import AcceptedNames, Point, drop_repeats, s
 from nnlo.reporting.tracking.trackers import BORROWED_RUNS, TRACKERS, RunDescription, TrackedRun
 from nnlo.runtime.clock import running_time
 from nnlo.runtime.status import read_json
+from nnlo.runtime.time_limit import survive_time_limit
 from nnlo.storage.io.atomic import atomic_write
 from nnlo.training.signals import PREEMPTION_SIGNALS
 
@@ -288,6 +289,7 @@ def main() -> None:
     sys.excepthook = sys.__excepthook__  # nnlo's is for the ranks of a job
     for number in PREEMPTION_SIGNALS:  # a scheduler may signal every process of a job
         signal.signal(number, signal.SIG_IGN)
+    survive_time_limit()
     folder, job, previous = sys.argv[1:]
     outbox = Outbox(Path(folder))
     sys.argv = [outbox.read_job()["program"]]  # where the libraries look for the source of a run, and its commit

@@ -10,6 +10,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable
+from functools import partial
 from itertools import product
 from types import SimpleNamespace
 from typing import Any
@@ -197,6 +198,73 @@ def test_a_child_that_is_forked_afterwards_can_be_terminated(clock: SimpleNamesp
         assert left_with(child) == -signal.SIGTERM
 
     assert left_with(begin(body)) == 0
+
+
+@pytest.fixture
+def flux(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("FLUX_JOB_ID", "f1")
+
+
+def begin_without_alarm(body: Callable[[], object]) -> int:
+    """`begin` without the handler of pytest's timeouts."""
+    return begin(lambda: (signal.signal(signal.SIGALRM, signal.SIG_DFL), body()))
+
+
+@pytest.mark.parametrize(("variables", "code"), [({"FLUX_JOB_ID": "f1"}, 0), ({}, -signal.SIGALRM)])
+def test_sigalrm_preempts_only_under_flux(variables: dict[str, str], code: int) -> None:
+    def body() -> None:
+        os.environ.pop("FLUX_JOB_ID", None)
+        os.environ.update(variables)
+        for _ in range(2):  # the second context follows the handler for copies
+            with SignalCatcher(), SignalCatcher() as inner:
+                signal.raise_signal(signal.SIGALRM)
+                assert inner.caught == "SIGALRM"
+
+    assert left_with(begin_without_alarm(body)) == code
+
+
+@pytest.mark.parametrize("is_set_before", [True, False])
+def test_under_flux_a_script_keeps_its_handler_of_sigalrm(flux: None, is_set_before: bool) -> None:
+    def body() -> None:
+        calls = []
+        set_handler = partial(signal.signal, signal.SIGALRM, lambda number, _: calls.append(number))
+        if is_set_before:
+            set_handler()
+        with SignalCatcher() as signals:
+            if not is_set_before:
+                set_handler()
+            signal.raise_signal(signal.SIGALRM)
+        signal.raise_signal(signal.SIGALRM)
+        assert calls == [signal.SIGALRM] * 2
+        assert signals.caught is None
+
+    assert left_with(begin_without_alarm(body)) == 0
+
+
+def test_under_flux_a_timer_of_the_script_still_ends_the_process(flux: None) -> None:
+    def body() -> None:
+        signal.alarm(SECONDS)
+        with SignalCatcher():
+            signal.raise_signal(signal.SIGALRM)
+
+    assert left_with(begin_without_alarm(body)) == -signal.SIGALRM
+
+
+def test_a_forked_child_survives_the_time_limit_of_flux(flux: None) -> None:
+    def body() -> None:
+        with SignalCatcher():
+            assert left_with(begin(lambda: signal.raise_signal(signal.SIGALRM))) == 0
+
+    assert left_with(begin_without_alarm(body)) == 0
+
+
+def test_the_supervisor_takes_the_time_limit_of_flux_for_a_preemption(flux: None, tmp_path: Any) -> None:
+    def body() -> None:
+        supervisor = Supervisor(SuperviseOptions(), tmp_path, ["sh", "-c", f"kill -ALRM {os.getpid()}"])
+        supervisor.run()
+        assert supervisor._signal is signal.SIGALRM
+
+    assert left_with(begin_without_alarm(body)) == 0
 
 
 def test_before_it_is_a_context_nothing_is_installed() -> None:
