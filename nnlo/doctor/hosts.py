@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import sys
 from collections import Counter
@@ -11,7 +12,14 @@ from dataclasses import dataclass
 from nnlo.doctor.drivers import find_drivers
 from nnlo.doctor.verdict import OK, WARN, Verdict, format_ranks
 from nnlo.errors import OptionsError
-from nnlo.runtime.threads import Placement, binding_warning, count_hyperthreads, own_placement, threads_per_rank
+from nnlo.runtime.threads import (
+    Placement,
+    ThreadLimits,
+    binding_warning,
+    count_hyperthreads,
+    own_placement,
+    threads_per_rank,
+)
 from nnlo.training.config.devices import CPU, DeviceArguments
 
 UNBIND_FIX = (
@@ -33,6 +41,8 @@ class RankInfo:
         vendor: Whose GPU driver the host has, such as "AMD"; empty if it has none.
         kind: The device type of the GPUs.
         hyperthreads: How many of `cores` there are for each physical core.
+        quota: Its cgroup's quota, in cores.
+        slot: The cores of its slot in HTCondor.
     """
 
     host: str
@@ -44,24 +54,27 @@ class RankInfo:
     vendor: str = ""
     kind: str = "cuda"
     hyperthreads: float = 1.0
+    quota: float = math.inf
+    slot: float = math.inf
 
     @classmethod
     def of_this_process(cls) -> RankInfo:
         """Collect the information about this process."""
         host, cores = own_placement()
-        threads = os.environ.get("OMP_NUM_THREADS", "")
+        limits = ThreadLimits.of_this_process()
         gpus, visible, kind = _find_gpus()
-        thread_count = int(threads) if threads.isdigit() else 0
         return cls(
             host,
             list(cores),
             os.cpu_count() or 1,
-            thread_count,
+            limits.requested,
             gpus,
             visible,
             next(iter(find_drivers()), ""),
             kind,
             count_hyperthreads(cores),
+            limits.quota,
+            limits.slot,
         )
 
     @property
@@ -95,9 +108,10 @@ def check_hosts(job: Sequence[RankInfo]) -> Verdict:
 
 
 def check_cores(job: Sequence[RankInfo], split_batches: bool = False) -> Verdict:
-    """Whether the launcher or the batch system binds the ranks of a host to too few of its cores."""
+    """Whether the launcher or the batch system binds the ranks of a host to too few cores for their threads."""
     places = [info.place for info in job]
-    masters = () if split_batches else (0,)
+    masters = () if split_batches or len(job) == 1 else (0,)
+    threads = [_count_threads(job, rank, masters) for rank in range(len(job))]
     for host, ranks in ranks_by_host(job).items():
         host_cores = job[ranks[0]].host_cores
         if warning := binding_warning(ranks[0], places, masters, host_cores):
@@ -107,7 +121,38 @@ def check_cores(job: Sequence[RankInfo], split_batches: bool = False) -> Verdict
         if len(allowed) == 1 < host_cores:
             finding = f"{format_ranks(ranks)} on {host} may use 1 of its {host_cores} cores, number {min(allowed)}"
             return Verdict("cores", WARN, finding, UNBIND_FIX)
-    return Verdict("cores", OK, f"{'; '.join(_describe_core_masks(job))}, torch gets {_describe_threads(job, masters)}")
+        workers = [rank for rank in ranks if rank not in masters]
+        if verdict := _check_requested_threads(job, workers, threads):
+            return verdict
+    return Verdict("cores", OK, f"{'; '.join(_describe_core_masks(job))}, torch gets {_describe_threads(job, threads)}")
+
+
+def _count_threads(job: Sequence[RankInfo], rank: int, masters: Sequence[int]) -> int:
+    """The number of threads that torch will use on a rank of a training with these `masters`."""
+    info = job[rank]
+    places = [each.place for each in job]
+    wanted = info.threads or threads_per_rank(rank, places, masters, info.hyperthreads)
+    return int(min(wanted, ThreadLimits(info.threads, info.quota, info.slot).share(rank, places, masters)))
+
+
+def _check_requested_threads(job: Sequence[RankInfo], workers: Sequence[int], threads: Sequence[int]) -> Verdict | None:
+    """A warning if OMP_NUM_THREADS gives the `workers` of a host more threads than they have cores."""
+    for rank in workers:
+        info = job[rank]
+        if not info.threads or threads[rank] == 1:  # a lower number would not help
+            continue
+        sharing = [other for other in workers if not set(info.cores).isdisjoint(job[other].cores)]
+        cores = len(set().union(*(job[other].cores for other in sharing)))
+        limits = [
+            (workers, info.quota, f"a CPU quota of {info.quota:g}"),
+            (sharing, cores, f"{cores} core{'s' * (cores != 1)}"),
+        ]
+        for ranks, most, limit in limits:
+            total = sum(threads[other] for other in ranks)
+            if total > most:
+                finding = f"OMP_NUM_THREADS gives {format_ranks(ranks)} on {info.host} {total} threads for {limit}"
+                return Verdict("cores", WARN, finding, "lower OMP_NUM_THREADS, or unset it so that nnlo chooses")
+    return None
 
 
 def _describe_core_masks(job: Sequence[RankInfo]) -> list[str]:
@@ -121,16 +166,15 @@ def _describe_core_masks(job: Sequence[RankInfo]) -> list[str]:
     ]
 
 
-def _describe_threads(job: Sequence[RankInfo], masters: Sequence[int]) -> str:
-    """The number of threads that torch will use on each rank of a training with these `masters`, as text."""
-    if job[0].threads:
+def _describe_threads(job: Sequence[RankInfo], threads: Sequence[int]) -> str:
+    """The `threads` of each rank, as text."""
+    if set(threads) == {job[0].threads}:
         return f"{_format_threads(job[0].threads)} a rank (OMP_NUM_THREADS)"
     if len(job) == 1:
-        return _format_threads(round(len(job[0].cores) / job[0].hyperthreads))
+        return _format_threads(threads[0])
     ranks_by_count: dict[int, list[int]] = {}
-    places = [info.place for info in job]
-    for rank, info in enumerate(job):
-        ranks_by_count.setdefault(threads_per_rank(rank, places, masters, info.hyperthreads), []).append(rank)
+    for rank, count in enumerate(threads):
+        ranks_by_count.setdefault(count, []).append(rank)
     if len(ranks_by_count) == 1:
         return f"{_format_threads(*ranks_by_count)} a rank"
     return ", ".join(f"{_format_threads(count)} on {format_ranks(ranks)}" for count, ranks in ranks_by_count.items())

@@ -29,7 +29,14 @@ from nnlo.runtime.alarm import alarm_scope
 from nnlo.runtime.reservation import LOCK_FILE, Reservation
 from nnlo.runtime.status import supervised_status
 from nnlo.runtime.supervision import watch_supervisor
-from nnlo.runtime.threads import limit_read_threads, own_placement, set_threads, share_read_threads
+from nnlo.runtime.threads import (
+    ThreadLimits,
+    limit_read_threads,
+    limit_torch_threads,
+    own_placement,
+    set_threads,
+    share_read_threads,
+)
 from nnlo.topology import Blocks
 from nnlo.training.config.devices import CPU, DeviceArguments
 from nnlo.training.signals import SignalCatcher
@@ -101,7 +108,9 @@ def launch_search(
     async def search(transport: Transport) -> Search | None:
         # A training knows only the ranks of its own block, and the other blocks of its host need cores too.
         places = await all_gather_object(transport, own_placement())
-        with limit_read_threads(share_read_threads(transport.rank, places, masters=[DISPATCHER])):
+        read_threads = share_read_threads(transport.rank, places, masters=[DISPATCHER])
+        torch_threads = ThreadLimits.of_this_process().share(transport.rank, places, masters=[DISPATCHER])
+        with limit_read_threads(read_threads), limit_torch_threads(torch_threads):
             return await run_search(transport, blocks, plan.create_search, trainer, signals)
 
     with (

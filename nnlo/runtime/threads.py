@@ -8,6 +8,7 @@ import os
 import socket
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
 
@@ -25,6 +26,8 @@ _CGROUPS = Path("/sys/fs/cgroup")
 _read_share: int | None = None
 #: The limit of `limit_read_threads`.
 _most_read_threads = math.inf
+#: The limit of `limit_torch_threads`.
+_most_torch_threads = math.inf
 
 
 def own_placement() -> Placement:
@@ -95,6 +98,55 @@ def _read_quota(group: Path) -> float:
     return math.inf
 
 
+def _count_slot_cores() -> float:
+    """The cores of this job's slot in HTCondor; infinite under other systems.
+
+    HTCondor writes their number into both variables, and users seldom change OMP_THREAD_LIMIT.
+    """
+    if "_CONDOR_SLOT" not in os.environ and "_CONDOR_SCRATCH_DIR" not in os.environ:
+        return math.inf
+    return _read_count("OMP_THREAD_LIMIT") or _read_count("OMP_NUM_THREADS") or math.inf
+
+
+def _read_count(variable: str) -> int:
+    """The number in an environment variable; 0 if it holds none."""
+    text = os.environ.get(variable, "")
+    return int(text) if text.isdecimal() else 0
+
+
+@dataclass(frozen=True)
+class ThreadLimits:
+    """What decides the number of torch's threads, besides the cores that a rank may use.
+
+    Attributes:
+        requested: OMP_NUM_THREADS; 0 if it is not set.
+        quota: The cgroup's quota in cores, which the ranks of a host share.
+        slot: The cores of HTCondor's slot, which the ranks of a host share.
+    """
+
+    requested: int
+    quota: float
+    slot: float
+
+    @classmethod
+    def of_this_process(cls) -> ThreadLimits:
+        return cls(_read_count("OMP_NUM_THREADS"), count_quota_cores(), _count_slot_cores())
+
+    def share(self, rank: int, places: Sequence[Placement], masters: Collection[int]) -> float:
+        """The most threads that keep a rank within its part of the quota and the slot; infinite if neither applies.
+
+        OMP_NUM_THREADS overrides a quota, as the user's choice. It does not override a slot, since HTCondor sets it.
+        """
+        cores = self.slot if self.requested else min(self.quota, self.slot)
+        on_host = [other for other, (host, _) in enumerate(places) if host == places[rank][0]]
+        if math.isinf(cores) or 0 < self.requested * len(on_host) <= cores:
+            return math.inf
+        if rank in masters:
+            return 1
+        workers = sum(other not in masters for other in on_host)
+        return max(1, cores // workers)
+
+
 def threads_per_rank(
     rank: int, places: Sequence[Placement], masters: Collection[int] = (0,), hyperthreads: float = 1.0
 ) -> int:
@@ -148,6 +200,18 @@ def limit_read_threads(most: int) -> Iterator[None]:
         _most_read_threads = before
 
 
+@contextmanager
+def limit_torch_threads(most: float) -> Iterator[None]:
+    """A context for trainings that share a quota or a slot with other trainings, as those of a search do."""
+    global _most_torch_threads
+    before = _most_torch_threads
+    _most_torch_threads = min(before, most)
+    try:
+        yield
+    finally:
+        _most_torch_threads = before
+
+
 def unpin_thread() -> None:
     """Let a new thread use all cores of the process, if it has inherited the one to which OpenMP pins its parent."""
     if hasattr(os, "sched_setaffinity") and _list_openmp_cores():
@@ -180,8 +244,9 @@ def binding_warning(rank: int, places: Sequence[Placement], masters: Collection[
 
 
 def set_threads(rank: int, places: Sequence[Placement], masters: Collection[int]) -> int:
-    """Set the number of threads that torch uses, unless OMP_NUM_THREADS is set; returns that number.
+    """Set the number of threads that torch uses; returns that number.
 
+    If OMP_NUM_THREADS is set, the number stays, unless the ranks would exceed HTCondor's slot.
     The call also tells `count_read_threads` which ranks share this rank's cores.
     """
     import torch
@@ -189,8 +254,10 @@ def set_threads(rank: int, places: Sequence[Placement], masters: Collection[int]
     global _read_share
     _read_share = share_read_threads(rank, places, masters) if len(places) > 1 else None
     host, cores = places[rank]
-    if not os.environ.get("OMP_NUM_THREADS", "").isdigit():
+    limits = ThreadLimits.of_this_process()
+    if not limits.requested:
         torch.set_num_threads(threads_per_rank(rank, places, masters, count_hyperthreads(cores)))
+    _lower_threads(min(limits.share(rank, places, masters), _most_torch_threads))
     others = [place for other, place in enumerate(places) if other != rank and other not in masters]
     if _list_openmp_cores() and any(name == host and min(theirs) == min(cores) for name, theirs in others):
         os.sched_setaffinity(0, cores)  # OpenMP has pinned the main threads of all these ranks to the same place
@@ -202,10 +269,22 @@ def set_threads(rank: int, places: Sequence[Placement], masters: Collection[int]
     return torch.get_num_threads()
 
 
+def _lower_threads(most: float) -> None:
+    import torch
+
+    if torch.get_num_threads() > most:
+        torch.set_num_threads(int(most))
+
+
 def set_threads_alone() -> None:
-    """Give the only rank of a launcher a thread for each core, as a plain process has. torch gives it a single one."""
+    """Keep a single process within its quota, which torch does not read.
+
+    The only rank of a launcher gets a thread for each core, as a plain process has. torch gives it a single thread.
+    """
     import torch
 
     is_only_rank = detect_launcher() is not None and launched_size() == 1 and not is_size_unknown()
     if is_only_rank and torch.get_num_threads() == 1 and "MKL_NUM_THREADS" not in os.environ:
         set_threads(0, [own_placement()], ())
+    else:
+        _lower_threads(ThreadLimits.of_this_process().share(0, [own_placement()], ()))

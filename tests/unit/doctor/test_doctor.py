@@ -164,6 +164,24 @@ def test_cores_and_threads_of_a_job_that_has_them() -> None:
     )
 
 
+@pytest.mark.parametrize(
+    ("settings", "status", "ending"),
+    [
+        ({"threads": 4}, WARN, "gives ranks 0-1 on a 8 threads for 4 cores"),
+        ({"threads": 2, "quota": 2.5}, WARN, "gives ranks 0-1 on a 4 threads for a CPU quota of 2.5"),
+        ({"threads": 2}, OK, "2 threads a rank (OMP_NUM_THREADS)"),
+        ({"threads": 1, "quota": 1.0}, OK, "1 thread a rank (OMP_NUM_THREADS)"),
+        ({"threads": 4, "slot": 4}, OK, "torch gets 2 threads a rank"),
+        ({"quota": 2.0}, OK, "torch gets 1 thread a rank"),
+    ],
+)
+def test_threads_that_exceed_the_cores_get_a_warning(settings: dict, status: str, ending: str) -> None:
+    info = dataclasses.replace(facts("a", [0, 1, 2, 3]), **settings)
+    told = hosts.check_cores([info] * 2, split_batches=True)
+    assert told.status == status
+    assert told.found.endswith(ending)
+
+
 def test_who_gets_which_gpu() -> None:
     assert hosts.check_gpus([facts("a", [0])] * 2).found == "none: ranks compute on the CPU"
     told = hosts.check_gpus([facts("a", [0], 2), facts("a", [1], 2), facts("a", [1], 2), facts("b", [0], 1)])
