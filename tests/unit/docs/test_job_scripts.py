@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from nnlo.drivers import ExperimentDriver, OptimizationDriver, TrainingDriver
+from nnlo.errors import Preempted
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 SCRIPTS = sorted(EXAMPLES.glob("*/*.sh"))
@@ -114,6 +115,38 @@ def test_the_job_for_pbs_submits_itself_again_after_a_preemption(tmp_path: Path,
     assert done.returncode == code, done
     assert done.stdout.startswith("supervise --checkpoint checkpoints/77 -- mpiexec -n 8 --ppn 4 ")
     assert ("qsub -W depend=afterany:77.server -v RUN=77 examples/pbs/train.sh" in done.stdout) == is_submitted
+
+
+def run_with_programs(
+    command: list[str | Path], programs: dict[str, str], folder: Path
+) -> subprocess.CompletedProcess[str]:
+    """Run a job script in an environment whose `programs` are these lines of shell."""
+    (folder / "bin").mkdir()
+    (folder / "bin" / "activate").touch()
+    for name, program in programs.items():
+        (folder / "bin" / name).write_text(f"#!/bin/bash\n{program}\n")
+        (folder / "bin" / name).chmod(0o755)
+    given = {"VENV": str(folder), "PATH": f"{folder}/bin:/usr/bin:/bin"}
+    return subprocess.run(command, env=given, capture_output=True, text=True, check=False)
+
+
+@pytest.mark.parametrize(("code", "is_submitted"), [(85, True), (0, False), (1, False)])
+def test_the_job_for_flux_submits_itself_again_after_saving(tmp_path: Path, code: int, is_submitted: bool) -> None:
+    flux = f"case $1 in getattr | job) echo 77;; run) echo $@; exit {code};; *) echo $RUN $@;; esac"
+    done = run_with_programs([EXAMPLES / "flux" / "train.sh"], {"flux": flux}, tmp_path)
+    assert done.returncode == code, done
+    assert done.stdout.startswith("run --nodes=2 --tasks-per-node=4 --signal=USR1@120 TrainingDriver ")
+    assert " --checkpoint checkpoints/77 --checkpoint-every 30m --restore auto " in done.stdout
+    assert ("77 --parent batch examples/flux/train.sh" in done.stdout) == is_submitted
+
+
+def test_the_job_for_htcondor_exits_with_the_code_that_starts_it_again(tmp_path: Path) -> None:
+    lines = (EXAMPLES / "htcondor" / "train.sub").read_text()
+    settings = dict(re.findall(r"^(\w+) = (.*)$", lines, re.MULTILINE))
+    command = [EXAMPLES.parent / settings["executable"], "77_0"]
+    done = run_with_programs(command, {"mpirun": f"echo $@; exit {Preempted.exit_code}"}, tmp_path)
+    assert done.returncode == int(settings["checkpoint_exit_code"]), done
+    assert " --checkpoint checkpoints/77_0 --checkpoint-every 30m --restore auto " in done.stdout
 
 
 #: Ends with the exit code CODE, and if WAITS is set, only once it is told to.
