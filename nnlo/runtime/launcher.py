@@ -1,8 +1,9 @@
-"""Reads rank and size from the environment that the launcher (mpirun, srun, jsrun) sets, without loading MPI."""
+"""Reads rank, size and signals from the variables of the launcher (mpirun, srun, Flux), without loading MPI."""
 
 from __future__ import annotations
 
 import os
+import signal
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -158,3 +159,18 @@ def check_single_process() -> None:
     """Raises OptionsError if a launcher started several processes of a command that runs in a single one."""
     if launched_size() > 1:
         raise OptionsError(f"{describe_launched()} for a command that uses one process: run it without mpirun")
+
+
+def list_time_limit_signals() -> tuple[signal.Signals, ...]:
+    """SIGALRM in a job of Flux, which sends it to all processes at the time limit; nothing elsewhere.
+
+    Other batch systems send SIGTERM, and scripts use SIGALRM for their own timers.
+    """
+    return (signal.SIGALRM,) if "FLUX_JOB_ID" in os.environ else ()
+
+
+def survive_time_limit() -> None:
+    """Keep a process that a rank has started alive while the rank saves. A handler of the script stays in place."""
+    for number in list_time_limit_signals():
+        if signal.getsignal(number) is signal.SIG_DFL:
+            signal.signal(number, signal.SIG_IGN)

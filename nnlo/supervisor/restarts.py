@@ -25,10 +25,10 @@ from typing import Any, NamedTuple
 
 from nnlo.errors import Cause, FileSystemError, OptionsError, Preempted, StorageError, TrainingError
 from nnlo.runtime.clock import running_time
+from nnlo.runtime.launcher import list_time_limit_signals
 from nnlo.runtime.reservation import LEASE_SECONDS, LOCK_FILE, Reservation
 from nnlo.runtime.status import ATTEMPTS_FILE, COMPLETE, StatusFile, has_begun, read_attempts, read_status
 from nnlo.runtime.supervision import SUPERVISOR_FILE
-from nnlo.runtime.time_limit import list_time_limit_signals
 from nnlo.supervisor import slurm
 from nnlo.supervisor.attempt import STEP_SECONDS, Attempt, cleanup_command
 from nnlo.supervisor.cores import count_cores

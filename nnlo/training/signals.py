@@ -20,9 +20,8 @@ from typing import Any
 from nnlo.comm.shutdown import note_preemption
 from nnlo.errors import Preempted
 from nnlo.runtime.forks import ParentOnly, reset_in_children
-from nnlo.runtime.launcher import is_launched
+from nnlo.runtime.launcher import is_launched, list_time_limit_signals
 from nnlo.runtime.supervision import is_save_requested
-from nnlo.runtime.time_limit import list_time_limit_signals
 
 PREEMPTION_SIGNALS = (signal.SIGUSR1, signal.SIGTERM, signal.SIGINT)
 #: Seconds after a job has stopped in which a copy of its signal may still arrive, as by way of a launcher.

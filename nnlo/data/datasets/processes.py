@@ -41,9 +41,8 @@ from nnlo.errors import DataError, LoaderKilled
 from nnlo.io_errors import raise_if_io_error
 from nnlo.logs import LOG
 from nnlo.runtime.clock import wait_running
-from nnlo.runtime.launcher import LAUNCHERS
+from nnlo.runtime.launcher import LAUNCHERS, list_time_limit_signals, survive_time_limit
 from nnlo.runtime.rng import isolated_rng
-from nnlo.runtime.time_limit import list_time_limit_signals, survive_time_limit
 from nnlo.tensors.default_device import redirect_default_device
 from nnlo.torch_compat import set_worker_info
 

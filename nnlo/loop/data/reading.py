@@ -26,8 +26,8 @@ from nnlo.data.datasets.wrappers import DatasetData, set_dataset_epoch
 from nnlo.data.loader import NumpyFloats, adopt_batch, cast_numpy_floats
 from nnlo.loop.data.orders import PassOrder
 from nnlo.loop.data.proxy import hide_proxy
+from nnlo.runtime.launcher import survive_time_limit
 from nnlo.runtime.rng import RngState, isolated_rng
-from nnlo.runtime.time_limit import survive_time_limit
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.tensors.default_device import allow_host_seed
 from nnlo.tensors.structure import list_arrays

@@ -34,8 +34,8 @@ from nnlo.reporting.tracking.outbox import Outbox
 from nnlo.reporting.tracking.points import AcceptedNames, Point, drop_repeats, shift_steps
 from nnlo.reporting.tracking.trackers import BORROWED_RUNS, TRACKERS, RunDescription, TrackedRun
 from nnlo.runtime.clock import running_time
+from nnlo.runtime.launcher import survive_time_limit
 from nnlo.runtime.status import read_json
-from nnlo.runtime.time_limit import survive_time_limit
 from nnlo.storage.io.atomic import atomic_write
 from nnlo.training.signals import PREEMPTION_SIGNALS
 
