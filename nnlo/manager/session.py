@@ -59,6 +59,7 @@ from nnlo.manager.setup.generator_setup import follow_torch_group
 from nnlo.manager.setup.instances import keep_trained_state
 from nnlo.manager.setup.measured import record_measured
 from nnlo.manager.setup.own_model import collect_local_state
+from nnlo.manager.setup.server_hosts import warn_of_crowded_servers
 from nnlo.optim.scheduler_length import SchedulerLength, find_length
 from nnlo.released.earlier_run import WHOLE_PIPELINE
 from nnlo.reporting.advice import describe_default_mode, describe_global_batch
@@ -172,6 +173,7 @@ class Session:
                 await self._run_other_rank(transport, job, context, hosts[transport.rank])
                 return None
             self._log_start(job, context, assignment, describe_missing_overlap(transport, job, context))
+            warn_of_crowded_servers(job.topology, hosts, transport.job_ranks)
             if not context.resuming:
                 check_scheduler(job, context.train_data, scheduler_length)
                 check_optimizer_schedule(job, context.train_data, adapter_of(context.module).find_schedule_length(job))

@@ -66,6 +66,35 @@ def test_a_worker_of_the_other_host_may_be_lost(hosts: Hosts, tmp_path: Path) ->
     assert found["w"] == [-2.0] * len(found["w"])
 
 
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("team", [1, 2])
+def test_servers_on_one_host_are_spread_as_the_warning_says(hosts: Hosts, mpi: str, team: int, tmp_path: Path) -> None:
+    train = ["TrainingDriver", "--model", "mlp", "--epochs", "1", "--n-servers", "2", "--n-processes", str(team)]
+
+    def run(name: str, options: list[str], listed: str = "") -> tuple[list[str], list[str]]:
+        """The host of each rank, and the warnings."""
+        program = forking([*train, "--output", str(tmp_path / name)])
+        command = hosts.mpirun(6, program, IMPLEMENTATIONS[mpi].prefix, options)
+        if listed:
+            (hosts.folder / "hostfile").write_text(listed)
+        environment = {**os.environ, "HOME": str(tmp_path)}
+        done = subprocess.run(command, env=environment, stdin=subprocess.DEVNULL, capture_output=True, timeout=SECONDS)
+        assert done.returncode == 0, done.stderr.decode()
+        (path,) = (tmp_path / name).glob("*_history.json")
+        history = json.loads(path.read_text())
+        return history["hosts"], history.get("warnings", [])
+
+    _, (warning,) = run("crowded", [])
+    assert "2 servers share the link of h1, while h2 has no server" in warning
+    flags = warning.partition("start the job by mpirun ")[2]
+    if team == 1:
+        assert run("spread", flags.split()) == (["h1", "h2"] * 3, [])
+    else:
+        placed = ["h1", "h2", "h1", "h1", "h2", "h2"]
+        others = re.sub("^(-f|--hostfile) FILE", "", flags)  # the command has that flag already
+        assert run("spread", others.split(), "\n".join([*placed, ""])) == (placed, [])
+
+
 # Three hosts, two ranks on each, by the scripts of examples/hosts.
 
 SCRIPTS = Path(__file__).parents[2] / "examples" / "hosts"
