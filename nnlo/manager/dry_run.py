@@ -12,7 +12,7 @@ from nnlo.data.scheduler import UNBOUNDED
 from nnlo.manager.session import TrainingResult
 from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.shards.partition import norm_limit, slice_wire, slices_of
-from nnlo.roles.shards.sizing import advise_servers, least_update_seconds, server_bytes
+from nnlo.roles.shards.sizing import advise_servers, has_spare_core, least_update_seconds, server_bytes
 from nnlo.tensors.flat import Arena, Layout
 from nnlo.text.formatting import format_size, pluralize
 from nnlo.topology import Role
@@ -190,13 +190,28 @@ def _advice_lines(job: Job, layout: Layout, worker_stats: _WorkerStats) -> Itera
     wire = WireFormat.for_messages(job, layout)
     seconds = min(timed)
     servers = [advise_servers(wire, topology.workers, seconds, link * 1e9 / 8) for link in _LINKS]
-    counts = ", ".join(f"{count} at {link} Gbit/s" for count, link in zip(servers, _LINKS, strict=True))
-    advice = f"between hosts, --n-servers {counts}, if an update takes {seconds:.2g} s as here"
+    need = _describe_need(servers, has_spare_core(layout.numel, topology.workers, seconds))
+    advice = f"between hosts, if an update takes {seconds:.2g} s as here: {need}"
     least = least_update_seconds(layout.numel, topology.workers, servers[-1])
     if 0 < seconds < least:
         rarer = math.ceil(job.algorithm.sync_every * least / seconds)
-        advice += f"; their cores keep up only from --sync-every {rarer} on"
+        advice += f"; the servers' cores keep up only from --sync-every {rarer} on"
     yield "advice", advice
+
+
+def _describe_need(servers: Sequence[int], one_core_suffices: bool) -> str:
+    """Say on which links a job needs no second server, and what it needs on the others.
+
+    `servers` has the advised count for each of `_LINKS`. A count of 1 can also mean that no number of cores keeps up.
+    """
+    needs = dict(zip(_LINKS, servers, strict=True))
+    parts = []
+    if links := [str(link) for link, count in needs.items() if count == 1]:
+        verdict = "one server is enough" if one_core_suffices else "a second server gains little"
+        parts.append(f"{verdict} at {', '.join(links)} Gbit/s")
+    if several := [f"{count} at {link} Gbit/s" for link, count in needs.items() if count > 1]:
+        parts.append(f"give at least --n-servers {', '.join(several)}, preferably a server on each host")
+    return "; ".join(parts)
 
 
 def _memory_lines(job: Job, history: History, layout: Layout, one_process: bool) -> Iterator[_Line]:

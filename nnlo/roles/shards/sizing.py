@@ -45,3 +45,8 @@ def advise_servers(wire: WireFormat, workers: int, seconds: float, bandwidth: fl
 def least_update_seconds(parameters: int, workers: int, servers: int) -> float:
     """The time between two updates of a worker below which the cores of so many servers are saturated."""
     return workers * (SECONDS_PER_UPDATE + SECONDS_PER_PARAMETER * parameters / servers)
+
+
+def has_spare_core(parameters: int, workers: int, seconds: float) -> bool:
+    """Whether the core of a single server keeps workers from queueing, if each computes `seconds` for an update."""
+    return least_update_seconds(parameters, workers, 1) <= _UTILISATION * seconds

@@ -266,6 +266,16 @@ def test_dry_run_shows_each_server_and_advises() -> None:
     assert "2 servers and 4 workers" in report
     assert "192 parameters" in report and "148 parameters" in report
     assert "--n-servers 4 at 1 Gbit/s" in report
+    assert "preferably a server on each host" in report
+    assert "a second server gains little at 100 Gbit/s" in report  # the fixed cost saturates any server's core
+
+
+def test_dry_run_says_that_one_server_is_enough_for_slow_workers() -> None:
+    world = VirtualWorld(3, costs=Costs(compute=1.0))
+    data = Rows(*labelled(SAMPLES), BATCH)
+    report = MPIManager(world, data, Algo("adam"), Built(Network), 1, ["all"], None, output=None).rehearse()
+    assert report is not None
+    assert "as here: one server is enough at 1, 10, 100 Gbit/s\n" in report
 
 
 class Own(torch.optim.SGD):
