@@ -15,7 +15,16 @@ OUTPUT=${OUTPUT:-results}      # what the run leaves, on a disk that all nodes s
 PMI=${PMI:-}                   # one of `srun --mpi=list`; if empty, `nnlo pmi` names the one that fits your MPI
 
 source "$VENV/bin/activate"    # load the site's MPI, CUDA and Python modules before it
+
+# Rank 0 trains too, unless the mode makes it a parameter server. One GPU is then idle; train_servers.sh uses all.
+flags=(--mode allreduce --master-trains)
+if [[ " $* " =~ \ --mode[\ =](downpour|sgd|easgd|gem)\  ]]; then
+    flags=()
+elif [[ " $* " =~ \ --mode[\ =](sign|vote)\  && ! " $* " =~ \ --(exchange[\ =]collective|config) ]]; then
+    flags=()                   # a server counts the votes, unless --exchange or a file of options says otherwise
+fi
+
 # For a script with nnlo.init(), put `python train.py "$@"` in the place of the last line.
 # Without --kill-on-bad-exit, the other ranks would wait until the time limit for a rank that was killed.
 exec srun --mpi="${PMI:-$(nnlo pmi)}" --kill-on-bad-exit --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}" \
-    TrainingDriver --device cuda --mode allreduce --master-trains --trial-name "$SLURM_JOB_ID" --output "$OUTPUT" "$@"
+    TrainingDriver --device cuda "${flags[@]}" --trial-name "$SLURM_JOB_ID" --output "$OUTPUT" "$@"

@@ -11,8 +11,13 @@ from pathlib import Path
 
 import pytest
 
+from nnlo import Algo
+from nnlo.algos import MODES, Pattern
 from nnlo.drivers import ExperimentDriver, OptimizationDriver, TrainingDriver
 from nnlo.errors import Preempted
+from nnlo.manager.devices import VisibleDevices, choose_devices
+from nnlo.topology import Topology
+from nnlo.training.config.devices import DeviceArguments
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 SCRIPTS = sorted(EXAMPLES.glob("*/*.sh"))
@@ -66,22 +71,70 @@ def test_a_requeued_job_keeps_its_log() -> None:
     assert [path.name for path in SLURM_SCRIPTS if "\n#SBATCH --open-mode=append " not in path.read_text()] == []
 
 
+def run_at_a_site(script: Path, folder: Path, *arguments: str, **variables: str) -> str:
+    """What the script calls srun with, in a job of two nodes at a site with Cray's MPI."""
+    (folder / "bin").mkdir()
+    (folder / "bin" / "activate").write_text(f"PATH={folder}/bin:$PATH\n")
+    programs = {
+        "srun": 'echo "$@"; [ -z "$SLURM_HOSTFILE" ] || cp "$SLURM_HOSTFILE" placed',
+        "scontrol": '[ "$1 $2" = "show hostnames" ] && tr , "\\n" <<< "$3"',
+        "nnlo": '[ "$*" = pmi ] && echo cray_shasta',
+    }
+    for name, program in programs.items():
+        (folder / "bin" / name).write_text(f"#!/bin/bash\n{program}\n")
+        (folder / "bin" / name).chmod(0o755)
+    given = {"VENV": str(folder), "PATH": "/usr/bin:/bin", "SLURM_JOB_ID": "7"}
+    given |= {"SLURM_JOB_NUM_NODES": "2", "SLURM_JOB_NODELIST": "a,b", "SLURM_NTASKS_PER_NODE": "5", **variables}
+    command = [script, *arguments]
+    return subprocess.run(command, env=given, cwd=folder, capture_output=True, text=True, check=True).stdout
+
+
 @pytest.mark.parametrize(("chosen", "plugin"), [({}, "cray_shasta"), ({"PMI": "pspmix"}, "pspmix")])
 @pytest.mark.parametrize(
     "script", [path for path in SLURM_SCRIPTS if "mpirun" not in path.name], ids=lambda path: path.name
 )
 def test_the_line_for_srun(script: Path, chosen: dict[str, str], plugin: str, tmp_path: Path) -> None:
-    """With an srun that tells what it was called with, at a site with Cray's MPI."""
-    (tmp_path / "bin").mkdir()
-    (tmp_path / "bin" / "activate").write_text(f"PATH={tmp_path}/bin:$PATH\n")
-    for name, program in {"srun": 'echo "$@"', "nnlo": '[ "$*" = pmi ] && echo cray_shasta'}.items():
-        (tmp_path / "bin" / name).write_text(f"#!/bin/bash\n{program}\n")
-        (tmp_path / "bin" / name).chmod(0o755)
-    given = {"VENV": str(tmp_path), "PATH": "/usr/bin:/bin", "SLURM_JOB_ID": "7"}
-    given |= {"SLURM_JOB_NUM_NODES": "2", "SLURM_NTASKS_PER_NODE": "5"}
-    said = subprocess.run([script], env=given | chosen, capture_output=True, text=True, check=True).stdout
+    said = run_at_a_site(script, tmp_path, **chosen)
     assert said.startswith(f"--mpi={plugin} --kill-on-bad-exit ")
     assert (" --device cuda " in said) == ("#SBATCH --gpus" in script.read_text())
+
+
+@pytest.mark.parametrize(("nodes", "gpus"), [("a,b,c", 4), ("a,b", 1), ("a", 2)])
+def test_each_node_gets_a_server_and_a_worker_with_all_its_gpus(nodes: str, gpus: int, tmp_path: Path) -> None:
+    names = nodes.split(",")
+    job = {"SLURM_JOB_NODELIST": nodes, "SLURM_JOB_NUM_NODES": str(len(names)), "SLURM_NTASKS_PER_NODE": str(gpus + 1)}
+    said = run_at_a_site(EXAMPLES / "slurm" / "train_servers.sh", tmp_path, **job)
+    hosts = (tmp_path / "placed").read_text().splitlines()
+    assert f" --ntasks={len(hosts)} --distribution=arbitrary " in said
+    assert f" --n-servers {len(names)} --n-processes {gpus} " in said
+    topology = Topology.of(len(hosts), processes=gpus, servers=len(names))
+    assert [hosts[node.rank] for node in topology.nodes if not node.worker] == names
+    teams = [topology.nodes[lead].team for lead in topology.leads]
+    assert [{hosts[rank] for rank in team} for team in teams] == [{name} for name in names]
+    visible = [VisibleDevices(host, "", gpus) for host in hosts]
+    trainers = [rank for team in teams for rank in team]
+    devices = choose_devices(DeviceArguments(device="cuda"), visible, trainers, validators=[0])
+    assert len({(hosts[rank], devices[rank]) for rank in trainers}) == len(names) * gpus
+    assert set(devices[1 : len(names)]) <= {"cpu"}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "has_server"),
+    [
+        *((f"--mode {mode}", Algo(mode=mode).algorithm.pattern is Pattern.SERVER) for mode in MODES),
+        ("--mode=easgd --epochs 1", True),
+        ("--mode sgd", True),
+        ("--mode sign --exchange collective", False),
+        ("--mode vote --config collective.yaml", False),
+        ("--split-batches", False),
+    ],
+)
+def test_rank_zero_of_the_script_for_gpus_trains_unless_it_is_a_server(
+    arguments: str, has_server: bool, tmp_path: Path
+) -> None:
+    said = run_at_a_site(EXAMPLES / "slurm" / "train_gpus.sh", tmp_path, *arguments.split())
+    flags = "" if has_server else "--mode allreduce --master-trains "
+    assert said.endswith(f" TrainingDriver --device cuda {flags}--trial-name 7 --output results {arguments}\n")
 
 
 @pytest.mark.parametrize(("nodes", "ranks"), [(3, 13), (1, 5)])
