@@ -27,18 +27,18 @@ class TimedLoss:
     def __init__(self, loss: Loss, sleep: float = 0.0) -> None:
         self._loss = loss
         self._sleep = sleep
-        self._times: list[float] = []
+        self.times: list[float] = []
 
     def __call__(self, output: Tensor, labels: Tensor) -> Tensor:
         if output.requires_grad:
-            self._times.append(time.perf_counter())
+            self.times.append(time.perf_counter())
             if self._sleep:  # even a sleep of no time gives up the core
                 time.sleep(self._sleep)
         return self._loss(output, labels)
 
     def median_seconds(self, steps: int, period: int = 1) -> float:
         """The time of a step: the median over all runs of `period` consecutive steps among the last `steps`."""
-        times = self._times[-steps - 1 :]
+        times = self.times[-steps - 1 :]
         return statistics.median(end - start for start, end in zip(times, times[period:], strict=False)) / period
 
 

@@ -72,6 +72,16 @@ def test_regression_compares_with_another_checkout(tmp_path):
 
 
 @pytest.mark.sweep
+def test_multi_host_has_a_server_on_each_host_at_two_rates(tmp_path):
+    if reason := missing():
+        pytest.skip(reason)
+    output = run_quickly("multi_host", tmp_path, "--tables", "servers")
+    rows = re.findall(r"^\| 2 with servers, (\w+), mpich \| ([\w, ]+) \| \d", output, re.MULTILINE)
+    programs = ("DDP", "servers", "servers, pipeline", "servers, synchronous")
+    assert rows == [(rate, program) for rate in ("100mbit", "1gbit") for program in programs]
+
+
+@pytest.mark.sweep
 def test_convergence_measures_the_shapes(tmp_path):
     assert re.search(r"votes +3 bits +1 workers", run_quickly("convergence", tmp_path, "--shapes"))
 
