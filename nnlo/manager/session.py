@@ -59,7 +59,6 @@ from nnlo.manager.setup.generator_setup import follow_torch_group
 from nnlo.manager.setup.instances import keep_trained_state
 from nnlo.manager.setup.measured import record_measured
 from nnlo.manager.setup.own_model import collect_local_state
-from nnlo.manager.setup.server_hosts import warn_of_crowded_servers
 from nnlo.optim.scheduler_length import SchedulerLength, find_length
 from nnlo.released.earlier_run import WHOLE_PIPELINE
 from nnlo.reporting.advice import describe_default_mode, describe_global_batch
@@ -73,6 +72,7 @@ from nnlo.roles.local_metrics import keep_metrics_local, list_given_objects
 from nnlo.roles.peers.route import choose_route, describe_missing_overlap
 from nnlo.roles.plan import Backend, ExchangePlan
 from nnlo.roles.replay import open_message_order
+from nnlo.roles.shards.server_hosts import warn_of_crowded_servers
 from nnlo.runtime.threads import (
     Placement,
     binding_warning,

@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from nnlo.manager.setup import server_hosts
+from nnlo.roles.shards import server_hosts
 from nnlo.topology import Topology
 
 
