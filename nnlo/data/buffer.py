@@ -194,6 +194,10 @@ class ShuffleBuffer:
             raise
         except Exception:  # reading the replaced window has failed, so it has no memory
             memory = None
+        return self.read_into(window, memory)
+
+    def read_into(self, window: int, memory: WindowMemory | None) -> WindowMemory:
+        """Read a window on this thread into `memory`, or else into new memory, without putting it in the cache."""
         begin, end = self._order.bounds(window)
         offset = 0
         unreadable = np.zeros(end - begin, np.bool_)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -11,6 +11,7 @@ import torch
 
 from nnlo.data.arrays.named_inputs import name_inputs
 from nnlo.data.base import Array, Data, as_list, count_rows, describe_form
+from nnlo.data.buffer import map_arrays
 from nnlo.data.cut import BatchCut
 from nnlo.data.datasets.samplers import SampledEpochs
 from nnlo.data.index import SampleIndex
@@ -48,6 +49,11 @@ class ProbeBatch:
             return cast_numpy_floats(copy_samples(self.batch), dtype)
         keys = self.schema.layout.input_keys if self.schema else ()
         return as_batch(name_inputs(self.x, keys), self.y, dtype)
+
+    def without_rows(self) -> ProbeBatch:
+        """The types, shapes and names of samples from files, without the memory that large samples take."""
+        x, y = (map_arrays(side, lambda array: np.asarray(array)[:0].copy()) for side in (self.x, self.y))
+        return replace(self, x=x, y=y)
 
     @property
     def arrays(self) -> list[Array]:
@@ -200,6 +206,12 @@ class ValidationDataPlan:
     make_piece_loader: LoaderFactory | None = None
     source: ValidationSource | None = None
     in_batches_of: Callable[[int], ValidationDataPlan] | None = None
+
+    def without_sample_rows(self) -> ValidationDataPlan:
+        """The plan for the time after the model has been tried: a `sample` from files may be as large as a batch."""
+        if self.sample and self.source and self.source.sample_bytes:
+            return replace(self, sample=self.sample.without_rows())
+        return self
 
     def open_loader(self, dtype: torch.dtype, is_shared: bool) -> BatchLoader:
         """A loader for a model of this type; `is_shared` if this rank reads only some of the batches."""

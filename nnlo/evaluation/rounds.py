@@ -224,11 +224,15 @@ def _score_run(scorer: Scorer, run: range, batches: Iterable[Batch], take: Calla
     if isinstance(scorer.loss.function, torch.nn.Module):
         modules[STATEFUL_LOSS] = scorer.loss.function
     states = {}
-    for number, batch in zip(run, watched_batches(batches), strict=True):
+    numbers = iter(run)  # `zip` would keep a batch while the next is read
+    for batch in watched_batches(batches):
+        number = next(numbers)
         if number == run[-1]:  # earlier batches may fill caches
             states = {reason: describe_state(module) for reason, module in modules.items()}
-        for score in scorer.score(number, batch):
-            take(score)
+        scorer.hand_scores(number, batch, take)
+        del batch
+    if (missing := next(numbers, None)) is not None:
+        raise ValueError(f"the data have ended before batch {missing}")
     for reason, module in modules.items():
         if states[reason] != describe_state(module):
             raise CannotShare(reason)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
+from itertools import count
 from typing import Any
 
 from torch import nn
@@ -60,9 +61,15 @@ class Scorer:
             yield from self.evaluation.score_parts(self.module, x, y, batch.samples)
         self.watch_next = nullcontext
 
+    def hand_scores(self, number: int, batch: Batch, take: Callable[[BatchScore], None]) -> None:
+        """Hand each score of a batch to `take`, and keep none, since a score may refer to the batch's memory."""
+        for score in self.score(number, batch):
+            take(score)
+
     def finish(self, batches: Iterable[Batch], first: int = 0) -> dict[str, float]:
         """Add all remaining batches, which begin with number `first`; returns the loss and the metrics by name."""
-        for number, batch in enumerate(watched_batches(batches), first):
-            for score in self.score(number, batch):
-                self.evaluation.add(score)
+        numbers = count(first)  # `enumerate` would keep a batch while the next is read
+        for batch in watched_batches(batches):
+            self.hand_scores(next(numbers), batch, self.evaluation.add)
+            del batch
         return self.evaluation.compute()

@@ -13,6 +13,7 @@ from nnlo.algos import Pattern
 from nnlo.comm.agreement import run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.base import Data
+from nnlo.data.batches.sequential import plan_sequential_loader
 from nnlo.data.buffer import count_most_samples
 from nnlo.data.cut import BatchCut, warn_of_uneven_parts
 from nnlo.data.datasets.layout import UNPREPARED, BatchLayout
@@ -306,7 +307,7 @@ async def _plan_files(transport: Transport, job: Job, data: Data) -> TrainingDat
     shuffle = WindowShuffle(own_index.samples, data.batch_size, min(buffer, own_index.samples), seed, drop_last)
     grain = max(1, min(buffer, index.samples) // data.batch_size)
     measured_index = own_index if node.worker else index
-    measured = _measured_batches(node, data, measured_index, shuffle.buffer, whole=bool(parts))
+    measured = _measured_batches(node, data, measured_index, sample, shuffle.buffer, whole=bool(parts))
     pools = tuple(count_training_batches(part.samples, data.batch_size, drop_last) for part in parts or [index])
     samples = index.samples
     if drop_last:
@@ -378,7 +379,9 @@ def _partition_samples(
     return split.parts(data, index, job.topology.workers, derive_seed(job.split_seed, SeedPurpose.PARTS), classes)
 
 
-def _measured_batches(node: Node, data: Data, index: SampleIndex, buffer: int, whole: bool) -> BatchRange:
+def _measured_batches(
+    node: Node, data: Data, index: SampleIndex, sample: ProbeBatch, buffer: int, whole: bool
+) -> BatchRange:
     """The training samples on which a rank measures accuracy: all on a master, an equal share on a worker.
 
     With `whole`, `index` is the worker's own, so all of it counts. The samples are read through a copy of `data`, since
@@ -390,7 +393,8 @@ def _measured_batches(node: Node, data: Data, index: SampleIndex, buffer: int, w
     if node.worker and not whole:
         first = order.batches * data.worker // data.num_workers
         stop = order.batches * (data.worker + 1) // data.num_workers
-    return BatchRange(partial(IndexedLoader, copy.copy(data), index, order), first, stop)
+    make_loader = plan_sequential_loader(copy.copy(data), index, order, sample.without_rows(), sample.bytes_per_sample)
+    return BatchRange(make_loader, first, stop)
 
 
 def _split_samples(job: Job, index: SampleIndex) -> tuple[SampleIndex, SampleIndex]:

@@ -145,7 +145,7 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
                 train_data = await plan_training_data(transport, job)
                 val_data = await _plan_validation(transport, job, train_data) if validates else None
             train_data = plan_training_collation(job, train_data)
-            val_data = val_data and plan_validation_collation(job, val_data)
+            val_data = val_data and plan_validation_collation(job, val_data).without_sample_rows()
     if Observer.current:
         Observer.current.see_functions(job.loss.step.training, job.loss.function)
     with report_if_slow(transport, job, CONNECTING):

@@ -10,10 +10,10 @@ from typing import NoReturn
 from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.base import Data
+from nnlo.data.batches.sequential import plan_sequential_loader
 from nnlo.data.datasets.loader import BatchOrder, DatasetLoader, RecutOrder, make_evaluation_order
 from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.index import SampleIndex
-from nnlo.data.loader import IndexedLoader
 from nnlo.data.order.shuffle import SequentialOrder
 from nnlo.data.partition import select_classes
 from nnlo.data.plan import ProbeBatch, ValidationDataPlan, ValidationSource
@@ -160,19 +160,22 @@ async def _plan_validation_files(
     if job.config.data_loading.classes is not None and held_out is None and index.samples:
         index = await select_classes_on_all(transport, data, index, job.config.data_loading.classes)
     sample = await run_on_all(transport, partial(_read_validation_sample, data, index, flag))
-    batch = choose_val_batch(job, data.batch_size, index.samples, sample.bytes_per_sample, warns=transport.rank == 0)
+    form = sample.without_rows()
+    sample_bytes = sample.bytes_per_sample
+    batch = choose_val_batch(job, data.batch_size, index.samples, sample_bytes, warns=transport.rank == 0)
     least = await run_on_all(transport, partial(count_least_window, data, index, sample))
     capacity = max(least, count_buffer_capacity(data, index, sample))
-    piece_capacity = capacity if data.whole_files else max(least, _PIECE_BYTES // max(1, sample.bytes_per_sample))
+    piece_capacity = capacity if data.whole_files else max(least, _PIECE_BYTES // max(1, sample_bytes))
 
     def in_batches_of(size: int) -> ValidationDataPlan:
         order = SequentialOrder.of(index.samples, size, capacity)
-        make_piece_loader = partial(IndexedLoader, data, index, SequentialOrder.of(index.samples, size, piece_capacity))
-        make_loader = partial(IndexedLoader, data, index, order)
-        source = ValidationSource(data, index, size, sample.bytes_per_sample)
-        return ValidationDataPlan(index.samples, make_loader, sample, order.batches, make_piece_loader, source)
+        piece_order = SequentialOrder.of(index.samples, size, piece_capacity)
+        make_loader = plan_sequential_loader(data, index, order, form, sample_bytes)
+        make_piece_loader = plan_sequential_loader(data, index, piece_order, form, sample_bytes)
+        source = ValidationSource(data, index, size, sample_bytes)
+        return ValidationDataPlan(index.samples, make_loader, form, order.batches, make_piece_loader, source)
 
-    return replace(in_batches_of(batch), in_batches_of=in_batches_of)
+    return replace(in_batches_of(batch), sample=sample, in_batches_of=in_batches_of)
 
 
 def _read_validation_sample(data: Data, index: SampleIndex, flag: str) -> ProbeBatch:

@@ -296,6 +296,7 @@ def watched_batches(batches: Iterable[T]) -> Iterator[T]:
             except StopIteration:
                 return
             yield batch
+            del batch  # the next batch may reuse its memory
 
 
 def _count_bytes_read() -> int:

@@ -131,6 +131,7 @@ class BatchLoader(ABC):
                 return
             self.preload([BatchSpan(epoch, k + 1, stop - k - 1)])
             yield batch
+            del batch  # the next batch may reuse its memory
 
 
 def pair_batch(x: Tensors | dict[str, Tensor], y: Tensors, samples: int, first_row: int = 0) -> Batch:

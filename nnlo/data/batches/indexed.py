@@ -11,7 +11,7 @@ batches. The thread `assembling` copies each sample of a large batch once, into 
 batches of a window that could not be read whole.
 
 For a device with streams, the blocks are pinned. `Staging` uploads straight from a block and notes an event on it, and
-the block is not reused before that event. Validation uses such blocks too, but fills them on its own thread.
+the block is not reused before that event. Validation fills such blocks on its own thread (`sequential.py`).
 """
 
 from __future__ import annotations

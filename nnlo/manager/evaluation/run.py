@@ -131,6 +131,9 @@ class Evaluator:
         self.job = scoring.job
         if self.exports:
             await run_on_rank_zero(transport, partial(self._export, module, sample))
+        data = data.without_sample_rows()
+        sample = data.sample or sample
+        scoring.sample = sample
         await self._set_threads()
         if await run_and_broadcast(transport, partial(self._needs_one_batch, data, scoring.facts)):
             assert data.samples is not None

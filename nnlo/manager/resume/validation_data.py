@@ -63,11 +63,11 @@ def _sum_validation(plan: ValidationDataPlan) -> dict[str, Any] | None:
     Such code might add noise or padding that depends on the order, and it may take long.
     """
     assert plan.source is not None
-    data, index, _, _ = plan.source
+    data, index, _, file_sample_bytes = plan.source
     if index is None or plan.sample is None:
         return None
     probed = list_arrays([plan.sample.x, plan.sample.y])
-    sample_bytes = sum(array[:1].nbytes for array in probed if array.ndim)
+    sample_bytes = file_sample_bytes or sum(array[:1].nbytes for array in probed if array.ndim)
     if sample_bytes * index.samples > _MOST_SUMMED_BYTES:
         return None
     step = max(1, _SUMMED_PIECE_BYTES // max(1, sample_bytes))

@@ -93,6 +93,7 @@ class PieceScorer:
                     answer.setdefault("scores", []).append(pack_plain_score(score, self._job.metrics))
                 else:
                     answer["digest"] = compute_digest(score)
+                del batch, score  # the next batch may reuse their memory
                 if self.cancelled:
                     return
                 self._context.watchdog.begin()

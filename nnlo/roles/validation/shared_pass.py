@@ -99,6 +99,7 @@ class SharedPass:
                         samples = batch.samples
                         state = describe_state(module) if number == CHECK_BATCH else None
                         score = evaluation.score(module, batch.x, batch.y, samples)
+                        del batch  # the next batch may reuse its memory
                         if state is not None and state == describe_state(module):
                             self._allow_sharing(score, metrics)
                     evaluation.add(score)
