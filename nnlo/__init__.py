@@ -8,8 +8,8 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 from nnlo.comm import excepthook
+from nnlo.comm.shutdown import record_exit_codes
 from nnlo.comm.torch_address import offer_torch_address
-from nnlo.runtime.forks import record_exits
 from nnlo.runtime.launcher import is_launched
 from nnlo.runtime.status import report_start, supervised_status
 from nnlo.version import __version__
@@ -90,8 +90,7 @@ offer_torch_address()
 if is_launched() or supervised_status() is not None:
     excepthook.install()
 report_start()
-import_module("nnlo.comm.shutdown")  # whose exit handler has to run after those of the script
-record_exits()  # already now, since `sys.exit(main())` looks the function up before `main` runs
+record_exit_codes()
 
 
 def __getattr__(name: str) -> Any:

@@ -65,6 +65,17 @@ def _forget_ranks() -> None:
 reset_in_children(_forget_ranks)
 
 
+def record_exit_codes() -> None:
+    """Have `sys.exit` remember the exit code in a script, and in a job that may survive the loss of ranks.
+
+    Call this at the import of nnlo, since `sys.exit(main())` looks the function up before `main` runs.
+    A notebook or an interactive session keeps Python's own function.
+    """
+    is_script = hasattr(sys.modules.get("__main__"), "__file__")
+    if is_script or ULFM_VARIABLE in os.environ:
+        record_exits()
+
+
 def _flush_files() -> None:
     """Flush all open files: nothing else will."""
     for stream in (sys.stdout, sys.stderr, *gc.get_objects()):

@@ -11,9 +11,9 @@ the exit, `sys.excepthook`, which gives a job its exit code, and the thresholds 
 After a preemption, its signals keep a handler that ignores their late copies for 5 s (`training/signals.py`). `import
 nnlo` also leaves variables in the environment: `KERAS_BACKEND=torch`, and for some scripts the address and the port of
 torch's group. Under a launcher, the start of MPI leaves `NNLO_RANK_PROCESS=` with the rank's process id, so that a
-child process does not take itself for a rank, unless it inherits the launcher's world size. `import nnlo` replaces
-`sys.exit` by a function that remembers the exit code (`runtime/forks.py`), since Python does not tell it to exit
-handlers. `HYDRA_FULL_ERROR=1` comes with `sys.excepthook`. On several ranks, a finished loop also keeps its transport,
-for `run.mean` and the like. Below MPI's thread level `multiple`, autograd stays on the script's thread for as long as a
-loop keeps its transport (`loop/driver.py`).
+child process does not take itself for a rank, unless it inherits the launcher's world size. In a script, `import nnlo`
+replaces `sys.exit` by a function that remembers the exit code (`runtime/forks.py`), since Python does not tell it to
+exit handlers. `HYDRA_FULL_ERROR=1` comes with `sys.excepthook`. On several ranks, a finished loop also keeps its
+transport, for `run.mean` and the like. Below MPI's thread level `multiple`, autograd stays on the script's thread for
+as long as a loop keeps its transport (`loop/driver.py`).
 """

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+
+from nnlo.comm.shutdown import ULFM_VARIABLE
 
 PROGRAM = """
 import atexit, sys
@@ -41,7 +44,8 @@ sys.exit(main())
 
 def test_the_exit_code_returned_by_main_is_kept() -> None:
     """Python looks up `sys.exit` before it calls the function."""
-    assert subprocess.run([sys.executable, "-c", MAIN]).returncode == 3
+    env = {**os.environ, ULFM_VARIABLE: "1"}
+    assert subprocess.run([sys.executable, "-c", MAIN], env=env).returncode == 3
 
 
 @pytest.mark.parametrize(("ending", "code"), [("except SystemExit: pass", 0), ("finally: pass", 3)])
