@@ -1,7 +1,9 @@
 """Trainings whose ranks share the validation, against the same ones on rank 0 alone. As a program, it runs all."""
 
 import contextlib
+import importlib
 import io
+import sys
 
 import pytest
 import torch
@@ -135,6 +137,8 @@ def compare_searches(comm):
 if __name__ == "__main__":
     from mpi4py import MPI
 
+    if sys.argv[1:] == ["standin"]:
+        importlib.import_module("tests.support.standin")
     for name, case in CASES.items():
         print(name, flush=True)
         compare(MPI.COMM_WORLD, **case)
