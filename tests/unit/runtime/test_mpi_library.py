@@ -278,6 +278,7 @@ def test_two_mpi_wheels_are_reported(started, tmp_path: Path, monkeypatch: pytes
 
 def test_where_there_is_no_library_both_ways_to_one_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("MPI4PY_LIBMPI", raising=False)
+    monkeypatch.setattr("nnlo.runtime.mpi_library.is_mpi4py_linked", lambda: False)  # the oldest one is from source
     error = RuntimeError("cannot load MPI library\nlibmpi.so: no such file")
     said = describe_missing_library(error)
     assert said.startswith("no MPI library can be loaded (cannot load MPI library): pip install mpich, or load ")
