@@ -9,14 +9,16 @@ from typing import Any
 import torch
 import torch.nn.functional as F
 from torch import nn
-from torch.utils.data import TensorDataset
+from torch.utils.data import DataLoader, TensorDataset
 
-from helpers.programs import Loss, TimedLoss, train_by_fit
+import nnlo
+from helpers.programs import Loss, TimedLoss
 from nnlo.comm import world_comm
 
 BATCH = 32
 SLEEP = 0.1
 OUTPUTS = 10
+SETTINGS = {"lr": 0.01, "momentum": 0.9}
 
 
 class Classifier(nn.Sequential):
@@ -27,7 +29,7 @@ class Classifier(nn.Sequential):
 
     @staticmethod
     def make_optimizer(parameters: Iterable[nn.Parameter]) -> torch.optim.Optimizer:
-        return torch.optim.SGD(parameters, lr=0.01, momentum=0.9)
+        return torch.optim.SGD(parameters, **SETTINGS)
 
 
 def make_classifier(width: int, batches: int) -> tuple[nn.Module, TensorDataset, TimedLoss]:
@@ -38,9 +40,12 @@ def make_classifier(width: int, batches: int) -> tuple[nn.Module, TensorDataset,
 
 
 def train_with_servers(model: nn.Module, data: TensorDataset, batch: int, loss: Loss, **options: Any) -> None:
-    """Downpour, with the first half of the ranks as its servers."""
-    servers = world_comm().size // 2
-    train_by_fit(model, data, batch, loss, mode="downpour", master_trains=False, n_servers=servers, **options)
+    """Downpour, with the first half of the ranks as its servers.
+
+    The optimizer is given by name, since servers cannot cut the tensors of an optimizer that a function makes.
+    """
+    options = {"mode": "downpour", "n_servers": world_comm().size // 2, "synchronous": False, **options}
+    nnlo.fit(model, DataLoader(data, batch), loss=loss, optimizer="sgd", epochs=1, verbose=False, **SETTINGS, **options)
 
 
 def seconds_per_batch(times: Iterable[float]) -> float:
