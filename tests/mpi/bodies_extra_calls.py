@@ -1,7 +1,7 @@
 """How often nnlo calls the user's model, dataset and `collate_fn` beyond what the training itself needs.
 
 Training does what it is told, and `nnlo check` investigates. Do not raise a figure here to make room for another trial:
-teach the check instead. docs/architecture.md says what the set-up tries, and why.
+teach the check instead. The docstring of nnlo.manager.setup says what the set-up tries, and why.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Outside nnlo/check, only the places in docs/architecture.md look into the interpreter or walk the user's objects."""
+"""Outside nnlo/check, only the places that nnlo.model.inspect lists look into the interpreter or walk objects."""
 
 import ast
 import re
@@ -117,7 +117,8 @@ def test_no_further_module_walks_the_users_objects(trees):
     assert {name for name, tree in trees.items() if can_walk(tree) and not name.startswith("model/inspect/")} == WALKERS
 
 
-@pytest.mark.parametrize(("heading", "names"), [("Introspection", KNOWN), ("What nnlo tries", WALKERS)])
-def test_the_architecture_gives_each_a_reason(heading, names):
-    section = (ROOT / "docs" / "architecture.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+@pytest.mark.parametrize(("opening", "names"), [("places", KNOWN), ("modules", WALKERS)])
+def test_the_docstring_gives_each_a_reason(opening, names):
+    docstring = ast.get_docstring(ast.parse((ROOT / "nnlo" / "model" / "inspect" / "__init__.py").read_text()))
+    section = docstring.split(f"\nOnly these {opening} ")[1].split("\nOnly these ")[0]
     assert [name for name in names if f"`{name}`" not in section] == []

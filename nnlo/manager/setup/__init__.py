@@ -18,4 +18,19 @@ does not try the loss, and warns. No backward pass runs in eval mode, which cuDN
 (`model/global_batch/divisors.py`). The probe's call of a loss function also shows which label its cross entropies
 ignore. Gathered parts of unequal length are padded with that label (`model/global_batch/token_padding.py`). The probe
 also shows the metrics that label, and by its shapes which axis has the classes (`model/scores/tokens.py`).
+
+`fit` runs the model before its first step for these probes, and for no others:
+
+- The step (`manager/setup/probe.py`). Passes: one on a few samples; two if the model has buffers or frozen parameters;
+  one more for validation. What the step returns and changes decides the layout of messages.
+- A step, or a model's own loss (`manager/setup/loss_trial.py`). Passes: three or four, on up to 32 samples. An average
+  of local batches is right only for a mean. It only decides a warning. Skipped with `gather_loss=False`.
+- A loss function. Passes: six, since it also gets the joined rows of the slices. It decides whether the loss gets the
+  global batch, on which released programs rely. Skipped with `gather_loss=False`, or a known mean.
+- Logits or probabilities (`model/scores/threshold.py`). Passes: up to 19 each for training and validation, most with
+  random weights. It decides the threshold of metrics, on which released programs rely. Skipped with `output_kind`.
+- Values of inf or NaN in the first samples (`manager/setup/non_finite.py`). Passes: one or two before each probe of the
+  step or the loss. Values that spoil the loss must not decide what a probe finds. Skipped with finite samples.
+- Lazy layers, `amp`, class weights, a resume, a label's keyword, Keras' added terms. Passes: one or two each; four to
+  eight for Keras. Shapes, unused parameters and errors are known before the ranks connect.
 """

@@ -1,1 +1,44 @@
-"""Looks into the objects of the user: what they hold, what changes in them, and how to undo it."""
+"""Looks into the objects of the user: what they hold, what changes in them, and how to undo it.
+
+Only these modules outside `check/` and this package walk the user's objects:
+
+- `manager/setup/reachable.py`: to undo the probes of the loss.
+- `manager/setup/held_generators.py`: to keep nnlo's own reads from advancing the generators of the user's data.
+- `roles/attributes.py`, `roles/coordinator/controller.py`: to send what a callback changes on rank 0 to the workers.
+- `roles/validation/shared_pass.py`, `evaluation/rounds.py`: to see whether a validation changes the model, so that
+  workers cannot share it.
+- `loop/data/contents.py`: to warn of other data on each rank, or in a resumed run.
+- `loop/data/marks.py`: to see whether a loop has changed a batch before `run.accumulate`.
+- `resume/schedule_changes.py`: to tell on a resume whether a scheduler's function has changed.
+- `optimize/training/shared_objects.py`: to reset what the trials of a search share.
+
+Only these places outside `check/` look into the interpreter, or at the identity of objects:
+
+- `model/inspect/settings.py` reads the names in a function's bytecode, and its closure. Released programs have
+  callbacks that assign to globals and closures, which must reach the workers. A resume tells an edited function of a
+  scheduler from one whose variables the training has changed.
+- `loop/data/queue.py` reads reference counts. A batch that the script has dropped is freed, and dicts and lists have no
+  weak references.
+- `released/prefetching.py` reads which batches' tensors are still alive. Released loops do not say which batch they
+  hold.
+- `tensors/gather/batch_lists.py` reads whether a list has the very tensors of one in the batch. A list of the batch
+  itself gets no warning. It never decides how a list is joined.
+- `optim/use.py` reads an optimizer's count of steps, the learning rate of its constructor, and the order of its groups'
+  keys, which `load_state_dict` changes. A resume tells a decayed learning rate from an edited one.
+- `manager/setup/own_model.py` reads all tensors, by `gc`, if a weight's memory is shared. An old view of a weight would
+  silently keep its first values, and torch does not list a storage's views.
+- `loop/distributed/adoption.py` reads all modules, by `gc`, if there is a process group. A DDP wrapper that is made
+  after `prepare` would silently average too, and a model does not know its wrapper.
+- `runtime/forks.py` reads whether `__main__` still has `__file__`. Python does not tell exit handlers whether the
+  script has caught its `sys.exit`.
+- `comm/shutdown.py` reads all files, by `gc`. A rank that must skip MPI_Finalize skips Python's own flush too.
+- `optimize/function/interrupter.py` reads the stack in a signal handler. A timeout must not raise within an import or a
+  collective.
+- `runtime/status.py` reads the module of a traceback's last frame. MPI and torch raise plain errors when a peer has
+  died, which `nnlo supervise` restarts.
+- `comm/excepthook.py` reads the modules of a traceback. A usage error shows the script's line, without nnlo's frames.
+- `comm/torch_address.py` reads the import statements of the script. transformers' `TrainingArguments` needs the address
+  of torch's group in the environment before nnlo is called, and other scripts take it for a sign of torchrun.
+- `model/user_code.py` adds a model file to `sys.modules`, under a private name. pickle and dataclasses look a class up
+  by its module.
+"""

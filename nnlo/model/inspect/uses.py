@@ -1,4 +1,7 @@
-"""Records what a callback does with modules: which it runs, and which of their attributes it assigns."""
+"""Records what a callback does with modules: which it runs, and which of their attributes it assigns.
+
+It wraps `nn.Module.__setattr__` during a hook, since an assignment of the present value must reach the workers too.
+"""
 
 from __future__ import annotations
 
