@@ -1,4 +1,7 @@
-"""Reads rank, size and signals from the variables of the launcher (mpirun, srun, Flux), without loading MPI."""
+"""Reads rank, size and signals from the variables of the launcher (mpirun, srun, Flux), without loading MPI.
+
+`LAUNCHERS` has the variables of each launcher. If the variable for the size is not set, the size comes from MPI.
+"""
 
 from __future__ import annotations
 

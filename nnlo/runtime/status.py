@@ -2,6 +2,15 @@
 
 Rank 0 writes it while all goes well. A rank that fails writes the cause itself, since the job is aborted before rank 0
 could learn it. Nothing here imports torch: `nnlo supervise` reads the file.
+
+docs/reference/files.md has the keys for users. These further keys are for later jobs and for the supervisor:
+
+- `job`: a unique name of the job.
+- `has_saved`: whether the job has written a checkpoint.
+- `results`: the checkpoint whose results an earlier job has written.
+- `stall_timeout`: the job's `--stall-timeout`.
+- `has_started` (until a training takes the folder): rank 0 has started.
+- `saves_elsewhere` (until a training takes the folder): rank 0 trains with another checkpoint folder.
 """
 
 from __future__ import annotations

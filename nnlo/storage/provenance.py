@@ -1,6 +1,21 @@
 """The provenance of stored state: the model, the loss and the data that it was trained with, and how two differ.
 
-A provenance is a dict of JSON values, each of which may be missing; docs/reference/files.md lists the keys.
+A provenance is a dict of JSON values, each of which may be missing:
+
+- `model`, `model_params`: the model's name, and the arguments of `get_model()`.
+- `layers`, `loss`: the innermost modules and the loss, with their settings.
+- `loss_name`: the loss, if it was given by a name.
+- `class_weights`: with `--class-weights balanced`: for each output, the weights of its classes.
+- `split`: how the samples were divided: the `share` of `--train-split`, the `seed`, what was `held_out`, whether the
+  split `is_of_files`, the `classes`, and digests of some `files` and their held-out rows.
+- `data`: weighted sums over a few training samples.
+- `validation`: only in checkpoints: the number of validation `samples`, their `batch` size, such sums as `data`, and
+  optionally the `dropped` samples and sums over `all_samples`.
+- `loader_state`: only in checkpoints: a digest of the `state_dict()` that the training loader had before training, if
+  it has one.
+- `names`: if the training data have any: the names of their columns and dimensions, and a summary of each coordinate.
+- `initial_weights`, `buffers`, `counters`, `mutations`: not in files of weights: the path of `--weights`, and the names
+  of the other tensors that training changes.
 """
 
 from __future__ import annotations

@@ -1,5 +1,22 @@
 """Checkpoints: folders of plain numbers, text and tensors, each of which is either complete or does not exist.
 
+A checkpoint folder `cp` has these files:
+
+- `cp/000012/manifest.json`: the format, the job, and the SHA-256 of each file.
+- `cp/000012/master.safetensors`: weights, the master's optimizer, the position in the data.
+- `cp/000012/worker-1.safetensors`: the state of worker 1; in a custom loop, also its objects and the position of its
+  loaders.
+- `cp/000012/shard-1.safetensors`: with a sharded model: worker 1's part of each sharded tensor, and where that starts.
+- `cp/000012/record.safetensors`: the state of callbacks, and the history without its entries.
+- `cp/000012/history.jsonl`: a line for each epoch and each validation.
+- `cp/000012/result.safetensors`: after fit: the final history, and later changes to the model.
+- `cp/best`: with --keep-best: the name of the best checkpoint.
+- `cp/lock`: reserves the folder for one job.
+- `cp/supervisor.lock`: while nnlo supervise runs: its attempt, and whether that is to save.
+- `cp/heartbeats/`: while nnlo supervise runs: a heartbeat of each host, which one of its ranks writes.
+
+`history.jsonl` is shared with other checkpoints by a hard link, so it may be longer than the manifest says.
+
 A checkpoint opens without any of these keys; docs/upgrading.md says how it then resumes.
 
 - `loss_gets`, `may_gather_loss` (`job` in `manifest.json`, with split batches or `--batch all`): what the loss of `fit`
