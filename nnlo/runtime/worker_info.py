@@ -15,7 +15,8 @@ class WorkerInfo(NamedTuple):
         num_workers: The number of workers that the run was started with.
         epoch: The epoch of the batch, from 0.
         step: The number of batches that each worker has before this one, from 0 and through all epochs. Synchronous
-            workers have the same in each step; asynchronous ones stay within the steps of the epoch.
+            workers have the same in each step; asynchronous ones have an estimate, which stays within the steps of the
+            epoch.
     """
 
     id: int = 0
@@ -30,8 +31,8 @@ _SOURCE: ContextVar[Callable[[], WorkerInfo | None] | None] = ContextVar("nnlo w
 def get_worker_info() -> WorkerInfo | None:
     """The worker for which a dataset, a step or a loss is being run, and how far it has come.
 
-    Validation has the epoch and step that training has reached, and counts as worker 0 of 1. So do the trials before
-    training, at epoch 0 and step 0.
+    Validation has the epoch that was trained last, and the step that training has reached. It counts as worker 0 of 1.
+    So do the trials before training, at epoch 0 and step 0.
 
     Returns:
         `id`, `num_workers`, `epoch` and `step`; None in a callback and outside a run.
