@@ -1,7 +1,6 @@
 """With `share_validation`, all ranks share the validation, and the results are those of rank 0 alone."""
 
 from types import SimpleNamespace
-from unittest import mock
 
 import h5py
 import numpy as np
@@ -9,7 +8,6 @@ import pytest
 import torch
 
 import nnlo
-from nnlo.reporting.profiling import time_spent
 from tests.mpi.bodies import bodies_test
 from tests.support.collective_validation import CASES, TRAIN, VAL, Net, compare, compare_searches, fit
 from tests.support.rank_files import shared_folder
@@ -75,11 +73,18 @@ def body_a_metric_function_gets_small_batches_of_a_file_only_on_request(comm, sh
     assert rows == ([256, 256, 256] if shares else [768, 0, 0])
 
 
-@pytest.mark.parametrize(("least_share", "advice"), [(0.0, ": give a smaller --val-batch (val_batch)"), (1.0, "")])
-def body_too_few_batches_name_val_batch_if_validation_is_long(comm, least_share, advice):
-    with mock.patch.object(time_spent, "_LONG_VALIDATION", least_share):  # the real share depends on the machine
-        printed = compare(comm, (90, 90, 0), val_batch=45)
-    assert f"on 2 of 3 ranks, since it has only 2 batches{advice}\n" in printed
+def body_too_few_batches_name_val_batch(comm):
+    printed = compare(comm, (90, 90, 0), val_batch=45)
+    assert "on 2 of 3 ranks, since it has only 2 batches: give a smaller --val-batch (val_batch)\n" in printed
+
+
+def body_a_short_validation_gets_no_advice(comm):
+    *_, by_default = fit(comm, is_long=False, share_validation=None)
+    assert "%; validation ran on 1 of 3 ranks\n" in by_default
+    *_, with_few_batches = fit(comm, is_long=False, val_batch=45)
+    assert "%; validation ran on 2 of 3 ranks\n" in with_few_batches
+    *_, with_a_server = fit(comm, is_long=False, share_validation=None, split_batches=False, val_batch=45)
+    assert "%; validation ran on 1 of 3 ranks\n" in with_a_server
 
 
 def body_a_state_wastes_the_other_ranks_work_only_once_and_leaves_no_trace(comm):

@@ -4,6 +4,7 @@ import contextlib
 import importlib
 import io
 import sys
+from unittest import mock
 
 import pytest
 import torch
@@ -13,6 +14,7 @@ from torch.utils.data import IterableDataset
 
 import nnlo
 from nnlo.keras.backend import import_keras
+from nnlo.reporting.profiling import time_spent
 
 X = torch.randn(114, 5, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] > 0).long()
@@ -98,13 +100,17 @@ CASES = {
 }
 
 
-def fit(comm, build=Net, val_data=VAL, **options):
-    """Returns the weights, the scores, the rows that each rank has validated, and what rank 0 has printed."""
+def fit(comm, build=Net, val_data=VAL, is_long=True, **options):
+    """Returns the weights, the scores, the rows that each rank has validated, and what rank 0 has printed.
+
+    `is_long` says whether the validation counts as long, since its real share of the time depends on the machine.
+    """
     model = build()
     rows.clear()
     options = {"split_batches": True, "batch": 12, "val_batch": 10, "epochs": 2, "seed": 1, **options}
     options.setdefault("share_validation", True)
-    with contextlib.redirect_stderr(io.StringIO()) as printed:
+    least_share = mock.patch.object(time_spent, "_LONG_VALIDATION", 0.0 if is_long else 1.0)
+    with least_share, contextlib.redirect_stderr(io.StringIO()) as printed:
         history = nnlo.fit(model, TRAIN, val_data, comm=comm, **options)
     scores = [{name: entry[name] for name in entry if name.startswith("val_")} for entry in history["epochs"]]
     weights = [tensor.cpu() for tensor in model.state_dict().values()]

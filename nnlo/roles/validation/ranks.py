@@ -103,9 +103,10 @@ class ValidationRanks:
         return cause and f"this mode cannot share {cause}: {sharing.advise_collective(self._job)}"
 
     def describe(self, is_long: bool) -> str:
-        """On how many ranks the last validation ran, and why not on all; "" without other ranks or validation data.
+        """On how many ranks the last validation ran; "" without other ranks or validation data.
 
-        `is_long` says whether validation took much of the job's time.
+        `is_long` says whether validation took much of the job's time. Only then does the text say why not all ranks
+        took part, and what would help.
         """
         if self._size == 1:
             return ""
@@ -120,7 +121,7 @@ class ValidationRanks:
             advice = sharing.advise_collective(self._job)
             usual = f"workers help only if a long validation keeps them waiting: to validate on all ranks, {advice}"
             reason = self.dispatcher.fault or usual
-        if not is_long:  # smaller batches would gain nothing, and can change a loss that depends on their size
-            reason = reason.removesuffix(sharing.GIVE_SMALLER_BATCHES)
         text = f"validation ran on {ranks} of {self._size} ranks"
-        return text if ranks == self._size else f"{text}, since {reason}"
+        if is_long and ranks != self._size:
+            return f"{text}, since {reason}"
+        return text

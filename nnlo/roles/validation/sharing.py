@@ -20,7 +20,6 @@ from nnlo.training.job import Job
 #: Assistants take no part in a validation of fewer batches.
 MIN_BATCHES = 8
 
-GIVE_SMALLER_BATCHES = ": give a smaller --val-batch (val_batch)"
 SHARING_IS_OFF = (
     "that is the default: to validate on all ranks, give --share-validation (share_validation=True), "
     "unless a hook, a loss or a metric has to see every batch"
@@ -57,7 +56,7 @@ def find_fixed_obstacle(transport: Transport, job: Job, context: RankContext) ->
 def describe_few_batches(batches: int) -> str:
     """The obstacle if there are not enough batches for all ranks. Their number is 0 if it is not known."""
     count = f"only {pluralize(batches, 'batch')}" if batches else "too few batches"
-    return f"it has {count}{GIVE_SMALLER_BATCHES}"
+    return f"it has {count}: give a smaller --val-batch (val_batch)"
 
 
 def advise_collective(job: Job) -> str:
