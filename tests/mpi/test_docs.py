@@ -11,7 +11,7 @@ import torch
 
 from nnlo.data.prepare import prepare
 from tests.mpi.launch import MARKER, forking_prefix
-from tests.support.pages import Reader, blocks_of
+from tests.support.pages import Block, Reader, blocks_of
 
 DOCS = Path(__file__).parents[2] / "docs"
 #: test_deploy_page.py follows this page.
@@ -41,17 +41,27 @@ def test_a_reader_gets_through(page: Path, home: Path, tmp_path: Path) -> None:
 def test_the_commands_of_the_readme_run(home: Path, tmp_path: Path) -> None:
     reader = Reader(tmp_path, {"NNLO_DATA": str(home), MARKER: uuid.uuid4().hex}, [forking_prefix() / "bin"])
     readme = DOCS.with_name("README.md").read_text()
-    first, *others = (block for block in blocks_of(readme) if block.language == "sh" and block.mark != "not run")
+    blocks = [block for block in blocks_of(readme) if block.language == "sh" or block.title]
+    by_default, from_lists, script, from_script, split, search = (block for block in blocks if block.mark != "not run")
 
-    reader.do(first, f"README.md:{first.line}", {})
-    assert [line.split()[:3] for line in first.text.splitlines()] == [["mpirun", "-np", "1"], ["mpirun", "-np", "3"]]
-    histories = [json.loads(path.read_text()) for path in sorted(tmp_path.glob("*_history.json"))]
-    on_one, on_three = (history["epochs"][-1]["val_loss"] for history in histories)
+    def train(block: Block) -> list[dict[str, float]]:
+        """Run the block, and return the last epoch of each history that it has written."""
+        before = set(tmp_path.glob("*_history.json"))
+        reader.do(block, f"README.md:{block.line}", {})
+        written = set(tmp_path.glob("*_history.json")) - before
+        return [json.loads(path.read_text())["epochs"][-1] for path in sorted(written)]
+
+    reader.do(script, f"README.md:{script.line}", {})
+    for block in (by_default, from_lists, from_script):
+        (epoch,) = train(block)
+        assert epoch["val_acc"] > 0.8, block.text
+
+    assert [line.split()[:3] for line in split.text.splitlines()] == [["mpirun", "-np", "1"], ["mpirun", "-np", "3"]]
+    on_one, on_three = (epoch["val_loss"] for epoch in train(split))
     assert on_three == pytest.approx(on_one, abs=1e-5)
     assert f"the same validation loss, about {on_one:.2f}." in readme
 
-    for block in others:
-        reader.do(block, f"README.md:{block.line}", {})
+    reader.do(search, f"README.md:{search.line}", {})
     reader.check_warnings()
     assert "best of 4 trials" in reader.said
 

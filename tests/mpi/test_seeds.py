@@ -29,7 +29,8 @@ assert history["epochs"][-1]["val_acc"] > 0.9 and result.best_value < 0.7
 
 
 def test_the_snippets_of_the_readme_and_a_search_run_as_one_script(tmp_path):
-    example, loop = (block for block in blocks_of((ROOT / "README.md").read_text()) if block.language != "sh")
+    blocks = blocks_of((ROOT / "README.md").read_text())
+    example, loop = (block for block in blocks if block.language != "sh" and not block.title)
     script = tmp_path / "train.py"
     script.write_text(example.text + loop.side("+") + SEARCH)
     result = launch(4, [script], cwd=tmp_path)

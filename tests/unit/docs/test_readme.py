@@ -5,8 +5,10 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from docs.pictures import split
-from nnlo.drivers import OptimizationDriver, TrainingDriver
+import pytest
+
+from docs.pictures import master, split
+from nnlo.drivers import GetData, OptimizationDriver, TrainingDriver
 from tests.support.pages import blocks_of
 
 ROOT = Path(__file__).parents[3]
@@ -28,14 +30,14 @@ def test_it_says_what_has_never_run_before_any_speed():
 
 def test_every_flag_exists():
     flags = set(re.findall(r"(?<![\w-])--[a-z][a-z-]+", README))
-    parsers = [driver.command().parser for driver in (TrainingDriver, OptimizationDriver)]
+    parsers = [driver.command().parser for driver in (TrainingDriver, OptimizationDriver, GetData)]
     known = {option for parser in parsers for action in parser._actions for option in action.option_strings}
     assert "--model" in flags
-    assert flags <= known
+    assert flags - {"--mpi", "--kill-on-bad-exit"} <= known  # these two are flags of srun
 
 
 def test_the_example_of_the_library_learns():
-    example, loop = (block for block in blocks_of(README) if block.language != "sh")
+    example, loop = (block for block in blocks_of(README) if block.language != "sh" and not block.title)
     names = {}
     exec(example.text, names)
     assert len(example.text.splitlines()) <= 10
@@ -85,8 +87,14 @@ def test_the_speeds_are_those_of_the_benchmarks():
     assert re.findall(speeds, read_section("Speed"), re.MULTILINE) == expected
 
 
-def test_the_diagram_is_up_to_date():
-    assert split.PATH.read_text() == split.draw().svg(), "python -m docs.pictures.split draws it anew"
+@pytest.mark.parametrize("diagram", [master, split], ids=["master", "split"])
+def test_the_diagram_is_up_to_date(diagram):
+    assert diagram.PATH.read_text() == diagram.draw().svg(), f"python -m {diagram.__name__} draws it anew"
+
+
+def test_the_line_for_jsrun_is_that_of_the_page_on_clusters():
+    (launcher,) = re.findall(r"^(jsrun .*) python ", README, re.MULTILINE)
+    assert f"`{launcher} python " in (ROOT / "docs" / "howto" / "cluster.md").read_text()
 
 
 def test_the_index_of_the_examples_links_to_each_of_them():
