@@ -1,5 +1,8 @@
 """Hyperparameter search: a dispatcher, blocks of ranks that train trials, searchers and pruners.
 
+With several objectives, the first line of `trials.jsonl` has `"format": 4`, and the list `objectives` in place of
+`figure_of_merit`. A search with one objective has no such number, and other numbers are not supported.
+
 The first line of `trials.jsonl` may have these entries. They record the rules with which the search began, and a
 resumed search keeps to those rules:
 

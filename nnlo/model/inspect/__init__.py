@@ -41,4 +41,12 @@ Only these places outside `check/` look into the interpreter, or at the identity
   of torch's group in the environment before nnlo is called, and other scripts take it for a sign of torchrun.
 - `model/user_code.py` adds a model file to `sys.modules`, under a private name. pickle and dataclasses look a class up
   by its module.
+
+These changes to other libraries last for one call:
+
+- `model/inspect/uses.py` wraps `nn.Module.__setattr__` during a callback's hook.
+- `torch_compat.skip_compiler_import` keeps torch's optimizers from importing its compiler.
+- While torch has a default process group, `roles/local_metrics.py` and `keras/process_group.py` set attributes of the
+  user's torchmetrics and Keras models, so that these do not communicate. `comm/unasked_group.py` reads the group's
+  private count of collectives, to warn of any other use.
 """

@@ -17,6 +17,12 @@ A checkpoint folder `cp` has these files:
 
 `history.jsonl` is shared with other checkpoints by a hard link, so it may be longer than the manifest says.
 
+These are the formats:
+
+- 1 is only read. It has no `history.jsonl`, and does not store the order of the samples.
+- 2 is written for checkpoints and `--record` files.
+- 3 is written for the checkpoints of a sharded model. It has the files `shard-N.safetensors`.
+
 A checkpoint opens without any of these keys; docs/upgrading.md says how it then resumes.
 
 - `loss_gets`, `may_gather_loss` (`job` in `manifest.json`, with split batches or `--batch all`): what the loss of `fit`

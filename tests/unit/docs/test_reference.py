@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import importlib
+import inspect
 import re
 from pathlib import Path
 
@@ -54,10 +55,9 @@ def test_the_public_names_can_be_imported() -> None:
         assert [name for name in re.findall(r"`(\w+)`", cell) if not hasattr(module, name)] == [], path
 
 
-def test_the_table_of_costs_has_every_argument() -> None:
-    page = (DOCS / "howto" / "virtual-clock.md").read_text()
-    cells = "".join(re.findall(r"^\| (`[^|]+)\|", page, re.MULTILINE))
-    assert set(re.findall(r"`(\w+)`", cells)) == {field.name for field in dataclasses.fields(Costs)}
+def test_the_reference_of_costs_has_every_argument() -> None:
+    described = re.findall(r"^ +(\w+): ", inspect.cleandoc(str(Costs.__doc__)), re.MULTILINE)
+    assert set(described) == {field.name for field in dataclasses.fields(Costs)}
 
 
 def test_what_a_run_leaves(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
