@@ -12,6 +12,7 @@ from nnlo.algos.gem import Gem
 OPTIONS_OF_ALL_MODES = (*Easgd.must_agree, *Gem.must_agree)
 SEEDED_BATCHES = "seeded_batches"
 EXACT_VAL_BATCHES = "exact_val_batches"
+#: Whether the shuffle buffer may grow. The folder of an experiment stores this mark too.
 GROWING_BUFFER = "growing_buffer"
 WHOLE_PIPELINE = "whole_pipeline"
 
