@@ -11,10 +11,10 @@ user name `Transport.rank_in_job(peer)`.
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property, partial
-from typing import Any, Generic, NoReturn, TypeVar
+from typing import Any, Generic, NamedTuple, NoReturn, TypeVar
 
 from torch import Tensor
 
@@ -92,6 +92,8 @@ class Channel(Waitable):
 
     #: Whether messages lie in memory that the peer reads. A send from `send_buffer` then lasts until it has done so.
     shares_memory = False
+    #: Whether the transport limits how much is in flight on such channels. See `Transport.segment_messages`.
+    is_segmented = False
 
     def __init__(self, transport: Transport, peer: int, nbytes: int, incoming: Tensor | None = None) -> None:
         self.peer = peer
@@ -167,6 +169,25 @@ class SplitChannel(Channel):
     @abstractmethod
     def isend_parts(self, head: bytes, body: Tensor) -> SendRequest:
         """Start sending a message whose `head` begins with a header; `body` is uint8, in memory of the transport."""
+
+
+class Segmenting(NamedTuple):
+    """The channels on which a rank exchanges long messages with many peers at once, and what these messages need.
+
+    Attributes:
+        tag: The tag of the channels.
+        message_bytes: For each of these peers, the usual length of a message. Both ends give the same.
+        ends_together: Whether the messages are of use only once all have arrived, as in a synchronous step. Otherwise
+            the oldest should arrive first, so that their replies come while the rest leave.
+        serves_all: Whether every peer gets its message at once, so that a slow peer holds up no other.
+        while_computing: Whether messages have to move during `Transport.compute`; alike on all ranks.
+    """
+
+    tag: int
+    message_bytes: Mapping[int, int]
+    ends_together: bool
+    serves_all: bool
+    while_computing: bool
 
 
 class Task(Waitable, Generic[T]):
@@ -324,6 +345,12 @@ class Transport(ABC):
             target: Where bodies arrive, uint8 in memory of the transport; `incoming` then has only the heads.
         """
         return None
+
+    async def segment_messages(self, segmenting: Segmenting) -> None:  # noqa: B027
+        """Let these channels send their messages in segments, where that keeps the links busier.
+
+        Every rank of the group calls this, before it opens the channels. They then do not support `until_taken`.
+        """
 
     async def create_in_process(self, create: Callable[[], T]) -> T | None:
         """One result of `create` for both rank 0 and the first worker, if they are one rank of MPI; else None."""

@@ -17,6 +17,8 @@ NODE_WEIGHTS = 5
 CONTROL = 6
 #: After the training, what has changed in the model but was never synchronised, from a worker to rank 0.
 LOCAL_STATE = 7
+#: Messages by which rank 0 times its link, before the training.
+LINK_PROBES = 8
 #: Between a node of a graph and rank 0, beside the rounds: reports one way, orders the other.
 NODE_MAIL = 20
 #: Updates, between neighbours on a graph.

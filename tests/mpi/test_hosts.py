@@ -67,6 +67,19 @@ def test_a_worker_of_the_other_host_may_be_lost(hosts: Hosts, tmp_path: Path) ->
 
 
 @pytest.mark.sampled(1)
+def test_servers_on_slow_links_give_the_weights_of_one_server(hosts: Hosts, mpi: str, tmp_path: Path) -> None:
+    script = Path(__file__).parent / "scripts" / "slow_links.py"
+    command = hosts.mpirun(6, forking([sys.executable, str(script)]), IMPLEMENTATIONS[mpi].prefix)
+    hosts.limit("200mbit")
+    try:
+        done = subprocess.run(command, cwd=tmp_path, stdin=subprocess.DEVNULL, capture_output=True, timeout=SECONDS)
+    finally:
+        hosts.limit(None)
+    assert done.returncode == 0, done.stderr.decode()
+    assert json.loads(done.stdout.splitlines()[-1]) == {"segmented_ranks": 6, "is_equal": True}
+
+
+@pytest.mark.sampled(1)
 @pytest.mark.parametrize("team", [1, 2])
 def test_servers_on_one_host_are_spread_as_the_warning_says(hosts: Hosts, mpi: str, team: int, tmp_path: Path) -> None:
     train = ["TrainingDriver", "--model", "mlp", "--epochs", "1", "--n-servers", "2", "--n-processes", str(team)]

@@ -11,6 +11,7 @@ from nnlo.comm.base import Channel, SendRequest, SplitChannel, Transport
 from nnlo.comm.messages import Header
 from nnlo.comm.mpi.large_messages import call_mpi
 from nnlo.comm.mpi.progress import MpiRequest, ProgressEngine
+from nnlo.comm.mpi.segments import Outbox
 from nnlo.comm.shm.channel import SENT
 from nnlo.errors import PeerLost, ProtocolError
 from nnlo.tensors.flat import HEADER_BYTES, align_up
@@ -40,10 +41,21 @@ def start_send(
 
 
 class MpiChannel(Channel):
-    """One end of a channel. The peer's messages arrive in `incoming` in their order, one for each `post_recv`."""
+    """One end of a channel. The peer's messages arrive in `incoming` in their order, one for each `post_recv`.
+
+    With an `outbox`, a message travels in several parts, each of which is a message of MPI. Only the last part is
+    waited for. MPI matches messages in order, so the earlier parts have arrived by then.
+    """
 
     def __init__(
-        self, transport: Transport, comm: Any, engine: ProgressEngine, peer: int, tag: int, nbytes: int
+        self,
+        transport: Transport,
+        comm: Any,
+        engine: ProgressEngine,
+        peer: int,
+        tag: int,
+        nbytes: int,
+        outbox: Outbox | None = None,
     ) -> None:
         super().__init__(transport, peer, nbytes)
         self._comm = comm
@@ -55,10 +67,20 @@ class MpiChannel(Channel):
         self.is_lost = peer in engine.liveness.lost
         self._rank = transport.peers.index(peer)
         self._received = self.incoming.numpy().data
-        self.request = call_mpi(comm.Recv_init, self._received, self._rank, tag)
+        self._outbox = outbox
+        self.is_segmented = outbox is not None
+        requests = [call_mpi(comm.Recv_init, part, self._rank, tag) for part in self._list_parts_to_receive()]
+        *self._earlier_requests, self.request = requests
         self._persistent: _PersistentSend | None = None
         # A request that has failed is never started again.
         self._max_persistent = 0 if transport.is_fault_tolerant else MAX_PERSISTENT_BYTES
+
+    def _list_parts_to_receive(self) -> list[memoryview]:
+        """Where the parts of a message arrive."""
+        return self._cut(self._received)
+
+    def _cut(self, memory: memoryview) -> list[memoryview]:
+        return self._outbox.cut(memory) if self._outbox else [memory]
 
     @property
     def ready(self) -> bool:
@@ -66,10 +88,14 @@ class MpiChannel(Channel):
 
     def post_recv(self) -> None:
         if not self.is_lost:
+            for request in self._earlier_requests:
+                request.Start()
             self.request.Start()
             self.is_posted = True
 
     def complete(self) -> None:
+        for request in self._earlier_requests:
+            request.Wait()
         self.is_posted = False
         self._arrived = True
 
@@ -85,6 +111,8 @@ class MpiChannel(Channel):
         return Header.read(self._received)
 
     def isend(self, memory: Tensor, nbytes: int, until_taken: bool = False) -> SendRequest:
+        if self._outbox:
+            return self._outbox.send(self._cut(memory.numpy().data[:nbytes]))
         persistent = self._persistent
         if (
             until_taken
@@ -109,20 +137,19 @@ class MpiChannel(Channel):
     def cancel(self) -> None:
         """Cancel the receive, if one is posted."""
         if self.is_posted:
-            self.request.Cancel()
-            self.request.Wait()
+            for request in [*self._earlier_requests, self.request]:
+                request.Cancel()
+                request.Wait()
 
     def free(self) -> None:
         """Free the requests of MPI."""
-        self.request.Free()
+        for request in [*self._earlier_requests, self.request]:
+            request.Free()
         self._free_send()
 
 
 class MpiSplitChannel(MpiChannel, SplitChannel):
-    """A message is two of MPI: its head, then its body, which may be empty. See `Transport.split_channel`.
-
-    Only the body is waited for. MPI matches messages in order, so the head has arrived by then.
-    """
+    """A channel whose messages have a head and then a body, which may be empty. See `Transport.split_channel`."""
 
     def __init__(
         self,
@@ -133,23 +160,17 @@ class MpiSplitChannel(MpiChannel, SplitChannel):
         tag: int,
         body: slice,
         target: Tensor | None,
+        outbox: Outbox | None,
     ) -> None:
-        super().__init__(transport, comm, engine, peer, tag, align_up(body.stop) if target is None else body.start)
         self._body = body
+        self._target = target
+        nbytes = align_up(body.stop) if target is None else body.start
+        super().__init__(transport, comm, engine, peer, tag, nbytes, outbox)
         self.nbytes = body.stop
-        self.request.Free()  # pending receives must not overlap
-        self._head_request = comm.Recv_init(self._received[: body.start], self._rank, tag)
-        target = self.incoming[body] if target is None else target
-        self.request = call_mpi(comm.Recv_init, target.numpy().data, self._rank, tag)
 
-    def post_recv(self) -> None:
-        if not self.is_lost:
-            self._head_request.Start()
-        super().post_recv()
-
-    def complete(self) -> None:
-        self._head_request.Wait()
-        super().complete()
+    def _list_parts_to_receive(self) -> list[memoryview]:
+        target = self.incoming[self._body] if self._target is None else self._target
+        return [self._received[: self._body.start], *self._cut(target.numpy().data)]
 
     def isend(self, memory: Tensor, nbytes: int, until_taken: bool = False) -> SendRequest:
         message = memory.numpy().data[:nbytes]
@@ -159,15 +180,7 @@ class MpiSplitChannel(MpiChannel, SplitChannel):
         return self._send_both(head, body.numpy().data, until_taken=False)
 
     def _send_both(self, head: bytes, body: memoryview, until_taken: bool) -> SendRequest:
+        if self._outbox:
+            return self._outbox.send([head, *self._cut(body)])
         start_send(self._engine, self._comm, head, self._rank, self.peer, self._tag)
         return start_send(self._engine, self._comm, body, self._rank, self.peer, self._tag, until_taken)
-
-    def cancel(self) -> None:
-        if self.is_posted:
-            self._head_request.Cancel()
-            self._head_request.Wait()
-        super().cancel()
-
-    def free(self) -> None:
-        self._head_request.Free()
-        super().free()

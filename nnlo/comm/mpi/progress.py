@@ -101,7 +101,7 @@ class ProgressEngine:
         uses_native_collectives: Whether MPI's own sums and allgathers serve vectors of every length.
         is_open_mpi_over_tcp: Whether Open MPI carries messages between hosts by TCP; alike on all ranks.
         thread: Polls while the rank computes.
-        pipelines: Take the next steps of the collectives under way; they are called after each test.
+        pipelines: Take the next steps of the collectives and segmented sends under way; called after each test.
         liveness: Knows the lost ranks, from `failures` if this rank can survive them.
         has_stray_rank: Whether an evicted rank may still be running.
         prefers_shared_store: See `Transport`.

@@ -27,7 +27,8 @@ def discard_messages(comms: Iterable[MPI.Intracomm]) -> None:
 
 
 def drain(transport: MpiTransport) -> None:
-    """Discard the messages of all groups. The collectives that consist of messages are cancelled first."""
+    """Discard the messages of all groups. What consists of several messages is cancelled first."""
+    transport.drop_segments()
     for group in transport.mpi_groups().values():
         group.ring.abandon()
         group.ring.pipeline.cancel()

@@ -12,13 +12,24 @@ from typing import Any, NoReturn, TypeVar
 from torch import Tensor
 
 from nnlo.comm.background import BackgroundExecutor, ThreadTask
-from nnlo.comm.base import Channel, CollectiveTransport, SharedCollectives, SplitChannel, Task, Transport, Waitable
+from nnlo.comm.base import (
+    Channel,
+    CollectiveTransport,
+    Segmenting,
+    SharedCollectives,
+    SplitChannel,
+    Task,
+    Transport,
+    Waitable,
+)
 from nnlo.comm.mpi.blocking import all_gather_variable, wait_for_request
 from nnlo.comm.mpi.channel import MpiChannel, MpiSplitChannel
 from nnlo.comm.mpi.collectives import MpiGroup
 from nnlo.comm.mpi.ft_allgather import FaultTolerantAllGather
 from nnlo.comm.mpi.lifecycle import MPI, abort_with_code
 from nnlo.comm.mpi.progress import ProgressEngine
+from nnlo.comm.mpi.segment_plan import plan_segments
+from nnlo.comm.mpi.segments import Outbox, SegmentSender
 from nnlo.comm.shm.channel import SharedChannel
 from nnlo.comm.shm.group import SharedGroup
 from nnlo.comm.shm.host import MAX_INLINE_BYTES, SharedDoorbell, channel_name
@@ -61,6 +72,7 @@ class MpiTransport(CollectiveTransport):
         self._channels: list[MpiChannel] = []
         self._groups: list[MpiTransport] = []
         self._splits = 0
+        self._segments: SegmentSender | None = None
 
     def rank_in_job(self, peer: int) -> int:
         return self.engine.rank_in_job(peer)
@@ -94,12 +106,27 @@ class MpiTransport(CollectiveTransport):
         if host is not None and peer in host.peers:
             name = channel_name(self.name, min(self.id, peer), max(self.id, peer), tag)
             return SharedChannel(host, self, peer, name, nbytes)
-        return self._register(MpiChannel(self, self.comm, self.engine, peer, tag, nbytes))
+        return self._register(MpiChannel(self, self.comm, self.engine, peer, tag, nbytes, self._open_outbox(peer, tag)))
 
     def split_channel(self, peer: int, tag: int, body: slice, target: Tensor | None = None) -> SplitChannel | None:
         if self.engine.host is not None and peer in self.engine.host.peers:
             return None
-        return self._register(MpiSplitChannel(self, self.comm, self.engine, peer, tag, body, target))
+        outbox = self._open_outbox(peer, tag)
+        return self._register(MpiSplitChannel(self, self.comm, self.engine, peer, tag, body, target, outbox))
+
+    async def segment_messages(self, segmenting: Segmenting) -> None:
+        if agreed := await plan_segments(self, segmenting):
+            self._segments = SegmentSender(self.comm, self.peers, self.engine, agreed)
+
+    def _open_outbox(self, peer: int, tag: int) -> Outbox | None:
+        return self._segments.open_outbox(peer, tag) if self._segments else None
+
+    def drop_segments(self) -> None:
+        """Send no further segment of any message, in this group and all derived from it."""
+        if self._segments:
+            self._segments.clear()
+        for group in self._groups:
+            group.drop_segments()
 
     def _register(self, channel: C) -> C:
         self._channels.append(channel)
@@ -107,7 +134,16 @@ class MpiTransport(CollectiveTransport):
         return channel
 
     async def compute(self, work: Callable[[], T], samples: int) -> T:
-        return work()
+        segments = self._segments
+        if segments is None or not segments.segmenting.while_computing:
+            return work()
+        self.engine.progress()
+        with self.background.running(lambda: segments.is_idle and not self._awaits_segments):
+            return work()
+
+    @property
+    def _awaits_segments(self) -> bool:
+        return any(channel.is_segmented and channel.is_posted for channel in self._channels)
 
     def offload(self, work: Callable[[], T], name: str, samples: int = 0) -> Task[T]:
         future = self._executor.submit(self.trace.wrap(work, name, samples), name)
@@ -242,6 +278,7 @@ class MpiTransport(CollectiveTransport):
         self._executor.close()
         for group in self._groups:
             group.discard()
+        self.drop_segments()
         for channel in self._channels:
             channel.cancel()
             channel.free()

@@ -40,6 +40,7 @@ class ShardedChannel(Channel):
 
     Slices that are sent all at once share the worker's link and arrive together, with its other direction idle until
     then. So only half of them are on their way at a time, and the first replies come while the rest leave.
+    Slices that travel in segments do not count, since the transport holds these back itself.
 
     Attributes:
         wire: The format of the whole messages, whose replies are decoded already.
@@ -112,7 +113,7 @@ class ShardedChannel(Channel):
             link, header, update = self._unsent.popleft()
             send = link.send_update(header, update)
             self._sends.append(send)
-            if not (send.ready or link.channel.shares_memory):
+            if not (send.ready or link.channel.shares_memory or link.channel.is_segmented):
                 self._on_network.append(send)
             if isinstance(link, CopyingLink):  # the next copy may take long
                 self._transport.progress()

@@ -12,13 +12,17 @@ from dataclasses import replace
 import torch
 
 from nnlo.comm import tags
-from nnlo.comm.base import Channel, SendRequest, SplitChannel, Transport
+from nnlo.comm.base import Channel, Segmenting, SendRequest, SplitChannel, Transport
 from nnlo.comm.messages import Header, Kind
 from nnlo.compress.base import SliceableCodec
+from nnlo.roles.context import RankContext
+from nnlo.roles.plan import Order
 from nnlo.roles.server.links import WorkerLink
 from nnlo.roles.server.wire import WireFormat
+from nnlo.roles.shards.partition import slice_wire
 from nnlo.tensors.flat import Arena, align_up
 from nnlo.tensors.slices import LayoutSlice
+from nnlo.training.job import Job
 
 
 class ServerLink(ABC):
@@ -118,3 +122,21 @@ def link_to_worker(transport: Transport, peer: int, wire: WireFormat) -> WorkerL
     body = _body_of(wire)
     split = transport.split_channel(peer, tags.EXCHANGE, body) if body else None
     return WorkerLink(split or transport.channel(peer, tags.EXCHANGE, wire.update_bytes), wire, [peer])
+
+
+async def segment_slices(job: Job, context: RankContext) -> None:
+    """Let the slices travel in segments, where that is faster. Every rank calls this, before it opens its links."""
+    group = context.exchange_group
+    plan = context.plan
+    is_pipelined = plan.order is Order.PIPELINED
+    if group is None or (is_pipelined and job.kind.is_loop):  # nothing would send the segments while a loop computes
+        return
+    wires = [slice_wire(job, context.layout, part) for part in context.slices]
+    sizes = [max(wire.update_bytes, wire.reply_bytes) for wire in wires]
+    is_server = group.rank < len(sizes)
+    if is_server:
+        message_bytes = dict.fromkeys(group.peers[len(sizes) :], sizes[group.rank])
+    else:
+        message_bytes = dict(zip(group.peers, sizes, strict=False))
+    ends_together = plan.is_synchronous and not plan.backup_workers
+    await group.segment_messages(Segmenting(tags.EXCHANGE, message_bytes, ends_together, is_server, is_pipelined))

@@ -1,0 +1,163 @@
+"""Sends the messages between workers and several servers in segments, a few at a time, so that TCP keeps links busy.
+
+With a server on each host, every host sends to every other at once. If it hands all these messages to TCP, the switch's
+queues overflow. Some connections then fall behind, and the links rest while a step waits for the last of them.
+
+So a rank has only a few segments in flight, which keeps the queues short. A segment is sent in MPI's synchronous mode,
+since a plain send ends as soon as the kernel has copied it.
+
+Every message of a channel has the same number of segments, some of which may be empty. So the receiver can post all
+its receives at once, and each segment arrives in its place.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Sequence
+from typing import Any
+
+from nnlo.comm.base import Segmenting, SendRequest
+from nnlo.comm.mpi.large_messages import call_mpi
+from nnlo.comm.mpi.progress import MpiRequest, ProgressEngine
+
+#: The most segments of a message, since each takes processor time. With 8, a step on eight hosts took 15 % longer.
+MOST_SEGMENTS = 16
+MIN_SEGMENT_BYTES = 30 << 10
+#: The segments that a rank has in flight. With fewer, its link rests while it waits for their receipts.
+WINDOW = 4
+#: A part of up to so many bytes, such as a header, takes no place in the window.
+SHORT_BYTES = 4096
+
+Part = memoryview | bytes
+
+
+class _SegmentedSend(SendRequest):
+    """The send of a message of `count` parts. `started` has the sends of those that have left the outbox."""
+
+    def __init__(self, count: int) -> None:
+        self._count = count
+        self.started: list[MpiRequest] = []
+
+    @property
+    def ready(self) -> bool:
+        return len(self.started) == self._count and all(send.ready for send in self.started)
+
+
+class Outbox:
+    """The parts that wait to be sent on one channel, in their order.
+
+    Args:
+        sender: Decides when they are sent.
+        peer: The channel's other end.
+        rank: That peer's rank in the sender's communicator.
+        count: The segments of each message.
+
+    Attributes:
+        unsent: The waiting parts, each with the send of its message.
+        in_flight: The sends that take a place in the window.
+    """
+
+    def __init__(self, sender: SegmentSender, peer: int, rank: int, count: int) -> None:
+        self._sender = sender
+        self.peer = peer
+        self.rank = rank
+        self._count = count
+        self._segment_bytes = math.ceil(sender.segmenting.message_bytes[peer] / count)
+        self.unsent: deque[tuple[Part, _SegmentedSend]] = deque()
+        self.in_flight: list[MpiRequest] = []
+
+    def cut(self, memory: memoryview) -> list[memoryview]:
+        """The segments of a message, or of the room for one. The last segment takes all that is left."""
+        size = self._segment_bytes
+        last = (self._count - 1) * size
+        return [*(memory[start : start + size] for start in range(0, last, size)), memory[last:]]
+
+    def send(self, parts: Sequence[Part]) -> SendRequest:
+        """Queue the parts of a message. They leave whenever the rank waits or makes progress."""
+        message = _SegmentedSend(len(parts))
+        self.unsent.extend((part, message) for part in parts)
+        self._sender.add(self)
+        return message
+
+
+class SegmentSender:
+    """Starts the segments of all channels of a rank, whenever its window has room.
+
+    Args:
+        comm: The group's communicator.
+        peers: Its ranks.
+        engine: Calls the sender after each poll.
+        segmenting: The channels, and the order in which they are served.
+    """
+
+    def __init__(self, comm: Any, peers: Sequence[int], engine: ProgressEngine, segmenting: Segmenting) -> None:
+        self._comm = comm
+        self._peers = peers
+        self._engine = engine
+        self.segmenting = segmenting
+        self._busy: list[Outbox] = []  # those with parts that are unsent or in flight, the oldest first
+
+    def open_outbox(self, peer: int, tag: int) -> Outbox | None:
+        """The outbox of a channel; None, on both its ends, if its messages travel whole."""
+        if tag != self.segmenting.tag:
+            return None
+        count = min(MOST_SEGMENTS, self.segmenting.message_bytes.get(peer, 0) // MIN_SEGMENT_BYTES)
+        return Outbox(self, peer, self._peers.index(peer), count) if count > 1 else None
+
+    def add(self, outbox: Outbox) -> None:
+        """Note that an outbox has a new message.
+
+        Its segments wait for the next poll, so that they can take turns with those of the messages that follow.
+        """
+        self._start_short_parts(outbox)
+        if outbox not in self._busy:
+            self._busy.append(outbox)
+        self._engine.pipelines.add(self._advance)
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._busy
+
+    def clear(self) -> None:
+        """Drop all unsent parts, after an error. Sends that have started remain with the engine."""
+        for outbox in self._busy:
+            outbox.unsent.clear()
+        self._busy.clear()
+        self._engine.pipelines.discard(self._advance)
+
+    def _advance(self) -> None:
+        for outbox in self._busy:
+            outbox.in_flight = [send for send in outbox.in_flight if not send.ready]
+        while outbox := self._choose_outbox():
+            outbox.in_flight.append(self._start_next_part(outbox, self._comm.Issend))
+            self._start_short_parts(outbox)
+        self._busy = [outbox for outbox in self._busy if outbox.unsent or outbox.in_flight]
+        if not self._busy:
+            self._engine.pipelines.discard(self._advance)
+
+    def _choose_outbox(self) -> Outbox | None:
+        """The outbox whose next segment may leave now."""
+        waiting = [outbox for outbox in self._busy if outbox.unsent]
+        if not waiting:
+            return None
+        has_room = sum(len(outbox.in_flight) for outbox in self._busy) < WINDOW
+        if self.segmenting.ends_together:
+            return max(waiting, key=self._measure_lag) if has_room else None
+        oldest = min(waiting, key=lambda outbox: len(outbox.in_flight))
+        may_exceed = self.segmenting.serves_all and not oldest.in_flight
+        return oldest if has_room or may_exceed else None
+
+    def _measure_lag(self, outbox: Outbox) -> tuple[int, int]:
+        """How far an outbox is behind. Among equals, each rank prefers another destination."""
+        return len(outbox.unsent), (self._comm.rank - outbox.rank) % self._comm.size
+
+    def _start_short_parts(self, outbox: Outbox) -> None:
+        while outbox.unsent and len(outbox.unsent[0][0]) <= SHORT_BYTES:
+            self._start_next_part(outbox, self._comm.Isend)
+
+    def _start_next_part(self, outbox: Outbox, start: Any) -> MpiRequest:
+        part, message = outbox.unsent.popleft()
+        request = call_mpi(start, part, outbox.rank, self.segmenting.tag)
+        message.started.append(self._engine.begin(MpiRequest(request, outbox.peer, len(part))))
+        return message.started[-1]
