@@ -2,7 +2,6 @@
 # Train with a parameter server on each node. A node's GPUs form one worker, so that its link carries one update.
 # --batch is the batch of a node, which its GPUs split. Rank 0 validates on a GPU of the first node. From the checkout:
 #   sbatch --nodes=4 examples/slurm/train_servers.sh --model cifar10 --mode downpour --epochs 20
-# NOT TRIED under Slurm: only its shell was run, and its placement of the ranks with mpirun on CPUs.
 #SBATCH --job-name=nnlo-servers
 #SBATCH --nodes=2              # or give that to sbatch
 #SBATCH --gpus-per-node=4      # not --gpus-per-task: NCCL fails if a rank cannot see the other GPUs of its node
