@@ -11,7 +11,7 @@ from nnlo.comm.base import Channel, SendRequest, SplitChannel, Transport
 from nnlo.comm.messages import Header
 from nnlo.comm.mpi.large_messages import call_mpi
 from nnlo.comm.mpi.progress import MpiRequest, ProgressEngine
-from nnlo.comm.mpi.segments import Outbox
+from nnlo.comm.mpi.segments import SegmentOutbox
 from nnlo.comm.shm.channel import SENT
 from nnlo.errors import PeerLost, ProtocolError
 from nnlo.tensors.flat import HEADER_BYTES, align_up
@@ -55,7 +55,7 @@ class MpiChannel(Channel):
         peer: int,
         tag: int,
         nbytes: int,
-        outbox: Outbox | None = None,
+        outbox: SegmentOutbox | None = None,
     ) -> None:
         super().__init__(transport, peer, nbytes)
         self._comm = comm
@@ -160,7 +160,7 @@ class MpiSplitChannel(MpiChannel, SplitChannel):
         tag: int,
         body: slice,
         target: Tensor | None,
-        outbox: Outbox | None,
+        outbox: SegmentOutbox | None,
     ) -> None:
         self._body = body
         self._target = target

@@ -6,11 +6,11 @@ rank 0 times a short message to another host.
 
 from __future__ import annotations
 
+import json
 import math
 from typing import NamedTuple
 
 from nnlo.comm import tags
-from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Segmenting, Transport
 from nnlo.comm.fabrics import find_fabrics
 from nnlo.comm.messages import Header, Kind
@@ -39,7 +39,8 @@ async def plan_segments(transport: Transport, wanted: Segmenting) -> Segmenting 
     """`wanted` for the peers on other hosts; None if all messages travel whole. Every rank of the group calls this."""
     if transport.is_fault_tolerant:  # a rank could die between two segments
         return None
-    ranks = [_Rank(*fields) for fields in await all_gather_object(transport, _describe_rank(transport))]
+    described = await transport.all_gather_bytes(json.dumps(_describe_rank(transport)).encode())
+    ranks = [_Rank(*json.loads(text)) for text in described]
     hosts = dict(zip(transport.peers, (rank.host for rank in ranks), strict=True))
     remote = [peer for peer, host in hosts.items() if host != ranks[0].host]
     if not remote or all(rank.has_fabric for rank in ranks):
@@ -59,8 +60,8 @@ async def _time_link(transport: Transport, other: int) -> float:
         seconds = await _send_probes(transport, other)
     elif transport.id == other:
         await _answer_probes(transport)
-    timed: list[float] = await all_gather_object(transport, seconds)
-    return timed[tags.MASTER]
+    timed = await transport.all_gather_bytes(str(seconds).encode())
+    return float(timed[tags.MASTER])
 
 
 async def _send_probes(transport: Transport, other: int) -> float:

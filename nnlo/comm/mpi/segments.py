@@ -44,7 +44,7 @@ class _SegmentedSend(SendRequest):
         return len(self.started) == self._count and all(send.ready for send in self.started)
 
 
-class Outbox:
+class SegmentOutbox:
     """The parts that wait to be sent on one channel, in their order.
 
     Args:
@@ -96,16 +96,16 @@ class SegmentSender:
         self._peers = peers
         self._engine = engine
         self.segmenting = segmenting
-        self._busy: list[Outbox] = []  # those with parts that are unsent or in flight, the oldest first
+        self._busy: list[SegmentOutbox] = []  # those with parts that are unsent or in flight, the oldest first
 
-    def open_outbox(self, peer: int, tag: int) -> Outbox | None:
+    def open_outbox(self, peer: int, tag: int) -> SegmentOutbox | None:
         """The outbox of a channel; None, on both its ends, if its messages travel whole."""
         if tag != self.segmenting.tag:
             return None
         count = min(MOST_SEGMENTS, self.segmenting.message_bytes.get(peer, 0) // MIN_SEGMENT_BYTES)
-        return Outbox(self, peer, self._peers.index(peer), count) if count > 1 else None
+        return SegmentOutbox(self, peer, self._peers.index(peer), count) if count > 1 else None
 
-    def add(self, outbox: Outbox) -> None:
+    def add(self, outbox: SegmentOutbox) -> None:
         """Note that an outbox has a new message.
 
         Its segments wait for the next poll, so that they can take turns with those of the messages that follow.
@@ -129,14 +129,14 @@ class SegmentSender:
     def _advance(self) -> None:
         for outbox in self._busy:
             outbox.in_flight = [send for send in outbox.in_flight if not send.ready]
-        while outbox := self._choose_outbox():
-            outbox.in_flight.append(self._start_next_part(outbox, self._comm.Issend))
-            self._start_short_parts(outbox)
+        while chosen := self._choose_outbox():
+            chosen.in_flight.append(self._start_next_part(chosen, self._comm.Issend))
+            self._start_short_parts(chosen)
         self._busy = [outbox for outbox in self._busy if outbox.unsent or outbox.in_flight]
         if not self._busy:
             self._engine.pipelines.discard(self._advance)
 
-    def _choose_outbox(self) -> Outbox | None:
+    def _choose_outbox(self) -> SegmentOutbox | None:
         """The outbox whose next segment may leave now."""
         waiting = [outbox for outbox in self._busy if outbox.unsent]
         if not waiting:
@@ -148,15 +148,15 @@ class SegmentSender:
         may_exceed = self.segmenting.serves_all and not oldest.in_flight
         return oldest if has_room or may_exceed else None
 
-    def _measure_lag(self, outbox: Outbox) -> tuple[int, int]:
+    def _measure_lag(self, outbox: SegmentOutbox) -> tuple[int, int]:
         """How far an outbox is behind. Among equals, each rank prefers another destination."""
         return len(outbox.unsent), (self._comm.rank - outbox.rank) % self._comm.size
 
-    def _start_short_parts(self, outbox: Outbox) -> None:
+    def _start_short_parts(self, outbox: SegmentOutbox) -> None:
         while outbox.unsent and len(outbox.unsent[0][0]) <= SHORT_BYTES:
             self._start_next_part(outbox, self._comm.Isend)
 
-    def _start_next_part(self, outbox: Outbox, start: Any) -> MpiRequest:
+    def _start_next_part(self, outbox: SegmentOutbox, start: Any) -> MpiRequest:
         part, message = outbox.unsent.popleft()
         request = call_mpi(start, part, outbox.rank, self.segmenting.tag)
         message.started.append(self._engine.begin(MpiRequest(request, outbox.peer, len(part))))

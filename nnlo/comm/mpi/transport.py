@@ -29,7 +29,7 @@ from nnlo.comm.mpi.ft_allgather import FaultTolerantAllGather
 from nnlo.comm.mpi.lifecycle import MPI, abort_with_code
 from nnlo.comm.mpi.progress import ProgressEngine
 from nnlo.comm.mpi.segment_plan import plan_segments
-from nnlo.comm.mpi.segments import Outbox, SegmentSender
+from nnlo.comm.mpi.segments import SegmentOutbox, SegmentSender
 from nnlo.comm.shm.channel import SharedChannel
 from nnlo.comm.shm.group import SharedGroup
 from nnlo.comm.shm.host import MAX_INLINE_BYTES, SharedDoorbell, channel_name
@@ -118,7 +118,7 @@ class MpiTransport(CollectiveTransport):
         if agreed := await plan_segments(self, segmenting):
             self._segments = SegmentSender(self.comm, self.peers, self.engine, agreed)
 
-    def _open_outbox(self, peer: int, tag: int) -> Outbox | None:
+    def _open_outbox(self, peer: int, tag: int) -> SegmentOutbox | None:
         return self._segments.open_outbox(peer, tag) if self._segments else None
 
     def drop_segments(self) -> None:

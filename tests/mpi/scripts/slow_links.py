@@ -8,7 +8,7 @@ from torch import nn
 
 import nnlo
 from nnlo.comm import world_comm
-from nnlo.comm.mpi.segments import Outbox
+from nnlo.comm.mpi.segments import SegmentOutbox
 
 
 def train(comm, servers):
@@ -21,7 +21,7 @@ def train(comm, servers):
 
 
 world = world_comm()
-with mock.patch.object(Outbox, "send", autospec=True, side_effect=Outbox.send) as send:
+with mock.patch.object(SegmentOutbox, "send", autospec=True, side_effect=SegmentOutbox.send) as send:
     with_three = train(world, 3)
 segmented_ranks = world.allreduce(int(send.called))
 first_four = world.Split(world.rank < 4, world.rank)
