@@ -31,7 +31,7 @@ from nnlo.data.plan import BatchRange, ProbeBatch, TrainingDataPlan, ValidationD
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import suppress_unless_io_error
-from nnlo.logs import LOG
+from nnlo.logs import LOG, warn_once
 from nnlo.manager.data_probe import (
     compare_samples,
     cut_sample,
@@ -425,20 +425,33 @@ def _require_rows(job: Job, data: Data, sample: ProbeBatch) -> None:
         )
 
 
-def _refuse_time_first(data: Data, first: ProbeBatch) -> None:
-    """Raise OptionsError if a stream's batches have their size on the second axis, since a team cuts the first.
+def _check_time_first(data: Data, first: ProbeBatch) -> None:
+    """Warn if a stream's batches have their size on the second axis, since a team cuts the first.
 
-    Batches of other sizes than the stated one are accepted, as they are by a worker of one rank.
+    Such a cut may be right: the model may take each step by itself, or the batches may have another size than the
+    stated one. Raises OptionsError if the first axes differ in length, so that the team could not cut them.
     """
     size = data.batch_size
     batch = join_sides(first.x, first.y)
-    second_axes = {array.shape[1] for array in list_arrays(batch) if array.ndim > 1}
+    arrays = list_arrays(batch)
+    second_axes = {array.shape[1] for array in arrays if array.ndim > 1}
     if fits(batch, size) or second_axes != {size}:
         return
-    if not any(fits(join_sides(one.x, one.y), size) for one in islice(read_batches(data), 1, FIRST_BATCHES)):
-        layout = make_team_layout(data.stacks_samples, warns=False)
-        layout.way = f"state the true batch size (--batch), or {layout.way}"
+    if any(fits(join_sides(one.x, one.y), size) for one in islice(read_batches(data), 1, FIRST_BATCHES)):
+        return
+    layout = make_team_layout(data.stacks_samples, warns=False)
+    layout.way = f"state the true batch size (--batch), or {layout.way}"
+    rows = count_batch(first.x, first.y)
+    if not fits(batch, rows):
         layout.take(batch, slice(None), size)
+    # A vector, such as that of the labels, shows that the rows are samples. An axis of length 1 is usually a channel.
+    if size == 1 or any(array.shape == (rows,) for array in arrays) or data.worker:
+        return
+    shape = next(tuple(array.shape) for array in arrays if array.ndim > 1)
+    warn_once(
+        f"--n-processes cuts batches along their first axis, and a batch of {size} has an array of shape {shape}, so "
+        f"sequences with the time first are cut apart: put the samples first, or {layout.way}"
+    )
 
 
 def _inspect_generator(job: Job, data: Data, probe: _GeneratorProbe) -> None:
@@ -468,7 +481,7 @@ def _inspect_generator(job: Job, data: Data, probe: _GeneratorProbe) -> None:
             "or override load_data() instead of generate_data()"
         )
     if job.has_teams and probe.sample:
-        _refuse_time_first(data, probe.sample)
+        _check_time_first(data, probe.sample)
     digest = OrderDigest()
 
     if job.splits_batches and probe.sample:

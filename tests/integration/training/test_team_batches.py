@@ -84,8 +84,8 @@ class Stream(IterableDataset[Any]):
         return iter(self.samples)
 
 
-def check_against_plain_loop(loader: Any, ranks: int, **options: Any) -> None:
-    model = Running()
+def check_against_plain_loop(loader: Any, ranks: int, model: nn.Module | None = None, **options: Any) -> None:
+    model = model or Running()
     plain = copy.deepcopy(model)
     optimizer = torch.optim.SGD(plain.parameters(), lr=LR)
     for batch in loader:
@@ -147,10 +147,33 @@ def test_a_team_cuts_the_collated_rows_of_a_stream() -> None:
     check_against_plain_loop(DataLoader(Stream(make_samples(lengths)), BATCH, collate_fn=collate), 3)
 
 
-def test_a_stream_with_the_time_first_is_refused() -> None:
+def test_a_stream_with_the_time_first_is_cut_by_steps_with_one_warning(caplog: pytest.LogCaptureFixture) -> None:
+    """That is right for a model that takes each step by itself."""
     loader = DataLoader(Stream(make_samples(lambda _: (5,))), BATCH, collate_fn=put_time_first)
+    check_against_plain_loop(loader, 2, nn.Linear(3, 2, dtype=torch.float64))
+    assert caplog.text.count("(5, 8, 3), so sequences with the time first are cut apart") == 1
+
+
+def test_a_stream_with_the_time_first_and_a_label_for_each_sequence_is_refused() -> None:
+    def collate(samples: list[Any]) -> Any:
+        x, y = put_time_first(samples)
+        return x, y[-1, :, 0]
+
+    loader = DataLoader(Stream(make_samples(lambda _: (5,))), BATCH, collate_fn=collate)
     with pytest.raises(OptionsError, match=r"n.processes.* cuts batches along their first axis.*\(5, 8, 3\)"):
         fit(Running(), loader, 2)
+
+
+@pytest.mark.parametrize(("channels", "label_shape"), [(1, (1,)), (2, ())])
+def test_channels_as_many_as_the_stated_batch_size_are_no_sign_of_time(
+    channels: int, label_shape: tuple[int, ...], caplog: pytest.LogCaptureFixture
+) -> None:
+    torch.manual_seed(0)
+    chunks = [(draw(6, channels, 3), draw(6, *label_shape)) for _ in range(4)]
+    head = nn.Linear(3 * channels, 1, dtype=torch.float64)
+    model = nn.Sequential(nn.Flatten(), head, nn.Flatten(len(label_shape)))
+    check_against_plain_loop(DataLoader(Stream(chunks), channels, collate_fn=join_hits), 2, model)
+    assert "time first" not in caplog.text
 
 
 def test_a_team_passes_over_a_batch_without_any_sample() -> None:
