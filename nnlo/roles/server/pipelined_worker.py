@@ -12,8 +12,11 @@ from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.data.scheduler import BatchSpan
 from nnlo.roles.context import RankContext
 from nnlo.roles.server.worker import PendingRequest, Worker
-from nnlo.tensors.flat import Arena, count_elements
+from nnlo.tensors.flat import Arena, TensorSlot, count_elements
 from nnlo.training.job import Job
+
+#: The names of BatchNorm's running statistics in torch and in Keras.
+_NORM_STATISTICS = ("running_mean", "running_var", "moving_mean", "moving_variance")
 
 
 class PipelinedWorker(Worker):
@@ -25,7 +28,9 @@ class PipelinedWorker(Worker):
     with a copy of the weights.
 
     A reply's buffers, such as BatchNorm's statistics, lack the batches that the worker has computed meanwhile. So the
-    worker adds what these batches have changed, and the buffers see every batch once.
+    worker adds what these batches have changed, and the buffers see every batch once. Among several workers, such
+    sums can overshoot, which would make a variance negative. So synchronous workers keep their own statistics of
+    BatchNorm, whose mean is the same. Asynchronous workers take the reply's buffers as they are.
 
     If training stops, the update that has not been sent yet goes into the checkpoint, and a resumed run begins with it.
     """
@@ -41,6 +46,10 @@ class PipelinedWorker(Worker):
         self._is_alone = job.topology.workers == 1 and not self._plan.is_synchronous  # so its pipeline never empties
         self._has_finished = False
         self._keeps_pipeline = job.earlier.keeps_pipeline
+        self._merges_buffers = self._keeps_pipeline and (self._is_alone or self._plan.is_synchronous)
+        self._own_statistics: list[TensorSlot] = []
+        if job.topology.workers > 1:
+            self._own_statistics = [slot for slot in layout.buffers if slot.name.endswith(_NORM_STATISTICS)]
 
     async def _train_step(self) -> Header:
         """Compute and send updates as long as there are batches; returns the reply to the last."""
@@ -56,7 +65,7 @@ class PipelinedWorker(Worker):
             reply = await self._next_reply(request)
             if reply.kind is Kind.STOP:
                 return reply
-            if self._keeps_pipeline:
+            if self._merges_buffers:
                 self._merge_buffers(reply)
             if self._keeps_pipeline and reply.flags & Flag.STOPPING:
                 self._unsent = header if header.has_payload and header.flags == Flag.NONE else None
@@ -84,11 +93,11 @@ class PipelinedWorker(Worker):
         return await self._await_reply(request)
 
     def _push(self, header: Header, last_reply: Header | None = None) -> PendingRequest:
-        """Send an update, then apply the reply to the one before, whose buffers have been merged already."""
+        """Send an update, then apply the reply to the one before, whose buffers may have been merged already."""
         began = self.transport.trace.now()
         send = self._start_send(header)
         if last_reply is not None:
-            self._has_merged_buffers = self._keeps_pipeline
+            self._has_merged_buffers = self._merges_buffers
             self._apply_reply(last_reply)
             self._has_merged_buffers = False
         self._channel.post_recv()
@@ -113,7 +122,10 @@ class PipelinedWorker(Worker):
         is_restart = reply.kind is Kind.WEIGHTS
         centre = self._centre if is_restart else self._reply_arena
         averaged = self._averaged
-        own.buffers[averaged].add_(centre.buffers[averaged] - self._engine.saved_buffers[averaged])
+        correction = centre.buffers - self._engine.saved_buffers
+        for slot in self._own_statistics:
+            slot.view(correction).zero_()
+        own.buffers[averaged].add_(correction[averaged])
         batch_counts = own.counters + centre.counters - self._counters_before
         torch.where(own.batch_counts, batch_counts, centre.counters if is_restart else own.counters, out=own.counters)
         self._engine.flat.write_counters(own.counters)

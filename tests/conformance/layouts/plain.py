@@ -146,12 +146,16 @@ class Pipelined(MeanGradient):
             worker.x = before.clone()
 
     def exchange_buffers(self, senders: Sequence[Worker], workers: Sequence[Worker]) -> None:
-        """The centre's buffers reach a worker after its next batch, whose changes it adds to them."""
+        """The centre's buffers reach a worker after its next batch, whose changes it adds to them.
+
+        BatchNorm's statistics stay the worker's own.
+        """
         for worker in senders:
-            for own, centre, before in zip(
-                worker.model.buffers(), self.centre.buffers(), worker.buffers_before, strict=True
+            for (name, own), centre, before in zip(
+                worker.model.named_buffers(), self.centre.buffers(), worker.buffers_before, strict=True
             ):
-                own.add_(centre - before)
+                if not name.endswith(("running_mean", "running_var")):
+                    own.add_(centre - before)
         super().exchange_buffers(senders, workers)
 
 

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from nnlo import Algo
+from nnlo import Algo, fit
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
@@ -108,6 +108,20 @@ def test_statistics_see_every_batch_once(workers: int) -> None:
         module(rows)
     torch.testing.assert_close(run.state["1.running_mean"], module[1].running_mean, rtol=1e-5, atol=1e-6)
     assert run.state["1.num_batches_tracked"] == STEPS
+
+
+@pytest.mark.parametrize("synchronous", [False, True])
+def test_variances_stay_positive_if_they_forget_fast(synchronous: bool) -> None:
+    """The workers differ in speed, and only one of them has a batch for the last synchronous step."""
+    torch.manual_seed(2)
+    model = nn.Sequential(nn.Linear(8, 32), nn.BatchNorm1d(32, momentum=0.99), nn.Linear(32, 4))
+    world = VirtualWorld(4, costs=Costs(compute=lambda peer, samples: 1e-3 * samples * (1 + peer)))
+    options = {"mode": "downpour", "pipeline": True, "synchronous": synchronous, "optimizer": "sgd", "verbose": False}
+    history = fit(
+        model, labelled(31 * ROWS), labelled(8), comm=world, batch=ROWS, epochs=2, validate_every=3, **options
+    )
+    assert np.isfinite([validation["val_loss"] for validation in history["validations"]]).all()
+    assert model[1].running_var.min() > 0
 
 
 @pytest.mark.sampled(1)
