@@ -48,7 +48,7 @@ from nnlo.runtime.trial_scope import TrialScope
 from nnlo.signatures.training import EvaluateKeywords, FitKeywords, PredictKeywords
 from nnlo.signatures.values import Callbacks
 from nnlo.tensors.named import parameter_dtype
-from nnlo.tensors.ownership import use_gpu_of
+from nnlo.tensors.ownership import keep_current_gpu
 from nnlo.tensors.placement import device_of
 from nnlo.training.callbacks import ModelView, warn_of_older_weights
 from nnlo.training.config.core import DataArguments, OutputArguments
@@ -183,8 +183,7 @@ def fit(
         configure_logging(output.level, output.log_file, launched_rank())
     seeds = JobSeeds.of_script()
     earlier_fits, split_seed = EARLIER_FITS.get(given, (0, seeds.split))
-    with RngState(), hint_at_several_sets(train_data, val_data), ExitStack() as at_end:
-        at_end.callback(use_gpu_of, model)  # a refusal may come after the rank has taken another GPU
+    with RngState(), hint_at_several_sets(train_data, val_data), keep_current_gpu(model), ExitStack() as at_end:
         at_end.callback(adapter_of(model).unwrap)  # a Keras model may be left with the weights of a copy
         manager = build_fit_manager(option_set, values, model, (train_data, val_data), comm, verbose=verbose)
         if "seed" not in values:
@@ -255,8 +254,7 @@ def evaluate(
         keywords.setdefault("device", str(device_of(model)))
     seeds = JobSeeds.of_script()
     # The lock, since a training may be reading ahead.
-    with RNG_LOCK, RngState(), _keep_generators(data), as_evaluation(), ExitStack() as at_end:
-        at_end.callback(use_gpu_of, model)  # a rank may take another GPU, and then leave the work to rank 0
+    with RNG_LOCK, RngState(), _keep_generators(data), as_evaluation(), keep_current_gpu(model):
         manager = build_evaluation_manager(model, samples, keywords, comm)
         if keywords.get("seed") is None:
             manager.job = replace(manager.job, seeds=seeds)
@@ -327,7 +325,7 @@ def predict(
                 return await predictor.collect(transport)
 
     # The lock, since a training may be reading ahead.
-    with RNG_LOCK, ScriptNoise() as noise, _keep_generators(data), keep_torch_threads():
+    with RNG_LOCK, ScriptNoise() as noise, _keep_generators(data), keep_torch_threads(), keep_current_gpu(model):
         return run_everywhere(world, run)
 
 

@@ -98,6 +98,12 @@ def use_device(device: str | torch.device) -> None:
         module.set_device(device)
 
 
+def find_current_device(kind: str) -> torch.device:
+    """The current device of this thread among those of a type, such as "cuda"."""
+    module = torch.get_device_module(kind)
+    return torch.device(kind, module.current_device() if hasattr(module, "current_device") else 0)
+
+
 def device_name(device: str | torch.device) -> str:
     """The model of `device`, or else its type."""
     module = torch.get_device_module(device)

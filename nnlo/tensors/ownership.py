@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from nnlo.runtime.accelerator import use_device
+from nnlo.runtime.accelerator import find_current_device, use_device
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.named import find_owner, find_parameter, list_places
 from nnlo.tensors.placement import HOST, list_attribute_tensors, replace_attribute_tensors
@@ -62,15 +62,21 @@ class BorrowedModel:
             owner.training = training
             if isinstance(owner, nn.RNNBase):
                 owner.flatten_parameters()
-        use_gpu_of(self.module)
 
 
-def use_gpu_of(module: nn.Module) -> None:
-    """Make the model's GPU the current one, so that `model(x.to("cuda"))` works. Does nothing for a model on no GPU."""
-    for _, tensor in list_places(module):
-        if not (tensor.is_cpu or tensor.is_meta):
-            use_device(tensor.device)
-            return
+@contextmanager
+def keep_current_gpu(module: nn.Module) -> Iterator[None]:
+    """If the model is on a GPU, a context after which the same GPU is the current one, so that "cuda" means it again.
+
+    That need not be the model's GPU: a loop on another GPU may score a baseline. A model on the CPU leaves the rank
+    the GPU that it takes, since asking for the current GPU would start the driver.
+    """
+    gpu = next((tensor.device for _, tensor in list_places(module) if not (tensor.is_cpu or tensor.is_meta)), None)
+    earlier = HOST if gpu is None else find_current_device(gpu.type)
+    try:
+        yield
+    finally:
+        use_device(earlier)
 
 
 def _move_new_tensor(tensor: Tensor, device: torch.device) -> Tensor:

@@ -1,4 +1,4 @@
-"""Each rank evaluates and predicts on the device on which it has trained, and ends on the device of its model."""
+"""Each rank evaluates and predicts on the device on which it has trained, and then has its earlier device again."""
 
 import pytest
 
@@ -15,7 +15,7 @@ def test_three_ranks_keep_their_devices(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.standin
-def test_the_device_that_a_model_returns_to_is_the_current_one(monkeypatch):
+def test_a_call_with_a_model_on_a_device_keeps_the_current_device(monkeypatch):
     monkeypatch.setenv("STANDIN_DEVICES", "2")
     result = launch_on_devices(2, "-m", "mpi4py", "-m", "tests.support.current_devices")
     assert result.code == 0, result

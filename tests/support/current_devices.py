@@ -1,4 +1,4 @@
-"""A program for two ranks and two stand-ins: after a call, the current device is the one that has the model."""
+"""A program for two ranks and two stand-ins: a call with a model on a device leaves the current device as it was."""
 
 import pytest
 import torch
@@ -45,6 +45,13 @@ def main():
             call(model)
             assert next(model.parameters()).device.index == torch.accelerator.current_device_index(), (name, home)
             model(X.to(KIND))
+
+    baseline = network().to(f"{KIND}:0")
+    with running() as run:
+        for name in ("evaluate", "predict"):
+            CALLS[name](baseline)
+            assert torch.accelerator.current_device_index() == run.device.index, name
+        train(run, network(), batches(16), momentum_sgd)
 
     torch.accelerator.set_device_index(0)
     fit(network(), split_batches=True)
