@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cache, partial
-from typing import Any
+from typing import Any, ClassVar
 
 from nnlo.comm.torch_group import count_group_ranks
 
@@ -46,9 +46,22 @@ def _read_own_results(model: Any) -> Any:
     kind: Any = type(model)
     object.__setattr__(model, "__class__", _derive_ungrouped(kind))
     try:
-        return type(model).get_metrics_result(model)
+        return super(_Disguise, model).get_metrics_result()
     finally:
         object.__setattr__(model, "__class__", kind)
+
+
+class _Disguise:
+    """The first base of a derived class. It keeps the user's class from noticing that it has a subclass."""
+
+    _given_class: ClassVar[Any]
+
+    def __init_subclass__(cls) -> None:
+        """Skip the user's hook, which may register each subclass or need arguments."""
+
+    def get_metrics_result(self) -> Any:
+        """Where `super(type(self), self)` arrives. It means the bases of the user's class, and not that class again."""
+        return super(self._given_class, self).get_metrics_result()  # type: ignore[misc]
 
 
 @cache
@@ -57,4 +70,4 @@ def _derive_ungrouped(kind: type) -> Any:
     from keras.src.backend.torch.trainer import BaseTrainer, Trainer
 
     ungrouped = type("Ungrouped", (Trainer,), {"get_metrics_result": BaseTrainer.get_metrics_result})
-    return type(kind.__name__, (kind, ungrouped), {"__module__": kind.__module__})
+    return type(kind.__name__, (_Disguise, kind, ungrouped), {"__module__": kind.__module__, "_given_class": kind})

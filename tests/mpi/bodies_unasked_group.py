@@ -163,9 +163,19 @@ def body_keras_validates_and_runs_callbacks_on_one_rank(comm, has_own_group):
     from nnlo.loop.distributed.process_group import end_process_group
     from tests.support.keras_models import Batches, keras
 
-    class Model(keras.Sequential):
+    registered = []
+
+    class Base(keras.Sequential):
+        def __init_subclass__(cls):
+            registered.append(cls)
+
         def get_metrics_result(self):
-            return {**super().get_metrics_result(), "mine": 7.0}
+            return {**super().get_metrics_result(), "mine": 6.0}
+
+    class Model(Base):
+        def get_metrics_result(self):
+            results = super(type(self), self).get_metrics_result()
+            return {**results, "mine": results["mine"] + 1}
 
     class Scorer(keras.callbacks.Callback):
         def on_epoch_end(self, epoch, logs):
@@ -189,6 +199,7 @@ def body_keras_validates_and_runs_callbacks_on_one_rank(comm, has_own_group):
     finally:
         end_process_group()
     assert not list_group_warnings(comm, texts)
+    assert registered == [Model]
     assert (type(model), model.ddp_model, "get_metrics_result" in vars(model)) == (Model, None, False)
     error = np.abs(model.predict(x, verbose=0) - y).mean()
     entry = history["epochs"][0]
