@@ -72,6 +72,7 @@ class _GeneratorProbe:
             its order has to be the same on all workers.
         draws: Whether it draws from any global generator.
         layout: With split batches, where the samples lie in the arrays of a batch.
+        team_warning: Why a team may cut these batches wrongly; empty if nothing suggests so.
     """
 
     sample: ProbeBatch | None = None
@@ -82,6 +83,7 @@ class _GeneratorProbe:
     needs_stream: bool = False
     draws: bool = False
     layout: BatchLayout = field(default_factory=BatchLayout)
+    team_warning: str = ""
 
 
 async def plan_generator(
@@ -323,6 +325,8 @@ async def _probe_on_workers(transport: Transport, job: Job, data: Data) -> _Gene
     """
     has_worker = job.topology.nodes[transport.rank].worker or transport.shares_process
     probe = await read_on_all(transport, partial(_probe_generator, job, data) if has_worker else _GeneratorProbe)
+    if probe.team_warning and transport.rank == job.topology.leads[0]:
+        warn_once(probe.team_warning)
     if data.awaits_batch_size:
         data.batch_size = job.data.batch_size = max(await all_gather_object(transport, data.batch_size))
     if isinstance(data, PyDatasetData):
@@ -425,30 +429,30 @@ def _require_rows(job: Job, data: Data, sample: ProbeBatch) -> None:
         )
 
 
-def _check_time_first(data: Data, first: ProbeBatch) -> None:
-    """Warn if a stream's batches have their size on the second axis, since a team cuts the first.
+def _check_time_first(data: Data, first: ProbeBatch) -> str:
+    """Return a warning if a stream's batches have their size on the second axis, which a team does not cut; else "".
 
-    Such a cut may be right: the model may take each step by itself, or the batches may have another size than the
-    stated one. Raises OptionsError if the first axes differ in length, so that the team could not cut them.
+    A cut of the first axis may be right: the model may take each step by itself, or the batches may have another
+    size than the stated one. Raises OptionsError if the first axes differ in length, so that no cut is possible.
     """
     size = data.batch_size
     batch = join_sides(first.x, first.y)
     arrays = list_arrays(batch)
     second_axes = {array.shape[1] for array in arrays if array.ndim > 1}
     if fits(batch, size) or second_axes != {size}:
-        return
+        return ""
     if any(fits(join_sides(one.x, one.y), size) for one in islice(read_batches(data), 1, FIRST_BATCHES)):
-        return
+        return ""
     layout = make_team_layout(data.stacks_samples, warns=False)
     layout.way = f"state the true batch size (--batch), or {layout.way}"
     rows = count_batch(first.x, first.y)
     if not fits(batch, rows):
         layout.take(batch, slice(None), size)
     # A vector, such as that of the labels, shows that the rows are samples. An axis of length 1 is usually a channel.
-    if size == 1 or any(array.shape == (rows,) for array in arrays) or data.worker:
-        return
+    if size == 1 or any(array.shape == (rows,) for array in arrays):
+        return ""
     shape = next(tuple(array.shape) for array in arrays if array.ndim > 1)
-    warn_once(
+    return (
         f"--n-processes cuts batches along their first axis, and a batch of {size} has an array of shape {shape}, so "
         f"sequences with the time first are cut apart: put the samples first, or {layout.way}"
     )
@@ -481,7 +485,7 @@ def _inspect_generator(job: Job, data: Data, probe: _GeneratorProbe) -> None:
             "or override load_data() instead of generate_data()"
         )
     if job.has_teams and probe.sample:
-        _check_time_first(data, probe.sample)
+        probe.team_warning = _check_time_first(data, probe.sample)
     digest = OrderDigest()
 
     if job.splits_batches and probe.sample:
