@@ -76,7 +76,7 @@ class SaveBest(OutputCallback, ScoreKeeper):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the best value with its files, which are copied if this run's have other names.
 
-        If the files are gone, a warning says so. The best value stays, so that worse weights are not saved as the best.
+        If the files are gone, the best value is forgotten with a warning, so that the run still ends with best files.
         """
         self.best = state["best"]
         self.epoch = state["epoch"]
@@ -84,6 +84,8 @@ class SaveBest(OutputCallback, ScoreKeeper):
             self._take_over(Path(saved_path), path)
         if not (math.isnan(self.best) or all(path.exists() for path in self.weights)):
             self._warn_of_lost_files(state.get("files") or self._paths)
+            self.best = math.nan
+            self.epoch = math.nan
 
         files = self.manager.files
         if not files.is_unnamed:
@@ -108,7 +110,7 @@ class SaveBest(OutputCallback, ScoreKeeper):
         pairs = zip(self.weights, saved_paths, strict=False)
         names = [Path(saved_path).name for path, saved_path in pairs if not path.exists()]
         LOG.warning(
-            "%s: the best weights so far (%s %.6g, in epoch %.4g) are gone, and only a better score saves new ones: "
+            "%s: the best weights so far (%s %.6g, in epoch %.4g) are gone, so only later epochs count: to keep them, "
             "bring %s along with the checkpoints, into the folder %s",
             _FLAG,
             self._monitor.name,

@@ -267,7 +267,7 @@ def test_the_error_for_a_damaged_file_says_how_to_go_on():
 
 @pytest.mark.parametrize("trial_name", ["t", None])
 @pytest.mark.parametrize("brought", [("cp", "out"), ("cp",)])
-def test_a_moved_run_keeps_its_best_score(brought, trial_name, monkeypatch, tmp_path):
+def test_a_moved_run_keeps_its_best_weights_or_warns(brought, trial_name, monkeypatch, tmp_path):
     """The labels of the validation are negated, so the first epoch is the best."""
 
     def train_in(folder, epochs):
@@ -286,10 +286,11 @@ def test_a_moved_run_keeps_its_best_score(brought, trial_name, monkeypatch, tmp_
     shutil.rmtree(tmp_path / "first")
     resumed_best, texts = train_in("second", 4)
 
-    assert resumed_best == best
     if "out" in brought:
+        assert resumed_best == best
         assert_weights(f"out/*_{trial_name or 'second'}_best.pt", 1)
         assert texts == []
     else:
-        assert list(Path("out").glob("*_best.*")) == []
+        assert resumed_best[1] == 3
+        assert_weights(f"out/*_{trial_name or 'second'}_best.pt", 3)
         assert [f"_{trial_name or 'first'}_best.pt along" in text for text in texts] == [True]
