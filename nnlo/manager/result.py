@@ -21,6 +21,7 @@ from nnlo.roles.validation.model import ValidationModel
 from nnlo.storage.checkpoint.serialize import read_tree, write_tree
 from nnlo.storage.io.atomic import atomic_write
 from nnlo.tensors.flat import Layout
+from nnlo.tensors.loading.hooks import run_load_hooks
 from nnlo.training.best_weights import find_saved_best, restore_best
 from nnlo.training.history import History
 
@@ -55,10 +56,11 @@ def load_result(restored: RestoredCheckpoint, module: nn.Module, layout: Layout,
     changes = restored.read_local_state()
     local_state.restore(changes, trains_on=False)
     local_state.check_removed()
+    saved_names = LocalState(module, layout, watches=False).list_saved(changes)
     if (takes_best or restored.is_over) and (best := find_saved_best(restored.record.callbacks)):
         restore_best(best, module, restored.history)
     else:
-        local_state.run_load_hooks(changes, find_saved_entries(changes))
+        run_load_hooks(module, find_saved_entries(changes), saved_names)
     path = restored.checkpoint.folder / RESULT_FILE
     if not is_file(path):
         ending = {"outcome": restored.record.outcome, "stop_reason": restored.record.stop_reason or None}
@@ -66,6 +68,6 @@ def load_result(restored: RestoredCheckpoint, module: nn.Module, layout: Layout,
     result = read_tree(path)
     local_state.load_state_dict(result["changes"])
     if result["changes"]:
-        local_state.run_load_hooks(result["changes"], None)
+        run_load_hooks(module, kept=saved_names)
     history: History = result["history"]
     return history

@@ -66,7 +66,7 @@ async def broadcast_model(
             write_tensors(model, tensors)
             write_extra(model, extra)
             if is_loaded and not transport.shares_process:  # else it has the model of rank 0
-                run_load_hooks(model, entries)
+                run_load_hooks(model, entries, kept=tensors.keys())
 
     await run_on_all(transport, adopt)
 

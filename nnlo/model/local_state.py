@@ -191,7 +191,11 @@ class LocalState:
 
     def run_load_hooks(self, state: Mapping[str, Any], entries: SavedEntries | None) -> None:
         """Run the module's load hooks, once it has its weights and `state`, which is a result of `save`."""
-        self.note_load_hooks(run_load_hooks(self._module, entries, kept=self._sent | state.keys()), state)
+        self.note_load_hooks(run_load_hooks(self._module, entries, self.list_saved(state)), state)
+
+    def list_saved(self, state: Mapping[str, Any]) -> set[str]:
+        """The names of the tensors that a checkpoint with this `state` holds, and that load hooks must not change."""
+        return self._sent | state.keys()
 
     def note_load_hooks(self, adopted: Mapping[str, Tensor], state: Mapping[str, Any]) -> None:
         """Keep the result of `run_load_hooks`, and do not count a cache that the hooks have computed as a change."""

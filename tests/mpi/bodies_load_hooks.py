@@ -7,7 +7,7 @@ import torch
 
 import nnlo
 from tests.mpi.bodies import bodies_test
-from tests.support.load_hooks import Noting, calibrated
+from tests.support.load_hooks import Forgetting, Noting, RebuildingNorm, calibrated
 from tests.support.loops import assert_close, assert_same, batches, classify, dataset, plain_sgd, running
 from tests.support.rank_files import shared_folder
 
@@ -60,10 +60,18 @@ def body_the_best_weights_run_the_hooks(comm):
     assert model.is_pruned_weight_current()
 
 
-def body_a_resumed_loop_is_the_unbroken_one(comm):
+def body_a_finished_run_has_its_changing_buffers_on_all_ranks(comm):
+    with shared_folder(comm) as folder:
+        options = {"checkpoint": folder, "restore": "auto", "split_batches": True, "sync_batchnorm": True}
+        first = fit(comm, Forgetting(), 1, **options)
+        assert_close(fit(comm, Forgetting(), 1, **options).mean, first.mean)
+
+
+@pytest.mark.parametrize("build", [calibrated, RebuildingNorm])
+def body_a_resumed_loop_is_the_unbroken_one(comm, build):
     def train(epochs, **options):
-        model = calibrated()
-        with running(comm, split_batches=True, **options) as run:
+        model = build()
+        with running(comm, split_batches=True, sync_batchnorm=True, **options) as run:
             model, optimizer, loader = run.prepare(model, plain_sgd(model), batches(15))
             for _ in run.epochs(epochs):
                 for batch in loader:

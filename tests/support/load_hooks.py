@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 from torch import nn
-from torch.nn.utils import parametrizations, prune
+from torch.nn.utils import parametrizations, parametrize, prune
 
 
 class Calibrated(nn.Module):
@@ -132,4 +132,51 @@ class Rebuilding(Plain):
 
     def _load_from_state_dict(self, *arguments):
         self[0] = nn.Linear(6, 6).to(self[0].weight.device)
+        super()._load_from_state_dict(*arguments)
+
+
+class Freezing(Plain):
+    """Takes loaded weights for pretrained ones."""
+
+    def load_state_dict(self, state):
+        super().load_state_dict(state)
+        self[0].requires_grad_(False)
+        self.eval()
+
+
+class Deploying(Plain):
+    """Gets ready for inference when it loads, which leaves it with other parameters."""
+
+    def load_state_dict(self, state):
+        super().load_state_dict(state)
+        parametrize.remove_parametrizations(self[4], "weight")
+        self[1] = nn.Identity()
+
+
+class Forgetting(Plain):
+    """Has a running mean that is not in its `state_dict`, and drops it when it loads."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("mean", torch.zeros(6), persistent=False)
+        self.changing_state = ["mean"]
+        self.register_load_state_dict_post_hook(lambda module, keys: setattr(module, "mean", None))
+
+    def forward(self, x):
+        if self.mean is None:
+            self.mean = x.new_zeros(6)
+        if self.training:
+            self.mean.lerp_(x.mean(0), 0.5)
+        return super().forward(x) * (1 + self.mean.sum())
+
+
+class RebuildingNorm(nn.Sequential):
+    """Builds its BatchNorm layer anew when it loads."""
+
+    def __init__(self):
+        torch.manual_seed(0)
+        super().__init__(nn.Linear(6, 3), nn.BatchNorm1d(3))
+
+    def _load_from_state_dict(self, *arguments):
+        self[1] = nn.BatchNorm1d(3).to(self[0].weight.device)
         super()._load_from_state_dict(*arguments)

@@ -69,4 +69,5 @@ def _run_hooks(context: RankContext, saved: dict[str, Any]) -> dict[str, Tensor]
     names = [name for name in changed if name in own and own[name].layout is torch.strided]
     with keep_state(module, names):
         write_tensors(module, {name: changed[name] for name in names})
-        return run_load_hooks(module, find_saved_entries(saved["changes"]))
+        kept = context.local_state.list_saved(saved["changes"])
+        return run_load_hooks(module, find_saved_entries(saved["changes"]), kept)

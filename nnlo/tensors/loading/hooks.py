@@ -18,8 +18,9 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.errors import describe_error
-from nnlo.logs import warn_once
+from nnlo.logs import LOG
 from nnlo.tensors.loading.pruning import refresh_pruned_weights
+from nnlo.tensors.loading.structure import keep_structure
 from nnlo.tensors.module_state import copy_entry, list_tensors, load_state_dict, read_state_dict, write_tensors
 from nnlo.tensors.named import are_identical, saved_name
 from nnlo.tensors.sharded import is_sharded
@@ -83,7 +84,7 @@ def run_load_hooks(
     """Run the model's load hooks and overrides on the tensors that it has, and refresh its pruned weights.
 
     Call this after writing the tensors, while no other rank changes their memory. Parameters and persistent buffers
-    keep their objects, their memory and their values.
+    keep their places, their objects, their memory, their values and `requires_grad`.
 
     Args:
         model: The model.
@@ -104,21 +105,18 @@ def run_load_hooks(
         for name in saved["names"] if saved else ():
             if name in tensors and name not in state:
                 state[name] = substitutes.get(name, tensors[name])
-        with _keep_tensors(model, kept):
-            _load_or_warn(model, state)
+        with _keep_tensors(model, kept), keep_structure(model):
+            _try_loading(model, state)
         adopted = _adopt_substitutes(model, substitutes)
     refresh_pruned_weights(model)
     return adopted
 
 
-def _load_or_warn(model: nn.Module, state: Mapping[str, Any]) -> None:
+def _try_loading(model: nn.Module, state: Mapping[str, Any]) -> None:
     try:
         load_state_dict(model, state)
-    except Exception as error:
-        warn_once(
-            f"the model has its saved tensors, but its load_state_dict() has failed ({describe_error(error)}): if it "
-            "sets further state, have it take what state_dict() gives"
-        )
+    except Exception as error:  # no fault: its hooks may be meant for the files of another model
+        LOG.info("the model has its saved tensors, but its load_state_dict() has failed (%s)", describe_error(error))
 
 
 def _adopt_substitutes(model: nn.Module, substitutes: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -147,7 +145,11 @@ def _keep_tensors(model: nn.Module, kept: Collection[str]) -> Iterator[None]:
     shaped = {tensor for *_, tensor in places if not nn.parameter.is_lazy(tensor)}
     memory = {tensor: tensor.data for tensor in shaped}
     values = {tensor: _local_part(data).to("cpu", copy=True) for tensor, data in memory.items()}
+    trainable = {tensor: tensor.requires_grad for tensor in shaped}
     yield
+    for tensor, requires_grad in trainable.items():
+        if tensor.is_leaf and tensor.requires_grad != requires_grad:
+            tensor.requires_grad_(requires_grad)
     owners = dict(model.named_modules(remove_duplicate=False))  # a hook may have built a submodule anew
     for path, read_table, leaf, tensor in places:
         if path in owners:

@@ -13,6 +13,17 @@ from tests.support import load_hooks as models
 from tests.support.loops import Alone, assert_close, assert_same, batches, classify, dataset, plain_sgd, running
 
 WAYS = ["fit", "loop"]
+HOOKED = [
+    models.Plain,
+    models.Rounding,
+    models.Converting,
+    models.Assigning,
+    models.Counting,
+    models.Rebuilding,
+    models.Freezing,
+    models.Deploying,
+    models.Forgetting,
+]
 
 
 def loop(run, model, epochs):
@@ -61,9 +72,7 @@ def test_a_module_goes_on_in_the_phase_that_torch_would_load(way, steps, saved):
 
 
 @pytest.mark.parametrize("way", WAYS)
-@pytest.mark.parametrize(
-    "build", [models.Plain, models.Rounding, models.Converting, models.Assigning, models.Counting, models.Rebuilding]
-)
+@pytest.mark.parametrize("build", HOOKED)
 def test_hooks_leave_a_resume_exact(way, build, saved, caplog):
     train(way, build(), 1, **saved)
     assert_same(train(way, build(), 2, **saved), train(way, build(), 2))
@@ -90,15 +99,17 @@ def test_a_prepared_module_that_is_not_trained_runs_its_hooks(saved):
     assert teacher.loaded[-1] == teacher[0].weight_orig.tolist()
 
 
-def test_a_load_that_fails_gets_a_warning_and_the_run_resumes(saved, caplog):
+def test_a_load_that_fails_is_logged_and_the_run_resumes(saved, caplog):
     class Refusing(models.Plain):
         def load_state_dict(self, state):
             self[0].bias.data.zero_()
             raise NotImplementedError("only for another format")
 
+    caplog.set_level("INFO", "nnlo")
     train("fit", Refusing(), 1, **saved)
     assert_same(train("fit", Refusing(), 2, **saved), train("fit", Refusing(), 2))
     assert "load_state_dict() has failed (NotImplementedError: only for another format)" in caplog.text
+    assert "WARNING" not in caplog.text
 
 
 def test_run_load_refreshes_a_pruned_weight(tmp_path):
