@@ -51,6 +51,11 @@ class PlainLoop(EpochPolicy):
         self._epochs = epochs
         self._before_pass: dict[int, tuple[Means, Callable[[], None]]] = {}  # the logs and buffers, by the epoch
 
+    @property
+    def may_be_complete(self) -> bool:
+        has_epochs_left = self._epochs is not None and self._state.epoch + 1 < self._epochs
+        return self._progress.ended_passes > 0 and not has_epochs_left
+
     def begin_pass(self) -> None:
         progress = self._progress
         state = self._state

@@ -74,6 +74,11 @@ class EpochPolicy(ABC):
         """Whether the script could resume between the batches of its current pass."""
         return True
 
+    @property
+    def may_be_complete(self) -> bool:
+        """Whether the script may have trained all that it meant to, although it has not ended the training."""
+        return False
+
 
 class Progress:
     """Tracks the script's position in the training, and advances the worker's coroutine to match it.
@@ -136,6 +141,11 @@ class Progress:
         is_cut_short = worker is not None and worker.rendezvous.is_cut_short
         is_over = self._handover.stage is Stage.DONE or self._handover.is_over
         return is_over or is_cut_short or self.state.passes.to_skip > 0
+
+    @property
+    def may_be_complete(self) -> bool:
+        """Whether the training has ended, or the script's latest loop may have come to its end."""
+        return self._handover.stage is Stage.DONE or (self.phase_policy or self.policy).may_be_complete
 
     def start(self, length: Length | None, iterator: LoaderIterator | None = None) -> None:
         """Set up the training on all ranks, and load any checkpoint. If `length` is None, end without training."""

@@ -34,7 +34,7 @@ from nnlo.loop.epochs import EpochLoop, LoopNumbers, PlainLoop, StepLoop
 from nnlo.loop.gather.all_gather import AllGather
 from nnlo.loop.gather.whole_batch import BatchGatherer
 from nnlo.loop.generators import Generators
-from nnlo.loop.handover import OPEN_END, Stage
+from nnlo.loop.handover import OPEN_END
 from nnlo.loop.job import build_loop_manager
 from nnlo.loop.loaders import Fetcher
 from nnlo.loop.options import check_options, choose_sharding
@@ -710,7 +710,8 @@ def _disconnect_at_exit() -> None:
     error = getattr(sys, "last_value", None)
     if error is None and code:
         for run in list(_open_runs):
-            if run._driver.handover.stage is not Stage.DONE:  # after the training, the code is the script's own matter
+            # After the training, the code is the script's own matter, and may be that of an exit that it has caught.
+            if not run._progress.may_be_complete:
                 run._driver.abort(SystemExit(code))
     _disconnect_all(error)
     note_exit(code)

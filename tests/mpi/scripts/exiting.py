@@ -1,4 +1,4 @@
-"""A loop whose last worker exits in its second step: exiting.py WAY. It checkpoints to "cp"."""
+"""A loop whose last worker exits in its second step, or after a pass: exiting.py WAY. It checkpoints to "cp"."""
 
 import sys
 import threading
@@ -26,7 +26,7 @@ def leave():
 
 def loop():
     model = torch.nn.Linear(2, 1)
-    run = nnlo.init(**OPTIONS)
+    run = nnlo.init(**OPTIONS, **({"epochs": 2} if WAY == "epoch_left" else {}))
     with run if WAY == "with" else nullcontext():
         loader = torch.utils.data.DataLoader(torch.ones(12, 2), 4)
         model, optimizer, loader = run.prepare(model, torch.optim.SGD(model.parameters(), 0.1), loader)
@@ -40,11 +40,14 @@ def loop():
             optimizer.step()
     if WAY == "finished":
         run.finish()
-        return 3
-    return None
+    if WAY == "caught_later":
+        with suppress(SystemExit):
+            sys.exit(3)
+        raise SystemExit(0)  # as pytest ends; nnlo cannot see this
+    return 3
 
 
-if WAY in ("returned", "finished"):
+if WAY in ("returned", "finished", "after_pass", "epoch_left"):
     sys.exit(loop())
 else:
     loop()
