@@ -112,7 +112,7 @@ def has_same_samples(summaries: Sequence[list[list[int]]]) -> bool:
 def to_numpy(array: Any) -> np.ndarray[Any, Any]:
     if isinstance(array, torch.Tensor):
         array = array.detach().cpu().to_dense()
-        if array.dtype is torch.bfloat16:
+        if array.dtype is torch.bfloat16 or (array.is_floating_point() and array.itemsize == 1):  # NumPy lacks these
             array = array.float()
         array = array.numpy(force=True)
     return np.asarray(array)
