@@ -63,19 +63,26 @@ def is_web_loader(source: Any) -> bool:
 
 
 def ends_in_batches(source: Any) -> bool | None:
-    """Whether a pipeline of webdataset yields batches, by its last stage that makes or undoes them; else None."""
+    """Whether a pipeline of webdataset yields batches, by its last stage that makes batches or samples.
+
+    Returns None if that is not known, as after a stage of the user's, which may do either.
+    """
     if isinstance(source, DataLoader):
         return source.batch_sampler is not None or ends_in_batches(source.dataset)
     webdataset = sys.modules.get("webdataset")
     if webdataset is None or not isinstance(source, webdataset.DataPipeline):
         return None
     filters = webdataset.filters
+    tars = webdataset.tariterators
     for stage in reversed(source.pipeline):
-        if isinstance(stage, filters.FilterFunction):
-            if stage.f is filters.batched().f:
-                return True
-            if stage.f in (filters.unbatched().f, filters.unlisted().f):
-                return False
-        elif (is_batched := ends_in_batches(stage)) is not None:
-            return is_batched
+        if isinstance(stage, DataLoader | webdataset.DataPipeline):
+            return ends_in_batches(stage)
+        function = stage.f if isinstance(stage, filters.FilterFunction) else stage
+        if function is filters.batched().f:
+            return True
+        if function in (filters.unbatched().f, filters.unlisted().f, tars.group_by_keys, tars.tarfile_samples):
+            return False
+        module = str(getattr(function, "__module__", ""))
+        if not module.startswith("webdataset.") and function is not filters.slice().f:  # which is `itertools.islice`
+            return None
     return None
