@@ -1,7 +1,8 @@
 """Keeps programs working that give a `DataLoader` subclass with its own `_get_iterator`.
 
 Releases up to 0.12.0 read such a loader's dataset by indices, as for a plain loader. It is now iterated, which rules
-out the options that need indices, and the checkpoints of those releases. Such a job is still read by indices.
+out the options that need indices, and the checkpoints of those releases. Nor would nnlo then call `set_epoch`, undo
+the shards of a `DistributedSampler`, or collate the parts of a batch. A job that needs any of this is read as before.
 """
 
 from __future__ import annotations
@@ -10,9 +11,11 @@ from collections import ChainMap
 from collections.abc import Sequence
 from typing import Any
 
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, default_collate
 
 from nnlo.data.batches.library_loaders import has_own_iterator, without_own_iterator
+from nnlo.data.datasets.samplers import find_epoch_sampler
+from nnlo.data.datasets.wrappers import list_epoch_datasets
 from nnlo.logs import warn_once
 from nnlo.manager.data_setup import DATASET_ORDER
 from nnlo.manager.resume.take_over import earlier_fingerprint
@@ -20,13 +23,17 @@ from nnlo.options import build_options, flag_of
 from nnlo.resolve.option_set import Values
 from nnlo.runtime.launcher import launched_rank
 from nnlo.training.config.checkpoint import CheckpointArguments
+from nnlo.training.config.scored_set import GIVEN_SET
 from nnlo.training.replay import ReplayArguments
 
 #: The options that a stream of ready-made batches refuses, by the argument that they concern.
 _NEED_INDICES = {
     "train_data": ("batch", "train_split", "data_split", "classes", "preload_data", "sample_sizes", "drop_last"),
     "val_data": ("val_batch",),
+    GIVEN_SET.argument: ("batch", "val_batch", "classes"),
 }
+#: The options by which nnlo calls a `collate_fn` on each part of a batch. A stream's batches could only be cut by rows.
+_COLLATE_PARTS = ("split_batches", "micro_batch")
 
 
 def read_as_released(source: Any, name: str, layers: Sequence[Values]) -> Any:
@@ -36,7 +43,7 @@ def read_as_released(source: Any, name: str, layers: Sequence[Values]) -> Any:
     twin = without_own_iterator(source)
     if has_own_iterator(twin):  # it overrides `__iter__`, by which all releases have read it
         return source
-    reason = _find_need_for_indices(name, layers)
+    reason = _find_need_for_indices(source, name, layers) or _find_need_within(source)
     if not reason:
         return source
     if launched_rank() == 0:
@@ -47,10 +54,11 @@ def read_as_released(source: Any, name: str, layers: Sequence[Values]) -> Any:
     return twin
 
 
-def _find_need_for_indices(name: str, layers: Sequence[Values]) -> str:
+def _find_need_for_indices(loader: DataLoader[Any], name: str, layers: Sequence[Values]) -> str:
     """The option or the stored run that needs the dataset's indices; empty if there is none."""
     options = ChainMap(*map(dict, layers))
-    for option in _NEED_INDICES[name]:
+    has_own_collation = loader.collate_fn is not default_collate
+    for option in _NEED_INDICES[name] + (_COLLATE_PARTS if has_own_collation else ()):
         value = options.get(option)
         if value is not None and value is not False and not (option == "batch" and value == "all"):
             return flag_of(option)
@@ -58,3 +66,13 @@ def _find_need_for_indices(name: str, layers: Sequence[Values]) -> str:
     earlier = earlier_fingerprint(source, build_options(ReplayArguments, *layers).replay) or {}
     is_indexed = str(earlier.get("order")).startswith(DATASET_ORDER)
     return "the stored run" if is_indexed and name == "train_data" else ""
+
+
+def _find_need_within(loader: DataLoader[Any]) -> str:
+    """The sampler or the dataset's attribute that nnlo heeds only if it reads the dataset; empty if there is none."""
+    sampler = find_epoch_sampler(loader.sampler if loader.batch_sampler is None else loader.batch_sampler)
+    if sampler is not None:
+        return f"the {type(sampler).__name__}"
+    if list_epoch_datasets(loader.dataset):
+        return "the dataset's set_epoch()"
+    return "the dataset's shards_itself" if getattr(loader.dataset, "shards_itself", False) else ""

@@ -136,10 +136,15 @@ class SampledEpochs:
 
 def set_sampler_epoch(sampler: Any, epoch: int) -> None:
     """Call `set_epoch` of a sampler; if it has none, of the one that it wraps, as a BatchSampler does."""
+    if (found := find_epoch_sampler(sampler)) is not None:
+        found.set_epoch(epoch)
+
+
+def find_epoch_sampler(sampler: Any) -> Any:
+    """The sampler whose `set_epoch` is called by `set_sampler_epoch`; None if there is no such sampler."""
     if hasattr(sampler, "set_epoch"):
-        sampler.set_epoch(epoch)
-    elif hasattr(sampler, "sampler"):
-        set_sampler_epoch(sampler.sampler, epoch)
+        return sampler
+    return find_epoch_sampler(sampler.sampler) if hasattr(sampler, "sampler") else None
 
 
 def digest_batches(batches: list[Any]) -> int:

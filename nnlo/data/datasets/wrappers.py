@@ -45,17 +45,21 @@ _STREAM_KEYS = count()
 
 def set_dataset_epoch(dataset: Any, epoch: int) -> None:
     """Call `set_epoch` of a dataset; if it has none, of those that it wraps, as a Subset or a ConcatDataset does."""
+    for part in list_epoch_datasets(dataset):
+        part.set_epoch(epoch)
+
+
+def list_epoch_datasets(dataset: Any) -> list[Any]:
+    """The datasets whose `set_epoch` is called by `set_dataset_epoch`."""
     if hasattr(dataset, "set_epoch"):
-        dataset.set_epoch(epoch)
-        return
+        return [dataset]
     parts = getattr(dataset, "datasets", None)
     if isinstance(parts, dict):
         parts = list(parts.values())
     if not isinstance(parts, (list, tuple)):
         parts = [getattr(dataset, "dataset", None)]
-    for part in parts:
-        if part is not None and part is not dataset:
-            set_dataset_epoch(part, epoch)
+    wrapped = [part for part in parts if part is not None and part is not dataset]
+    return [found for part in wrapped for found in list_epoch_datasets(part)]
 
 
 @dataclass

@@ -5,7 +5,7 @@ import copy
 import pytest
 import torch
 from torch import nn
-from torch.utils.data import DataLoader, TensorDataset
+from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
@@ -25,6 +25,10 @@ class Doubling(DataLoader):
 def step(model, batch):
     x, y = (batch.x, batch.y) if hasattr(batch, "x") else batch
     return nn.functional.mse_loss(model(x), y)
+
+
+def take_apart(batches):
+    return (sample for batch in batches for sample in zip(*batch, strict=True))
 
 
 def build_model():
@@ -78,11 +82,25 @@ def test_a_stream_of_batches_resumes_whatever_its_first_batch(tmp_path):
         (lambda wds, samples: wds.WebLoader(samples, batch_size=5).unbatched().batched(8), {}),
         (lambda wds, samples: wds.WebLoader(samples, batch_size=5).unbatched(), {"batch": 8}),
         (lambda wds, samples: wds.WebLoader(samples, batch_size=None), {"batch": 8}),
+        (lambda wds, samples: wds.WebLoader(samples, batch_size=5).compose(take_apart), {"batch": 8}),
     ],
 )
 def test_a_web_loader_is_stacked_only_if_it_yields_samples(make_loader, options):
     loader = make_loader(pytest.importorskip("webdataset"), Stream(list(zip(X, Y, strict=True))))
     assert_trains_as_plain_loop(loader, BATCHES, **options)
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
+def test_a_web_loader_of_the_samples_in_shards_gets_no_warning(tmp_path, caplog):
+    wds = pytest.importorskip("webdataset")
+    shard = str(tmp_path / "shard.tar")
+    with wds.TarWriter(shard) as writer:
+        for number, (x, y) in enumerate(zip(X, Y, strict=True)):
+            writer.write({"__key__": str(number), "x.npy": x.numpy(), "y.npy": y.numpy()})
+    samples = wds.WebDataset(shard, shardshuffle=False).decode().to_tuple("x.npy", "y.npy")
+    assert fit(build_model(), wds.WebLoader(samples, batch_size=None))["train_samples"] == len(X)
+    assert "stacks the items" not in caplog.text
 
 
 @pytest.mark.slow
@@ -143,6 +161,58 @@ def test_an_option_that_needs_indices_leaves_out_an_own_iterator_and_warns(optio
     fit(model, Passing(samples, 8, shuffle=True), seed=0, **options)
     assert torch.equal(model.weight, expected.weight)
     assert caplog.text.count("without the _get_iterator() of Passing") == 1
+
+
+class ScaledByEpoch(TensorDataset):
+    scale = 1
+
+    def set_epoch(self, epoch):
+        self.scale = 1 + epoch
+
+    def __getitem__(self, index):
+        x, y = super().__getitem__(index)
+        return self.scale * x, y
+
+
+def collate_time_first(samples):
+    return tuple(torch.stack(side, 1) for side in zip(*samples, strict=True))
+
+
+@pytest.mark.parametrize(
+    ("make_loader", "options"),
+    [
+        (lambda kind: kind(TensorDataset(X, Y), 8, sampler=DistributedSampler(X, 2, 0)), {}),
+        (lambda kind: kind(torch.utils.data.Subset(ScaledByEpoch(X, Y), range(20)), 8), {}),
+        (
+            lambda kind: kind(TensorDataset(X, Y), 8, collate_fn=collate_time_first),
+            {"step": lambda model, batch: step(model, [side.T for side in batch])},
+        ),
+    ],
+    ids=["DistributedSampler", "set_epoch", "collate_fn"],
+)
+def test_an_own_iterator_does_not_cost_a_loader_what_nnlo_does_for_a_plain_loader(make_loader, options, caplog):
+    expected, model = build_model(), build_model()
+    fit(expected, make_loader(DataLoader), seed=0, **options)
+    fit(model, make_loader(Passing), seed=0, **options)
+    assert torch.equal(model.weight, expected.weight)
+    assert caplog.text.count("without the _get_iterator() of Passing") == 1
+
+
+def test_evaluate_takes_a_batch_size_beside_an_own_iterator():
+    model = build_model()
+    scores = nnlo.evaluate(model, Passing(TensorDataset(X, Y), 8), step=step, batch=5)
+    assert scores["loss"] == pytest.approx(step(model, (X, Y)).item())
+
+
+def test_a_stream_with_checkpoints_may_have_a_type_that_numpy_lacks(tmp_path):
+    batches = [{"x": x.to(torch.float8_e4m3fn), "y": y} for x, y in BATCHES]
+    history = fit(
+        build_model(),
+        DataLoader(Stream(batches), batch_size=None),
+        step=lambda model, batch: step(model, (batch["x"].double(), batch["y"])),
+        checkpoint=tmp_path,
+    )
+    assert history["train_samples"] == len(X)
 
 
 def test_a_run_that_was_read_by_indices_resumes_without_an_own_iterator(tmp_path, caplog):
