@@ -11,11 +11,12 @@ from collections import ChainMap
 from collections.abc import Sequence
 from typing import Any
 
-from torch.utils.data import DataLoader, default_collate
+from torch.utils.data import DataLoader, IterableDataset, default_collate
 
 from nnlo.data.batches.library_loaders import has_own_iterator, without_own_iterator
 from nnlo.data.datasets.samplers import find_epoch_sampler
 from nnlo.data.datasets.wrappers import list_epoch_datasets
+from nnlo.data.sources import yields_batches
 from nnlo.logs import warn_once
 from nnlo.manager.data_setup import DATASET_ORDER
 from nnlo.manager.resume.take_over import earlier_fingerprint
@@ -41,7 +42,7 @@ def read_as_released(source: Any, name: str, layers: Sequence[Values]) -> Any:
     if not (isinstance(source, DataLoader) and has_own_iterator(source)):
         return source
     twin = without_own_iterator(source)
-    if has_own_iterator(twin):  # it overrides `__iter__`, by which all releases have read it
+    if yields_batches(twin):  # all releases have iterated it, as they do if it overrides `__iter__`
         return source
     reason = _find_need_for_indices(source, name, layers) or _find_need_within(source)
     if not reason:
@@ -57,7 +58,8 @@ def read_as_released(source: Any, name: str, layers: Sequence[Values]) -> Any:
 def _find_need_for_indices(loader: DataLoader[Any], name: str, layers: Sequence[Values]) -> str:
     """The option or the stored run that needs the dataset's indices; empty if there is none."""
     options = ChainMap(*map(dict, layers))
-    has_own_collation = loader.collate_fn is not default_collate
+    has_ready_batches = loader.batch_sampler is None and isinstance(loader.dataset, IterableDataset)
+    has_own_collation = loader.collate_fn is not default_collate and not has_ready_batches
     for option in _NEED_INDICES[name] + (_COLLATE_PARTS if has_own_collation else ()):
         value = options.get(option)
         if value is not None and value is not False and not (option == "batch" and value == "all"):

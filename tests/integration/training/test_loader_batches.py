@@ -163,6 +163,12 @@ def test_an_option_that_needs_indices_leaves_out_an_own_iterator_and_warns(optio
     assert caplog.text.count("without the _get_iterator() of Passing") == 1
 
 
+@pytest.mark.parametrize("dataset", [BATCHES, Stream(BATCHES)], ids=["list", "stream"])
+def test_an_own_iterator_of_ready_batches_is_used_without_a_warning(dataset, caplog):
+    assert_trains_as_plain_loop(Doubling(dataset, batch_size=None))
+    assert "_get_iterator" not in caplog.text
+
+
 class ScaledByEpoch(TensorDataset):
     scale = 1
 
