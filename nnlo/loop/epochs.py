@@ -53,8 +53,13 @@ class PlainLoop(EpochPolicy):
 
     @property
     def may_be_complete(self) -> bool:
-        has_epochs_left = self._epochs is not None and self._state.epoch + 1 < self._epochs
-        return self._progress.ended_passes > 0 and not has_epochs_left
+        state = self._state
+        if self._epochs is not None and state.epoch + 1 < self._epochs:
+            return False
+        if self._progress.ended_passes:
+            return True
+        # Without a prepared loader, any step may be the last.
+        return self._progress.micro_steps > 0 and not (state.iterators.trained or state.has_pending_gradients)
 
     def begin_pass(self) -> None:
         progress = self._progress

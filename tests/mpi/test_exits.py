@@ -22,7 +22,15 @@ def test_an_exit_with_a_code_fails_an_open_loop(tmp_path, way, ranks, code):
 
 @pytest.mark.parametrize(
     ("way", "code"),
-    [("zero", 0), ("caught", 0), ("thread", 0), ("finished", 3), ("after_pass", 3), ("caught_later", 0)],
+    [
+        ("zero", 0),
+        ("caught", 0),
+        ("thread", 0),
+        ("finished", 3),
+        ("after_pass", 3),
+        ("caught_later", 0),
+        ("no_loader", 3),
+    ],
 )
 def test_other_exits_leave_the_training_done(tmp_path, way, code):
     result = launch(1, [str(SCRIPT), way], cwd=tmp_path)

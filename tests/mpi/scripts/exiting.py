@@ -30,6 +30,8 @@ def loop():
     with run if WAY == "with" else nullcontext():
         loader = torch.utils.data.DataLoader(torch.ones(12, 2), 4)
         model, optimizer, loader = run.prepare(model, torch.optim.SGD(model.parameters(), 0.1), loader)
+        if WAY == "no_loader":
+            loader = map(run.split, torch.ones(3, 4, 2))
         for step, x in enumerate(loader):
             if step == 1 and run.worker == run.num_workers - 1:
                 if WAY == "returned":
@@ -47,7 +49,7 @@ def loop():
     return 3
 
 
-if WAY in ("returned", "finished", "after_pass", "epoch_left"):
+if WAY in ("returned", "finished", "after_pass", "epoch_left", "no_loader"):
     sys.exit(loop())
 else:
     loop()
