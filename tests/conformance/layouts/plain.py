@@ -146,16 +146,21 @@ class Pipelined(MeanGradient):
             worker.x = before.clone()
 
     def exchange_buffers(self, senders: Sequence[Worker], workers: Sequence[Worker]) -> None:
-        """The centre's buffers reach a worker after its next batch, whose changes it adds to them.
+        """The centre's buffers reach a worker after its next batch. It keeps that batch's changes, and moves halfway.
 
-        BatchNorm's statistics stay the worker's own.
+        A buffer without negative elements keeps at least half of its own or of the centre's value.
         """
         for worker in senders:
-            for (name, own), centre, before in zip(
-                worker.model.named_buffers(), self.centre.buffers(), worker.buffers_before, strict=True
+            for own, centre, before in zip(
+                worker.model.buffers(), self.centre.buffers(), worker.buffers_before, strict=True
             ):
-                if not name.endswith(("running_mean", "running_var")):
+                if not own.is_floating_point():
                     own.add_(centre - before)
+                    continue
+                floor = torch.minimum(own, centre) / 2
+                own.add_((centre - before) / 2)
+                if floor.min() >= 0:
+                    own.clamp_(min=floor)
         super().exchange_buffers(senders, workers)
 
 
