@@ -58,7 +58,7 @@ def load_result(restored: RestoredCheckpoint, module: nn.Module, layout: Layout,
     local_state.check_removed()
     saved_names = LocalState(module, layout, watches=False).list_saved(changes)
     if (takes_best or restored.is_over) and (best := find_saved_best(restored.record.callbacks)):
-        restore_best(best, module, restored.history)
+        restore_best(best, module, restored.history, saved_names)
     else:
         run_load_hooks(module, find_saved_entries(changes), saved_names)
     path = restored.checkpoint.folder / RESULT_FILE

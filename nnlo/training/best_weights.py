@@ -39,6 +39,7 @@ class BestWeightsRestorer(ScoreKeeper):
         self._mode = mode
         self._min_delta = min_delta
         self._names: Collection[str] = ()
+        self._changing: Collection[str] = ()
         self._state: dict[str, Any] = {}
         self._is_latest_best = False
 
@@ -61,8 +62,8 @@ class BestWeightsRestorer(ScoreKeeper):
     def select_tensors(self, model: nn.Module, layout: Layout) -> None:
         """Before the training, choose what to copy: all buffers, and the parameters that can change."""
         slots = (*layout.parameters, *layout.buffers, *layout.counters, *layout.mutated)
-        names = [*(slot.name for slot in slots), *(name for name, _ in model.named_buffers())]
-        self._names = set(map(saved_name, names))
+        self._changing = {saved_name(slot.name) for slot in slots}
+        self._names = {*self._changing, *(saved_name(name) for name, _ in model.named_buffers())}
 
     def on_train_begin(self, logs: Logs) -> None:
         self._state = {}
@@ -124,7 +125,7 @@ class BestWeightsRestorer(ScoreKeeper):
     def restore(self, model: nn.Module, history: History) -> None:
         """Give the model the best weights, and name them in the history."""
         if self._state:
-            restore_best(self._state, model, history)
+            restore_best(self._state, model, history, self._changing)
         else:
             LOG.warning("%s: %s has had no finite value, so the last weights stay", FLAG, self._monitor.name)
 
@@ -138,8 +139,8 @@ def find_saved_best(callbacks: Sequence[tuple[str, Any]]) -> dict[str, Any]:
     return next((state for state in states if state.keys() >= {"best", "mode", "tensors", "extra"}), {})
 
 
-def restore_best(state: Mapping[str, Any], model: nn.Module, history: History) -> None:
-    """Load a state of `BestWeightsRestorer`."""
+def restore_best(state: Mapping[str, Any], model: nn.Module, history: History, kept: Collection[str] = ()) -> None:
+    """Load a state of `BestWeightsRestorer`. `kept` names further buffers that load hooks must not change."""
     write_encoded_extra(model, state["extra"])
     own = list_tensors(model)
     buffers = {saved_name(name) for name, _ in model.named_buffers(remove_duplicate=False)}
@@ -147,5 +148,5 @@ def restore_best(state: Mapping[str, Any], model: nn.Module, history: History) -
     # A constant buffer may be read-only memory, such as a mapped file.
     unchanged = {name for name in buffers & own.keys() & saved.keys() if are_identical(own[name], saved[name])}
     write_tensors(model, {name: tensor for name, tensor in saved.items() if name not in unchanged})
-    run_load_hooks(model, state.get(ENTRIES_KEY))
+    run_load_hooks(model, state.get(ENTRIES_KEY), kept)
     history["best_weights"] = state["best"]

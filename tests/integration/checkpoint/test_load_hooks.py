@@ -99,6 +99,13 @@ def test_a_prepared_module_that_is_not_trained_runs_its_hooks(saved):
     assert teacher.loaded[-1] == teacher[0].weight_orig.tolist()
 
 
+def test_the_best_weights_keep_a_changing_buffer_that_a_hook_drops(saved):
+    expected = train("fit", models.Forgetting(), 1)
+    options = {"val_data": dataset(45).tensors[:2], "restore_best_weights": True, **saved}
+    assert_same(train("fit", models.Forgetting(), 1, **options), expected)
+    assert_same(train("fit", models.Forgetting(), 1, **options), expected)  # opens the finished run
+
+
 def test_a_load_that_fails_is_logged_and_the_run_resumes(saved, caplog):
     class Refusing(models.Plain):
         def load_state_dict(self, state):
