@@ -111,7 +111,7 @@ def test_statistics_see_every_batch_once(workers: int) -> None:
 
 
 class Spread(nn.Module):
-    """Keeps a running variance, as a user's own normalisation does."""
+    """Keeps a running variance, in a buffer with another name than BatchNorm's."""
 
     spread: Tensor
 
@@ -122,22 +122,22 @@ class Spread(nn.Module):
     def forward(self, x: Tensor) -> Tensor:
         if self.training:
             self.spread.lerp_(x.detach().var(0), 0.99)
-        return x / self.spread.sqrt()
+        return x
 
 
 @pytest.mark.parametrize("synchronous", [False, True])
 def test_variances_stay_positive_if_they_forget_fast(synchronous: bool) -> None:
     """The workers differ in speed, and only one of them has a batch for the last synchronous step."""
     torch.manual_seed(2)
-    model = nn.Sequential(nn.Linear(8, 32), nn.BatchNorm1d(32, momentum=0.99), Spread(32), nn.Linear(32, 4))
+    model = nn.Sequential(nn.Linear(8, 32), Spread(32), nn.BatchNorm1d(32, momentum=0.99), nn.Linear(32, 4))
     world = VirtualWorld(4, costs=Costs(compute=lambda peer, samples: 1e-3 * samples * (1 + peer)))
     options = {"mode": "downpour", "pipeline": True, "synchronous": synchronous, "optimizer": "sgd", "verbose": False}
     history = fit(
         model, labelled(31 * ROWS), labelled(8), comm=world, batch=ROWS, epochs=2, validate_every=3, **options
     )
     assert np.isfinite([validation["val_loss"] for validation in history["validations"]]).all()
-    assert model[1].running_var.min() > 0
-    assert model[2].spread.min() > 0
+    assert model[2].running_var.min() > 0
+    assert model[1].spread.min() > 0
 
 
 @pytest.mark.sampled(1)
