@@ -6,14 +6,13 @@ from dataclasses import replace
 from typing import Any
 
 import torch
-from torch import Tensor
 
 from nnlo.comm.base import SendRequest, Transport
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.data.scheduler import BatchSpan
 from nnlo.roles.context import RankContext
 from nnlo.roles.server.worker import PendingRequest, Worker
-from nnlo.tensors.flat import Arena
+from nnlo.tensors.flat import Arena, count_elements
 from nnlo.training.job import Job
 
 
@@ -25,10 +24,9 @@ class PipelinedWorker(Worker):
     Since the exchange goes on during the computation, the update is copied before it is sent, and the model computes
     with a copy of the weights.
 
-    A reply's buffers, such as BatchNorm's statistics, lack the batches that the worker has computed meanwhile. So the
-    worker adds what these batches have changed, and the buffers see every batch once. Among several workers, such
-    sums can overshoot, which would make a variance negative. So synchronous workers move only halfway to the reply's
-    buffers, which leaves their mean the same. Asynchronous workers take the reply's buffers as they are.
+    A reply's buffers, such as BatchNorm's statistics, lack the batches that the worker has computed meanwhile. So a
+    single worker adds what these batches have changed, and the buffers see every batch once. Several workers take the
+    reply's buffers as they are, since their sums could overshoot, and make a variance negative.
 
     If training stops, the update that has not been sent yet goes into the checkpoint, and a resumed run begins with it.
     """
@@ -37,15 +35,14 @@ class PipelinedWorker(Worker):
         super().__init__(transport, job, context)
         self._in_flight = self._wire.update_arena(self._channel.send_buffer(self._wire.update_bytes))
         layout = context.layout
-        self._averaged = layout.buffers[: len(layout.buffers) - len(layout.mutations)]
+        self._averaged = slice(count_elements(layout.buffers) - count_elements(layout.mutations))
         self._counters_before = torch.zeros_like(self._send_arena.counters)  # those before the last update's batches
         self._has_merged_buffers = False  # set while a reply is applied whose buffers must not replace the worker's
         self._unsent: Header | None = None  # that of the update which a stop has kept in `_message`
         self._is_alone = job.topology.workers == 1 and not self._plan.is_synchronous  # so its pipeline never empties
         self._has_finished = False
         self._keeps_pipeline = job.earlier.keeps_pipeline
-        self._merges_buffers = self._keeps_pipeline and (self._is_alone or self._plan.is_synchronous)
-        self._pull = 1.0 if job.topology.workers == 1 else 0.5  # the part of the way to a reply's buffers
+        self._merges_buffers = self._keeps_pipeline and job.topology.workers == 1
 
     async def _train_step(self) -> Header:
         """Compute and send updates as long as there are batches; returns the reply to the last."""
@@ -108,7 +105,7 @@ class PipelinedWorker(Worker):
     # Buffers.
 
     def _merge_buffers(self, reply: Header) -> None:
-        """Move the buffers to those of a reply, and keep the changes by the update that has just been computed.
+        """Set the buffers to those of a reply, plus the changes by the update that has just been computed.
 
         State that cannot be added up stays this worker's own, unless the reply says that an update was refused.
         """
@@ -117,10 +114,8 @@ class PipelinedWorker(Worker):
             return
         is_restart = reply.kind is Kind.WEIGHTS
         centre = self._centre if is_restart else self._reply_arena
-        correction = (centre.buffers - self._engine.saved_buffers).mul_(1.0 if is_restart else self._pull)
-        floor = torch.minimum(own.buffers, centre.buffers).div_(2)
-        for slot in self._averaged:
-            _add_above(slot.view(own.buffers), slot.view(correction), slot.view(floor))
+        averaged = self._averaged
+        own.buffers[averaged].add_(centre.buffers[averaged] - self._engine.saved_buffers[averaged])
         batch_counts = own.counters + centre.counters - self._counters_before
         torch.where(own.batch_counts, batch_counts, centre.counters if is_restart else own.counters, out=own.counters)
         self._engine.flat.write_counters(own.counters)
@@ -171,9 +166,3 @@ class PipelinedWorker(Worker):
         if self._unsent:
             self._message.storage.copy_(saved["unsent"])
         await super()._load_state_dict(saved, reply)
-
-
-def _add_above(buffer: Tensor, correction: Tensor, floor: Tensor) -> None:
-    """Add to a buffer. If `floor` has no negative element, as for a variance, the buffer does not fall below it."""
-    buffer.add_(correction)
-    torch.where((floor >= 0).all(), torch.maximum(buffer, floor), buffer, out=buffer)

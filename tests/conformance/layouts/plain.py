@@ -37,7 +37,6 @@ class Worker:
         x: The weights of its next batch.
         gradients: The gradient of each batch.
         weights: What the loss of each batch was divided by.
-        buffers_before: Its buffers before these batches.
     """
 
     def __init__(self, model: nn.Module, loss: nn.CrossEntropyLoss) -> None:
@@ -51,7 +50,6 @@ class Worker:
         self.gradients: list[Tensor] = []
         self.weights: list[float] = []
         self.rows = 0
-        self.buffers_before = [buffer.clone() for buffer in self.model.buffers()]
 
     def compute(self, batch: Sample) -> float:
         """Add the gradient of a batch at `x`; returns the loss."""
@@ -145,29 +143,23 @@ class Pipelined(MeanGradient):
         for worker in workers:
             worker.x = before.clone()
 
-    def exchange_buffers(self, senders: Sequence[Worker], workers: Sequence[Worker]) -> None:
-        """The centre's buffers reach a worker after its next batch. It keeps that batch's changes, and moves halfway.
-
-        A buffer without negative elements keeps at least half of its own or of the centre's value.
-        """
-        for worker in senders:
-            for own, centre, before in zip(
-                worker.model.buffers(), self.centre.buffers(), worker.buffers_before, strict=True
-            ):
-                if not own.is_floating_point():
-                    own.add_(centre - before)
-                    continue
-                floor = torch.minimum(own, centre) / 2
-                own.add_((centre - before) / 2)
-                if floor.min() >= 0:
-                    own.clamp_(min=floor)
-        super().exchange_buffers(senders, workers)
-
 
 class SynchronousPipelined(Pipelined):
     """An epoch begins only after the last step of the epoch before."""
 
+    has_reply = False
+
+    def exchange_buffers(self, senders: Sequence[Worker], workers: Sequence[Worker]) -> None:
+        """Several workers get the centre's buffers from before this step. An epoch's first step has no reply yet."""
+        before = copy.deepcopy(self.centre.state_dict())
+        super().exchange_buffers(senders, workers)
+        if self.has_reply and len(workers) > 1:
+            for worker in workers:
+                worker.model.load_state_dict(before)
+        self.has_reply = True
+
     def end_epoch(self, workers: Sequence[Worker]) -> None:
+        self.has_reply = False
         for worker in workers:
             worker.x = self.w.clone()
             worker.model.load_state_dict(self.centre.state_dict())
