@@ -50,6 +50,7 @@ LAUNCHERS = {
     "--bind-to",
     "--block-signal",
     "--cpu-bind",
+    "--depth",
     "--ntasks",
     "--cpus-per-task",
     "--signal",
@@ -66,7 +67,7 @@ LAUNCHERS = {
     "--gpus-per-task",
     "--gpus-per-node",
 }
-"""Flags of srun, sbatch, scancel, mpirun, env and docker."""
+"""Flags of srun, sbatch, scancel, mpirun, mpiexec, env and docker."""
 
 
 def known(command: Command) -> set[str]:
