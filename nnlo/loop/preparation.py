@@ -56,6 +56,7 @@ class Preparation:
         self._progress.before_start += [partial(check_shapes, self._objects), self._adoption.check_at_start]
         self._progress.awaits_first_loss = partial(awaits_first_loss, collectives)
         self._fetcher.on_part = self._follow_late_part
+        self._driver.at_close.callback(setattr, self._objects, "on_loaded", self._objects.on_loaded)  # ends a cycle
         self._objects.on_loaded = self._synchronize_norms  # a load hook may have built a layer anew
         self._moved: dict[Tensor, Tensor] = {}
 
