@@ -47,7 +47,7 @@ IMPORTS = {
     ("keras.src.utils.naming", "to_snake_case"),
 }
 #: Names of torch, Python and nnlo, and the ends of public names.
-NOT_OF_KERAS = {"_load_from_state_dict", "_save_to_state_dict", "_replace", "_shared"}
+NOT_OF_KERAS = {"_given_class", "_load_from_state_dict", "_save_to_state_dict", "_replace", "_shared"}
 NOT_OF_KERAS |= {"_acc", "_constraint", "_function", "_initializer", "_regularizer"}
 
 
