@@ -16,7 +16,7 @@ from nnlo.comm.fabrics import find_fabrics
 from nnlo.comm.messages import Header, Kind
 from nnlo.comm.mpi.lifecycle import MPI
 
-#: The bytes a second of a link that is too fast for segments. They pay at 1 Gbit/s, and no longer at 2.7.
+#: The bytes a second of a link that is too fast for segments. They pay at 1 Gbit/s, but not at 20.
 FAST_LINK = 2e9 / 8
 PROBE_BYTES = 512 << 10
 #: The quickest probe counts, since the first ones open the connection, and any may have to wait for a core.

@@ -21,7 +21,7 @@ from nnlo.comm.base import Segmenting, SendRequest
 from nnlo.comm.mpi.large_messages import call_mpi
 from nnlo.comm.mpi.progress import MpiRequest, ProgressEngine
 
-#: The most segments of a message, since each takes processor time. With 8, a step on eight hosts took 15 % longer.
+#: The most segments of a message. More take more processor time, and fewer leave longer queues in the switch.
 MOST_SEGMENTS = 16
 MIN_SEGMENT_BYTES = 30 << 10
 #: The segments that a rank has in flight. With fewer, its link rests while it waits for their receipts.
