@@ -41,16 +41,18 @@ def body_a_resumed_fit_runs_the_hooks_with_the_saved_weights(comm, layout):
     assert_close(torch.tensor(extended.loaded), first[0].weight_orig[None])
 
 
-@pytest.mark.parametrize("layout", ["peers", "server", "easgd"])
-def body_an_estimate_becomes_the_scale_on_all_ranks(comm, layout):
-    """Hardly anything is learnt, so the scale stays at the estimate, which is far from its initial 1."""
+@pytest.mark.parametrize(("layout", "first_worker"), [("peers", 0), ("server", 1), ("easgd", 1)])
+def body_an_estimate_becomes_the_scale_on_all_ranks(comm, layout, first_worker):
+    """Hardly anything is learnt, so the scale stays at the first worker's estimate, and not at its initial 1."""
     with shared_folder(comm) as folder:
         options = {"checkpoint": folder, "restore": "auto", "lr": 1e-6, **LAYOUTS[layout]}
-        estimate = fit(comm, calibrated(100), 1, **options)[1].estimate.item()
+        first = fit(comm, calibrated(100), 1, **options)[1]
         resumed = fit(comm, calibrated(100), 2, **options)[1]
+    # An asynchronous server gives a fast worker more batches, so their number differs from run to run.
+    steps = comm.bcast(first.seen, root=first_worker)
+    assert steps > 0
     assert resumed.seen == 100
-    assert resumed.scale.item() == pytest.approx(estimate, abs=0.1)
-    assert estimate < 0.8
+    assert resumed.scale.item() == pytest.approx(0.9**steps, abs=1e-4)
 
 
 def body_the_best_weights_run_the_hooks(comm):

@@ -18,7 +18,9 @@ PHASES = (False, True, False, True)
 
 def build():
     keras.utils.set_random_seed(0)
-    model = keras.Sequential([keras.Input((3,)), keras.layers.Dense(4, "tanh"), keras.layers.Dense(1)])
+    # `parameters()` is sorted by name, and Keras' own names would put dense_10 before dense_9.
+    layers = [keras.layers.Dense(4, "tanh", name="hidden"), keras.layers.Dense(1, name="output")]
+    model = keras.Sequential([keras.Input((3,)), *layers])
     return model, torch.optim.AdamW(model.parameters(), lr=0.05)
 
 
