@@ -20,6 +20,7 @@ from nnlo.loop.progress import EpochPolicy, Progress
 from nnlo.loop.rendezvous import END_EPOCH, END_PHASE, FINISH, FOLLOW
 from nnlo.loop.roles.setup import Length
 from nnlo.loop.roles.step_rendezvous import RECORD, Call
+from nnlo.runtime.forks import is_exit_for_error, is_exiting
 from nnlo.runtime.rng import RngState
 
 
@@ -53,13 +54,8 @@ class PlainLoop(EpochPolicy):
 
     @property
     def may_be_complete(self) -> bool:
-        state = self._state
-        if self._epochs is not None and state.epoch + 1 < self._epochs:
-            return False
-        if self._progress.ended_passes:
-            return True
-        # Without a prepared loader, any step may be the last.
-        return self._progress.micro_steps > 0 and not (state.iterators.trained or state.has_pending_gradients)
+        has_epochs_left = self._epochs is not None and self._state.epoch + 1 < self._epochs
+        return self._is_after_pass and not has_epochs_left
 
     def begin_pass(self) -> None:
         progress = self._progress
@@ -127,6 +123,16 @@ class CountedLoop(EpochPolicy):
         self._finishes = finishes
         length = self._count if finishes else OPEN_END
         self._length = Length(steps=length) if self.counts_steps else Length(length)
+
+    @property
+    def may_be_complete(self) -> bool:
+        # A `break` looks the same as an error that the script has caught, so it counts only where no training is lost.
+        return self._progress.has_left_loop and not is_exit_for_error() and self._is_at_boundary
+
+    @property
+    @abstractmethod
+    def _is_at_boundary(self) -> bool:
+        """Whether the training could end here without a next job skipping a part of this epoch or step."""
 
     def begin_micro_step(self, iterator: LoaderIterator | None) -> None:
         self._start_if_postponed(iterator)
@@ -197,6 +203,7 @@ class EpochLoop(CountedLoop):
     """The policy for `Run.epochs`: each iteration of the script's loop is an epoch."""
 
     call = "run.epochs()"
+    _has_begun_pass = False  # in this epoch
 
     @property
     def moment(self) -> str:
@@ -209,6 +216,15 @@ class EpochLoop(CountedLoop):
     @property
     def can_resume(self) -> bool:
         return self._state.passes.can_resume(self._state.iterators.trained)
+
+    @property
+    def _is_at_boundary(self) -> bool:
+        if self._state.is_within_epoch:
+            return self._is_after_pass and self._state.iterators.lead is None  # else it trains on a further pass
+        return not self._has_begun_pass
+
+    def begin_pass(self) -> None:
+        self._has_begun_pass = True
 
     def begin_micro_step(self, iterator: LoaderIterator | None) -> None:
         super().begin_micro_step(iterator)
@@ -249,6 +265,7 @@ class EpochLoop(CountedLoop):
                 if source.trains:
                     source.set_epoch(self.epoch)
             state.passes.begins_at_step = False
+            self._has_begun_pass = False
             yield self._start + state.epoch - state.first_epoch
             if state.passes.to_skip:
                 raise OptionsError("restore: the saved run had more passes in this epoch: resume with the same loop")
@@ -277,10 +294,15 @@ class StepLoop(CountedLoop):
 
     call = "run.steps()"
     counts_steps = True
+    _earlier_micro_steps = 0  # of this epoch, before the current step
 
     @property
     def moment(self) -> str:
         return f"step {self._state.step}"
+
+    @property
+    def _is_at_boundary(self) -> bool:
+        return self._progress.micro_steps > self._earlier_micro_steps and not self._state.has_pending_gradients
 
     def end_pass(self, lead: LoaderIterator) -> bool:
         lead.source.set_epoch(lead.source.passes)
@@ -296,6 +318,7 @@ class StepLoop(CountedLoop):
             progress.rendezvous.step = state.step
             state.iterators.forget_reading()
             state.generators.hold(STEPS)
+            self._earlier_micro_steps = progress.micro_steps
             yield state.step - state.first_step
             has_validated = self._has_any_validated()
             state.step += 1
@@ -354,6 +377,7 @@ class LoopNumbers:
         self._left = left
 
     def __next__(self) -> int:
+        self._progress.has_left_loop = False
         self._left.discard(self._numbers)
         while self._left:
             self._left.pop().close()
@@ -364,6 +388,7 @@ class LoopNumbers:
             while (number := next(self, None)) is not None:
                 yield number
         except GeneratorExit:
+            self._progress.has_left_loop = not is_exiting()
             self._left.add(self._numbers)
             self._progress.note_trained_weights()
             self._progress.state.generators.release(STEPS)

@@ -75,9 +75,18 @@ class EpochPolicy(ABC):
         return True
 
     @property
+    @abstractmethod
     def may_be_complete(self) -> bool:
         """Whether the script may have trained all that it meant to, although it has not ended the training."""
-        return False
+
+    @property
+    def _is_after_pass(self) -> bool:
+        """Whether the script has ended a pass in this epoch, or without a prepared loader a step."""
+        state = self._state
+        if self._progress.ended_passes:
+            return True
+        # Without a prepared loader, any step may be the last.
+        return self._progress.micro_steps > 0 and not (state.iterators.trained or state.has_pending_gradients)
 
 
 class Progress:
@@ -101,6 +110,7 @@ class Progress:
         restoring: After a resume, closing this stack loads the checkpoint again; see `reload`.
         trained_sums: A checksum of the weights when the script left its loop; None while it trains.
         final_buffers: Restores the final buffers, if the script runs further batches after the training has ended.
+        has_left_loop: Whether the script has left `Run.epochs` or `Run.steps` early, and not by `sys.exit`.
         has_prepared: Whether the script has called `Run.prepare`.
         is_finished: Whether the script has ended the training.
     """
@@ -131,6 +141,7 @@ class Progress:
         self.restoring: ExitStack | None = None
         self.trained_sums: list[list[float]] | None = None
         self.final_buffers: Callable[[], None] | None = None
+        self.has_left_loop = False
         self.has_prepared = False
         self.is_finished = False
 

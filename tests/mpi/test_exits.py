@@ -8,6 +8,7 @@ from nnlo.runtime.status import read_status
 from tests.mpi.launch import launch
 
 SCRIPT = Path(__file__).parent / "scripts" / "exiting.py"
+LEAVING = SCRIPT.with_name("leaving.py")
 
 
 @pytest.mark.parametrize(
@@ -35,3 +36,30 @@ def test_an_exit_with_a_code_fails_an_open_loop(tmp_path, way, ranks, code):
 def test_other_exits_leave_the_training_done(tmp_path, way, code):
     result = launch(1, [str(SCRIPT), way], cwd=tmp_path)
     assert (result.code, read_status(tmp_path / "cp")["state"]) == (code, "done"), result
+
+
+@pytest.mark.parametrize(
+    ("kind", "place", "ranks"), [("epochs", "end", 3), ("epochs", "start", 1), ("steps", "end", 2)]
+)
+def test_an_exit_after_a_break_keeps_the_results(tmp_path, kind, place, ranks):
+    result = launch(ranks, [str(LEAVING), kind, "break", place], cwd=tmp_path)
+    assert (result.code, read_status(tmp_path / "cp")["state"]) == (3, "done"), result
+    assert (tmp_path / "weights.pt").exists()
+    assert (tmp_path / "cp" / "000001").exists()
+
+
+@pytest.mark.parametrize(
+    ("kind", "way", "place"),
+    [
+        ("epochs", "exit", "end"),
+        ("epochs", "exit_in_except", "end"),
+        ("epochs", "return_in_except", "batch"),
+        ("epochs", "return_in_except", "backward"),
+        ("steps", "exit", "end"),
+        ("steps", "return_in_except", "batch"),
+        ("steps", "return_in_except", "backward"),
+    ],
+)
+def test_an_exit_within_a_loop_or_for_an_error_fails_it(tmp_path, kind, way, place):
+    result = launch(1, [str(LEAVING), kind, way, place], cwd=tmp_path)
+    assert (result.code, read_status(tmp_path / "cp")["state"]) == (3, "failed"), result
