@@ -27,7 +27,7 @@ class EarlierRun(NamedTuple):
             that began with 0.11.0 or earlier, so that its remaining runs get the order that they would have had.
         loss_gets: The `LossRule.decision` of the run.
         digest: Its `Layout.digest`, if there is such a run.
-        keeps_pipeline: Whether a pipelined worker keeps the buffers of every batch, and its last update at a stop.
+        keeps_pipeline: Whether a pipelined worker keeps its last update at a stop, and a single one its own buffers.
             False only in the replay of a record from 0.12.0 or earlier, which fixes the messages and the buffers.
     """
 

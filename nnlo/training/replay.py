@@ -4,7 +4,8 @@ Everything else follows from that order: versions read, batches assigned, rates 
 line of JSON about the job; then come two bytes for each message, the rank that sent it. Three other codes mark the
 start of a checkpoint, a lost worker (its rank follows) and the end (the SHA-256 of the final weights follows).
 
-The optional key `whole_pipeline` of the JSON line marks a run with --pipeline whose buffers have seen every batch.
+The optional key `whole_pipeline` of the JSON line marks a run with --pipeline whose workers keep their last update at
+a stop, and in which a single worker's buffers see every batch.
 Without that key, a replay drops buffers and updates as the recorded run did.
 """
 

@@ -12,7 +12,7 @@ from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.data.scheduler import BatchSpan
 from nnlo.roles.context import RankContext
 from nnlo.roles.server.worker import PendingRequest, Worker
-from nnlo.tensors.flat import Arena, count_elements
+from nnlo.tensors.flat import Arena
 from nnlo.training.job import Job
 
 
@@ -25,8 +25,8 @@ class PipelinedWorker(Worker):
     with a copy of the weights.
 
     A reply's buffers, such as BatchNorm's statistics, lack the batches that the worker has computed meanwhile. So a
-    single worker adds what these batches have changed, and the buffers see every batch once. Several workers take the
-    reply's buffers as they are, since their sums could overshoot, and make a variance negative.
+    single worker keeps its own buffers, which see every batch once. Several workers take the reply's buffers as they
+    are: adding each worker's changes to them could overshoot, and make a variance negative.
 
     If training stops, the update that has not been sent yet goes into the checkpoint, and a resumed run begins with it.
     """
@@ -34,8 +34,6 @@ class PipelinedWorker(Worker):
     def __init__(self, transport: Transport, job: Job, context: RankContext) -> None:
         super().__init__(transport, job, context)
         self._in_flight = self._wire.update_arena(self._channel.send_buffer(self._wire.update_bytes))
-        layout = context.layout
-        self._averaged = slice(count_elements(layout.buffers) - count_elements(layout.mutations))
         self._counters_before = torch.zeros_like(self._send_arena.counters)  # those before the last update's batches
         self._has_merged_buffers = False  # set while a reply is applied whose buffers must not replace the worker's
         self._unsent: Header | None = None  # that of the update which a stop has kept in `_message`
@@ -105,22 +103,20 @@ class PipelinedWorker(Worker):
     # Buffers.
 
     def _merge_buffers(self, reply: Header) -> None:
-        """Set the buffers to those of a reply, plus the changes by the update that has just been computed.
+        """Set BatchNorm's batch counts to those of a reply, plus the batches of the update that was just computed.
 
-        State that cannot be added up stays this worker's own, unless the reply says that an update was refused.
+        The float buffers stay this worker's own. So do the other counters, unless an update was refused.
         """
         own = self._send_arena
         if not (reply.has_payload and own.has_buffers):
             return
         is_restart = reply.kind is Kind.WEIGHTS
         centre = self._centre if is_restart else self._reply_arena
-        averaged = self._averaged
-        own.buffers[averaged].add_(centre.buffers[averaged] - self._engine.saved_buffers[averaged])
         batch_counts = own.counters + centre.counters - self._counters_before
         torch.where(own.batch_counts, batch_counts, centre.counters if is_restart else own.counters, out=own.counters)
         self._engine.flat.write_counters(own.counters)
         if own is not self._message:
-            self._staging.download((self._message.buffers, own.buffers), (self._message.counters, own.counters))
+            self._staging.download((self._message.counters, own.counters))
 
     def _load_buffers(self, source: Arena) -> None:
         if not self._has_merged_buffers:

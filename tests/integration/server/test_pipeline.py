@@ -142,6 +142,17 @@ def test_variances_stay_positive_if_they_forget_fast(synchronous: bool) -> None:
     assert model[1].spread.min() > 0
 
 
+def test_one_workers_statistics_are_those_of_plain_torch_although_updates_are_refused() -> None:
+    """Every second update is too stale. The last one that is applied has the statistics of all batches up to it."""
+    x, y = labelled(STEPS * ROWS)
+    algo = Algo("sgd", lr=0.0, pipeline=True, max_staleness=0)
+    run = train_here(VirtualWorld(2, costs=FREE), Batches(cut(x, y, [ROWS] * STEPS)), algo, batch_norm)
+    module = batch_norm()
+    for rows in torch.from_numpy(x).chunk(STEPS)[:-1]:
+        module(rows)
+    torch.testing.assert_close(run.state["1.running_var"], module[1].running_var, rtol=1e-5, atol=1e-6)
+
+
 @pytest.mark.sampled(1)
 @pytest.mark.parametrize(
     "options",
