@@ -8,6 +8,7 @@ from functools import partial
 from weakref import WeakSet
 
 import numpy as np
+import torch
 
 from nnlo.combinations import ENDED, RANGE_RESUME, refuse
 from nnlo.errors import OptionsError
@@ -121,18 +122,21 @@ class CountedLoop(EpochPolicy):
         self._start = int(start)
         self._count = OPEN_END if stop == OPEN_END else len(range(start, stop))
         self._finishes = finishes
+        self._is_exhausted = False
         length = self._count if finishes else OPEN_END
         self._length = Length(steps=length) if self.counts_steps else Length(length)
 
     @property
     def may_be_complete(self) -> bool:
-        # A `break` looks the same as an error that the script has caught, so it counts only where no training is lost.
-        return self._progress.has_left_loop and not is_exit_for_error() and self._is_at_boundary
+        if is_exit_for_error():
+            return False
+        # A `break` looks the same as an error that the script has caught, so it counts only at a boundary.
+        return self._is_exhausted or (self._progress.has_left_loop and self._is_at_boundary)
 
     @property
     @abstractmethod
     def _is_at_boundary(self) -> bool:
-        """Whether the training could end here without a next job skipping a part of this epoch or step."""
+        """Whether the script is at a usual place for a `break`, with no pass or step left half done."""
 
     def begin_micro_step(self, iterator: LoaderIterator | None) -> None:
         self._start_if_postponed(iterator)
@@ -159,6 +163,7 @@ class CountedLoop(EpochPolicy):
                     yield number
                     self._start_if_postponed()
             progress.driver.repeat_swallowed_error()
+            self._is_exhausted = True
             if self._finishes:
                 progress.finish()
         except GeneratorExit:
@@ -203,7 +208,7 @@ class EpochLoop(CountedLoop):
     """The policy for `Run.epochs`: each iteration of the script's loop is an epoch."""
 
     call = "run.epochs()"
-    _has_begun_pass = False  # in this epoch
+    _has_begun_pass = False  # one that may train, in this epoch
 
     @property
     def moment(self) -> str:
@@ -224,7 +229,7 @@ class EpochLoop(CountedLoop):
         return not self._has_begun_pass
 
     def begin_pass(self) -> None:
-        self._has_begun_pass = True
+        self._has_begun_pass |= torch.is_grad_enabled()
 
     def begin_micro_step(self, iterator: LoaderIterator | None) -> None:
         super().begin_micro_step(iterator)

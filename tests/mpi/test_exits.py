@@ -39,13 +39,20 @@ def test_other_exits_leave_the_training_done(tmp_path, way, code):
 
 
 @pytest.mark.parametrize(
-    ("kind", "place", "ranks"), [("epochs", "end", 3), ("epochs", "start", 1), ("steps", "end", 2)]
+    ("kind", "place", "ranks"),
+    [
+        ("epochs", "end", 3),
+        ("epochs", "start", 1),
+        ("epochs", "validated", 1),
+        ("epochs", "exhausted", 1),
+        ("steps", "end", 2),
+    ],
 )
 def test_an_exit_after_a_break_keeps_the_results(tmp_path, kind, place, ranks):
     result = launch(ranks, [str(LEAVING), kind, "break", place], cwd=tmp_path)
     assert (result.code, read_status(tmp_path / "cp")["state"]) == (3, "done"), result
     assert (tmp_path / "weights.pt").exists()
-    assert (tmp_path / "cp" / "000001").exists()
+    assert list((tmp_path / "cp").glob("0*"))
 
 
 @pytest.mark.parametrize(

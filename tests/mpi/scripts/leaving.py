@@ -26,8 +26,11 @@ def train(run):
     model = torch.nn.Linear(2, 1)
     loader = torch.utils.data.DataLoader(torch.ones(12, 2), 4)
     model, optimizer, loader = run.prepare(model, torch.optim.SGD(model.parameters(), 0.1), loader)
-    for number in getattr(run, KIND)(5):
-        if leaves(number, "start"):
+    for number in getattr(run, KIND)(3, finish=PLACE != "exhausted"):
+        if PLACE == "validated":
+            with torch.no_grad():
+                run.log(val_loss=sum(model(x).square().mean() for x in loader))
+        if leaves(number, "start") or leaves(number, "validated"):
             break
         for x in loader if KIND == "epochs" else [run.split(torch.ones(4, 2))]:
             leaves(number, "batch")
