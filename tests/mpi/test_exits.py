@@ -62,6 +62,7 @@ def test_an_exit_after_a_break_keeps_the_results(tmp_path, kind, place, ranks):
         ("epochs", "exit_in_except", "end"),
         ("epochs", "return_in_except", "batch"),
         ("epochs", "return_in_except", "backward"),
+        ("epochs", "return_in_except", "second_pass"),
         ("steps", "exit", "end"),
         ("steps", "return_in_except", "batch"),
         ("steps", "return_in_except", "backward"),

@@ -35,12 +35,12 @@ class PipelinedWorker(Worker):
         super().__init__(transport, job, context)
         self._in_flight = self._wire.update_arena(self._channel.send_buffer(self._wire.update_bytes))
         self._counters_before = torch.zeros_like(self._send_arena.counters)  # those before the last update's batches
-        self._has_merged_buffers = False  # set while a reply is applied whose buffers must not replace the worker's
+        self._ignores_buffers = False  # set while a reply is applied whose buffers must not replace the worker's
         self._unsent: Header | None = None  # that of the update which a stop has kept in `_message`
         self._is_alone = job.topology.workers == 1 and not self._plan.is_synchronous  # so its pipeline never empties
         self._has_finished = False
         self._keeps_pipeline = job.earlier.keeps_pipeline
-        self._merges_buffers = self._keeps_pipeline and job.topology.workers == 1
+        self._keeps_buffers = self._keeps_pipeline and job.topology.workers == 1
 
     async def _train_step(self) -> Header:
         """Compute and send updates as long as there are batches; returns the reply to the last."""
@@ -56,8 +56,8 @@ class PipelinedWorker(Worker):
             reply = await self._next_reply(request)
             if reply.kind is Kind.STOP:
                 return reply
-            if self._merges_buffers:
-                self._merge_buffers(reply)
+            if self._keeps_buffers:
+                self._update_counters(reply)
             if self._keeps_pipeline and reply.flags & Flag.STOPPING:
                 self._unsent = header if header.has_payload and header.flags == Flag.NONE else None
                 return await self._send_checkpoint_state(needs_weights=True)
@@ -84,13 +84,13 @@ class PipelinedWorker(Worker):
         return await self._await_reply(request)
 
     def _push(self, header: Header, last_reply: Header | None = None) -> PendingRequest:
-        """Send an update, then apply the reply to the one before, whose buffers may have been merged already."""
+        """Send an update, then apply the reply to the one before, whose buffers a single worker ignores."""
         began = self.transport.trace.now()
         send = self._start_send(header)
         if last_reply is not None:
-            self._has_merged_buffers = self._merges_buffers
+            self._ignores_buffers = self._keeps_buffers
             self._apply_reply(last_reply)
-            self._has_merged_buffers = False
+            self._ignores_buffers = False
         self._channel.post_recv()
         return PendingRequest(header, send, began)
 
@@ -102,7 +102,7 @@ class PipelinedWorker(Worker):
 
     # Buffers.
 
-    def _merge_buffers(self, reply: Header) -> None:
+    def _update_counters(self, reply: Header) -> None:
         """Set BatchNorm's batch counts to those of a reply, plus the batches of the update that was just computed.
 
         The float buffers stay this worker's own. So do the other counters, unless an update was refused.
@@ -119,7 +119,7 @@ class PipelinedWorker(Worker):
             self._staging.download((self._message.counters, own.counters))
 
     def _load_buffers(self, source: Arena) -> None:
-        if not self._has_merged_buffers:
+        if not self._ignores_buffers:
             super()._load_buffers(source)
 
     # Checkpoints.

@@ -38,6 +38,11 @@ def train(run):
             run.backward(model(x).square().mean())
             leaves(number, "backward")
             optimizer.step()
+        for x in loader if PLACE == "second_pass" else []:
+            optimizer.zero_grad()
+            run.backward(model(x).square().mean())
+            optimizer.step()
+            leaves(number, "second_pass")
         if leaves(number, "end"):
             break
     return model
