@@ -104,7 +104,23 @@ _FOURTEENTH = dict.fromkeys(_TWELFTH, "cycle-data no-cycle-data read-threads") |
     "nnlo doctor": "train no-train",
 }
 
-_ADDED = (_FIRST, _SECOND, _THIRD, _FOURTH, _FIFTH, _SIXTH, _SEVENTH, _NINTH, _TENTH, _ELEVENTH, _TWELFTH, _FOURTEENTH)
+_FIFTEENTH = {"PlotResults": "labels"}
+
+_ADDED = (
+    _FIRST,
+    _SECOND,
+    _THIRD,
+    _FOURTH,
+    _FIFTH,
+    _SIXTH,
+    _SEVENTH,
+    _NINTH,
+    _TENTH,
+    _ELEVENTH,
+    _TWELFTH,
+    _FOURTEENTH,
+    _FIFTEENTH,
+)
 
 
 def _list_releases(command: str) -> list[frozenset[str]]:

@@ -27,6 +27,7 @@ RELEASES = [
     FORMAT1.with_name("v0_10_0"),
     FORMAT1.with_name("v0_11_0"),
     FORMAT1.with_name("v0_12_0"),
+    FORMAT1.with_name("v0_13_0"),
 ]
 NAMES = interface.read_names(RELEASES)
 FLAGS = json.loads((FORMAT1 / "flags.json").read_text())

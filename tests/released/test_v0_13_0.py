@@ -1,0 +1,80 @@
+"""Checkpoints, records and searches of version 0.13.0 open whole, and go on as they did in that version."""
+
+import json
+
+import numpy as np
+import pytest
+
+from tests.mpi.launch import available
+from tests.released import v0_13_0
+from tests.released.trainings import SAMPLES, assert_close, unpack
+
+pytestmark = pytest.mark.usefixtures("inputs")
+
+
+def unpack_run(kind, name):
+    """Copy the run to the folder `stored`; returns the result that the release has reached from there."""
+    unpack(kind, name, "stored", v0_13_0.FOLDER)
+    return json.loads((v0_13_0.FOLDER / f"{kind}.json").read_text())[name]
+
+
+def without_later_statistics(result):
+    """Leave out the running statistics after the resume, and the validations that have used them."""
+    (restored_at,) = result["restored_at"]
+    stored_epochs = sum(samples <= restored_at for samples in result["samples"])
+    kept = {key: values for key, values in result.items() if key != "buffers"}
+    return {**kept, "val_loss": result["val_loss"][:stored_epochs]}
+
+
+@pytest.mark.parametrize(
+    ("kind", "name"), [*(("fits", name) for name in v0_13_0.FITS), *(("stopped", name) for name in v0_13_0.STOPPED)]
+)
+def test_model_with_batch_norm_opens_whole_within_an_epoch_and_resumes_to_the_weights_of_the_release(kind, name):
+    """The final weights depend on the stored state of the optimizers, and on the position in the data."""
+    expected = unpack_run(kind, name)
+    assert SAMPLES < expected["restored_at"][0] < 2 * SAMPLES
+    result = v0_13_0.fit(name)
+    assert result["opened weights"] == expected["opened weights"]
+    assert result["opened buffers"] == expected["opened buffers"]
+    if name in v0_13_0.KEEP_STATISTICS:
+        assert_close(result, expected)
+    else:
+        assert_close(without_later_statistics(result), without_later_statistics(expected))
+        assert np.isfinite([*result["buffers"], *result["val_loss"]]).all()
+
+
+@pytest.mark.parametrize("name", v0_13_0.RECORDS)
+def test_record_replays_to_the_weights_and_the_running_statistics_that_it_ended_with(name):
+    expected = unpack_run("records", name)
+    result = v0_13_0.replay(name)
+    assert result["weights"] == expected["weights"]
+    assert result["buffers"] == expected["buffers"]
+    assert_close(result, expected)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif("mpich" not in available(), reason="MPICH is not installed here")
+@pytest.mark.parametrize("name", v0_13_0.LOOPS)
+def test_loop_that_was_left_by_break_goes_on_with_its_next_epoch(name):
+    expected = unpack_run("loops", name)
+    assert expected["steps"] == [0, 0, 6, 6]
+    job = v0_13_0.launch_loop(name)
+    assert job.code == 0, job
+    assert_close(v0_13_0.read_loop_result(), expected)
+
+
+@pytest.mark.parametrize("name", v0_13_0.SEARCHES)
+def test_search_keeps_its_complete_and_pruned_trials_and_runs_only_the_others(name):
+    """A later version may choose other points after the preempted trial."""
+    if name.startswith("optuna"):
+        pytest.importorskip("optuna")
+    preempted = v0_13_0.PREEMPTED_TRIAL
+    expected = unpack_run("searches", name)["trials"]
+    assert {trial["status"] for trial in expected[:preempted]} == {"done", "pruned"}
+    result = v0_13_0.search(name)
+    trials = result["trials"]
+    assert trials[:preempted] == expected[:preempted]
+    assert [trials[preempted][key] for key in ("width", "lr")] == [expected[preempted][key] for key in ("width", "lr")]
+    assert len(trials) == v0_13_0.TRIALS
+    assert {trial["status"] for trial in trials} == {"done", "pruned"}
+    assert result["begun"] == v0_13_0.TRIALS - preempted
