@@ -11,6 +11,8 @@ from collections.abc import Callable
 from enum import StrEnum
 from pathlib import Path
 
+_LOAD_NOTE = "raised by load_data() for"
+
 
 class Cause(StrEnum):
     """Why a job has failed, as status.json says it."""
@@ -169,10 +171,20 @@ class StrandedError(NnloError):
         super().__init__(f"rank {rank} is lost: its process has ended, and without it this job cannot go on")
 
 
+def name_loaded_file(error: Exception, file: str) -> None:
+    """Add the file to an error of `load_data`. The error keeps its type, which programs may catch."""
+    if isinstance(error, DataError) and file not in str(error):  # nnlo prints only the message of its own errors
+        error.args = (f"{file}: {error}",)
+    elif not isinstance(error, NnloError):
+        error.add_note(f"{_LOAD_NOTE} {file}")
+
+
 def describe_error(error: BaseException) -> str:
-    """The type and the first line of an exception: "ValueError: no such layer"."""
+    """The type and the first line of an exception, as in "ValueError: no such layer", with the file of `load_data`."""
     lines = str(error).strip().splitlines()
-    return f"{type(error).__name__}: {lines[0].strip()}" if lines else type(error).__name__
+    text = f"{type(error).__name__}: {lines[0].strip()}" if lines else type(error).__name__
+    notes = [f" ({note})" for note in getattr(error, "__notes__", ()) if note.startswith(_LOAD_NOTE)]
+    return text + "".join(notes[-1:])
 
 
 def describe_with_location(error: BaseException, known: str | None = None) -> str:

@@ -21,7 +21,7 @@ from nnlo.data.datasets.keys import SampleKeys
 from nnlo.data.load_lock import iterate_alone, loading_alone
 from nnlo.data.sample_weights import SampleWeights
 from nnlo.data.schema import FileLayout, Schema, guard_file
-from nnlo.errors import DataError, OptionsError
+from nnlo.errors import DataError, OptionsError, name_loaded_file
 from nnlo.io_errors import report_io_error
 from nnlo.logs import LOG
 from nnlo.released.pickled_data import list_pickled_names
@@ -336,7 +336,11 @@ def _load_file_alone(data: Data, file: str) -> tuple[Arrays, Arrays]:
 def _load_file(data: Data, file: str) -> tuple[Arrays, Arrays]:
     """What `load_data` returns, checked and with a list in place of a dict of inputs. Raises DataError."""
     with guard_file(data.schema, file), report_io_error(file):
-        returned = data.load_data(file)
+        try:
+            returned = data.load_data(file)
+        except Exception as error:
+            name_loaded_file(error, file)
+            raise
     loaded, keys = list_inputs(file, returned)
     x, y = check_pair(file, data.weight_source.attach(loaded) if data.weight_source else loaded)
     if data.schema and count_rows(y):
