@@ -8,7 +8,7 @@ import inspect
 import sys
 from collections.abc import Callable, Mapping, MutableMapping
 from contextlib import suppress
-from functools import cache, partial
+from functools import cache
 from typing import Any
 
 import numpy as np
@@ -236,35 +236,34 @@ def isolate_batch(batch: Any) -> Any:
 
 
 def isolate(tensor: Tensor) -> Tensor:
-    """A copy whose backward passes reach the leaves behind `tensor`, but do not free the graph of the user's data.
+    """The input with a `.grad` of its own, which backward passes also send to `tensor`, without freeing its graph.
 
-    A leaf has no graph, and is returned as it is. So is a tensor that depends on parameters.
+    So a step reads the gradient of this batch alone, and learnt inputs learn. A tensor that depends on parameters is
+    returned as it is.
     """
-    if tensor.is_leaf or not is_differentiable_input(tensor):
+    if not is_differentiable_input(tensor):
         return tensor
+    passed: Tensor | None = None
 
-    def pass_on(gradient: Tensor) -> None:
+    def pass_on(leaf: Any) -> None:
+        # Only the change is passed on, since the step may have reset the gradient after a backward pass of its own.
+        nonlocal passed
+        change = leaf.grad.detach() if passed is None else leaf.grad.detach() - passed
+        passed = leaf.grad.detach().clone()
         # Data need not allow a backward pass: the script may have freed their graph, or normalised them in place.
         with suppress(RuntimeError):
-            torch.autograd.backward(tensor, gradient, retain_graph=True)
+            torch.autograd.backward(tensor, change, retain_graph=True)
 
-    return _clone_with_hook(tensor, pass_on)
+    leaf = tensor.detach().requires_grad_()
+    leaf.register_post_accumulate_grad_hook(pass_on)  # type: ignore[no-untyped-call]
+    with torch.enable_grad():
+        return leaf if tensor.is_leaf else leaf.clone()  # a step could not write to a leaf
 
 
 def clone_retaining_graph(tensor: Tensor) -> Tensor:
     """As `clone`, but a backward pass does not free the graph behind an input, which other micro-batches share."""
-    if tensor.is_leaf or not is_differentiable_input(tensor):
-        with torch.enable_grad():
-            return tensor.clone()
-    return _clone_with_hook(tensor, partial(torch.autograd.backward, tensor, retain_graph=True))
-
-
-def _clone_with_hook(tensor: Tensor, hook: Callable[[Tensor], None]) -> Tensor:
-    """A copy whose gradient goes to `hook` instead of the graph of `tensor`."""
-    source = tensor.detach().requires_grad_()
-    source.register_hook(hook)  # type: ignore[no-untyped-call]
     with torch.enable_grad():
-        return source.clone()  # a step could not write to a leaf
+        return isolate(tensor).clone()
 
 
 def is_differentiable_input(tensor: Tensor) -> bool:

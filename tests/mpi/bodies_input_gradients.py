@@ -2,6 +2,7 @@
 
 import pytest
 import torch
+from torch.utils.data import DataLoader
 
 import nnlo
 from tests.mpi.bodies import bodies_test
@@ -54,3 +55,51 @@ def body_a_split_tensor_with_a_graph_can_be_changed_in_place(comm):
             run.backward((model(x.relu_()) - u).square().mean())
             optimizer.step()
     assert x.requires_grad and not x.is_leaf
+
+
+def penalise_slope(model, batch):
+    """Reads the slope from `x.grad`, which has to be empty when the step begins."""
+    x, measured = batch
+    model(x).sum().backward(inputs=[x], create_graph=True)
+    slope = x.grad
+    return (slope - measured).square().mean() + model(x).square().mean()
+
+
+@pytest.mark.parametrize("is_leaf", [True, False])
+@pytest.mark.parametrize("options", [{}, {"micro_batch": 5}], ids=["whole", "micro-batches"])
+def body_a_reused_batch_has_the_gradient_of_this_step(comm, options, is_leaf):
+    _, x, u = draw(is_leaf)
+    plain = network()
+    optimizer = sgd(plain)
+    for _ in range(3):
+        optimizer.zero_grad()
+        penalise_slope(plain, (x.detach().requires_grad_(), u)).backward()
+        optimizer.step()
+
+    model = network()
+    common = {"step": penalise_slope, "optimizer": sgd, "epochs": 3, "verbose": False, "scale": "off"}
+    nnlo.fit(model, DataLoader([(x, u)], batch_size=None), comm=comm, split_batches=comm.size > 1, **common, **options)
+    torch.testing.assert_close(model.state_dict(), plain.state_dict())
+
+
+@pytest.mark.parametrize("is_leaf", [True, False])
+@pytest.mark.parametrize(
+    "options", [{}, {"micro_batch": 5}, {"sync_every": 2}], ids=["whole", "micro-batches", "accumulation"]
+)
+def body_a_learnt_batch_gets_only_the_gradients_that_the_step_keeps(comm, options, is_leaf):
+    def step(model, batch):
+        x, measured = batch
+        (slope,) = torch.autograd.grad(model(x).sum(), x)
+        if x.is_leaf:
+            model(x).sum().backward(inputs=[x])
+            x.grad = None
+        return (model(x) - measured - slope).square().mean()
+
+    expected, x, u = draw(is_leaf)
+    (4 * step(network(), (x, u))).backward()
+
+    leaf, x, u = draw(is_leaf)
+    frozen = {"optimizer": lambda model: torch.optim.SGD(model.parameters(), lr=0.0), "epochs": 2, "verbose": False}
+    loader = DataLoader([(x, u)] * 2, batch_size=None)
+    nnlo.fit(network(), loader, step=step, comm=comm, split_batches=True, **frozen, **options)
+    torch.testing.assert_close(sum(comm.allgather(leaf.grad)) / comm.size, expected.grad)
