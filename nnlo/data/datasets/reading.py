@@ -17,15 +17,15 @@ from nnlo.data.arrays.rows import Rows
 from nnlo.data.base import split_batch
 from nnlo.data.cut import TeamCut, reorder
 from nnlo.data.datasets.collate import Collate
-from nnlo.data.datasets.layout import BatchLayout
-from nnlo.data.datasets.micro_batches import cut_micro_batches, has_rows
-from nnlo.data.datasets.whole_collation import WholeCollation
+from nnlo.data.datasets.layout import BatchLayout, fits
+from nnlo.data.datasets.micro_batches import cut_micro_batches, has_rows, take_rows
+from nnlo.data.datasets.whole_collation import WholeCollation, differs_only_in_rows, is_joined_from
 from nnlo.data.loader import mix_seed
 from nnlo.io_errors import raise_if_io_error
 from nnlo.observer import Observer
 from nnlo.runtime.rng import RngState
 from nnlo.tensors.placement import copy_samples
-from nnlo.tensors.structure import is_array, list_arrays
+from nnlo.tensors.structure import count_samples, is_array, list_arrays
 
 GetSamples = Callable[[Any], Any]
 
@@ -151,8 +151,7 @@ class PartKeys(list[Any]):
                 return whole
             if reading.team is None or reading.size:
                 raise
-            # The leader takes the whole batch, as when the collate_fn has rejected all samples of a part.
-            return Collations(None, [whole], [slice(0, _count_collated(whole, len(self), len(self)))])
+            return self._give_to_leader(whole)
 
     def _collate_micro_batches(
         self, get_samples: GetSamples, collate: Collate, groups: list[Any], cut: list[slice]
@@ -169,9 +168,23 @@ class PartKeys(list[Any]):
         if reading.keeps_whole:
             return apart._replace(whole=whole)
         collation = WholeCollation(whole, apart.batches, apart.rows)
-        if not collation.has_rows:
-            return apart
-        return Collations(None, collation.take_rows(), apart.rows, fallback=apart.batches)
+        if collation.has_rows:
+            return Collations(None, collation.take_rows(), apart.rows, fallback=apart.batches)
+        return self._divide_among_team(whole, apart, cut, present) if reading.team else apart
+
+    def _divide_among_team(self, whole: Any, apart: Collations, cut: list[slice], samples: int) -> Collations:
+        """The parts of a batch that has no row for each sample. Together they hold what `whole` holds."""
+        rows = count_samples(whole)
+        if not (0 < rows <= samples and differs_only_in_rows(whole, apart.batches[0]) and fits(whole, rows)):
+            return apart if is_joined_from(whole, apart.batches, samples) else self._give_to_leader(whole)
+        parts = self.reading.cut(rows)
+        # A rank finds its batch by the first row of its samples.
+        places = [slice(own.start, own.start + part.stop - part.start) for own, part in zip(cut, parts, strict=False)]
+        return Collations(None, take_rows(whole, parts, BatchLayout(warns=False)), places)
+
+    def _give_to_leader(self, whole: Any) -> Collations:
+        """Leave a batch that cannot be divided to the team's first rank."""
+        return Collations(None, [whole], [slice(0, _count_collated(whole, len(self), len(self)))])
 
     def _collate_apart(self, collate: Collate, groups: list[Any], cut: list[slice]) -> Collations:
         collations = Collations(None, [], [])

@@ -14,8 +14,10 @@ from itertools import accumulate, pairwise
 from numbers import Real
 from typing import Any
 
+import torch
+
 from nnlo.data.datasets.layout import Alignment
-from nnlo.tensors.structure import is_array
+from nnlo.tensors.structure import is_array, list_arrays
 
 
 class WholeCollation:
@@ -58,6 +60,25 @@ class WholeCollation:
             if total and math.isclose(total, sum(map(_read_number, parts)), rel_tol=1e-5):
                 counts[place] = parts
         return counts
+
+
+def is_joined_from(whole: Any, parts: Sequence[Any], samples: int) -> bool:
+    """Whether a batch only joins its parts, so that the `collate_fn` has not dropped or mixed any of its samples."""
+    lengths = [[length for array in list_arrays(batch) for length in array.shape] for batch in (whole, *parts)]
+    has_all = not lengths[0] or any(samples <= total == sum(own) for total, *own in zip(*lengths, strict=False))
+    return has_all and math.isclose(_sum_floats(whole), sum(map(_sum_floats, parts)), rel_tol=1e-9)
+
+
+def _sum_floats(batch: Any) -> float:
+    """The sum of the absolute floats in a batch. Integers are left out, since they may number the samples."""
+    arrays = (array if torch.is_tensor(array) else torch.tensor(array) for array in list_arrays(batch))
+    return sum(array.double().abs().sum().item() for array in arrays if array.is_floating_point() and array.ndim)
+
+
+def differs_only_in_rows(whole: Any, part: Any) -> bool:
+    """Whether the samples lie along the first axis, and not along the second, as in sequences with the time first."""
+    shapes = [[array.shape for array in list_arrays(batch)] for batch in (whole, part)]
+    return shapes[0] != shapes[1] and [shape[1:] for shape in shapes[0]] == [shape[1:] for shape in shapes[1]]
 
 
 def _read_number(value: Any) -> float:

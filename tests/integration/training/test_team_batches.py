@@ -62,6 +62,22 @@ def drop_negative(samples: list[Any]) -> Any:
     return default_collate([sample for sample in samples if sample[0][0] > -0.5])
 
 
+def trim(samples: list[Any]) -> Any:
+    return default_collate(sorted(samples, key=lambda sample: sample[0].norm())[:-1])
+
+
+def keep_half(samples: list[Any]) -> list[Any]:
+    return sorted(samples, key=lambda sample: sample[0].norm())[: -(-len(samples) // 2)]
+
+
+def take_differences(samples: list[Any]) -> Any:
+    return tuple(side.diff(dim=0) for side in default_collate(samples))
+
+
+def centre(batch: Any) -> Any:
+    return tuple(side - side.mean(1, keepdim=True) for side in batch)
+
+
 def name_sides(samples: list[Any]) -> Any:
     return dict(zip("xy", default_collate(samples), strict=True))
 
@@ -103,6 +119,13 @@ COLLATIONS = {
     "as many steps as samples": (put_time_first, lambda _: (BATCH,)),
     "mixed samples": (mix, lambda _: ()),
     "samples left out": (drop_negative, lambda _: ()),
+    "trimmed": (trim, lambda _: ()),
+    "differences": (take_differences, lambda _: ()),
+    "the two smallest": (lambda samples: default_collate(keep_half(samples)[:2]), lambda _: ()),
+    "half, with the time first": (lambda samples: put_time_first(keep_half(samples)), lambda _: (5,)),
+    "the hits of half": (lambda samples: join_hits(keep_half(samples)), lambda number: (2 + number % 3,)),
+    "centred, with the time first": (lambda samples: centre(put_time_first(samples)), lambda _: (5,)),
+    "two views of mixed samples": (lambda samples: add_views(list(zip(*mix(samples), strict=True))), lambda _: ()),
 }
 
 
@@ -111,6 +134,28 @@ COLLATIONS = {
 def test_a_team_trains_on_all_that_a_collate_fn_returns(kind: str, ranks: int) -> None:
     collate, lengths = COLLATIONS[kind]
     check_against_plain_loop(DataLoader(make_samples(lengths), BATCH, collate_fn=collate), ranks)
+
+
+@pytest.mark.parametrize(
+    ("collate", "expected"),
+    [
+        (trim, [3, 4]),
+        (lambda samples: name_sides(keep_half(samples)), [2, 2]),
+        (lambda samples: dict(zip("xy", drop_negative(samples), strict=True)), [3, 3]),
+        (add_views, [8, 8]),
+    ],
+    ids=["trimmed", "half in a dict", "filtered in a dict", "two views"],
+)
+def test_the_ranks_share_the_collated_rows(collate: Any, expected: list[int]) -> None:
+    seen = []
+
+    def step(model: nn.Module, batch: Any) -> Tensor:
+        named = batch if isinstance(batch, dict) else dict(zip("xy", batch, strict=True))
+        seen.append(len(named["x"]))
+        return step_on_dict(model, named)
+
+    check_against_plain_loop(DataLoader(make_samples()[:BATCH], BATCH, collate_fn=collate), 2, step=step, loss=None)
+    assert sorted(seen[-2:]) == expected
 
 
 def test_unequal_parts_of_split_batches_with_the_time_first_count_by_their_samples_too() -> None:
