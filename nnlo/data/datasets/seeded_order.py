@@ -57,9 +57,12 @@ def find_any_sampler_generator(data: Data | None) -> torch.Generator | None:
 
     A sampler of any class counts, since the caller runs the user's own sampler.
     """
-    if not isinstance(data, DatasetData) or data.loader is None:
-        return None
-    sampler: Any = data.loader.sampler if data.loader.batch_sampler is None else data.loader.batch_sampler
+    return find_sampler_generator(data.loader) if isinstance(data, DatasetData) and data.loader is not None else None
+
+
+def find_sampler_generator(loader: DataLoader[Any]) -> torch.Generator | None:
+    """As `find_any_sampler_generator`, for the loader itself."""
+    sampler: Any = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
     while sampler is not None:
         if isinstance(generator := getattr(sampler, "generator", None), torch.Generator):
             return generator

@@ -11,11 +11,12 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from torch.utils.data import DataLoader
 
 from nnlo.comm.agreement import all_gather_object, run_and_broadcast, run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport
-from nnlo.data.datasets.batches import PyDatasetData
-from nnlo.data.datasets.seeded_order import find_any_sampler_generator
+from nnlo.data.datasets.batches import PyDatasetData, find_batch_source
+from nnlo.data.datasets.seeded_order import find_any_sampler_generator, find_sampler_generator
 from nnlo.io_errors import suppress_bad_file
 from nnlo.released.earlier_run import WHOLE_PIPELINE
 from nnlo.storage.checkpoint.store import SavedCheckpoint, list_checkpoints
@@ -64,7 +65,7 @@ def _has_whole_pipeline(record: Path) -> bool:
 async def _align_generators(
     transport: Transport, job: Job, earlier: Mapping[str, Any] | None, cleanup: ExitStack
 ) -> Job:
-    """With `split_batches`, give the DataLoader's `generator` one state on all ranks; return the job with it.
+    """Give the DataLoader's `generator` one state on all ranks, if the order follows it; return the job with it.
 
     Args:
         transport: All ranks of the job. Their generators get the state of rank 0's.
@@ -72,14 +73,25 @@ async def _align_generators(
         earlier: The stored settings of the run to resume, if any. Its initial generator state takes precedence.
         cleanup: Rewinds the generator after a trial, so that a search does not depend on the order of its trials.
     """
-    generator = find_any_sampler_generator(job.data)
-    if generator is None or not job.splits_batches or job.kind.is_loop:
+    if job.kind.is_loop:
         return job
-    own_state = generator.get_state()
+    source = find_batch_source(job.data)
+    if isinstance(source, DataLoader) and type(source).__iter__ is DataLoader.__iter__ and not job.data.shards_itself:
+        # Each worker iterates this loader for its share of the batches. Checkpoints keep the generators of a stream.
+        for held in dict.fromkeys(filter(None, (source.generator, find_sampler_generator(source)))):
+            await _broadcast_state(transport, held, None)
+    generator = find_any_sampler_generator(job.data)
+    if generator is None or not job.splits_batches:
+        return job
     if job.config.is_trial:
-        cleanup.callback(generator.set_state, own_state)
-    own_text = base64.b64encode(own_state.numpy().tobytes()).decode()
+        cleanup.callback(generator.set_state, generator.get_state())
+    return replace(job, generator_state=await _broadcast_state(transport, generator, earlier))
+
+
+async def _broadcast_state(transport: Transport, generator: torch.Generator, earlier: Mapping[str, Any] | None) -> str:
+    """Set the generator to the first state of the `earlier` run, or else to rank 0's; return that state as text."""
+    own_text = base64.b64encode(generator.get_state().numpy().tobytes()).decode()
     text = await run_and_broadcast(transport, lambda: (earlier or {}).get("generator", own_text))
     state = torch.frombuffer(bytearray(base64.b64decode(text)), dtype=torch.uint8)
     await run_on_all(transport, lambda: generator.set_state(state))
-    return replace(job, generator_state=text)
+    return text
