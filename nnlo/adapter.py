@@ -7,13 +7,13 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from importlib import import_module
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
-from torch import nn
+from torch import jit, nn
 from torch.optim import Optimizer
 
 from nnlo.errors import OptionsError
-from nnlo.torch_compat import BATCH_NORMS
+from nnlo.torch_compat import BATCH_NORMS, NORMS
 
 #: The endings of Keras' files that hold weights.
 KERAS_SUFFIXES = (".h5", ".hdf5", ".keras")
@@ -32,6 +32,22 @@ class WrappedOptimizer:
     def count_steps(self) -> int:
         """The steps that the Keras optimizer has taken; unlike its `iterations`, with those that only accumulate."""
         return int(self.optimizer.variables[0].numpy())
+
+
+class NormLayer(NamedTuple):
+    """Running statistics that have one momentum.
+
+    Attributes:
+        owner: The torch module that has them as buffers.
+        means: The names of the means.
+        spreads: The names of the variances or deviations.
+        read_momentum: Returns the current momentum, as torch defines it.
+    """
+
+    owner: nn.Module
+    means: tuple[str, ...]
+    spreads: tuple[str, ...]
+    read_momentum: Callable[[], float | None]
 
 
 class ModelAdapter:
@@ -76,6 +92,13 @@ class ModelAdapter:
     def list_batch_norms(self) -> list[Any]:
         """The model's BatchNorm layers, each once."""
         return [layer for layer in self.module.modules() if isinstance(layer, BATCH_NORMS)]
+
+    def list_running_statistics(self) -> list[NormLayer]:
+        """The statistics that the module itself has as a normalisation layer, without those of its submodules."""
+        layer: Any = self.module
+        if not (isinstance(layer, NORMS) or _is_scripted_norm(layer)):
+            return []
+        return [NormLayer(layer, ("running_mean",), ("running_var",), lambda: layer.momentum)]
 
     def pool_statistics(self, layer: Any, group: Any, number: int) -> dict[str, Any] | None:
         """The attributes with which such a layer takes the statistics of a `StepGroup`; None for a layer of torch."""
@@ -149,6 +172,14 @@ class ModelAdapter:
 
     def save_archive(self, path: Path) -> None:
         """Write the whole model to a file that ends with .keras; nothing for a torch model."""
+
+
+def _is_scripted_norm(layer: nn.Module) -> bool:
+    """Whether TorchScript has compiled a normalisation layer of torch. It keeps only the name of the class."""
+    if not (isinstance(layer, jit.ScriptModule) and hasattr(layer, "momentum")):
+        return False
+    kind = getattr(nn, str(layer.original_name), None)
+    return isinstance(kind, type) and issubclass(kind, NORMS)
 
 
 def keras_adapter() -> Any:

@@ -95,6 +95,10 @@ SCHEDULER_INTERNALS = frozenset({SCHEDULED_RATES, "_step_count", "_is_initial", 
 BATCH_NORMS = _find(
     "torch.nn.modules.batchnorm:_BatchNorm", (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
 )
+#: The layers that may keep running statistics.
+NORMS = _find(
+    "torch.nn.modules.batchnorm:_NormBase", (BATCH_NORMS, nn.InstanceNorm1d, nn.InstanceNorm2d, nn.InstanceNorm3d)
+)
 
 #: The modules whose frames lie between an operator's caller and a dispatch mode.
 DISPATCH_MODULES = ("torch._compile", "torch._dynamo", "torch._ops")

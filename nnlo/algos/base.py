@@ -290,6 +290,9 @@ class ServerAlgorithm(Algorithm):
     #: `merge` and `step` change nothing but through `state["optimizer"]`, and workers keep nothing of an update. A
     #: device can then leave out one that is not finite, without telling the host first.
     steps_by_optimizer = False
+    #: The master's running statistics, such as BatchNorm's, follow each batch of each worker, as in one process.
+    #: Otherwise they are averaged like other buffers.
+    follows_batches = False
     #: The number of updates that a synchronous step does not wait for.
     backup_workers = 0
     #: The number of updates that `step` adds up before it changes the centre weights. Versions count each of them.

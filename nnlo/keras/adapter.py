@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from nnlo.adapter import KERAS_SUFFIXES, ModelAdapter, is_keras
+from nnlo.adapter import KERAS_SUFFIXES, ModelAdapter, NormLayer, is_keras
 from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Transport
 from nnlo.data.plan import ProbeBatch
@@ -21,7 +21,7 @@ from nnlo.keras.callbacks import join_callbacks
 from nnlo.keras.files import as_local_path, load_keras_weights, read_model
 from nnlo.keras.job import adapt_to_keras, find_compiled_optimizer, make_keras_step, uses_compiled_loss
 from nnlo.keras.module import KerasModule
-from nnlo.keras.norms import PooledMoments
+from nnlo.keras.norms import PooledMoments, list_moving_statistics
 from nnlo.keras.optimizer import CompiledOptimizer, list_parts, read_numbers, write_settings
 from nnlo.keras.process_group import GROUP_ATTRIBUTES, ignore_process_group
 from nnlo.keras.stored_layers import find_changed_layer
@@ -79,6 +79,9 @@ class KerasAdapter(ModelAdapter):
     def list_batch_norms(self) -> list[Any]:
         layers = self.module.shared_model._flatten_layers()
         return [layer for layer in layers if is_keras(layer, "BatchNormalization") and layer.trainable]
+
+    def list_running_statistics(self) -> list[NormLayer]:
+        return list_moving_statistics(self.module)
 
     def pool_statistics(self, layer: Any, group: Any, number: int) -> dict[str, Any]:
         return {"_moments": PooledMoments(layer, group, number)}

@@ -1,13 +1,44 @@
-"""Keras' `BatchNormalization` over the global batch: the workers pool the moments that each layer has measured."""
+"""Keras' `BatchNormalization` on several workers: its moving statistics, and its moments over the global batch."""
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 from torch import Tensor
 
+from nnlo.adapter import NormLayer, is_keras
+from nnlo.keras.module import KerasModule
 from nnlo.model.global_batch.step_group import StepGroup
 from nnlo.model.sync_norm.statistics import LayerSums, pool_moments
+
+#: A layer's means and spreads, by the attribute that has their momentum. It has most of them only with `renorm`.
+_STATISTICS = {
+    "momentum": (("moving_mean",), ("moving_variance", "moving_stddev")),
+    "renorm_momentum": (("renorm_mean",), ("renorm_stddev",)),
+}
+
+
+def list_moving_statistics(module: KerasModule) -> list[NormLayer]:
+    """The statistics of the model's `BatchNormalization` layers, at any depth."""
+    names = {id(variable): name for name, variable in module.variables_by_name.items()}
+
+    def find_names(layer: Any, attributes: tuple[str, ...]) -> tuple[str, ...]:
+        keys = (id(getattr(layer, attribute, None)) for attribute in attributes)
+        return tuple(names[key] for key in keys if key in names)
+
+    return [
+        NormLayer(module, found, find_names(layer, spreads), partial(_read_momentum, layer, momentum))
+        for layer in module.shared_model._flatten_layers()
+        if is_keras(layer, "BatchNormalization")
+        for momentum, (means, spreads) in _STATISTICS.items()
+        if (found := find_names(layer, means))
+    ]
+
+
+def _read_momentum(layer: Any, attribute: str) -> float:
+    """Keras' momentum is the share of the old value, and torch's that of the new."""
+    return 1 - float(getattr(layer, attribute))
 
 
 class PooledMoments:

@@ -15,6 +15,8 @@ EXACT_VAL_BATCHES = "exact_val_batches"
 #: Whether the shuffle buffer may grow. The folder of an experiment stores this mark too.
 GROWING_BUFFER = "growing_buffer"
 WHOLE_PIPELINE = "whole_pipeline"
+#: Marks a record whose master has let its running statistics follow every batch. 0.13.0 and earlier averaged them.
+FOLLOWS_BATCHES = "follows_batches"
 
 
 class EarlierRun(NamedTuple):

@@ -2,7 +2,8 @@
 
 An arena is the memory of one message: a 64-byte header, float64 sums (loss and metrics of the samples behind the
 update), the integer buffers, the float buffers (BatchNorm statistics) and finally a vector (parameters, a gradient or
-whatever an algorithm sends). All are views of one piece of memory, so a message needs no packing.
+whatever an algorithm sends). All are views of one piece of memory, so a message needs no packing. In front of its
+vector, an update may also have the effect of its batches on the running statistics (`running_statistics.py`).
 
 A custom loop's model may enlarge a buffer with `resize_`. For that, each buffer that nnlo averages is copied twice in a
 step, except the statistics of normalisation layers.
@@ -34,6 +35,8 @@ HEADER_BYTES = 64
 ALIGNMENT = 64
 #: A device's fast kernels need weights at multiples of so many bytes.
 PARAMETER_ALIGNMENT = 16
+#: The numbers that the effect of an update has for each normalisation layer, apart from one for each statistic.
+EFFECT_ROWS = 4
 #: On these, a view can get a storage of its own.
 _DLPACK_DEVICES = ("cpu", "cuda")
 
@@ -54,6 +57,31 @@ class TensorSlot:
 
     def view(self, vector: Tensor) -> Tensor:
         return vector[self.offset : self.offset + self.size].view(self.shape)
+
+
+@dataclass(frozen=True)
+class Statistic:
+    """Where a running statistic lies: in the float buffers if it has their type, else in the counters.
+
+    Attributes:
+        offset: its start in that section, in elements of `dtype`.
+        size: its number of elements.
+        dtype: its type.
+        is_spread: whether it is a variance or a deviation, and so never negative.
+    """
+
+    offset: int
+    size: int
+    dtype: torch.dtype
+    is_spread: bool
+
+
+@dataclass(frozen=True)
+class NormSlots:
+    """The running statistics of one layer, and the offset of its `num_batches_tracked` in the counters, if any."""
+
+    statistics: tuple[Statistic, ...]
+    count: int | None
 
 
 @dataclass(frozen=True)
@@ -91,6 +119,7 @@ class Layout:
         sharded: the number of trainable weights that torch has sharded, which no message carries.
         counter_shapes: the shapes of the tensors behind `counters`.
         earlier_digest: the digest of the same model in the run that is resumed or repeated, if that is another.
+        norms: the normalisation layers whose statistics on the master follow the batches of all workers.
     """
 
     dtype: torch.dtype
@@ -104,6 +133,7 @@ class Layout:
     sharded: int = 0
     counter_shapes: tuple[torch.Size, ...] = ()
     earlier_digest: str | None = None
+    norms: tuple[NormSlots, ...] = ()
 
     @property
     def numel(self) -> int:
@@ -114,6 +144,18 @@ class Layout:
     def input_dtype(self) -> torch.dtype:
         """The type that floats in the data are converted to."""
         return self.main_dtype or self.dtype
+
+    @property
+    def effect_dtype(self) -> torch.dtype:
+        """The type of an update's effect on the `norms`: that of the widest statistic, and at least float32."""
+        dtypes = (statistic.dtype for norm in self.norms for statistic in norm.statistics)
+        return reduce(torch.promote_types, dtypes, torch.float32)
+
+    @cached_property
+    def effect_bytes(self) -> int:
+        """The size of that effect."""
+        size = sum(EFFECT_ROWS + sum(statistic.size for statistic in norm.statistics) for norm in self.norms)
+        return size * self.effect_dtype.itemsize
 
     @cached_property
     def batch_counts(self) -> Tensor:
@@ -247,18 +289,22 @@ class Arena:
     Args:
         layout: the model's layout.
         sums: the number of float64 sums.
-        storage: uint8, of `Arena.nbytes(layout, sums, encoded)` bytes.
+        storage: uint8, of as many bytes as `Arena.nbytes` says for the other arguments.
         encoded: the size of compressed data in bytes, which then take the place of `vector`; None without compression.
+        is_update: whether it has the section `effect`, which is empty unless the layout has `norms`.
     """
 
     vector: Tensor
 
-    def __init__(self, layout: Layout, sums: int, storage: Tensor, encoded: int | None = None) -> None:
+    def __init__(
+        self, layout: Layout, sums: int, storage: Tensor, encoded: int | None = None, is_update: bool = False
+    ) -> None:
         self.layout = layout
         self.storage = storage
         self.host_storage = storage if storage.is_cpu else storage.new_zeros(self.sums_end(sums), device="cpu")
         self.header = self.host_storage[:HEADER_BYTES]
-        sections = list(_sections(layout, sums, encoded))
+        sections = list(_sections(layout, sums, encoded, is_update))
+        self._effect_start, self._effect_bytes, _ = sections.pop(3)
         views = [
             memory[start : start + count * dtype.itemsize].view(dtype)
             for memory, (start, count, dtype) in zip((self.host_storage, *[storage] * 3), sections, strict=True)
@@ -269,6 +315,13 @@ class Arena:
         if encoded is None:
             self.vector = self.payload
             self.payload = self.vector.view(torch.uint8)
+
+    @cached_property
+    def effect(self) -> Tensor:
+        """The effect of an update's batches on the running statistics."""
+        # Without `data`, torch would count a write to it as a change of the gradient.
+        memory = self.storage.data.narrow(0, self._effect_start, self._effect_bytes)
+        return memory.view(self.layout.effect_dtype)
 
     @cached_property
     def body(self) -> Tensor:
@@ -290,9 +343,9 @@ class Arena:
         return self.memory[HEADER_BYTES : HEADER_BYTES + self.sums.nbytes].cast("d")
 
     @staticmethod
-    def nbytes(layout: Layout, sums: int, encoded: int | None = None) -> int:
+    def nbytes(layout: Layout, sums: int, encoded: int | None = None, is_update: bool = False) -> int:
         """The size in bytes of an arena with these arguments."""
-        start, count, dtype = list(_sections(layout, sums, encoded))[-1]
+        start, count, dtype = list(_sections(layout, sums, encoded, is_update))[-1]
         return start + align_up(count * dtype.itemsize)
 
     @staticmethod
@@ -310,14 +363,17 @@ class Arena:
         self.storage[HEADER_BYTES:].copy_(other.storage[HEADER_BYTES:])
 
 
-def _sections(layout: Layout, sums: int, encoded: int | None) -> Iterator[tuple[int, int, torch.dtype]]:
-    """Start in bytes, number of elements and type of each of the four sections after the header."""
+def _sections(
+    layout: Layout, sums: int, encoded: int | None, is_update: bool
+) -> Iterator[tuple[int, int, torch.dtype]]:
+    """Start in bytes, number of elements and type of each of the five sections after the header."""
     start = HEADER_BYTES
     last = (layout.numel, layout.dtype) if encoded is None else (encoded, torch.uint8)
     parts = (
         (sums, torch.float64),
         (count_elements(layout.counters), torch.int64),
         (count_elements(layout.buffers), layout.dtype),
+        (layout.effect_bytes if is_update else 0, torch.uint8),
         last,
     )
     for count, dtype in parts:

@@ -41,7 +41,7 @@ class LayoutSlice:
             size = min(slot.offset + slot.size, stop) - first
             slots.append(TensorSlot(slot.name, slot.shape if size == slot.size else (size,), first - start))
         layout = replace(whole, parameters=tuple(slots), mutated=())
-        return cls(start, stop, members, replace(layout, buffers=(), counters=()) if start else layout)
+        return cls(start, stop, members, replace(layout, buffers=(), counters=(), norms=()) if start else layout)
 
     def view(self, vector: Tensor) -> Tensor:
         """This slice's elements of a whole vector."""

@@ -7,6 +7,9 @@ start of a checkpoint, a lost worker (its rank follows) and the end (the SHA-256
 The optional key `whole_pipeline` of the JSON line marks a run with --pipeline whose workers keep their last update at
 a stop, and in which a single worker's buffers see every batch.
 Without that key, a replay drops buffers and updates as the recorded run did.
+
+The optional key `follows_batches` marks a run in which the master's running statistics follow every batch.
+Without that key, a replay averages them like other buffers.
 """
 
 from __future__ import annotations

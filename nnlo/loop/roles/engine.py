@@ -99,8 +99,12 @@ class LoopEngine(GradientEngine):
         if self._handover.checkpoint is CheckpointStatus.SAVING:
             self._handover.checkpoint = CheckpointStatus.NONE
         self.flat.cast_parameters()
+        if self.norms:
+            self.norms.begin()
         with WorkerContext(self._locate), self.flat.lend_buffers():
             await self._handover.pause(stage)
+        if self.norms and stage is Stage.TRAINING:
+            self.norms.note()
         self._keep_weights()
 
     def _keep_weights(self) -> None:

@@ -8,8 +8,9 @@ from functools import partial
 
 from torch import nn
 
+from nnlo.algos import ServerAlgorithm
 from nnlo.combinations import LOSES_MUTATION, MUTATION
-from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
+from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_broadcast, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
@@ -17,11 +18,14 @@ from nnlo.manager.facts import check_facts
 from nnlo.manager.setup.probe import ModelFacts, StepFacts, adapt_to_facts
 from nnlo.model.batch_step import IGNORED_LABEL, BatchWeight
 from nnlo.model.manual.trial import TrialStep
+from nnlo.model.norm_layers import find_norms
 from nnlo.released.digests import adopt_earlier_layout
+from nnlo.released.earlier_run import FOLLOWS_BATCHES
 from nnlo.roles.plan import ExchangePlan, ReplyContent
 from nnlo.tensors.flat import Layout, StateChanges
 from nnlo.tensors.named import compute_checksum
 from nnlo.training.job import Job
+from nnlo.training.replay import read_recorded_run
 
 
 @dataclass(frozen=True)
@@ -67,8 +71,20 @@ async def agree(transport: Transport, job: Job, plan: ExchangePlan, module: nn.M
         warn_of_metrics(job, training, validation)
     plan = replace(plan, weight_index=job.weight_index)
     layout = await _agree_on_layout(transport, job, plan, module, facts)
+    if await _follows_batches(transport, job):
+        layout = replace(layout, norms=tuple(slots for _, slots in find_norms(module, layout)))
     unused = frozenset.intersection(*[frozenset(step.unused) for step in training] or [frozenset()])
     return Agreement(job, plan, layout, unused)
+
+
+async def _follows_batches(transport: Transport, job: Job) -> bool:
+    """Whether a master's running statistics are to follow each batch. Those of a single worker do so by themselves."""
+    if not isinstance(job.algorithm, ServerAlgorithm) or job.topology.workers == 1:
+        return False
+    if record := job.config.replay.replay:
+        return bool(await run_and_broadcast(transport, lambda: FOLLOWS_BATCHES in read_recorded_run(record).job_info))
+    has_chosen_steps = job.scale is not None and bool(job.scale.options.get("synchronous"))
+    return job.algorithm.follows_batches or has_chosen_steps
 
 
 def warn_of_metrics(job: Job, training: Sequence[StepFacts], validation: Sequence[StepFacts]) -> None:

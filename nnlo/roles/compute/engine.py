@@ -30,6 +30,7 @@ from nnlo.observer import Observer
 from nnlo.roles.compute.closure_progress import ClosureProgress
 from nnlo.roles.compute.compiled import CompiledGradient
 from nnlo.roles.compute.loss_joiner import LossJoiner
+from nnlo.roles.compute.norm_tracker import NormTracker
 from nnlo.roles.compute.prefetch import Prefetcher
 from nnlo.roles.compute.step_calls import StepCalls
 from nnlo.roles.context import RankContext
@@ -124,6 +125,7 @@ class GradientEngine:
 
     Attributes:
         saved_buffers: The float buffers from before the last `compute`.
+        norms: If it is set, it is told of every batch.
         missing: On a device, notes the parameters without a gradient for this rank's optimizer.
         before_discard: Called before the gradient of a batch without weight is overwritten with zeros.
     """
@@ -166,6 +168,7 @@ class GradientEngine:
         if job.loss_rule.divisor_ratios:
             self.batch_gradient.step.check_loss = self._divisors
         self.saved_buffers = arena.buffers.clone()
+        self.norms: NormTracker | None = None
         self.missing = context.optimized.missing
         self.before_discard: Callable[[], None] = lambda: None
         self._local_state = context.local_state
@@ -245,6 +248,8 @@ class GradientEngine:
         self._metric_sums.zero_()
         self.flat.clear_mutations()
         self.save_buffers()
+        if self.norms:
+            self.norms.begin()
         self._check_constants()
         if self._progress:
             self._progress.begin_update()
@@ -274,6 +279,8 @@ class GradientEngine:
             mark = transport.trace.now()  # first, so that the span holds all the time that counts as busy
             began = transport.clock()
             await self._compute_batch(batch, before, after)
+            if self.norms:
+                self.norms.note()
             if self._staging and (ahead := self.prefetcher.assemble_next()) and ahead.samples and not ahead.fault:
                 self._staged = (ahead, self._staging.start_batch(self._own_part(ahead)))
             if self._delay is not None:

@@ -26,9 +26,11 @@ from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.server.delta_encoder import DeltaEncoder
 from nnlo.roles.server.send_buffers import SendBuffer, SendBufferPool
-from nnlo.roles.server.store import combined_info, merge_buffers
+from nnlo.roles.server.store import combined_info, merge_buffers, merge_effects
 from nnlo.roles.server.wire import WireFormat
 from nnlo.tensors.flat import Arena
+from nnlo.tensors.placement import HOST
+from nnlo.tensors.running_statistics import RunningStatistics
 from nnlo.training.job import Job
 
 
@@ -69,6 +71,7 @@ class Aggregator:
         self._channels = {peer: transport.channel(peer, tags.EXCHANGE, wire.update_bytes) for peer in self._workers}
         self._worker_of: dict[Waitable, int] = {channel: worker for worker, channel in self._channels.items()}
         self._inbox = {worker: wire.update_arena(channel.incoming) for worker, channel in self._channels.items()}
+        self._statistics = RunningStatistics(context.layout, HOST) if context.layout.norms else None
         self._decoded = []
         if wire.update_codec:
             self._decoded = [torch.empty_like(self._send_arena.vector) for _ in self._workers]
@@ -158,6 +161,8 @@ class Aggregator:
             self._rows.sums_of(self._send_arena, self._workers.index(worker)).copy_(arena.sums)
         self._send_arena.vector.copy_(self._algorithm.combine(vectors))
         merge_buffers(self._send_arena, messages, 1.0)
+        if self._statistics:
+            merge_effects(self._statistics, messages).write(self._send_arena.effect)
 
     # From the master to the workers.
 

@@ -26,7 +26,7 @@ class PipelinedWorker(Worker):
 
     A reply's buffers, such as BatchNorm's statistics, lack the batches that the worker has computed meanwhile. So a
     single worker keeps its own buffers, which see every batch once. Several workers take the reply's buffers as they
-    are: adding each worker's changes to them could overshoot, and make a variance negative.
+    are. The master's running statistics still see every batch, since each update brings the effect of its own.
 
     If training stops, the update that has not been sent yet goes into the checkpoint, and a resumed run begins with it.
     """

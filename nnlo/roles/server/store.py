@@ -30,6 +30,8 @@ from nnlo.roles.server.send_buffers import CopyOnWriteWeights, SendBuffer, SendB
 from nnlo.roles.server.wire import WireFormat
 from nnlo.storage.checkpoint.serialize import algorithm_state_dict, load_algorithm_state
 from nnlo.tensors.flat import Arena
+from nnlo.tensors.placement import HOST
+from nnlo.tensors.running_statistics import Effect, RunningStatistics, combine_effects
 
 
 class ParameterStore(ABC):
@@ -46,6 +48,7 @@ class ParameterStore(ABC):
         self._plan = plan
         self._deferred_step: Callable[[], object] | None = None
         self._defers_steps = False
+        self._statistics = RunningStatistics(init.layout, HOST) if init.layout.norms else None
         self.state = algorithm.init_master(weights, init)
         self.lr_factor = 1.0
         self.control = Control()
@@ -98,8 +101,18 @@ class ParameterStore(ABC):
             reply = self._algorithm.step(arena.vector, merged, infos, self.state)
         if arena.has_buffers:
             weight = 1.0 if self._plan.is_synchronous else len(updates) / workers
-            merge_buffers(arena, messages, weight)
+            self._step_buffers(arena, messages, weight)
         return reply
+
+    def _step_buffers(self, arena: Arena, messages: Sequence[Sequence[ReceivedUpdate]], weight: float) -> None:
+        """Let the running statistics follow the batches of the messages, and merge all other buffers by `weight`."""
+        statistics = self._statistics
+        if statistics is None:
+            merge_buffers(arena, messages, weight)
+            return
+        stepped = statistics.apply(merge_effects(statistics, messages), statistics.read(arena.buffers, arena.counters))
+        merge_buffers(arena, messages, weight)
+        statistics.write(stepped, arena.buffers, arena.counters)
 
     def _merge(self, updates: Sequence[Update], weights: Tensor) -> Tensor:
         return self._algorithm.merge(updates, weights, self.state)
@@ -144,7 +157,7 @@ class SharedParameterStore(ParameterStore):
         else:
             self._algorithm.meet(x, self._arena.vector, worker_state)
         if self._arena.has_buffers:
-            merge_buffers(self._arena, [[update]], 1 / workers)
+            self._step_buffers(self._arena, [[update]], 1 / workers)
 
     def step_in_place(self, gradient: Tensor, samples: int, worker_state: State) -> None:
         """Step the centre weights with the gradient of one batch and a worker's own optimizer, as in Hogwild!."""
@@ -349,6 +362,11 @@ def merge_buffers(arena: Arena, messages: Sequence[Sequence[ReceivedUpdate]], we
         counters = [message[0].arena.counters for message in messages]
         largest = reduce(torch.maximum, counters, arena.counters)
         torch.where(arena.batch_counts, largest, counters[0], out=arena.counters)
+
+
+def merge_effects(statistics: RunningStatistics, messages: Sequence[Sequence[ReceivedUpdate]]) -> Effect:
+    """The effect that the batches of all these messages have on the running statistics."""
+    return combine_effects([statistics.read_effect(message[0].arena.effect) for message in messages])
 
 
 def _mean_buffers(messages: Sequence[Sequence[ReceivedUpdate]]) -> Tensor:

@@ -69,7 +69,7 @@ class WireFormat:
 
     @cached_property
     def update_bytes(self) -> int:
-        return self._nbytes(self.update_codec)
+        return self._nbytes(self.update_codec, is_update=True)
 
     @cached_property
     def reply_bytes(self) -> int:
@@ -94,7 +94,8 @@ class WireFormat:
         return Arena(self.layout, self.sums, storage)
 
     def update_arena(self, storage: Tensor) -> Arena:
-        return Arena(self.layout, self.sums, storage, self.update_codec.nbytes if self.update_codec else None)
+        encoded = self.update_codec.nbytes if self.update_codec else None
+        return Arena(self.layout, self.sums, storage, encoded, is_update=True)
 
     def reply_arena(self, storage: Tensor) -> Arena:
         return Arena(self.layout, self.sums, storage, self.reply_codec.nbytes if self.reply_codec else None)
@@ -103,5 +104,5 @@ class WireFormat:
         """The vector of an update that needs no decoding."""
         return self.levels.levels(update.payload) if self.levels else update.vector
 
-    def _nbytes(self, codec: Codec[Any] | None) -> int:
-        return Arena.nbytes(self.layout, self.sums, codec.nbytes if codec else None)
+    def _nbytes(self, codec: Codec[Any] | None, is_update: bool = False) -> int:
+        return Arena.nbytes(self.layout, self.sums, codec.nbytes if codec else None, is_update)

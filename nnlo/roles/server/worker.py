@@ -19,6 +19,7 @@ from nnlo.errors import PeerLost, ProtocolError
 from nnlo.logs import EACH_TIME, LOG
 from nnlo.roles.attributes import AttributeFollower
 from nnlo.roles.compute.gradient_download import GradientDownload
+from nnlo.roles.compute.norm_tracker import NormTracker
 from nnlo.roles.compute.team_engine import choose_engine
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control, ControlReceiver
@@ -118,6 +119,9 @@ class Worker:
             )
         make_engine = choose_engine(job, context)
         self._engine = make_engine(transport, job, context, self.x, self._gradient, arena, self._sums)
+        if context.layout.norms:
+            has_micro_batches = bool(job.loss.step.micro_batching or job.config.ranks.micro_batch)
+            self._engine.norms = NormTracker(self._engine.flat, has_micro_batches)
         self._download = None
         if self._can_download_early(context):
             arena.counters = arena.counters.data  # else torch counts a write to them as a change of the gradient
@@ -236,6 +240,8 @@ class Worker:
         if not self._engine.has_batches:  # in lockstep, workers without a batch take part too
             return Header(Kind.UPDATE, version=self._version)
         result = await self._engine.compute(self._share * self._plan.sync_every, self._before_batch, self._after_batch)
+        if self._engine.norms and result.samples:
+            self._engine.norms.take(self._send_arena.effect)
         if self._gradient_sum is not None and self._summed_weight:
             self._gradient.copy_(self._gradient_sum)
             divide_by_samples(self._gradient, self._summed_weight)
@@ -334,7 +340,8 @@ class Worker:
         arena = self._send_arena
         message = self._message
         if self._download:
-            return [(message.counters, arena.counters), (message.buffers, arena.buffers)]
+            effect = [(message.effect, arena.effect)] if self._engine.norms else []
+            return [(message.counters, arena.counters), (message.buffers, arena.buffers), *effect]
         return [(message.body, arena.body)]
 
     def _make_update(self) -> Tensor:

@@ -67,6 +67,8 @@ class CopyingLink(ServerLink):
             own.vector.copy_(self._part.view(update.vector))
         if own.has_buffers:
             own.copy_buffers(update)
+        if own.layout.norms:
+            own.effect.copy_(update.effect)
         return self.channel.send(replace(header, nbytes=nbytes), own.storage)
 
     def store_reply(self, header: Header, reply: Arena) -> None:

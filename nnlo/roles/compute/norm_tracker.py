@@ -1,0 +1,74 @@
+"""Observes what a worker's batches do to the running statistics, so that the master can repeat it on its own."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+from nnlo.model.inspect.state import read_version
+from nnlo.model.norm_layers import find_norms
+from nnlo.tensors.flat import FlatModel, count_elements
+from nnlo.tensors.running_statistics import Effect, RunningStatistics, Statistics
+
+
+class NormTracker:
+    """Adds up the `Effect` of the forward passes between each `begin` and the following calls of `note`.
+
+    BatchNorm counts how often it has run. InstanceNorm and Keras' layer do not, but torch counts their writes to the
+    running mean. So no hook is needed, and a device is never waited for.
+
+    Args:
+        flat: The worker's model, whose layout has `norms`.
+        has_micro_batches: Whether the model runs several times for a batch, which changes its statistics only once.
+    """
+
+    def __init__(self, flat: FlatModel, has_micro_batches: bool) -> None:
+        self._flat = flat
+        self._has_micro_batches = has_micro_batches
+        self._layers = [layer for layer, _ in find_norms(flat.module, flat.layout)]
+        self._device = flat.buffers.device
+        self._statistics = RunningStatistics(flat.layout, self._device)
+        self._counters = torch.zeros(count_elements(flat.layout.counters), dtype=torch.int64, device=self._device)
+        self._settings: tuple[list[list[float]], Tensor] | None = None  # the last ones, which seldom change
+        self._unsent: Effect | None = None
+        self.begin()
+
+    def begin(self) -> None:
+        """Start from the statistics as they are, since a reply may have replaced them."""
+        self._before, self._writes = self._read()
+
+    def note(self) -> None:
+        """Add the effect of the forward passes since the last `begin` or `note`."""
+        after, writes = self._read()
+        effect = self._statistics.find_effect(self._before, after, self._read_settings(writes))
+        self._unsent = effect if self._unsent is None else self._statistics.chain(self._unsent, effect)
+        self._before = after
+        self._writes = writes
+
+    def take(self, memory: Tensor) -> None:
+        """Move the effect that has been noted to the `effect` of an update."""
+        assert self._unsent is not None
+        self._unsent.write(memory)
+        self._unsent = None
+
+    def _read(self) -> tuple[Statistics, list[int]]:
+        """The statistics, and the number of writes to each layer's mean so far."""
+        self._flat.gather(self._counters)
+        writes = [read_version(getattr(layer.owner, layer.means[0])) for layer in self._layers]
+        return self._statistics.read(self._flat.buffers, self._counters), writes
+
+    def _read_settings(self, writes: list[int]) -> Tensor:
+        """The `settings` of `RunningStatistics.find_effect`."""
+        momenta = [layer.read_momentum() for layer in self._layers]
+        runs = [
+            1 if self._has_micro_batches else max(1, new - old) for old, new in zip(self._writes, writes, strict=True)
+        ]
+        rows: list[list[float]] = [
+            [1.0 if momentum is None else 1 - float(momentum) for momentum in momenta],
+            [momentum is None for momentum in momenta],
+            [*runs],
+        ]
+        if self._settings is None or self._settings[0] != rows:
+            settings = torch.tensor(rows, dtype=self._statistics.dtype, device="cpu")
+            self._settings = (rows, settings.to(self._device, non_blocking=True))
+        return self._settings[1]
