@@ -34,6 +34,7 @@ class MasterState:
         self.attributes: dict[str, str] = tree.get("control", {}).get("attributes", {})  # that callbacks have set
         self.initial_rates: list[Any] = tree.get("control", {}).get("initial_lrs", [])
         self.step_log: Tree = tree.get("step_log")
+        self.loss_curve: Tree = tree.get("loss_curve")
         self.deferred_validation: Tree = tree.get("validation")
 
         # With a parameter server.

@@ -23,8 +23,10 @@ from nnlo.runtime.rng import RngState
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.flat import Arena
 from nnlo.training.callbacks import CallbackList
+from nnlo.training.few_steps import takes_few_steps
 from nnlo.training.history import History
 from nnlo.training.job import Job
+from nnlo.training.loss_curve import LossCurve
 
 
 class Observers(NamedTuple):
@@ -87,6 +89,10 @@ class Coordinator(ABC):
         seconds = self._stopwatch.seconds
         parts = find_parts(context)
         self.recorder = parts.recorder(job.sum_names, seconds, job.loss.step.tracker)
+        # A curve without its beginning cannot be judged, so a resumed run has one only if its checkpoint has.
+        saved_curve = context.restored.master.loss_curve if context.restored else {}
+        if saved_curve is not None and takes_few_steps(job):
+            self.recorder.loss_curve = LossCurve(**saved_curve)
         self._step_recorder = parts.step_recorder(self.recorder, callbacks, self._epoch_samples)
         self._step_recorder.counts_samples = job.loss.step.counts_terms and job.loss.weighs_batches
         self._failure_detector = parts.failure_detector(
@@ -232,7 +238,9 @@ class Coordinator(ABC):
     def state_dict(self) -> Tree:
         """Rank 0's part of a checkpoint. The keys are part of the file format."""
         step_log = self._step_recorder.step_log
+        loss_curve = self.recorder.loss_curve
         return {
+            **({"loss_curve": loss_curve.state_dict()} if loss_curve else {}),
             **({"step_log": step_log.state_dict()} if step_log else {}),
             "clock": self.samples_done,
             "batches": self.batches_done,
