@@ -19,7 +19,7 @@ import re
 import sys
 import threading
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import cache
 from pathlib import Path
@@ -51,6 +51,7 @@ MAX_WARNINGS = 100
 WARNED_ONCE: set[str] = set()
 _collectors: list[RunWarnings] = []
 _searches: list[SearchWarnings] = []
+_spellers: list[Callable[[str], str]] = []
 
 
 class RunWarnings:
@@ -127,6 +128,23 @@ class SearchWarnings:
         return texts
 
 
+@contextmanager
+def spell_messages(spell: Callable[[str], str]) -> Iterator[None]:
+    """Within the body, warnings and announcements pass through `spell`, which names options as the user gives them."""
+    _spellers.append(spell)
+    try:
+        yield
+    finally:
+        _spellers.remove(spell)
+
+
+def _spell_warning(record: logging.LogRecord) -> bool:
+    if _spellers and record.levelno >= logging.WARNING:
+        record.msg = _spellers[-1](record.getMessage())
+        record.args = ()
+    return True
+
+
 def _collect_warning(record: logging.LogRecord) -> bool:
     if _collectors and record.levelno == logging.WARNING:
         _collectors[-1].extend([record.getMessage()])
@@ -146,6 +164,7 @@ def _prefix_unhandled(record: logging.LogRecord) -> bool:
     return True
 
 
+LOG.addFilter(_spell_warning)  # before the warning is collected for the history
 LOG.addFilter(_collect_warning)
 LOG.addFilter(_skip_repeated)
 LOG.addFilter(_prefix_unhandled)
@@ -256,6 +275,8 @@ def log_off_screen(text: str) -> None:
 
 def announce(text: str, verbose: bool) -> None:
     """Tell the user something: in the log, or else with `verbose` on stderr, since a script's log has only warnings."""
+    if _spellers:
+        text = _spellers[-1](text)
     if LOG.isEnabledFor(logging.INFO):
         LOG.info("%s", text)
     elif verbose:

@@ -58,7 +58,11 @@ WORKERS_OWN = {
     "optimizer_params": "--worker-optimizer-params",
 }
 ELASTIC = {**WORKERS_OWN, "lr": "--elastic-lr", "momentum": "--elastic-momentum"}
-ENERGY = {"lr": "--gem-lr", "momentum": "--gem-momentum"}
+ENERGY = {
+    "optimizer": "--gem-lr (and --gem-adaptive for steps like Adam's)",
+    "lr": "--gem-lr",
+    "momentum": "--gem-momentum",
+}
 
 #: Options that several modes share; the help lists them before those of single modes.
 SHARED = (SyncEveryOptions, ServerOptions, GraphOptions, CompressOptions, WorkerOptimizerOptions, VoteOptions)

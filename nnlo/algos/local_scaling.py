@@ -121,7 +121,16 @@ def scale_gem(options: GemOptions, situation: Situation) -> Adaptation:
         return scale_by_root(options, situation)
     growth = (situation.busy_workers / options.sync_every**0.5) ** _ASYNCHRONOUS_EXPONENT
     rate = _limit_growth(growth, spec, {"lr": spec.rate}, options, situation)
-    return Adaptation(rate, {"gem_adaptive": True, "gem_lr": _round(spec.rate * (1 - options.gem_momentum))})
+    return Adaptation(rate, imitate_in_gem(options, spec))
+
+
+def imitate_in_gem(options: GemOptions, spec: OptimizerSpec) -> dict[str, Any]:
+    """The options with which GEM's steps come nearest to those of an optimizer."""
+    if spec.name in _LIKE_ADAM:
+        return {"gem_adaptive": True, "gem_lr": _round(spec.rate * (1 - options.gem_momentum))}
+    if momentum := spec.settings.get("momentum"):
+        return {"gem_lr": spec.rate, "gem_momentum": momentum}
+    return {"gem_lr": _round(spec.rate * (1 - options.gem_momentum))}
 
 
 def _scale_chosen(options: SyncEveryOptions, situation: Situation) -> Adaptation:

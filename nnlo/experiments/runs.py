@@ -27,7 +27,7 @@ from nnlo.resolve.held_out import HeldOutFiles
 from nnlo.text.redaction import mask, redact
 from nnlo.text.yaml_reader import KeyPath, convert_untyped, is_null
 from nnlo.topology import Topology
-from nnlo.training.config.applicable import drop_inapplicable, find_unused_options
+from nnlo.training.config.applicable import drop_inapplicable, find_unused_options, warn_of_dropped_optimizer
 from nnlo.training.config.core import TrainingArguments, modes_with_option
 from nnlo.training.config.ranks import RanksArguments
 
@@ -282,6 +282,8 @@ def _parse_entry(
     settings = list(normalized_entries(document, {key: value for key, value in entry.items() if key != "name"}, place))
     own = {name: check_setting(document, factory, name, value, where) for name, value, where in settings}
     runs = _expand_entry(title, common, own)
+    for _, options in runs:
+        warn_of_dropped_optimizer({**common, **own}, options)
     unused = list(find_unused_options({**common, **own}, [options for _, options in runs]))
     for name, _, where in settings:
         for other, problem in unused:

@@ -285,7 +285,9 @@ def _warn_of_unused(job: Job, model: Any, step: KerasStep) -> None:
     has_own_optimizers = isinstance(step.training, TrialStep)
     if getattr(model, "optimizer", None) is not None and not has_own_optimizers and not find_compiled_optimizer(job):
         flag = "--optimizer" if job.algorithm.worker_optimizer is None else "--worker-optimizer"
-        advice = f"but {spec.name}: to use it, give {flag} {MODEL_OPTIMIZER}" if spec else "as this --mode has none"
+        advice = f"since this mode takes steps of its own, whose rate is {job.algorithm.rate_flag}"
+        if spec:
+            advice = f"but {spec.name}: to use it, give {flag} {MODEL_OPTIMIZER}"
         LOG.warning("the optimizer of the model's compile() is not used, %s", advice)
     if model._compile_metrics is not None and step.tracker is None:
         LOG.warning("the metrics of the model's compile() are not recorded beside --metrics, a step or such weights")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import atexit
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from functools import partial, wraps
 from pathlib import Path
@@ -56,6 +56,7 @@ from nnlo.training.config.core import OutputArguments, ScheduleArguments, Traini
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.legacy_manager import LegacyAttributes
+from nnlo.training.config.manager_keywords import name_manager_keywords
 from nnlo.training.config.ranks import SPLIT_MODE, RanksArguments
 from nnlo.training.config.run_config import RunConfig
 from nnlo.training.config.tracking import TrackingArguments
@@ -323,7 +324,8 @@ class MPIManager(LegacyAttributes):
             algo = algo.with_default_mode(SPLIT_MODE)
         if synchronous and isinstance(algo, Algo):
             algo = algo.as_synchronous()
-        with RunWarnings() as self.build_warnings:
+        self._name_options: Callable[[], AbstractContextManager[None]] = partial(name_manager_keywords, MPIManager)
+        with self._name_options(), RunWarnings() as self.build_warnings:
             self._set_up(RunConfig.of(**keywords), comm, data, algo, model_builder, train_list, val_list, val_data)
 
     def train(self) -> History | None:
@@ -467,6 +469,7 @@ class MPIManager(LegacyAttributes):
     ) -> Self:
         """Internal. Create a manager whose settings are in `config`; the other arguments are the constructor's."""
         manager = cls.__new__(cls)
+        manager._name_options = nullcontext  # the caller knows whether the user gives flags or keywords
         with RunWarnings() as manager.build_warnings:
             manager._set_up(config, comm, data, algo, model_builder, train_list, val_list, val_data)
         return manager
@@ -600,6 +603,7 @@ class MPIManager(LegacyAttributes):
         self.job = Job.of(config, topology, algo, model_builder, data, val_data)
         weighted_loss(self.job)  # refuses what cannot be weighted
         self._settings = _recorded_settings(config, algo, data)
+        self._unused_optimizer = algo.unused_optimizer
         self.callbacks = _collect_callbacks(config)
         self.files = _make_output_files(config, model_builder)
         self.overwrite = config.output.overwrite
@@ -632,6 +636,7 @@ class MPIManager(LegacyAttributes):
             state=self,
             reporting=Reporting(self.callbacks, self.files, self._observation),
             signals=self.signals,
+            unused_optimizer=self._unused_optimizer,
         )
 
     def _make_guard(self) -> JobGuard:
@@ -655,6 +660,7 @@ class MPIManager(LegacyAttributes):
         self._running_call = name
         try:
             with (
+                self._name_options(),
                 deterministic_kernels(self.job.config.devices.deterministic),
                 WorkerContext(WorkerInfo),
                 keep_torch_threads(),

@@ -25,7 +25,7 @@ from typing import NamedTuple
 import torch
 from torch import nn
 
-from nnlo.adapter import adapter_of
+from nnlo.adapter import WrappedOptimizer, adapter_of
 from nnlo.algos import Pattern
 from nnlo.combinations import GPU, GROUPS, SHARED_MEMORY, TORCH_OPTIMIZER
 from nnlo.comm.agreement import all_gather_object, run_on_all
@@ -458,9 +458,18 @@ def _describe_for_optimizer(agreement: Agreement, module: nn.Module) -> Optimize
     return model
 
 
+def _name_class(function: object, returned: object) -> str:
+    """The class of the optimizer that a function has returned or, for one of Keras, stands for; in lower case."""
+    return type(function.optimizer if isinstance(function, WrappedOptimizer) else returned).__name__.lower()
+
+
 def _try_optimizer(job: Job, spec: OptimizerSpec, model: OptimizedModel) -> None:
     """Build the job's optimizer and try its step; notes in `model` if that needs a closure. Raises OptionsError."""
     optimizer = spec.build(torch.empty(model.layout.numel, dtype=model.layout.dtype, device="cpu"), model)
+    model.optimizer_name = (
+        spec.name if spec.kind else _name_class(spec.source or model.get_optimizer, optimizer.optimizer)
+    )
+    model.optimizer_rate = optimizer.lr
     if not isinstance(optimizer, ModuleOptimizer):
         return
     model.steps_module = optimizer.borrows_parameters

@@ -23,7 +23,7 @@ from nnlo.manager.guard import JobGuard
 from nnlo.manager.outputs import ResultWriter, record_failure, record_late_warnings
 from nnlo.manager.result import save_result, watch_all_tensors
 from nnlo.manager.resume.old_scores import review_old_scores, warn_of_fresh_starts
-from nnlo.manager.setup.instances import keep_trained_state, warn_of_separate_states
+from nnlo.manager.setup.instances import keep_trained_state, log_separate_states
 from nnlo.manager.setup.lightning import list_stand_ins
 from nnlo.manager.setup.own_model import collect_local_state
 from nnlo.model.local_state import LocalState
@@ -120,7 +120,7 @@ async def _train(
     make_progress = partial(find_parts(context).progress, aliases=aliases, has_staleness=job.has_staleness)
     progress = [make_progress(job.epochs, context.train_data.samples)] if job.config.verbose else []
     _warn_of_hazards(job, context, history)
-    warn_of_separate_states(job)
+    log_separate_states(job)
     callbacks = CallbackList([*reporting.callbacks, log, *progress])
     coordinator = make_coordinator(job, context, Observers(callbacks, state, history))
     model = coordinator.validation.model.module
@@ -192,7 +192,8 @@ async def _train(
     state.span_trace = Trace()
     if coordinator.failure is None and not job.config.is_trial:
         spent = history["time_spent"]
-        parts = [describe_time(spent, job.has_server), coordinator.validation.ranks.describe(is_validation_long(spent))]
+        parts = [describe_time(spent, job.has_server, context.checkpointing)]
+        parts.append(coordinator.validation.ranks.describe(is_validation_long(spent)))
         if is_reading_long(spent):
             parts.append(advise_on_reading(job, context.train_data))
         announce("; ".join(filter(None, parts)), job.config.verbose)
@@ -326,7 +327,8 @@ async def _write_results(
     warnings.extend(text for _, texts in reports for text in texts)
     if coordinator.plan.backend is Backend.MESSAGES and not (failed or transport.is_one_process):
         earlier = history["restored"][-1]["seconds"] if history.get("restored") else 0.0
-        announce_server_wait(coordinator.job, waits, history["seconds"] - earlier)
+        is_long = is_validation_long(history["time_spent"])
+        announce_server_wait(coordinator.job, waits, history["seconds"] - earlier, is_long)
     try:
         with callbacks.lend(coordinator.validation.model.module, trains_on=False):
             callbacks.on_train_end(history["epochs"][-1] if history["epochs"] else {})

@@ -59,8 +59,9 @@ from nnlo.manager.setup.generator_setup import follow_torch_group
 from nnlo.manager.setup.instances import keep_trained_state
 from nnlo.manager.setup.measured import record_measured
 from nnlo.manager.setup.own_model import collect_local_state
+from nnlo.manager.setup.start_lines import describe_steps
 from nnlo.optim.scheduler_length import SchedulerLength, find_length
-from nnlo.released.earlier_run import WHOLE_PIPELINE
+from nnlo.released.earlier_run import FOLLOWS_BATCHES, WHOLE_PIPELINE
 from nnlo.reporting.advice import describe_default_mode, describe_global_batch
 from nnlo.reporting.devices import describe_carrier, describe_computing
 from nnlo.resume.fingerprint import fingerprint
@@ -131,6 +132,7 @@ class Session:
         state: What the training shares with its callbacks.
         reporting: Where it reports to.
         signals: The signals that preempt the job.
+        unused_optimizer: The warning that the mode does not use the model's optimizer; "" if none is due.
     """
 
     world: World
@@ -141,6 +143,7 @@ class Session:
     state: RunState
     reporting: Reporting
     signals: SignalCatcher
+    unused_optimizer: str
 
     async def evaluate(
         self, transport: Transport, exports: Mapping[str, Path], is_shared: bool, restores_model: bool = False
@@ -173,6 +176,8 @@ class Session:
                 await self._run_other_rank(transport, job, context, hosts[transport.rank])
                 return None
             self._log_start(job, context, assignment, describe_missing_overlap(transport, job, context))
+            if self.unused_optimizer and not (job.scale and job.scale.takes_model_optimizer):
+                LOG.warning("%s", self.unused_optimizer)
             warn_of_crowded_servers(job.topology, hosts, transport.job_ranks)
             if not context.resuming:
                 check_scheduler(job, context.train_data, scheduler_length)
@@ -332,6 +337,8 @@ class Session:
         header |= {"ranks": ranks, "threads": threads, "checkpoints": str(context.checkpointing)}
         if job.is_pipelined and job.earlier.keeps_pipeline:
             header[WHOLE_PIPELINE] = True
+        if context.layout.norms:
+            header[FOLLOWS_BATCHES] = True
         return header | fingerprint(job, context.layout, context.train_data, context.provenance, as_earlier=True)
 
     async def _run_rank_zero(
@@ -404,8 +411,8 @@ class Session:
         if kind.other_models:  # the count of parameters includes theirs
             name += f" and {pluralize(kind.other_models, 'other model')}"
         parts = [f"{name}: {sizes}", ranks, batch, fixed, job.loss_rule.summary, steps, overlap]
-        is_notable = job.scheduler or kind.is_loop or job.counts_batches or batch or fixed or job.loss_rule.summary
-        announce("; ".join(filter(None, parts)), job.config.verbose and bool(is_notable or overlap))
+        announce("; ".join(filter(None, parts)), job.config.verbose)
+        announce(describe_steps(job, context, self.settings["mode"]), job.config.verbose)
         if not job.config.is_trial:  # a search says it once for all trials
             exchange = self._describe_exchange(job, context.plan, bool(assignment.gpu_models))
             announce(describe_computing(assignment.gpu_models, exchange), job.config.verbose)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -44,6 +45,8 @@ class OptimizedModel:
         needs_closure: whether the optimizer cannot step without a closure.
         gives_module: whether the optimizer comes from a user's function, which gets the model itself.
         steps_module: whether that optimizer has the model's own parameters, so that nothing may use them during a step.
+        optimizer_name: the class of the optimizer that was tried, in lower case; "" if none had to be tried.
+        optimizer_rate: the learning rate of that optimizer's first group.
         optimizers: those of a manual step or a loop, which belong to the model that is trained and so exist only once.
     """
 
@@ -58,6 +61,8 @@ class OptimizedModel:
     gives_module: bool = False
     steps_module: bool = False
     optimizers: Any = None
+    optimizer_name: str = ""
+    optimizer_rate: float = math.nan
     #: The optimizer that takes this rank's steps, if a script's object is to get its state.
     stepper: Any = None
 

@@ -25,16 +25,16 @@ def choose_val_batch(job: Job, batch: int, samples: int, bytes_per_sample: int, 
         return batch
     # Such a function may have no value for a small batch, as a recall without positive samples.
     if any(type(metric) is CustomMetric for metric in job.metrics):
-        reason = "a metric's function scores each batch"
+        reason = "your metric function gets one batch at a time, and may need large ones"
     elif job.loss.step.function(validates=True) is not None:
-        reason = "a step scores each batch"
+        reason = "your step gets one batch at a time, and may need large ones"
     elif samples % batch == 1 and samples % enlarged != 1:  # `squeeze()` would remove its batch dimension
         reason = "the last batch would have a single sample"
         warns = warns and job.loss.reduction is not LossReduction.MEAN
     else:
         return batch
     if warns:
-        fix = ": to choose, give --val-batch" if job.takes_val_batch else ""
-        effect = "This can change the scores, the best epoch and the memory that is needed"
-        warn_once(f"files are scored in batches of {enlarged}, not {batch}, since {reason}. {effect}{fix}")
+        fix = ": to choose it, give --val-batch" if job.takes_val_batch else ""
+        effect = "The size can change the scores and the memory that is needed"
+        warn_once(f"validation and tests use batches of {enlarged}, not {batch}, since {reason}. {effect}{fix}")
     return enlarged

@@ -10,8 +10,9 @@ from nnlo.logs import announce
 from nnlo.training.job import Job
 
 _OPTION = "--split-batches (split_batches=True)"
-#: From this share of a run on, the wait for a server is worth a line.
+#: From this share of a run on, and these seconds, the wait for a server is worth a line.
 _LONG_WAIT = 0.25
+_LONG_WAIT_SECONDS = 0.5
 
 
 def describe_global_batch(job: Job, data: TrainingDataPlan) -> str:
@@ -37,7 +38,7 @@ def describe_global_batch(job: Job, data: TrainingDataPlan) -> str:
     split_batch = job.algorithm.sync_every * batch
     if not job.has_user_rate or global_batch <= split_batch:
         return ""
-    if job.has_teams:
+    if job.has_teams or job.explains_mode:  # `describe_default_mode` has the advice
         return f"global batch {global_batch}"
     return f"global batch {global_batch}, which {_OPTION} would keep at {split_batch} on any number of ranks"
 
@@ -55,14 +56,22 @@ def describe_default_mode(job: Job) -> str:
     return f"{line}; give split_batches=True to split each batch among all ranks, and get the weights of one process"
 
 
-def announce_server_wait(job: Job, waits: Sequence[float], seconds: float) -> None:
+def advises_splitting_at_start(job: Job) -> bool:
+    """Whether the first lines of the log advise split batches, which later lines then do not repeat."""
+    has_larger_batch = job.has_user_rate and job.step_batches > job.algorithm.sync_every
+    return (job.explains_mode or has_larger_batch) and not job.has_teams
+
+
+def announce_server_wait(job: Job, waits: Sequence[float], seconds: float, is_validation_long: bool) -> None:
     """Say so if workers have waited long for the server in a run of so many `seconds`.
 
     The shortest of their `waits` counts, since the others include waiting for slower workers. The line gives no
     percentage, since those of `describe_time` include the set-up, and list the server's work separately.
+    If `is_validation_long`, the advice on validation names split batches.
     """
-    if waits and min(waits) > _LONG_WAIT * seconds > 0:
-        option = "--mode allreduce" if job.has_teams else _OPTION
+    if waits and min(waits) > max(_LONG_WAIT * seconds, _LONG_WAIT_SECONDS):
+        is_advised = advises_splitting_at_start(job) or is_validation_long
+        option = "--mode allreduce" if job.has_teams or is_advised else _OPTION
         announce(
             f"workers spent {min(*waits, seconds):,.1f} s of {seconds:,.1f} s of training waiting for the server, "
             "including its optimizer steps and other work: "

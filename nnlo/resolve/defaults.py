@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from nnlo.algos import MODES
 from nnlo.errors import OptionsError
 from nnlo.model.manual.trial import takes_optimizers
 from nnlo.model.spec import ModelSpec
 from nnlo.optim.spec import MODEL_OPTIMIZER, SETTING_ALIASES, optimizer_name
 from nnlo.options import build_options, flag_of
+from nnlo.resolve.compiled import optimizes_on_workers
 from nnlo.resolve.option_set import OptionSet, Values
 from nnlo.resolve.readers import VAL_NAME_OPTIONS
 from nnlo.training.algo import brings_rate
 from nnlo.training.config.applicable import drop_conflicting_defaults, drop_inapplicable
-from nnlo.training.config.core import OptimizerArguments, TrainingArguments, model_option_names
+from nnlo.training.config.core import OptimizerArguments, TrainingArguments, model_option_names, optimizer_settings
 from nnlo.training.config.legacy import DUMMY_LOSS
 from nnlo.training.config.ranks import with_implied_mode
 
@@ -56,6 +59,10 @@ def resolve_layers(
     user_options = with_implied_mode(user_options)
     of_model = model_defaults(option_set, source)
     mode = build_options(TrainingArguments, user_options, dataset_defaults, of_model).mode
+    # A rate alone is refused: it would seem to be for the optimizer in the model's defaults, and be for SGD.
+    names_optimizer = source.get_optimizer or user_options.keys() & {"optimizer", "worker_optimizer"}
+    if names_optimizer and optimizes_on_workers({"mode": mode}):
+        user_options = give_optimizer_to_workers(user_options)
     own_optimizer = {"optimizer": MODEL_OPTIMIZER} if source.get_optimizer else {}
     of_mode = mode_defaults(mode, {**own_optimizer, **user_options})
     of_model = drop_other_optimizer_defaults(of_model, {**of_mode, **user_options})
@@ -68,6 +75,26 @@ def resolve_layers(
         applicable.pop(SETTING_ALIASES.get(name, name), None)
     layers = (of_mode, dataset_defaults, of_model)
     return user_options, *({name: applicable[name] for name in layer if name in applicable} for layer in layers)
+
+
+def give_optimizer_to_workers(options: Values) -> dict[str, Any]:
+    """The options for a mode whose workers have the only optimizer: `optimizer` and its settings become theirs.
+
+    Raises:
+        OptionsError: If the optimizer or a setting is given in both ways.
+    """
+    settings = optimizer_settings(build_options(OptimizerArguments, options))
+    own_settings = options.get("worker_optimizer_params", {})
+    if twice := settings.keys() & own_settings.keys():
+        raise OptionsError(f"{min(twice)} is in --worker-optimizer-params too: drop one")
+    if options.keys() >= {"optimizer", "worker_optimizer"}:
+        raise OptionsError("--optimizer and --worker-optimizer both name the workers' optimizer in this mode: drop one")
+    result = {name: value for name, value in options.items() if name not in (*_OPTIMIZER_SETTINGS, "weight_decay")}
+    if "optimizer" in result:
+        result["worker_optimizer"] = result.pop("optimizer")
+    if settings:
+        result["worker_optimizer_params"] = settings | own_settings
+    return result
 
 
 def _replacement_rate(option_set: OptionSet, source: ModelSpec, user_options: Values) -> Values:

@@ -22,13 +22,13 @@ from nnlo.model.spec import ModelSpec
 from nnlo.optim.instances import OptimizerInstances
 from nnlo.optim.optimizer_set import as_list
 from nnlo.optim.spec import check_optimizer
-from nnlo.options import build_options
 from nnlo.resolve.compiled import optimizes_on_workers, select_compiled_optimizer
+from nnlo.resolve.defaults import give_optimizer_to_workers
 from nnlo.resolve.option_set import OptionSet, Values
 from nnlo.resolve.training import ResolvedConfig, build_manager
 from nnlo.runtime.launcher import launched_rank
 from nnlo.tensors.sharded import has_shards
-from nnlo.training.config.core import OptimizerArguments, TrainingArguments, optimizer_settings, option_names
+from nnlo.training.config.core import TrainingArguments, option_names
 from nnlo.training.config.weights import ScoreArguments
 
 _TEST_OPTIONS = sorted(option_names(ScoreArguments))
@@ -115,7 +115,8 @@ def resolve_fit(option_set: OptionSet, options: Values, source: ModelSpec, is_co
     plain = plain_options(options)
     if is_compiled and not plain.keys() & {"optimizer", "worker_optimizer"}:
         plain |= select_compiled_optimizer(plain.get("mode", TrainingArguments.mode))
-    _give_optimizer_to_workers(plain)
+    if optimizes_on_workers(plain):
+        plain = give_optimizer_to_workers(plain)
     return with_objects(ResolvedConfig.of(option_set, plain, source), options)
 
 
@@ -153,24 +154,6 @@ def build_fit_manager(
     arguments |= {name: options.get(name) for name in ("output", "scheduler")}
     arguments["callbacks"] = options.get("callbacks") or ()
     return build_manager(option_set, resolved.layers[0], comm, resolved, **arguments | changes)
-
-
-def _give_optimizer_to_workers(options: dict[str, Any]) -> None:
-    """In a mode whose workers have the only optimizer, `optimizer` and its settings stand for theirs, as in `Algo`."""
-    if not optimizes_on_workers(options):
-        return
-    settings = optimizer_settings(build_options(OptimizerArguments, options))
-    own_settings = options.get("worker_optimizer_params", {})
-    if twice := settings.keys() & own_settings.keys():
-        raise OptionsError(f"{min(twice)} is in worker_optimizer_params too: drop one")
-    if options.keys() >= {"optimizer", "worker_optimizer"}:
-        raise OptionsError("optimizer and worker_optimizer both name the workers' optimizer in this mode: drop one")
-    for name in ("lr", "momentum", "weight_decay", "optimizer_params"):
-        options.pop(name, None)
-    if "optimizer" in options:
-        options["worker_optimizer"] = options.pop("optimizer")
-    if settings:
-        options["worker_optimizer_params"] = settings | own_settings
 
 
 def _select_objects(options: Values, names: Collection[str]) -> dict[str, Any]:

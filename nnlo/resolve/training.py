@@ -53,6 +53,7 @@ from nnlo.resolve.model_params import read_model_params
 from nnlo.resolve.option_set import OptionSet, Values
 from nnlo.resolve.readers import NAME_OPTIONS, DataPart, configure_reader, find_datasets, find_shared_datasets
 from nnlo.resolve.stored_model import make_builder
+from nnlo.resolve.unused_optimizer import describe_unused_defaults
 from nnlo.runtime.launcher import launched_rank
 from nnlo.training.algo import Algo
 from nnlo.training.callbacks import Callback
@@ -401,6 +402,8 @@ def build_manager(
     facts = {TRAINING_FILES: resolved.has_training_files, FILES: has_files}
     config = replace(config, facts=config.facts | facts)
     algo = resolved.algo()
+    defaults = model_defaults(option_set, resolved.source)
+    algo.unused_optimizer = describe_unused_defaults(algo, resolved.source, defaults, ChainMap(*map(dict, layers)))
     if not keeps_mode and _leaves_steps_open(algo, layers):
         algo.recipe_defaults = {} if resolved.source.is_ready_made else layers[-1]
     return MPIManager.from_config(config, comm, data, algo, builder, resolved.train_list, resolved.val_list, val_data)

@@ -52,8 +52,8 @@ class Algo:
 
     Args:
         optimizer: The name or class of a torch optimizer, or a function from the model to an optimizer. By default, the
-            builder's `get_optimizer` if there is such a method, or else "sgd". In modes with a `worker_optimizer`, a
-            class or function stands for the workers' optimizer. In modes without an optimizer, omit it or give None.
+            builder's `get_optimizer` if there is such a method, or else "sgd". In modes with a `worker_optimizer`, it
+            stands for the workers' optimizer. In modes without an optimizer, omit it or give None.
         mode: The name of the algorithm.
         loss: A Keras name, a class of torch.nn, "module:callable" or a function of (output, labels). By default, the
             `loss` in the model's output, or else "categorical_crossentropy".
@@ -128,6 +128,8 @@ class Algo:
         self.is_optimizer_chosen = not _is_default(optimizer) or "worker_optimizer" in self.chosen
         #: The defaults in the user's model file; None unless nnlo may make the steps synchronous for a recipe.
         self.recipe_defaults: Mapping[str, Any] | None = None
+        #: The warning that the mode does not use the model's optimizer; "" if none is due.
+        self.unused_optimizer = ""
 
         self._divide_settings(optimizer, options, mode_options)
         self._build_loss_and_metrics(
@@ -148,11 +150,12 @@ class Algo:
         given = None if optimizer is None else check_optimizer(optimizer)
         if "worker_optimizer" in options:
             check_optimizer(options["worker_optimizer"])
-        elif callable(given) and workers_have_optimizer and mode_options is None:
-            # A class or function stands for the workers' optimizer, and takes its settings along.
+        elif not _is_default(optimizer) and workers_have_optimizer and mode_options is None:
+            # The optimizer stands for that of the workers, and takes its settings along.
             params = {name: options.pop(name) for name in list(options) if name not in names}
             params.update(options.get("worker_optimizer_params", {}))
-            options.update(worker_optimizer=given, worker_optimizer_params=params)
+            name = given.lower() if isinstance(given, str) else given
+            options.update(worker_optimizer=name, worker_optimizer_params=params)
             given = None
 
         if mode_options is None:
@@ -199,7 +202,9 @@ class Algo:
         if mode.needs_optimizer:
             self.optimizer = self._make_optimizer(fused)
         elif given is not None and optimizer_name(given) != DEFAULT_OPTIMIZER:
-            raise OptionsError(f"--optimizer {optimizer_name(given)} is not read by --mode {self.mode}: drop it")
+            instead = mode.instead.get("optimizer")
+            advice = f"give only {instead}" if instead else "drop it"
+            raise OptionsError(f"--optimizer {optimizer_name(given)} is not read by --mode {self.mode}: {advice}")
 
         check_rules(self.facts())
         if self._given_settings and not mode.needs_optimizer:
@@ -235,6 +240,7 @@ class Algo:
             "--clip-value": self._clip.value is not None,
             "--amp": self.amp is not None,
             "--scale auto": self._scale == "auto",
+            "--scale off": self._scale == "off",
             "optimizer": self.optimizer.name if self.optimizer else mode_facts.get("worker_optimizer", ""),
             "slicing_conflict": conflict,
             terms.UNSLICEABLE: conflict is not None,
@@ -294,8 +300,7 @@ class Algo:
     def for_builder(self, builder: ModelBuilder) -> Algo:
         """Return an `Algo` that uses the builder's `get_optimizer`, unless the user has chosen an optimizer.
 
-        Raises:
-            OptionsError: If the mode has no place for an optimizer.
+        A mode that has no place for an optimizer takes its own steps, and the result has `unused_optimizer`.
         """
         if builder.get_optimizer is None or not self._accepts_model_optimizer:
             return self
@@ -307,9 +312,9 @@ class Algo:
             algo.mode_options = replace(self.mode_options, worker_optimizer=MODEL_OPTIMIZER)
             algo.algorithm = MODES[self.mode].build(algo.mode_options)
         else:
-            raise OptionsError(
-                f"the model has get_optimizer(), which --mode {self.mode} cannot use: choose another mode, such "
-                "as allreduce, easgd or local"
+            algo.unused_optimizer = (
+                f"--mode {self.mode} does not use the model's get_optimizer(), but steps of its own, whose rate is "
+                f"{self.algorithm.rate_flag}: to use that optimizer, give --mode downpour or --mode easgd"
             )
         return algo
 

@@ -55,6 +55,11 @@ class Scale:
         """Whether the steps are those of DDP with a recipe's own rate."""
         return self.is_for_recipe and self.rate == 1
 
+    @property
+    def takes_model_optimizer(self) -> bool:
+        """Whether the workers step with the model's optimizer, or imitate it, in place of the mode's default."""
+        return bool(self.options.keys() & {"worker_optimizer", "gem_adaptive"})
+
     def recorded(self) -> dict[str, Any]:
         """The attributes to store."""
         return {name: value for name, value in asdict(self).items() if value is not False}
@@ -66,8 +71,8 @@ class Scale:
         if not self.keeps_recipe:
             return f"--scale auto: {self}; --no-synchronous applies each gradient on arrival"
         return (
-            "steps are synchronous, as in DDP, and keep your learning rate: --scale auto raises it for 3 workers or "
-            "more, and --no-synchronous applies each gradient on arrival"
+            "steps are synchronous, as in DDP, and use your learning rate unchanged: --scale auto raises it for 3 "
+            "workers or more, and --no-synchronous takes a step for every batch"
         )
 
     def factor(self, epoch: float) -> float:
@@ -79,7 +84,7 @@ class Scale:
         return replace(self, warmup=min(self.warmup, _WARMUP_SHARE * epochs))
 
     def __str__(self) -> str:
-        flags = " ".join(_format_option(name, value) for name, value in self.options.items())
+        flags = " ".join(format_option(name, value) for name, value in self.options.items())
         parts = [flags] if flags else []
         if self.rate != 1:
             ramp = f" after a warm-up of {self.warmup:.3g} epochs" if self.warmup else ""
@@ -87,7 +92,7 @@ class Scale:
         return f"for {self.workers} workers, {' and '.join(parts)}"
 
 
-def _format_option(name: str, value: Any) -> str:
+def format_option(name: str, value: Any) -> str:
     """An option as on the command line."""
     if value is True:
         return flag_of(name)

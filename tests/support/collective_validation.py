@@ -109,7 +109,7 @@ def fit(comm, build=Net, val_data=VAL, is_long=True, **options):
     rows.clear()
     options = {"split_batches": True, "batch": 12, "val_batch": 10, "epochs": 2, "seed": 1, **options}
     options.setdefault("share_validation", True)
-    least_share = mock.patch.object(time_spent, "_LONG_VALIDATION", 0.0 if is_long else 1.0)
+    least_share = mock.patch.multiple(time_spent, _LONG_VALIDATION=0.0 if is_long else 1.0, _LONG_VALIDATION_SECONDS=0)
     with least_share, contextlib.redirect_stderr(io.StringIO()) as printed:
         history = nnlo.fit(model, TRAIN, val_data, comm=comm, **options)
     scores = [{name: entry[name] for name in entry if name.startswith("val_")} for entry in history["epochs"]]

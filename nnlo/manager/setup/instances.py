@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from nnlo.adapter import adapter_of
 from nnlo.algos import Pattern
 from nnlo.comm.base import Transport
-from nnlo.logs import LOG
+from nnlo.logs import DETAIL, LOG
 from nnlo.manager.sharing import all_gather_tensors, can_pickle
 from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.roles.broadcast import broadcast_state
@@ -29,13 +29,10 @@ def _has_slices(job: Job) -> bool:
     return _master_steps(job) and job.topology.servers > 1
 
 
-def warn_of_separate_states(job: Job) -> None:
-    """Warn if the script passed an optimizer object, but each worker keeps its own optimizer state in this mode."""
+def log_separate_states(job: Job) -> None:
+    """Note in the log file which state the script's optimizer object gets, if each worker keeps its own."""
     if job.instances and job.topology.workers > 1 and not (_master_steps(job) or "optimizer" in job.algorithm.alike):
-        LOG.warning(
-            "each worker has an optimizer state of its own in this mode, and your optimizer will hold the first "
-            "worker's: for a common state, give --mode allreduce"
-        )
+        LOG.info("each worker's optimizer has a state of its own; your optimizer gets the first worker's", extra=DETAIL)
 
 
 def keep_trained_state(job: Job, context: RankContext, peer: int) -> None:

@@ -15,7 +15,7 @@ from nnlo.resolve.compiled import OPTIMIZER_OPTIONS, select_compiled_optimizer
 from nnlo.resolve.fit import plain_options
 from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.training import ResolvedConfig
-from nnlo.training.config.applicable import drop_inapplicable
+from nnlo.training.config.applicable import drop_inapplicable, warn_of_dropped_optimizer
 from nnlo.training.config.core import DataArguments, TrainingArguments
 
 #: Options whose value decides which other options have an effect.
@@ -96,6 +96,7 @@ class TrialOptions:
                 options[option] = next((layer[option] for layer in layers if option in layer), {})
             options[option] = {**options[option], key: values[name]}
         options = self._drop_unread(options, [name for name in SELECTOR_OPTIONS if name in searched])
+        warn_of_dropped_optimizer(given, options)
         if binds:
             options |= {name: function for name, function in arguments.bind_options().items() if name in options}
         return options

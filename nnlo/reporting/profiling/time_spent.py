@@ -31,8 +31,9 @@ _WORKER_SPANS = {
 }
 #: The spans in which rank 0 holds the workers up.
 _RANK_ZERO_SPANS = {"validation": "validation wait", "checkpoints": "saving", "other": "callbacks"}
-#: From this share of a job's time on, a faster validation is worth advice.
+#: From this share of a job's time on, and these seconds, a faster validation is worth advice.
 _LONG_VALIDATION = 0.1
+_LONG_VALIDATION_SECONDS = 2.0
 #: From this share of a job's time on, and these seconds, faster reading is worth advice.
 _LONG_READING = 0.2
 _LONG_READING_SECONDS = 2.0
@@ -70,7 +71,7 @@ def _take(parts: dict[str, float], part: str, most: float) -> float:
 
 def is_validation_long(parts: Mapping[str, float]) -> bool:
     """Whether validation has a large share in a result of `split_time`."""
-    return parts["validation"] > _LONG_VALIDATION * sum(parts.values())
+    return parts["validation"] > max(_LONG_VALIDATION * sum(parts.values()), _LONG_VALIDATION_SECONDS)
 
 
 def is_reading_long(parts: Mapping[str, float]) -> bool:
@@ -78,9 +79,12 @@ def is_reading_long(parts: Mapping[str, float]) -> bool:
     return parts["data"] > max(_LONG_READING * sum(parts.values()), _LONG_READING_SECONDS)
 
 
-def describe_time(parts: Mapping[str, float], has_server: bool) -> str:
+def describe_time(parts: Mapping[str, float], has_server: bool, has_checkpoints: bool) -> str:
     """The line that a job prints at its end, for a result of `split_time`."""
     labels = PARTS | {"communication": "exchange and waiting for other ranks"} if has_server else PARTS
     total = sum(parts.values())
+    if not has_checkpoints:  # that part then has only the time for writing the results
+        labels = {part: label for part, label in labels.items() if part != "checkpoints"}
+        parts = {**parts, "other": parts["other"] + parts["checkpoints"]}
     shares = ", ".join(f"{label} {parts[part] / (total or 1):.0%}" for part, label in labels.items())
     return f"time spent, {total:,.1f} s: {shares}"

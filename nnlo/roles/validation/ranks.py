@@ -100,7 +100,7 @@ class ValidationRanks:
         cause = self._validator.find_unshared()
         if self._attributes.changes:  # which waiting workers may not have yet
             cause = cause or "a model whose attributes a callback sets"
-        return cause and f"this mode cannot share {cause}: {sharing.advise_collective(self._job)}"
+        return cause and f"this mode cannot share {cause} among the ranks: {sharing.advise_collective(self._job)}"
 
     def describe(self, is_long: bool) -> str:
         """On how many ranks the last validation ran; "" without other ranks or validation data.

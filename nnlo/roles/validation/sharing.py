@@ -13,6 +13,7 @@ from __future__ import annotations
 from nnlo.algos import Pattern
 from nnlo.comm.base import Transport
 from nnlo.comm.virtual.transport import VirtualTransport
+from nnlo.reporting.advice import advises_splitting_at_start
 from nnlo.roles.context import RankContext
 from nnlo.text.formatting import pluralize
 from nnlo.training.job import Job
@@ -65,7 +66,9 @@ def advise_collective(job: Job) -> str:
         return "give --share-validation (share_validation=True)"
     if job.has_teams:
         return f"{job.splitting_advice}, and give --share-validation (share_validation=True)"
-    return "give --split-batches and --share-validation (split_batches=True, share_validation=True)"
+    if advises_splitting_at_start(job):
+        return "give --share-validation (share_validation=True) in a mode without a server, such as --mode allreduce"
+    return "give --split-batches (split_batches=True) and --share-validation (share_validation=True)"
 
 
 def list_helpers(transport: Transport, job: Job, context: RankContext) -> list[int]:

@@ -140,7 +140,7 @@ class Validator:
         causes = {
             "micro-batches": self._loss.step.micro_batching is not None,
             "batches that were cut for lack of memory": bool(self.val_data and self.val_data.size),
-            "the metrics of Keras": self._loss.step.tracker is not None,
+            "a validation with the metrics of a Keras model's compile()": self._loss.step.tracker is not None,
             "the work of a GPU": device_of(self._module) != HOST,
             "a pass that calls get_worker_info()": self._asks_for_progress,
             "a pass that uses the training's objects or draws random numbers": self.is_exclusive,

@@ -9,12 +9,17 @@ from typing import Any
 
 from nnlo.algos import MODES
 from nnlo.errors import OptionsError
+from nnlo.logs import warn_once
 from nnlo.optim import OPTIMIZERS
 from nnlo.optim.schedules import schedule_parameters, schedules_with_parameter
 from nnlo.optim.spec import SETTINGS_WITH_FLAG, takes_setting
-from nnlo.options import build_options, fields_of
+from nnlo.options import build_options, fields_of, flag_of
+from nnlo.runtime.launcher import launched_rank
 from nnlo.topology.graphs import DEFAULT_GRAPH, GRAPH_OF_OPTION
 from nnlo.training.config.core import ScheduleArguments, TrainingArguments, modes_with_option, optimizer_names
+
+#: The options that set the steps in modes without --optimizer.
+_OWN_STEPS = ("worker_optimizer", "worker_optimizer_params", "elastic_lr", "gem_lr")
 
 
 def drop_inapplicable(options: Mapping[str, Any], explicit: Mapping[str, Any], varied: Sequence[str]) -> dict[str, Any]:
@@ -31,6 +36,21 @@ def drop_inapplicable(options: Mapping[str, Any], explicit: Mapping[str, Any], v
             del kept[name]
             kept |= {name: rest} if rest else {}
     return kept
+
+
+def warn_of_dropped_optimizer(options: Mapping[str, Any], kept: Mapping[str, Any]) -> None:
+    """Warn if a run of a search or an experiment loses the optimizer or the rate that was given for all runs.
+
+    Args:
+        options: What the user has given for all runs.
+        kept: The options of this run. There is no warning if they set the steps of its mode in another way.
+    """
+    dropped = [name for name in ("optimizer", "lr") if name in options and name not in kept]
+    mode = MODES.canonical(kept.get("mode", TrainingArguments.mode))
+    instead = MODES[mode].instead
+    if dropped and dropped[0] in instead and not kept.keys() & _OWN_STEPS and launched_rank() == 0:
+        flags = " and ".join(map(flag_of, dropped))
+        warn_once(f"runs with --mode {mode} do not use {flags}: for them, give {instead[dropped[0]]}")
 
 
 def drop_conflicting_defaults(
@@ -102,6 +122,8 @@ def _split_settings(value: Any) -> list[Any]:
 
 
 def _describe_unused(name: str, part: Any) -> str:
+    if name == "optimizer":
+        return "optimizer is read by no run here: give worker_optimizer for easgd and local, and gem_lr for gem"
     subject = name
     if name == "schedule_params":
         subject = f"{name}: '{part[0]}'"

@@ -33,7 +33,7 @@ from nnlo.training.config.weights import WeightsArguments
 from nnlo.training.replay import ReplayArguments
 from nnlo.training.stopping import EarlyStopping, StoppingRule, make_stopping_rules
 
-_SECTIONS: dict[str, type[Options]] = {
+SECTIONS: dict[str, type[Options]] = {
     "training": TrainingArguments,
     "data": DataArguments,
     "data_loading": DataLoadingArguments,
@@ -47,7 +47,7 @@ _SECTIONS: dict[str, type[Options]] = {
     "tracking": TrackingArguments,
 }
 #: The keywords of `MPIManager` whose options have other names.
-_OPTION_NAMES = {"num_epochs": "epochs", **{f"num_{name}": f"n_{name}" for name in ("masters", "processes", "servers")}}
+OPTION_NAMES = {"num_epochs": "epochs", **{f"num_{name}": f"n_{name}" for name in ("masters", "processes", "servers")}}
 #: Keywords that take more than their options do: any truth value, any path-like object, a number as a name.
 _CONVERSIONS: dict[str, Callable[[Any], Any]] = {
     **dict.fromkeys(("overwrite", "save_model", "report", "model_accuracy", "worker_accuracy"), bool),
@@ -147,7 +147,7 @@ class RunConfig:
             OptionsError: If a value is invalid, or contradicts another.
         """
         keywords |= {name: convert(keywords[name]) for name, convert in _CONVERSIONS.items() if name in keywords}
-        overrides = {_OPTION_NAMES.get(name, name): value for name, value in keywords.items()}
+        overrides = {OPTION_NAMES.get(name, name): value for name, value in keywords.items()}
         if overrides.get("classes") is not None:
             parse_classes(overrides["classes"])
         callbacks = overrides.pop("callbacks", ())
@@ -175,7 +175,7 @@ class RunConfig:
         folder = options.pop("output", str(OutputArguments.output))
         exports = resolve_export_formats(options.pop("export", WeightsArguments.export))
         rules = make_stopping_rules(options.pop("early_stopping", None), options.pop("target_metric", None))
-        sections: dict[str, Any] = {name: build_options(kind, options) for name, kind in _SECTIONS.items()}
+        sections: dict[str, Any] = {name: build_options(kind, options) for name, kind in SECTIONS.items()}
         facts: dict[str, Any] = {}
         for section in (schedule_options, *sections.values()):
             facts |= section.facts()

@@ -68,7 +68,7 @@ def test_the_worker_optimizer_brings_the_rate_that_schedules_change() -> None:
             "--lr is not read by --mode local, but by allreduce, choco, dinno, downpour, dsgd, dsgt, next, prox-pda, "
             "sign, vote: give --worker-optimizer-params lr=..., or drop it",
         ),
-        ("local --optimizer adam", "--optimizer is not read by --mode local, but by"),
+        ("gem --optimizer adam", "--optimizer is not read by --mode gem, but by .*: give --gem-lr"),
         ("local --worker-optimizer-params lrr=1", "--worker-optimizer-params.*'lrr'"),
         ("local --synchronous", "--synchronous is not read by --mode local"),
         ("local --bucket-mib 1", "--bucket-mib is not read by --mode local, but by allreduce"),

@@ -45,8 +45,12 @@ def test_invalid_communicator_list_or_classes_are_refused() -> None:
 
 
 def test_an_optimizer_that_the_mode_does_not_read_is_refused() -> None:
-    with pytest.raises(OptionsError, match="--optimizer adam is not read by --mode easgd: drop it"):
-        Algo("adam", mode="easgd")
+    with pytest.raises(OptionsError, match="--optimizer adam is not read by --mode gem: give only --gem-lr"):
+        Algo("adam", mode="gem")
+    with pytest.raises(
+        OptionsError, match="--optimizer adam is not read by --mode easgd: give only --worker-optimizer"
+    ):
+        Algo("adam", mode="easgd", worker_optimizer="rmsprop")
     assert Algo(mode="easgd").optimizer is None and Algo(None, mode="easgd").optimizer is None
 
 
