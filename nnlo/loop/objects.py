@@ -59,7 +59,6 @@ class LoopObjects:
         scheduler_starts: For each of `first_others`, what `note_schedulers` has kept; None if it is no scheduler.
         distributed: The submodules that use DDP or FSDP.
         restored_checks: Run once by `end_restoring`, when the script has had time to repeat its changes of `module`.
-        on_loaded: Called with each prepared model that has got its state from a checkpoint.
         is_internal: Whether nnlo itself, and not the script, is saving or loading a state.
     """
 
@@ -76,7 +75,6 @@ class LoopObjects:
         self.distributed = DistributedModels()
         self.is_internal = False
         self.restored_checks = ExitStack()
-        self.on_loaded: Callable[[nn.Module], None] = lambda model: None
         self.initial_settings: dict[str, str] = {}
         self.uses: dict[Optimizer, OptimizerUse] = {}
         self.scheduler_starts: list[Tree | None] = []
@@ -346,8 +344,6 @@ class LoopObjects:
             parameter = find_parameter(self.module, name)
             setattr(parameter, key, value.to(parameter.device, copy=True))
         write_lagging_weights(self.module, state.get("pruned", {}))
-        for model in self.modules:  # the trained ones have been loaded before
-            self.on_loaded(model)
 
     @contextmanager
     def edit_saved_optimizer(self, state: Tree, number: int) -> Iterator[None]:
@@ -436,7 +432,6 @@ class LoopObjects:
                 self._optimizer_states[item].load(saved)
             elif isinstance(item, nn.Module):
                 _load_module(item, saved)
-                self.on_loaded(item)
             else:
                 load_object_state(item, saved)
 

@@ -56,8 +56,6 @@ class Preparation:
         self._progress.before_start += [partial(check_shapes, self._objects), self._adoption.check_at_start]
         self._progress.awaits_first_loss = partial(awaits_first_loss, collectives)
         self._fetcher.on_part = self._follow_late_part
-        self._driver.at_close.callback(setattr, self._objects, "on_loaded", self._objects.on_loaded)  # ends a cycle
-        self._objects.on_loaded = self._synchronize_norms  # a load hook may have built a layer anew
         self._moved: dict[Tensor, Tensor] = {}
 
     def prepare(self, given: Sequence[Any], trains: bool | None, ahead: int | None, sizes: Any) -> list[Any]:
@@ -152,9 +150,6 @@ class Preparation:
             seeding.agree(self._collectives.exchange("prepares a model", seeding.seeds.base)[0].value)
             self._driver.ask(partial(broadcast_model, group.transport, model))
         seed_lazy_layers(model, mix_seed(seeding.seeds.training, len(self._objects.modules)))
-        self._synchronize_norms(model)
-
-    def _synchronize_norms(self, model: nn.Module) -> None:
         if not self._progress.is_finished:
             self._progress.at_finish.enter_context(synchronize_norms(self._collectives, model))
 

@@ -16,7 +16,7 @@ from nnlo.logs import LOG
 from nnlo.model.inspect.state import DECLARATION
 from nnlo.tensors.extra_state import EXTRA_KEY
 from nnlo.tensors.flat import Layout
-from nnlo.tensors.loading.hooks import ENTRIES_KEY, SavedEntries, describe_entries, run_load_hooks
+from nnlo.tensors.loading.hooks import ENTRIES_KEY, SavedEntries, describe_entries, find_scales, run_load_hooks
 from nnlo.tensors.module_state import describe_entry, encode_extra, read_extra, write_encoded_extra, write_tensors
 from nnlo.tensors.named import (
     as_bytes,
@@ -66,7 +66,7 @@ class LocalState:
         self._shapes = {name: tensor.shape for name, tensor in tensors.items()}
         unsent = [name for name in tensors if name not in sent]
         self._sent = set(map(saved_name, sent))
-        self._adopted: Mapping[str, Tensor] = {}  # the last result of `run_load_hooks`
+        self._adopted: Mapping[str, Tensor] = {}  # the result of `find_scales` for the resumed checkpoint
         self._checksums = {name: compute_checksum(tensors[name]) for name in unsent if watches}
         self._first_parameters = set(name_parameters(module))
         self._trained = {saved_name(slot.name) for slot in layout.parameters}
@@ -191,21 +191,22 @@ class LocalState:
 
     def run_load_hooks(self, state: Mapping[str, Any], entries: SavedEntries | None) -> None:
         """Run the module's load hooks, once it has its weights and `state`, which is a result of `save`."""
-        self.note_load_hooks(run_load_hooks(self._module, entries, self.list_saved(state)), state)
+        run_load_hooks(self._module, entries, self.list_saved(state))
+        self.note_load_hooks(state, entries)
 
     def list_saved(self, state: Mapping[str, Any]) -> set[str]:
         """The names of the tensors that a checkpoint with this `state` holds, and that load hooks must not change."""
         return self._sent | state.keys()
 
-    def note_load_hooks(self, adopted: Mapping[str, Tensor], state: Mapping[str, Any]) -> None:
-        """Keep the result of `run_load_hooks`, and do not count a cache that the hooks have computed as a change."""
-        self._adopted = adopted
+    def note_load_hooks(self, state: Mapping[str, Any], entries: SavedEntries | None) -> None:
+        """Keep the result of `find_scales`, and do not count a cache that the hooks have computed as a change."""
+        self._adopted = find_scales(self._module, entries)
         for name, tensor in named_tensors(self._module).items():
             if name in self._checksums and saved_name(name) not in state and not self._is_persistent(name):
                 self._checksums[name] = compute_checksum(tensor)
 
     def write_adopted(self, vector: Tensor, layout: Layout) -> None:
-        """Give a saved vector of weights the values that the load hooks have put in the place of saved ones."""
+        """Give a saved vector of weights the scales that `run_load_hooks` has given the model."""
         for slot in layout.parameters:
             if (value := self._adopted.get(saved_name(slot.name))) is not None:
                 slot.view(vector).copy_(as_real(value))

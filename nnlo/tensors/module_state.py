@@ -21,6 +21,7 @@ from nnlo.errors import OptionsError, describe_error
 from nnlo.logs import warn_once
 from nnlo.tensors.extra_state import Decoder, Encoder
 from nnlo.tensors.loading.pruning import refresh_pruned_weights
+from nnlo.tensors.loading.snapshot import ModelSnapshot
 from nnlo.tensors.named import compute_checksum, find_owner, memory_key, saved_name, uncompiled, with_data
 from nnlo.tensors.placement import deep_copy
 from nnlo.tensors.sharded import has_shards, is_sharded
@@ -158,14 +159,19 @@ def write_extra(model: nn.Module, extra: Mapping[str, Any]) -> None:
     encoder.encode(extra)
     if not encoder.omitted and all(describe_entry(extra[name]) == describe_entry(own.get(name)) for name in extra):
         return
-    tensors = copy_state(model).tensors  # which the model's methods may round or convert
+    snapshot = ModelSnapshot(model)
+    buffers = list(model.buffers())
     try:
         state = read_state_dict(model)
         state.update(extra)
         load_state_dict(model, state)
+        if all(name.endswith("_extra_state") for name in extra) and snapshot.has_changed():
+            snapshot.restore()  # as `run_load_hooks` does; these entries can do without the hooks
+            for name, value in extra.items():
+                find_owner(model, name)[0].set_extra_state(value)
     except Exception as error:
         _warn_of_own(extra, error)
-    write_tensors(model, tensors)
+    snapshot.restore_tensors(buffers)
 
 
 def _warn_of_own(extra: Mapping[str, Any], error: Exception) -> None:

@@ -7,7 +7,7 @@ import torch
 
 import nnlo
 from tests.mpi.bodies import bodies_test
-from tests.support.load_hooks import Forgetting, Noting, RebuildingNorm, calibrated
+from tests.support.load_hooks import Forgetting, Noting, RebuildingNorm, calibrated, quantised
 from tests.support.loops import assert_close, assert_same, batches, classify, dataset, plain_sgd, running
 from tests.support.rank_files import shared_folder
 
@@ -16,7 +16,7 @@ test = bodies_test(ranks=(3,), seconds=120, others=())
 LAYOUTS = {
     "peers": {"split_batches": True},
     "server": {"mode": "downpour", "synchronous": True},
-    "servers": {"mode": "downpour", "n_masters": 2},
+    "aggregator": {"mode": "downpour", "n_masters": 2},
     "team": {"mode": "downpour", "n_processes": 2},
     "easgd": {"mode": "easgd"},
     "gossip": {"mode": "dsgd"},
@@ -46,13 +46,21 @@ def body_an_estimate_becomes_the_scale_on_all_ranks(comm, layout, first_worker):
     """Hardly anything is learnt, so the scale stays at the first worker's estimate, and not at its initial 1."""
     with shared_folder(comm) as folder:
         options = {"checkpoint": folder, "restore": "auto", "lr": 1e-6, **LAYOUTS[layout]}
-        first = fit(comm, calibrated(100), 1, **options)[1]
-        resumed = fit(comm, calibrated(100), 2, **options)[1]
+        first = fit(comm, quantised(100), 1, **options)[1][0]
+        resumed = fit(comm, quantised(100), 2, **options)[1][0]
     # An asynchronous server gives a fast worker more batches, so their number differs from run to run.
     steps = comm.bcast(first.seen, root=first_worker)
     assert steps > 0
     assert resumed.seen == 100
-    assert resumed.scale.item() == pytest.approx(0.9**steps, abs=1e-4)
+    assert resumed.value.item() == pytest.approx(0.9**steps, abs=1e-4)
+
+
+def body_several_servers_resume(comm):
+    options = {"mode": "downpour", "n_servers": 2}
+    with shared_folder(comm) as folder:
+        fit(comm, Noting(), 1, checkpoint=folder, **options)
+        resumed = fit(comm, Noting(), 2, checkpoint=folder, restore="auto", **options)
+    assert_close(resumed.state_dict(), fit(comm, Noting(), 2, **options).state_dict())
 
 
 def body_the_best_weights_run_the_hooks(comm):
@@ -69,7 +77,7 @@ def body_a_finished_run_has_its_changing_buffers_on_all_ranks(comm):
         assert_close(fit(comm, Forgetting(), 1, **options).mean, first.mean)
 
 
-@pytest.mark.parametrize("build", [calibrated, RebuildingNorm])
+@pytest.mark.parametrize("build", [calibrated, quantised, RebuildingNorm])
 def body_a_resumed_loop_is_the_unbroken_one(comm, build):
     def train(epochs, **options):
         model = build()

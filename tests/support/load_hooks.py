@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import torch
 from torch import nn
 from torch.nn.utils import parametrizations, parametrize, prune
@@ -14,7 +16,7 @@ class Calibrated(nn.Module):
         super().__init__()
         self.steps = steps
         self.seen = 0
-        self.scale = nn.Parameter(torch.ones(()))
+        self.value = nn.Parameter(torch.ones(()))
         self.register_buffer("estimate", torch.ones(()), persistent=False)
 
     def forward(self, x):
@@ -22,22 +24,41 @@ class Calibrated(nn.Module):
             self.estimate.mul_(0.9)
             self.seen += 1
             if self.seen == self.steps:
-                self.scale.data.copy_(self.estimate)
-        return x * (self.scale if self.seen == self.steps else self.estimate + 0 * self.scale)
+                self.value.data.copy_(self.estimate)
+        return x * (self.value if self.seen == self.steps else self.estimate + 0 * self.value)
 
     def _save_to_state_dict(self, destination, prefix, keep_vars):
         if self.seen:
-            destination[f"{prefix}scale"] = self.scale.detach() if self.seen == self.steps else self.estimate
+            destination[f"{prefix}value"] = self.value.detach() if self.seen == self.steps else self.estimate
 
     def _load_from_state_dict(self, state, prefix, *arguments):
         super()._load_from_state_dict(state, prefix, *arguments)
-        if f"{prefix}scale" in state:
+        if f"{prefix}value" in state:
             self.seen = self.steps
+
+
+class Quantiser(Calibrated):
+    """Stands in for a quantiser of brevitas, which nnlo knows by its package."""
+
+    __module__ = "brevitas.core.scaling"
+
+
+class Proxy(nn.Sequential):
+    """Builds its quantiser anew when it loads, as brevitas does."""
+
+    def _load_from_state_dict(self, *arguments):
+        self[0] = Quantiser(self[0].steps).to(self[0].value.device)
+        super()._load_from_state_dict(*arguments)
 
 
 def calibrated(steps=2):
     torch.manual_seed(0)
     return nn.Sequential(nn.Linear(6, 3), Calibrated(steps))
+
+
+def quantised(steps=2):
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(6, 3), Proxy(Quantiser(steps)))
 
 
 class Noting(nn.Sequential):
@@ -124,7 +145,7 @@ class Counting(Plain):
 
 
 class Rebuilding(Plain):
-    """Builds its first layer anew when it loads, as brevitas does with a quantiser."""
+    """Builds its first layer anew when it loads."""
 
     def __init__(self):
         super().__init__()
@@ -168,6 +189,82 @@ class Forgetting(Plain):
         if self.training:
             self.mean.lerp_(x.mean(0), 0.5)
         return super().forward(x) * (1 + self.mean.sum())
+
+
+class Averaging(Plain):
+    """Saves the average of a bias, once it has trained."""
+
+    average = None
+
+    def forward(self, x):
+        if self.training:
+            bias = self[2].bias.detach()
+            self.average = bias.clone() if self.average is None else self.average.lerp(bias, 0.1)
+        return super().forward(x)
+
+    def state_dict(self, **keywords):
+        state = super().state_dict(**keywords)
+        if self.average is not None:
+            state["2.bias"] = self.average
+        return state
+
+
+class Recurrent(nn.Module):
+    """Loads with `assign=True`. A recurrent layer keeps a list of its weights beside its parameters."""
+
+    def __init__(self, layer):
+        super().__init__()
+        torch.manual_seed(0)
+        self.layer = layer(6, 3)
+
+    def forward(self, x):
+        return self.layer(x[None])[0][0]
+
+    def load_state_dict(self, state):
+        super().load_state_dict(state, assign=True)
+
+
+class Flagging(nn.Sequential):
+    """Its hook makes a `change`, and sets flags in several places. Each flag changes the outputs."""
+
+    def __init__(self, change, hook="post"):
+        torch.manual_seed(0)
+        super().__init__(nn.Linear(6, 3), nn.Tanh())
+        self.register_buffer("shift", torch.zeros(3))
+        self.register_buffer("cache", torch.zeros(3), persistent=False)
+        self.change = change
+        self.flag = False
+        self.notes = []
+        self.config = SimpleNamespace(flag=False)
+        getattr(self, f"register_load_state_dict_{hook}_hook")(Flagging._load)
+
+    def _load(self, *_):
+        self.change(self)
+        self.flag = self.config.flag = True
+        self.notes.append("loaded")
+        self.cache.fill_(1)
+
+    def count_flags(self):
+        return self.flag + self.config.flag + bool(self.notes) + bool(self.cache.any())
+
+    def forward(self, x):
+        return super().forward(x) * (1 + self.count_flags()) + self.shift
+
+
+class FlaggingCounter(Flagging):
+    """Has extra state too, which nnlo loads apart from the tensors."""
+
+    steps = 0
+
+    def forward(self, x):
+        self.steps += self.training
+        return super().forward(x) * (1 + self.steps / 10)
+
+    def get_extra_state(self):
+        return self.steps
+
+    def set_extra_state(self, state):
+        self.steps = state
 
 
 class RebuildingNorm(nn.Sequential):

@@ -1,4 +1,4 @@
-"""Runs the model's load hooks on every rank of a resumed `fit`, and refreshes its pruned weights.
+"""Runs the model's load hooks on every rank of a resumed `fit` that has the model, and refreshes its pruned weights.
 
 The roles load a checkpoint into flat vectors, which several ranks may share, and some ranks get their weights only with
 their first batch. So each rank gives its model the checkpoint's weights before the roles begin, and runs the hooks.
@@ -10,11 +10,9 @@ from __future__ import annotations
 from typing import Any
 
 import torch
-from torch import Tensor
 
 from nnlo.comm.agreement import run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport
-from nnlo.manager.sharing import all_gather_tensors
 from nnlo.model.local_state import decode_tensors, find_saved_entries
 from nnlo.resume.checkpoint import catch_malformed_checkpoint
 from nnlo.roles.broadcast import broadcast_state
@@ -23,44 +21,39 @@ from nnlo.roles.validation.model import write_weights
 from nnlo.tensors.loading.hooks import has_load_hooks, run_load_hooks
 from nnlo.tensors.loading.pruning import list_pruned_layers
 from nnlo.tensors.module_state import keep_state, list_tensors, write_tensors
+from nnlo.topology.tree import Role
 from nnlo.training.job import Job
 
 
 def needs_load_hooks(context: RankContext) -> bool:
-    """Whether loading does more to this rank's model than to copy its tensors."""
-    return has_load_hooks(context.module) or bool(list_pruned_layers(context.module))
+    """Whether loading does more to this rank's model than to copy its tensors. Shards are loaded elsewhere."""
+    return not context.layout.sharded and (has_load_hooks(context.module) or bool(list_pruned_layers(context.module)))
 
 
 async def run_hooks_on_all(transport: Transport, job: Job, context: RankContext) -> None:
     """Run the hooks with the weights of the checkpoint that rank 0 has read. Every rank must call this."""
     first = await run_on_rank_zero(transport, lambda: _read_model(job, context))
     saved = await broadcast_state(transport, first, transport.rank == 0)
-    if saved is None:
-        return
     is_guest = transport.shares_process and transport.rank > 0  # which has the model of rank 0
-    own = await run_on_all(transport, lambda: {} if is_guest else _run_hooks(context, saved))
-    adopted = (await all_gather_tensors(transport, {} if transport.rank else own))[0]
-    context.local_state.note_load_hooks(adopted, saved["changes"])
+    has_model = not is_guest and job.topology.nodes[transport.rank].role is not Role.SERVER
+    await run_on_all(transport, lambda: _run_hooks(context, saved) if has_model and saved["weights"] else None)
+    context.local_state.note_load_hooks(saved["changes"], find_saved_entries(saved["changes"]))
     if context.restored:
         context.local_state.write_adopted(context.restored.master.weights["vector"], context.optimized.layout)
 
 
-def _read_model(job: Job, context: RankContext) -> dict[str, Any] | None:
-    """The checkpoint's weights, and what only the first worker has saved of the model.
-
-    A custom loop runs the hooks when it loads the script's state. It gets None, unless they may change the weights.
-    """
+def _read_model(job: Job, context: RankContext) -> dict[str, Any]:
+    """What only the first worker has saved of the model, and the weights, unless a custom loop loads these itself."""
     restored = context.restored
     assert restored is not None
     with catch_malformed_checkpoint(restored.checkpoint.folder):
-        changes = restored.read_local_state()
-        entries = find_saved_entries(changes)
-        if job.kind.is_loop and (context.layout.sharded or not (entries and entries["substitutes"])):
-            return None
-        return {"weights": restored.master.weights, "changes": changes}
+        return {
+            "weights": None if job.kind.is_loop else restored.master.weights,
+            "changes": restored.read_local_state(),
+        }
 
 
-def _run_hooks(context: RankContext, saved: dict[str, Any]) -> dict[str, Tensor]:
+def _run_hooks(context: RankContext, saved: dict[str, Any]) -> None:
     module = context.module
     write_weights(module, context.optimized.layout, saved["weights"])
     # The hooks see the first worker's unsent tensors. Each worker loads its own ones later, if it has saved any.
@@ -70,4 +63,4 @@ def _run_hooks(context: RankContext, saved: dict[str, Any]) -> dict[str, Tensor]
     with keep_state(module, names):
         write_tensors(module, {name: changed[name] for name in names})
         kept = context.local_state.list_saved(saved["changes"])
-        return run_load_hooks(module, find_saved_entries(saved["changes"]), kept)
+        run_load_hooks(module, find_saved_entries(saved["changes"]), kept)

@@ -1,17 +1,15 @@
 """Gives a model the effects of `load_state_dict` after nnlo has written its tensors directly.
 
-A checkpoint holds the exact parameters and buffers, and not what the model's `state_dict` makes of them, which may be
-rounded or incomplete. But a module may set further state while it loads: a quantiser of brevitas then takes its scale
-for learnt. So the model loads its own `state_dict` once, and the tensors get their exact values back afterwards.
+A module may set flags or caches while it loads. So the model loads its exact tensors once, in the form of its own
+`state_dict`. Hooks that change a tensor are undone as a whole.
 
-A new model's `state_dict` may differ from the trained model's, even with equal tensors. That quantiser saves no scale
-before its first batch, and for some steps an estimate in the place of the scale. So checkpoints keep `SavedEntries`.
+A new model's `state_dict` may differ from the trained model's, even with equal tensors. A quantiser of brevitas saves
+no scale before its first batch, and for some steps an estimate in its place. So checkpoints keep `SavedEntries`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Collection
 from typing import Any, TypedDict
 
 import torch
@@ -20,11 +18,11 @@ from torch import Tensor, nn
 from nnlo.errors import describe_error
 from nnlo.logs import LOG
 from nnlo.tensors.loading.pruning import refresh_pruned_weights
-from nnlo.tensors.loading.structure import keep_structure
-from nnlo.tensors.module_state import copy_entry, list_tensors, load_state_dict, read_state_dict, write_tensors
+from nnlo.tensors.loading.snapshot import ModelSnapshot
+from nnlo.tensors.module_state import copy_entry, list_tensors, load_state_dict, read_state_dict
 from nnlo.tensors.named import are_identical, saved_name
 from nnlo.tensors.sharded import is_sharded
-from nnlo.torch_compat import list_load_functions, non_persistent_buffers, own_buffers, own_parameters
+from nnlo.torch_compat import list_load_functions
 
 #: The optional key under which a model's `SavedEntries` are stored beside its tensors.
 ENTRIES_KEY = "nnlo.entries"
@@ -34,8 +32,8 @@ class SavedEntries(TypedDict):
     """What a model's `state_dict` had under the names of its parameters and buffers.
 
     Attributes:
-        names: The names that it had.
-        substitutes: The entries that had other values than the tensor of their name.
+        names: The names under which it had the tensor itself, or a copy.
+        substitutes: The scales that brevitas was estimating. Version 0.13.0 has other entries here and in `names` too.
     """
 
     names: list[str]
@@ -54,10 +52,9 @@ def describe_entries(model: nn.Module) -> SavedEntries | None:
     if state is None:
         return None
     tensors = list_tensors(model)
-    names = [name for name in state if name in tensors]
-    substitutes = {name: state[name] for name in names if _is_substitute(state[name], tensors[name])}
-    copies = {name: entry.detach().to("cpu", copy=True) for name, entry in substitutes.items()}
-    return {"names": names, "substitutes": copies}
+    others = {name for name in state.keys() & tensors.keys() if _is_substitute(state[name], tensors[name])}
+    scales = {name: state[name].detach().to("cpu", copy=True) for name in _list_quantisers(model) if name in others}
+    return {"names": [name for name in state if name in tensors and name not in others], "substitutes": scales}
 
 
 def _read_hooked_state(model: nn.Module) -> dict[str, Any] | None:
@@ -78,90 +75,65 @@ def _is_substitute(entry: Any, tensor: Tensor) -> bool:
     return entry.data_ptr() != tensor.data_ptr() and not are_identical(entry, tensor.to(entry))
 
 
-def run_load_hooks(
-    model: nn.Module, saved: SavedEntries | None = None, kept: Collection[str] = ()
-) -> dict[str, Tensor]:
+def _list_quantisers(model: nn.Module) -> dict[str, nn.Module]:
+    """The modules of brevitas that may hold a scale or a zero point, by the name of that tensor."""
+    modules = ((saved_name(f"{path}.value"), module) for path, module in model.named_modules())
+    return {name: module for name, module in modules if type(module).__module__.startswith("brevitas.core.")}
+
+
+def find_scales(model: nn.Module, saved: SavedEntries | None) -> dict[str, Tensor]:
+    """The estimates of brevitas, which `run_load_hooks` makes the values of their parameters."""
+    substitutes = saved["substitutes"] if saved else {}
+    return {name: substitutes[name] for name in _list_quantisers(model) if name in substitutes}
+
+
+def run_load_hooks(model: nn.Module, saved: SavedEntries | None = None, kept: Collection[str] = ()) -> None:
     """Run the model's load hooks and overrides on the tensors that it has, and refresh its pruned weights.
 
-    Call this after writing the tensors, while no other rank changes their memory. Parameters and persistent buffers
-    keep their places, their objects, their memory, their values and `requires_grad`.
+    Call this after writing the tensors, while no other rank changes their memory. If the hooks change a parameter, a
+    persistent buffer, a dtype or a submodule, all their effects are undone. `requires_grad` and `training` always stay.
 
     Args:
         model: The model.
         saved: The result of `describe_entries` from the time when the tensors were saved.
         kept: The names of further buffers that keep their values. The hooks may compute the other ones anew.
-
-    Returns:
-        The saved substitutes that have become the values of their tensors, as they would by `load_state_dict`.
     """
-    adopted: dict[str, Tensor] = {}
     state = _read_hooked_state(model)
     if state is not None:
+        saved = saved or {"names": [], "substitutes": {}}
         tensors = list_tensors(model)
-        substitutes = saved["substitutes"] if saved else {}
         for name in state.keys() - tensors.keys():
             if not isinstance(state[name], Tensor):
                 state[name] = copy_entry(state[name])  # `set_extra_state` may clear the object that it is given
-        for name in saved["names"] if saved else ():
-            if name in tensors and name not in state:
-                state[name] = substitutes.get(name, tensors[name])
-        with _keep_tensors(model, kept), keep_structure(model):
-            _try_loading(model, state)
-        adopted = _adopt_substitutes(model, substitutes)
+        names = set(saved["names"]) - saved["substitutes"].keys()
+        for name in tensors.keys() & (state.keys() | names):
+            if name not in state or getattr(state[name], "shape", None) == tensors[name].shape:
+                state[name] = tensors[name]
+        _try_loading(model, state, kept)
+        # The hooks of brevitas build its quantisers anew, and are undone. Loading a scale tells one that it is learnt.
+        scales = {name: tensors[name] for name in tensors.keys() & names} | saved["substitutes"]
+        for name, quantiser in _list_quantisers(model).items():
+            if name in scales:
+                quantiser.load_state_dict({"value": scales[name]}, strict=False)
     refresh_pruned_weights(model)
-    return adopted
 
 
-def _try_loading(model: nn.Module, state: Mapping[str, Any]) -> None:
+def _try_loading(model: nn.Module, state: dict[str, Any], kept: Collection[str]) -> None:
+    snapshot = ModelSnapshot(model)
+    caches = [buffer for name, buffer in model.named_buffers() if saved_name(name) in kept]
+    modes = {module: module.training for module in model.modules()}
+    trainable = {parameter: parameter.requires_grad for parameter in model.parameters()}
     try:
         load_state_dict(model, state)
     except Exception as error:  # no fault: its hooks may be meant for the files of another model
         LOG.info("the model has its saved tensors, but its load_state_dict() has failed (%s)", describe_error(error))
-
-
-def _adopt_substitutes(model: nn.Module, substitutes: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Write the substitutes for which the loaded model saves the tensor itself, and so computes with the tensor."""
-    if not substitutes:
-        return {}
-    state = read_state_dict(model)
-    tensors = list_tensors(model)
-    names = substitutes.keys() & state.keys() & tensors.keys()
-    plain = [name for name in names if isinstance(state[name], Tensor)]
-    adopted = {name: substitutes[name] for name in plain if state[name].data_ptr() == tensors[name].data_ptr()}
-    write_tensors(model, adopted)
-    return adopted
-
-
-@contextmanager
-def _keep_tensors(model: nn.Module, kept: Collection[str]) -> Iterator[None]:
-    """A context after which parameters, persistent buffers and `kept` buffers are as before. Copies are on the CPU."""
-    places = []
-    for path, owner in model.named_modules(remove_duplicate=False):
-        for read_table in (own_parameters, own_buffers):
-            for leaf, tensor in read_table(owner).items():
-                name = saved_name(f"{path}.{leaf}".lstrip("."))
-                if tensor is not None and (leaf not in non_persistent_buffers(owner) or name in kept):
-                    places.append((path, read_table, leaf, tensor))
-    shaped = {tensor for *_, tensor in places if not nn.parameter.is_lazy(tensor)}
-    memory = {tensor: tensor.data for tensor in shaped}
-    values = {tensor: _local_part(data).to("cpu", copy=True) for tensor, data in memory.items()}
-    trainable = {tensor: tensor.requires_grad for tensor in shaped}
-    yield
-    for tensor, requires_grad in trainable.items():
-        if tensor.is_leaf and tensor.requires_grad != requires_grad:
-            tensor.requires_grad_(requires_grad)
-    owners = dict(model.named_modules(remove_duplicate=False))  # a hook may have built a submodule anew
-    for path, read_table, leaf, tensor in places:
-        if path in owners:
-            read_table(owners[path])[leaf] = tensor
-    for tensor, data in memory.items():
-        if tensor.layout is torch.strided and not is_sharded(tensor):
-            tensor.data = data
-        if not are_identical(_local_part(data), values[tensor]):  # a constant may be read-only memory
-            with torch.inference_mode(data.is_inference()):
-                _local_part(data).copy_(values[tensor])
-
-
-def _local_part(tensor: Any) -> Tensor:
-    part: Tensor = tensor.to_local() if is_sharded(tensor) else tensor
-    return part
+    if snapshot.has_changed():
+        LOG.info("the model's load hooks change its tensors or submodules, so nnlo has undone the hooks")
+        snapshot.restore()
+    else:
+        snapshot.restore_tensors(caches)
+    for parameter, requires_grad in trainable.items():
+        if parameter.requires_grad != requires_grad:
+            parameter.requires_grad_(requires_grad)
+    for module, training in modes.items():
+        module.training = training

@@ -1,6 +1,8 @@
-"""Loading has the effects of `load_state_dict`, and leaves the saved tensors exact."""
+"""Load hooks either change no tensor, and keep their effect, or leave no trace."""
 
 from __future__ import annotations
+
+from functools import partial
 
 import pytest
 import torch
@@ -23,7 +25,18 @@ HOOKED = [
     models.Freezing,
     models.Deploying,
     models.Forgetting,
+    models.Averaging,
+    models.calibrated,
+    *(pytest.param(partial(models.Recurrent, layer), id=layer.__name__) for layer in (nn.LSTM, nn.GRU, nn.RNN)),
 ]
+CHANGES = {
+    "weight": lambda model: model[0].weight.data.mul_(2),
+    "buffer": lambda model: model.shift.add_(1),
+    "dtype": lambda model: model.double(),
+    "dtype_of_cache": lambda model: setattr(model, "cache", model.cache.half()),
+    "module": lambda model: model.__setitem__(1, nn.ReLU()),
+    "parameter": lambda model: model.register_parameter("gain", nn.Parameter(torch.ones(3))),
+}
 
 
 def loop(run, model, epochs):
@@ -59,16 +72,49 @@ def saved(tmp_path):
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("steps", [2, 100], ids=["learning", "estimating"])
-def test_a_module_goes_on_in_the_phase_that_torch_would_load(way, steps, saved):
-    first = models.calibrated(steps)
+def test_a_quantiser_goes_on_in_the_phase_that_torch_would_load(way, steps, saved):
+    first = models.quantised(steps)
     loop(Alone(), first, 1)
-    expected = models.calibrated(steps)
+    expected = models.quantised(steps)
     expected.load_state_dict(first.state_dict())
     loop(Alone(), expected, 1)
-    train(way, models.calibrated(steps), 1, **saved)
-    resumed = models.calibrated(steps)
+    train(way, models.quantised(steps), 1, **saved)
+    resumed = models.quantised(steps)
     train(way, resumed, 2, **saved)
     assert_close(resumed.state_dict(), expected.state_dict())
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_another_module_goes_on_estimating(way, saved):
+    train(way, models.calibrated(100), 1, **saved)
+    assert_same(train(way, models.calibrated(100), 2, **saved), train(way, models.calibrated(100), 2))
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("build", [models.Flagging, models.FlaggingCounter])
+@pytest.mark.parametrize("hook", ["pre", "post"])
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_hook_that_changes_a_tensor_leaves_no_trace_in_a_resume(way, build, hook, change, saved):
+    build = partial(build, CHANGES[change], hook)
+    train(way, build(), 1, **saved)
+    assert_same(train(way, build(), 2, **saved), train(way, build(), 2))
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_hook_that_changes_a_tensor_leaves_no_trace_in_the_best_weights(change):
+    model = models.Flagging(CHANGES[change])
+    best = train("fit", model, 1, val_data=dataset(45).tensors[:2], restore_best_weights=True)
+    assert_same(best, train("fit", models.Flagging(CHANGES[change]), 1))
+    assert model.count_flags() == 0
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_a_hook_that_changes_no_tensor_keeps_its_flags(way, saved):
+    for epochs in (1, 2):
+        model = models.Flagging(lambda model: setattr(model, "shift", model.shift.clone()))
+        train(way, model, epochs, **saved)
+    assert model.count_flags() == 4
 
 
 @pytest.mark.parametrize("way", WAYS)
