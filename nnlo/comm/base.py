@@ -76,6 +76,13 @@ class Condition(Waitable):
         return bool(self._holds())
 
 
+class Listener(NamedTuple):
+    """Requests that a rank answers whatever it is waiting for. `answer` is called while `requests` is ready."""
+
+    requests: Waitable
+    answer: Callable[[], None]
+
+
 #: Waits until one of the sources is ready, and returns the ready ones.
 WaitFunction = Callable[[Sequence[Waitable]], Awaitable[list[Waitable]]]
 
@@ -281,6 +288,7 @@ class Transport(ABC):
         spin: Whether this rank keeps its core while it waits.
         is_one_process: Whether all ranks take turns in one process, on wall time.
         shares_process: Whether this is rank 0 or the first worker, and the two take turns in one process and one model.
+        listener: Is served within each `wait` of this group; only by a rank that has a process to itself.
     """
 
     id: int
@@ -293,6 +301,7 @@ class Transport(ABC):
     spin = False
     is_one_process = False
     shares_process = False
+    listener: Listener | None = None
 
     @property
     def rank(self) -> int:

@@ -31,6 +31,10 @@ VALIDATION = 40
 VALIDATION_WEIGHTS = 41
 #: In a pass that all ranks share, requests from rank 0 to another rank, and scores back.
 EVALUATION = 42
+#: The first worker's offer of its extra state and new buffers, and rank 0's requests for them.
+STATE_REQUESTS = 43
+#: That state, to rank 0.
+WORKER_STATE = 44
 #: A sync point, from rank 0 to the workers of a custom loop.
 SYNC_POINTS = 50
 #: What their scripts report there, and what rank 0 answers.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import io
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pickle import PicklingError
 from typing import Any
 
@@ -22,7 +22,7 @@ from nnlo.roles.broadcast import broadcast_state, broadcast_tensors, find_room
 from nnlo.storage.checkpoint.serialize import save_to_bytes
 from nnlo.tensors.loading.hooks import describe_entries, run_load_hooks
 from nnlo.tensors.module_state import check_parameters, keep_state, list_tensors, read_extra, write_extra, write_tensors
-from nnlo.tensors.named import compute_checksum
+from nnlo.tensors.named import compute_checksum, find_owner, list_persistent_buffers
 from nnlo.tensors.outline import is_dense, make_outline
 from nnlo.tensors.sharded import is_sharded
 from nnlo.torch_compat import is_initialized
@@ -51,8 +51,9 @@ async def broadcast_model(
     extra = {name: value for name, value in read_extra(model).items() if can_pickle(value)} if is_root else {}
     tensors = list_tensors(model) if is_root else {}
     entries = describe_entries(model) if is_root and is_loaded else None
-    message = (*_outline_tensors(tensors), extra, is_loaded, entries) if is_root else None
-    names, outline, extra, is_loaded, entries = (await all_gather_tensors(transport, message))[root]
+    buffers = list(list_persistent_buffers(model)) if is_root and is_trained else []
+    message = (*_outline_tensors(tensors), buffers, extra, is_loaded, entries) if is_root else None
+    names, outline, buffers, extra, is_loaded, entries = (await all_gather_tensors(transport, message))[root]
     if not is_root:
         own = list_tensors(model)  # only now, since a root in this process may have moved them meanwhile
         memory = {name: find_room(outline[name], own.get(name)) for name in dict.fromkeys(names.values())}
@@ -63,12 +64,22 @@ async def broadcast_model(
         if not is_trained:
             check_parameters(model, tensors, "the model of rank 0")
         if not is_root:
+            _register_buffers(model, buffers)
             write_tensors(model, tensors)
             write_extra(model, extra)
             if is_loaded and not transport.shares_process:  # else it has the model of rank 0
                 run_load_hooks(model, entries, kept=tensors.keys())
 
     await run_on_all(transport, adopt)
+
+
+def _register_buffers(model: nn.Module, names: list[str]) -> None:
+    """Make room for the buffers that training has registered, on a rank that has not trained or not come so far."""
+    for name in names:
+        with suppress(AttributeError):  # the buffer of a new layer, which only the script could add
+            owner, leaf = find_owner(model, name)
+            if not hasattr(owner, leaf):
+                owner.register_buffer(leaf, None)
 
 
 async def lend_model(transport: Transport, model: nn.Module, loan: ExitStack) -> None:

@@ -119,6 +119,12 @@ class RestoredCheckpoint:
         """Read the state of worker `number`. Raises DataError if it is damaged."""
         return WorkerState(self.checkpoint.read_tree(worker_file(number)))
 
+    def has_local_state(self) -> bool:
+        """Whether `read_local_state` gives anything; this reads no tensor. Raises DataError."""
+        if not self.worker_numbers:
+            return False
+        return bool(WorkerState(read_outline(self.checkpoint.folder / worker_file(self.worker_numbers[0]))).local)
+
     def read_local_state(self) -> Tree:
         """What the first worker has saved of its `LocalState`; empty if nothing. Raises DataError."""
         return self.read_worker(self.worker_numbers[0]).local if self.worker_numbers else {}

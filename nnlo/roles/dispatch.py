@@ -29,6 +29,7 @@ from nnlo.roles.shards.master import ShardedMaster
 from nnlo.roles.shards.server import SliceServer
 from nnlo.roles.validation.assistant import ValidationAssistant
 from nnlo.roles.validation.sharing import list_assistants
+from nnlo.roles.validation.worker_state import open_giver
 from nnlo.topology import Role
 from nnlo.training.job import Job
 
@@ -58,12 +59,18 @@ async def run_role(transport: Transport, job: Job, context: RankContext) -> floa
         The seconds that a worker has waited for its parameter server; None for other roles.
     """
     group = context.exchange_group
+    assistant = None
     if group is not None and group.id in list_assistants(group, job, context):
         assistant = ValidationAssistant(group, job, context)
-        waited = await _run_training(transport, job, replace(context, idle_wait=assistant.wait))
+        context = replace(context, idle_wait=assistant.wait)
+    if group is not None:
+        context = replace(context, state_giver=open_giver(group, job, context.module))
+    waited = await _run_training(transport, job, context)
+    if context.state_giver:
+        await context.state_giver.serve_until_dismissed(context.idle_wait)
+    if assistant:
         await assistant.serve_until_dismissed()
-        return waited
-    return await _run_training(transport, job, context)
+    return waited
 
 
 async def _run_training(transport: Transport, job: Job, context: RankContext) -> float | None:

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
 from nnlo.tensors.sharded import is_sharded
-from nnlo.torch_compat import COMPILED_MODULE, own_buffers, own_modules, own_parameters
+from nnlo.torch_compat import COMPILED_MODULE, non_persistent_buffers, own_buffers, own_modules, own_parameters
 
 #: In the metadata of a weights file: the checksums of the tensors that --save-trainable-only has left out, by name.
 OMITTED_KEY = "nnlo.omitted"
@@ -31,6 +31,16 @@ def named_tensors(module: nn.Module) -> dict[str, Tensor]:
 def name_parameters(module: nn.Module) -> dict[str, nn.Parameter]:
     """All parameters, by their names without the parts that torch.compile adds; a tied one appears once."""
     return {saved_name(name): parameter for name, parameter in module.named_parameters()}
+
+
+def list_persistent_buffers(module: nn.Module) -> dict[str, Tensor | None]:
+    """The buffers that are no caches, by their names without the parts that torch.compile adds; also empty ones."""
+    return {
+        saved_name(f"{path}.{leaf}".lstrip(".")): buffer
+        for path, owner in module.named_modules()
+        for leaf, buffer in own_buffers(owner).items()
+        if leaf not in non_persistent_buffers(owner)
+    }
 
 
 def list_places(module: nn.Module) -> Iterator[tuple[tuple[nn.Module, str], Tensor]]:

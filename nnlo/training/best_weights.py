@@ -12,12 +12,12 @@ from typing import Any
 
 from torch import nn
 
-from nnlo.logs import LOG
+from nnlo.logs import LOG, warn_once
 from nnlo.storage.io.earlier_best import keep_earlier_best
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.loading.hooks import ENTRIES_KEY, describe_entries, run_load_hooks
 from nnlo.tensors.module_state import encode_extra, list_tensors, read_extra, write_encoded_extra, write_tensors
-from nnlo.tensors.named import are_identical, saved_name
+from nnlo.tensors.named import are_identical, list_persistent_buffers, saved_name
 from nnlo.tensors.structure import map_tensors
 from nnlo.training.callbacks import Callback, Logs
 from nnlo.training.history import History
@@ -114,7 +114,8 @@ class BestWeightsRestorer(ScoreKeeper):
         if not self._is_latest_best:
             return
         model = self.manager.model
-        tensors = {name: tensor for name, tensor in list_tensors(model).items() if name in self._names}
+        names = {*self._names, *list_persistent_buffers(model)}  # training may have created some
+        tensors = {name: tensor for name, tensor in list_tensors(model).items() if name in names}
         weights: dict[str, Any] = {"tensors": tensors, "extra": encode_extra(read_extra(model))}
         if entries := describe_entries(model):
             weights[ENTRIES_KEY] = entries
@@ -145,6 +146,11 @@ def restore_best(state: Mapping[str, Any], model: nn.Module, history: History, k
     own = list_tensors(model)
     buffers = {saved_name(name) for name, _ in model.named_buffers(remove_duplicate=False)}
     saved = state["tensors"]
+    if later := sorted(list_persistent_buffers(model).keys() & own.keys() - saved.keys()):
+        warn_once(
+            f"{FLAG}: the best weights lack the buffer '{later[0]}', which training has created later, so it keeps its "
+            "last values: create it before the training"
+        )
     # A constant buffer may be read-only memory, such as a mapped file.
     unchanged = {name for name in buffers & own.keys() & saved.keys() if are_identical(own[name], saved[name])}
     write_tensors(model, {name: tensor for name, tensor in saved.items() if name not in unchanged})

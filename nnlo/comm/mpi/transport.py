@@ -151,6 +151,11 @@ class MpiTransport(CollectiveTransport):
         return ThreadTask(future, wakes=self.engine.host is not None)
 
     async def wait(self, sources: Sequence[Waitable], deadline: float | None = None) -> list[Waitable]:
+        while listener := self.listener:
+            ready = self.engine.wait([*sources, listener.requests], deadline, self.spin)
+            if listener.requests not in ready:
+                return ready
+            listener.answer()
         return self.engine.wait(sources, deadline, self.spin)
 
     def progress(self) -> None:

@@ -67,7 +67,8 @@ class VirtualGroup:
     """Ranks that communicate. `rounds` counts their all-gathers; `contributions` are those to the current one.
 
     Their collectives occupy the links until the time `busy`. `common`: memory that all of them share, by the value of
-    `rounds` when it was allocated. `bells`: each rank and its doorbell, by its peer id.
+    `rounds` when it was allocated. `bells`: each rank and its doorbell, by its peer id. `handed`: objects that one
+    rank has left for another to take, by a tag.
     """
 
     key: tuple[Any, ...]
@@ -77,6 +78,7 @@ class VirtualGroup:
     busy: float = 0.0
     common: dict[int, Any] = field(default_factory=dict)
     bells: dict[int, tuple[VirtualProcess, Doorbell]] = field(default_factory=dict)
+    handed: dict[int, Any] = field(default_factory=dict)
 
 
 @dataclass

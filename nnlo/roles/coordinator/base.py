@@ -199,6 +199,7 @@ class Coordinator(ABC):
         await self._serve()
         await self.checkpointer.wait_until_written()
         self.validation.dispatcher.dismiss()
+        self.validation.worker_state.dismiss()
         self.validation.model.copy_from(self.arena)
         if self.failure is None:
             self._message_order.finish(self.arena)

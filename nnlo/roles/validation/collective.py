@@ -1,9 +1,9 @@
 """A validation that all workers of a collective wait for, and share by `nnlo.evaluation.rounds`.
 
 After a full report, every worker has the weights that rank 0 validates. So rank 0 invites each helper with only what
-may differ: the buffers, such as BatchNorm's statistics, what callbacks have just set, and any moving average, which
-rank 0 alone keeps. The rounds follow, and a STOP. A helper then undoes all that the pass has changed, and waits for
-rank 0's decision as before.
+may differ: the buffers, such as BatchNorm's statistics, the extra state, what callbacks have just set, and any moving
+average, which rank 0 alone keeps. The rounds follow, and a STOP. A helper then undoes all that the pass has changed,
+and waits for rank 0's decision as before.
 
 If a helper dies, rank 0 scores its batches. If rank 0 dies, the job ends.
 """
@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from typing import Any
 
@@ -39,6 +39,7 @@ from nnlo.runtime.watchdog import MIN_SECONDS
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.storage.blob_channel import BlobChannel
 from nnlo.tensors.flat import FlatModel
+from nnlo.tensors.module_state import encode_extra, keep_state, read_extra, write_encoded_extra
 from nnlo.training.job import Job
 from nnlo.training.seeds import SeedPurpose, derive_seed
 
@@ -116,7 +117,9 @@ class ValidationLead:
     async def _invite(self, channels: Sequence[BlobChannel], attributes: Mapping[str, str]) -> None:
         average = self._model.average
         place = list(self._validator.locate())
-        invitation = {"place": place, "attributes": attributes, "has_average": average is not None}
+        invitation: dict[str, Any] = {"place": place, "attributes": attributes, "has_average": average is not None}
+        if extra := read_extra(self._model.module):
+            invitation["extra"] = encode_extra(extra)
         messages: list[dict[str, Any]] = [invitation | self._model.read_buffers()]
         if average is not None:
             messages += [{"part": part} for part in torch.split(average, _PART_ELEMENTS)]
@@ -171,7 +174,10 @@ class ValidationHelper:
         loss, metrics = copy_objective(module, *objective) or objective
         seed = derive_seed(self._job.seed, SeedPurpose.VALIDATION)
         counters = invitation["counters"].to(flat.vector.device)
-        with self._keep_model(torch.empty_like(counters)):
+        extra = invitation.get("extra")
+        with self._keep_model(torch.empty_like(counters)), keep_state(module, ()) if extra else nullcontext():
+            if extra:
+                write_encoded_extra(module, extra)
             if invitation["has_average"]:
                 for part in torch.split(flat.vector, _PART_ELEMENTS):
                     part.copy_((await self._channel.receive_tree("rank 0"))["part"])

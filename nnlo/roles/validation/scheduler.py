@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Protocol, TypeAlias
 
@@ -26,6 +26,7 @@ from nnlo.roles.validation.model import ValidationModel
 from nnlo.roles.validation.ranks import ValidationRanks
 from nnlo.roles.validation.sharing import LOST_WORKER
 from nnlo.roles.validation.validator import Sharing, Validator
+from nnlo.roles.validation.worker_state import StateReceiver
 from nnlo.runtime.accelerator import has_streams
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.flat import Arena
@@ -94,6 +95,7 @@ class ValidationScheduler:
         validates_centre: Whether the model's weights are the centre weights themselves, and no copy.
         ranks: Chooses the ranks of each validation.
         dispatcher: Shares a validation with the workers while training waits for it.
+        worker_state: Gives the model what the first worker has changed in its own, but no update carries.
         announced_epoch: The last epoch, from 0, for which `on_epoch_begin` was called.
         on_finished: Called once, when the validation under way has ended.
         is_awaited: Whether rank 0 is blocked until the validation ends, and cannot even save a checkpoint.
@@ -151,6 +153,8 @@ class ValidationScheduler:
             transport, job, context, self.validator, self.model, controller.attributes, detector
         )
         self.dispatcher = self.ranks.dispatcher
+        timeout = replace(detector, sync_every=context.plan.sync_every)
+        self.worker_state = StateReceiver(transport, job, context, timeout)
         self._lost_workers = len(history["lost"])
         self._has_val_data = val_loader is not None
         self._validates_within_epochs = self._has_val_data and job.validate_every is not None
@@ -204,7 +208,7 @@ class ValidationScheduler:
         # Other runs stop at the next sync point, whether or not they happen to have waited for this validation.
         stops_on_result = awaits_result and self._job.config.ranks.split_batches
         if stops_on_result and self._stop_request.stop_training and not (finished or stop):
-            self._write_snapshot(progress.samples_done / self.epoch_samples, progress)
+            await self._write_snapshot(progress.samples_done / self.epoch_samples, progress)
             return True
         return stop
 
@@ -220,19 +224,27 @@ class ValidationScheduler:
         else:
             epoch = schedule.due_snapshot(progress.samples_done)
         if epoch is not None:
-            self._write_snapshot(epoch, progress)
+            await self._write_snapshot(epoch, progress)
         if not validates:
             schedule.advance(*position)
         return validates
 
-    def _write_snapshot(self, epoch: float, progress: TrainingProgress) -> None:
+    async def _write_snapshot(self, epoch: float, progress: TrainingProgress) -> None:
         """Write the present weights as the snapshot of `epoch`, if the run keeps snapshots."""
         for keeper in self._callbacks.callbacks:
             if isinstance(keeper, SnapshotKeeper):
                 with self._controller.replacing_weights():
-                    self.model.copy_from(progress.arena)
+                    await self._update_model(progress)
                 with self._transport.trace.span("saving"):
                     keeper.keep(epoch)
+
+    async def _update_model(self, progress: TrainingProgress) -> None:
+        """Give the model the centre's weights and buffers, and the first worker's other state."""
+        await self.worker_state.fetch()
+        if self.worker_state.latest and self._callbacks.may_change_steps:
+            # The worker has not yet followed what the hooks of the last steps have set, and must not undo it.
+            self._controller.attributes.restore(self.ranks.list_new_attributes())
+        self.model.copy_from(progress.arena)
 
     async def _wait_unless_preempted(self, task: Task[Any], is_preempted: Callable[[], bool] | None) -> None:
         began = self._transport.trace.now()
@@ -250,7 +262,7 @@ class ValidationScheduler:
         if self.sync_points.advance(progress.samples_done, progress.batches_done, finished):
             entry = self._close_epoch(self.sync_points.epochs_closed, progress)
             self._controller.end_epoch()
-        self.model.copy_from(progress.arena)
+        await self._update_model(progress)
         # Right after a loss, workers may be a round behind rank 0.
         has_lost = len(self._history["lost"]) > self._lost_workers
         self._lost_workers = len(self._history["lost"])
@@ -346,7 +358,9 @@ class ValidationScheduler:
             task = run_now(partial(validator.complete, means, with_training_set))
             self._transport.trace.add("validation", began, cost)
             return task
-        if self.ranks.call_assistants():
+        if self.worker_state.latest:  # each assistant would compute with its own state
+            self.dispatcher.begin(can_share=False)
+        elif self.ranks.call_assistants():
             sharing = Sharing(self.dispatcher.begin_pass, self.model, self.epoch_samples)
             return self._transport.offload_steps(
                 validator.evaluate_in_steps(with_training_set, sharing), "validation", cost
@@ -372,11 +386,15 @@ class ValidationScheduler:
             return None
         self._pending = None
         self.validator.cancelled = True
-        return {"entry": pending.entry, "samples": pending.samples, "weights": self.model.state_dict()}
+        deferred = {"entry": pending.entry, "samples": pending.samples, "weights": self.model.state_dict()}
+        if self.worker_state.latest:
+            deferred["local"] = self.worker_state.latest
+        return deferred
 
     async def resume(self, deferred: Tree | None) -> None:
         """Start over a validation that was deferred, if there is one."""
         if deferred is not None:
+            self.worker_state.load(deferred.get("local", {}))
             self.model.load_state_dict(deferred["weights"])
             await self._start(deferred["entry"], deferred["samples"], "it was left over from the resumed run")
             if self._controller.awaits_validation:
