@@ -173,7 +173,7 @@ class PartKeys(list[Any]):
         return self._divide_among_team(whole, apart, cut, present) if reading.team else apart
 
     def _divide_among_team(self, whole: Any, apart: Collations, cut: list[slice], samples: int) -> Collations:
-        """The parts of a batch that has no row for each sample. Together they hold what `whole` holds."""
+        """The parts of a batch that has no row for each sample. Together they have as many rows as `whole`."""
         rows = count_samples(whole)
         if not (0 < rows <= samples and differs_only_in_rows(whole, apart.batches[0]) and fits(whole, rows)):
             return apart if is_joined_from(whole, apart.batches, samples) else self._give_to_leader(whole)

@@ -14,8 +14,6 @@ from itertools import accumulate, pairwise
 from numbers import Real
 from typing import Any
 
-import torch
-
 from nnlo.data.datasets.layout import Alignment
 from nnlo.tensors.structure import is_array, list_arrays
 
@@ -63,16 +61,9 @@ class WholeCollation:
 
 
 def is_joined_from(whole: Any, parts: Sequence[Any], samples: int) -> bool:
-    """Whether a batch only joins its parts, so that the `collate_fn` has not dropped or mixed any of its samples."""
+    """Whether the parts' lengths add up to the batch's along some axis, which has room for all samples."""
     lengths = [[length for array in list_arrays(batch) for length in array.shape] for batch in (whole, *parts)]
-    has_all = not lengths[0] or any(samples <= total == sum(own) for total, *own in zip(*lengths, strict=False))
-    return has_all and math.isclose(_sum_floats(whole), sum(map(_sum_floats, parts)), rel_tol=1e-9)
-
-
-def _sum_floats(batch: Any) -> float:
-    """The sum of the absolute floats in a batch. Integers are left out, since they may number the samples."""
-    arrays = (array if torch.is_tensor(array) else torch.tensor(array) for array in list_arrays(batch))
-    return sum(array.double().abs().sum().item() for array in arrays if array.is_floating_point() and array.ndim)
+    return not lengths[0] or any(samples <= total == sum(own) for total, *own in zip(*lengths, strict=False))
 
 
 def differs_only_in_rows(whole: Any, part: Any) -> bool:

@@ -3,7 +3,7 @@
 Every rank of a team reads the whole batch. Most batches have a row for each sample, and a `BatchLayout` cuts them or
 refuses them. The user's `collate_fn` may return anything else, such as the hits of all events, or sequences with the
 time first. So the loader of a map-style dataset collates the parts too, and hands them over as `CollatedMicroBatches`.
-Together they hold what the whole batch holds: they are its rows, or are collated apart, or the leader gets it all.
+They are rows of the whole batch, or else are collated apart. If their sizes do not add up, the leader gets it all.
 """
 
 from __future__ import annotations

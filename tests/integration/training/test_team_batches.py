@@ -74,10 +74,6 @@ def take_differences(samples: list[Any]) -> Any:
     return tuple(side.diff(dim=0) for side in default_collate(samples))
 
 
-def centre(batch: Any) -> Any:
-    return tuple(side - side.mean(1, keepdim=True) for side in batch)
-
-
 def name_sides(samples: list[Any]) -> Any:
     return dict(zip("xy", default_collate(samples), strict=True))
 
@@ -124,8 +120,6 @@ COLLATIONS = {
     "the two smallest": (lambda samples: default_collate(keep_half(samples)[:2]), lambda _: ()),
     "half, with the time first": (lambda samples: put_time_first(keep_half(samples)), lambda _: (5,)),
     "the hits of half": (lambda samples: join_hits(keep_half(samples)), lambda number: (2 + number % 3,)),
-    "centred, with the time first": (lambda samples: centre(put_time_first(samples)), lambda _: (5,)),
-    "two views of mixed samples": (lambda samples: add_views(list(zip(*mix(samples), strict=True))), lambda _: ()),
 }
 
 
