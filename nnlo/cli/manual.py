@@ -21,6 +21,7 @@ from nnlo.algos import MODES
 from nnlo.cli.command import Command, format_default
 from nnlo.combinations import RULES, Rule, split_terms
 from nnlo.options import default_of
+from nnlo.resolve.compiled import optimizes_on_workers
 
 #: The modules of commands that are not drivers.
 _COMMANDS = {
@@ -110,7 +111,8 @@ def _escape_cell(text: str) -> str:
 
 def format_combinations() -> str:
     """The modes that take no --optimizer, and a list for each group of rules."""
-    others = ", ".join(_as_code(name) for name in MODES if not MODES[name].needs_optimizer)
+    without = [name for name in MODES if not (MODES[name].needs_optimizer or optimizes_on_workers({"mode": name}))]
+    others = ", ".join(map(_as_code, without))
     lines = [
         "## Options of each mode",
         "",

@@ -35,6 +35,6 @@ def choose_val_batch(job: Job, batch: int, samples: int, bytes_per_sample: int, 
         return batch
     if warns:
         fix = ": to choose it, give --val-batch" if job.takes_val_batch else ""
-        effect = "The size can change the scores and the memory that is needed"
+        effect = "The size can change the scores, the best epoch and the memory that is needed"
         warn_once(f"validation and tests use batches of {enlarged}, not {batch}, since {reason}. {effect}{fix}")
     return enlarged

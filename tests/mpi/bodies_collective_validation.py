@@ -75,7 +75,7 @@ def body_a_metric_function_gets_small_batches_of_a_file_only_on_request(comm, sh
 
 def body_too_few_batches_name_val_batch(comm):
     printed = compare(comm, (90, 90, 0), val_batch=45)
-    assert "on 2 of 3 ranks, since it has only 2 batches: give a smaller --val-batch (val_batch)\n" in printed
+    assert "on 2 of 3 ranks, since it has only 2 batches: give a smaller `val_batch`\n" in printed
 
 
 def body_a_short_validation_gets_no_advice(comm):

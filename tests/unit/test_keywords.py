@@ -12,6 +12,10 @@ from nnlo.resolve.training import training_options
     [
         ("--train-data: no file (--labels-name)", "`train_data`: no file (`labels_name`)"),
         ("give --mode allreduce, or --lr 1e-05.", "give mode='allreduce', or lr=1e-05."),
+        (
+            "lower --val-batch (val_batch), or give --optimizer get_optimizer",
+            "lower `val_batch`, or give optimizer='get_optimizer'",
+        ),
         ("this --mode has no rate", "this `mode` has no rate"),
     ],
 )

@@ -19,6 +19,8 @@ Keywords = Mapping[str, tuple[str, Field[Any]]]
 _FLAG = re.compile(r"(?<![^\s(])(?<!Driver )--([a-z][a-z0-9-]*)(?: (-?\w+(?:[.-]\w+)*))?")
 #: A flag that is followed by its keyword, for messages that reach the screen in either form.
 _BOTH_FORMS = re.compile(r"--[a-z-]+ \((\w+=(?:True|False))\)")
+#: What becomes of a flag beside the name of its keyword, as in "--val-batch (val_batch)".
+_REPEATED = re.compile(r"`?\b(\w+)(?:` \(\1\)| \(`\1`\))")
 _NUMBER = re.compile(r"-?\d+(\.\d+)?(e-?\d+)?")
 #: Known values of the options that take others than their declared choices.
 _OPEN_CHOICES: dict[str, Container[str]] = {
@@ -34,7 +36,8 @@ _OPEN_CHOICES: dict[str, Container[str]] = {
 
 def spell_flags(message: str, keywords: Keywords) -> str:
     """The message with "mode='easgd'" for "--mode easgd", and so on; flags that are not among `keywords` stay."""
-    return _FLAG.sub(partial(_spell_flag, keywords), _BOTH_FORMS.sub(r"\1", message))
+    spelled = _FLAG.sub(partial(_spell_flag, keywords), _BOTH_FORMS.sub(r"\1", message))
+    return _REPEATED.sub(r"`\1`", spelled)
 
 
 def _spell_flag(keywords: Keywords, match: re.Match[str]) -> str:

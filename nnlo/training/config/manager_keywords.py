@@ -14,8 +14,8 @@ from nnlo.training.config.core import ModelArguments, OptimizerArguments, Schedu
 from nnlo.training.config.keywords import Keywords, spell_flags
 from nnlo.training.config.run_config import OPTION_NAMES, SECTIONS
 
-#: The options that the script sets in its `Data`.
-_DATA_KEYWORDS = {"batch": "batch_size"}
+#: What the script gives in place of the flags for the data.
+_DATA_KEYWORDS = {"batch": "batch_size", "train_data": "train_list", "val_data": "val_list"}
 #: The settings of the optimizer that have flags. `Algo` takes them among its further keywords.
 _OPTIMIZER_SETTINGS = ("lr", "momentum", "weight_decay")
 

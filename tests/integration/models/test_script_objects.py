@@ -45,11 +45,12 @@ def test_a_resumed_and_a_finished_run_leave_the_state(mode, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("mode", "warns"), [("local", 1), ("easgd", 1), ("dsgd", 1), ("allreduce", 0), ("downpour", 0)]
+    ("mode", "lines"), [("local", 1), ("easgd", 1), ("dsgd", 1), ("allreduce", 0), ("downpour", 0)]
 )
-def test_separate_states_get_a_warning(mode, warns, caplog):
-    script = Script().fit(1, mode=mode, comm=VirtualWorld(3))
-    assert caplog.text.count("state of its own") == warns
+def test_separate_states_are_logged_without_a_warning(mode, lines, caplog):
+    with caplog.at_level("INFO", "nnlo"):
+        script = Script().fit(1, mode=mode, comm=VirtualWorld(3))
+    assert [record.levelname for record in caplog.records if "state of its own" in record.message] == ["INFO"] * lines
     assert script.state()[1][0]["step"] > 3
 
 

@@ -81,7 +81,7 @@ def test_the_log_names_the_slow_rank_whose_batches_go_to_the_others(caplog: pyte
         run = count(world_of(ONE_SLOW, jitter=0.0))
     said = [record.message for record in caplog.records if "workers differ" in record.message]
     assert said == [
-        "--scale auto: workers differ, from 1000.0 ms a batch to 4000.0 ms on rank 1: steps no longer wait for all"
+        "scale='auto': workers differ, from 1000.0 ms a batch to 4000.0 ms on rank 1: steps no longer wait for all"
     ]
     assert steps(run) == [14] * EPOCHS  # the fewest for 7 batches each
     assert run.last["seconds"] == pytest.approx(2 * 4 + 40, abs=0.1)
@@ -95,7 +95,7 @@ def test_the_log_of_a_resumed_run_says_that_steps_still_do_not_wait(tmp_path: Pa
     nnlo.fit(Counting(), (X, Y), comm=world_of(ONE_SLOW), epochs=1, **options)
     with caplog.at_level(logging.INFO, "nnlo"):
         nnlo.fit(Counting(), (X, Y), comm=world_of(ONE_SLOW), epochs=2, **options)
-    assert "--scale auto: workers differed before the checkpoint: steps do not wait for all" in caplog.messages
+    assert "scale='auto': workers differed before the checkpoint: steps do not wait for all" in caplog.messages
 
 
 @pytest.mark.parametrize("verbose", [True, False])
@@ -103,8 +103,8 @@ def test_a_script_without_a_log_is_told_what_changes_its_results(verbose, caplog
     with caplog.at_level(logging.WARNING, "nnlo"):
         nnlo.fit(Counting(), (X, Y), comm=world_of(ONE_SLOW), batch=6, loss="mae", epochs=1, verbose=verbose)
     shown = capsys.readouterr().err
-    assert shown.count("nnlo: --scale auto: for 8 workers") == verbose
-    assert shown.count("nnlo: --scale auto: workers differ") == verbose
+    assert shown.count("nnlo: scale='auto': for 8 workers") == verbose
+    assert shown.count("nnlo: scale='auto': workers differ") == verbose
 
 
 @pytest.mark.sampled(1)

@@ -85,7 +85,7 @@ class KeepsNames(kinds.OwnList):
 def test_validation_files_that_are_not_read_are_named(kind, val_list, val_kind, warns):
     with record_warnings() as texts:
         kinds.make_manager(None, kind(), val_list, val_data=val_kind and val_kind()).train()
-    assert ["val_list (--val-data) are not read" in text and "as val_data" in text for text in texts] == [True] * warns
+    assert ["`val_list` are not read" in text and "as val_data" in text for text in texts] == [True] * warns
 
 
 def test_a_generator_that_was_given_its_own_files_gets_no_warning():
@@ -102,7 +102,7 @@ def test_a_list_that_was_set_on_the_training_object_is_named_too():
     data.set_file_names(["5"])
     with record_warnings() as texts:
         kinds.make_manager(None, data, ["5"]).train()
-    assert ["val_list (--val-data) are not read" in text for text in texts] == [True]
+    assert ["`val_list` are not read" in text for text in texts] == [True]
 
 
 class NamesOfTheClass(kinds.Rows):

@@ -71,7 +71,7 @@ def test_a_recipe_gets_synchronous_steps_and_one_line(options, rate, caplog):
         history = fit(VirtualWorld(5), **options)
     assert not is_stale(history)
     assert history["epochs"][-1]["lr"] == pytest.approx(rate)
-    assert sum("--scale auto" in line and "--no-synchronous" in line for line in caplog.messages) == 1
+    assert sum("scale='auto'" in line and "synchronous=False" in line for line in caplog.messages) == 1
 
 
 @pytest.mark.sampled(6)

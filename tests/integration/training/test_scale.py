@@ -255,7 +255,7 @@ def test_fit_the_log_the_history_and_the_dry_run_say_it(caplog: pytest.LogCaptur
     said = "for 8 workers, --synchronous and 4 times the learning rate after a warm-up of 0.1 epochs"
     with caplog.at_level(logging.INFO, "nnlo"):
         history = nnlo.fit(nn.Linear(8, 4), labelled(80), epochs=1, batch=5, comm=VirtualWorld(9), verbose=False)
-    assert caplog.messages.count(f"--scale auto: {said}") == 1
+    assert caplog.messages.count("scale='auto': " + said.replace("--synchronous", "`synchronous`")) == 1
     assert history["scale"] == {"workers": 8, "rate": 4, "warmup": 0.1, "options": SYNCHRONOUS}
     assert history["arguments"]["synchronous"]
     assert said in str(manager_of(8, Algo("adam"), batch=5, epochs=1).rehearse())

@@ -174,11 +174,11 @@ def test_a_step_between_hosts_has_one_collective_besides_that_of_the_gradient(mo
         (6, {"layer": nn.BatchNorm1d, "sync_batchnorm": True}, "on which squeeze() may fail"),
         (2, {"batch": "all"}, "each step takes all samples, in 2 parts"),
         (2, {"layer": nn.BatchNorm1d}, "sync_batchnorm=True"),
-        (2, {"split_batches": False}, "global batch 20, which --split-batches (split_batches=True) would keep at 10"),
+        (2, {"split_batches": False}, "global batch 20, which split_batches=True would keep at 10"),
         (
             2,
             {"split_batches": False, "sync_every": 2},
-            "global batch 40, which --split-batches (split_batches=True) would keep at 20",
+            "global batch 40, which split_batches=True would keep at 20",
         ),
     ],
 )
@@ -196,7 +196,7 @@ def test_split_batches_are_not_advised_for_a_global_batch_that_they_would_not_ch
     assert "would keep" not in caplog.text
 
 
-@pytest.mark.parametrize(("latency", "is_said"), [(0.05, True), (1e-6, False)])
+@pytest.mark.parametrize(("latency", "is_said"), [(0.5, True), (0.05, False), (1e-6, False)])
 def test_a_long_wait_for_the_server_is_named(latency, is_said, caplog):
     world = VirtualWorld(3, costs=Costs(compute=lambda peer, samples: 0.01 * peer**2, latency=latency))
     with caplog.at_level(logging.INFO, "nnlo"):

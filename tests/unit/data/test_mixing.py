@@ -270,7 +270,7 @@ def test_one_warning_where_files_cannot_be_mixed(tmp_path, large, monkeypatch, c
     monkeypatch.setattr("nnlo.data.buffer.MOST_BYTES", 0)
     train(WholeFiles(BATCH), write(tmp_path, 8))
     assert caplog.text.count(WARNING) == 1
-    assert "--shuffle-buffer" in caplog.text
+    assert "`shuffle_buffer`" in caplog.text
 
 
 def test_classes_that_a_data_split_separates_are_no_reason_to_warn(tmp_path, large, caplog):
@@ -291,7 +291,7 @@ def test_one_warning_for_a_generator_that_does_not_mix(labels, warnings, batch, 
 def test_one_warning_for_a_split_that_holds_out_whole_classes(classes, files, warnings, tmp_path, caplog):
     labels = np.arange(SAMPLES) * classes // SAMPLES
     train(H5Data(1000), write(tmp_path, files, labels), outputs=classes, train_split=0.8)
-    assert caplog.text.count("--train-split holds out") == warnings
+    assert caplog.text.count("`train_split` holds out") == warnings
 
 
 @pytest.mark.parametrize(("samples", "batch"), [(400, 40), (401, 40), (417, 23), (100, 3), (30, 50)])

@@ -41,11 +41,11 @@ def long_wait(monkeypatch):
     ("storage", "options", "advice"),
     [
         (GZIP, {}, "give each rank more cores (gzip was decoded by "),
-        (GZIP, {"read_threads": 1}, f"raise --read-threads (gzip was decoded by 1 thread), or {PLAIN}"),
-        (GZIP, {"read_threads": 0}, "leave out --read-threads 0"),
+        (GZIP, {"read_threads": 1}, f"raise `read_threads` (gzip was decoded by 1 thread), or {PLAIN}"),
+        (GZIP, {"read_threads": 0}, "leave out read_threads=0"),
         (GZIP | {"chunks": (1, 64)}, {}, f"{PLAIN}, or store 'features' with chunks=(16, 4096)"),
         ({"compression": "lzf", "shuffle": True}, {}, f"{PLAIN}, or with gzip, which nnlo decodes on all cores"),
-        ({}, {}, "copy the files to a local disk with --cache-data"),
+        ({}, {}, "copy the files to a local disk with `cache_data`"),
     ],
 )
 def test_the_advice_follows_how_the_files_are_stored(long_wait, capsys, tmp_path, storage, options, advice):

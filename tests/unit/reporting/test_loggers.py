@@ -273,7 +273,7 @@ def test_the_learning_rate_is_logged_when_it_changes(logged: Any) -> None:
 
 def test_a_full_disk_costs_lines_and_no_training(logged: Any) -> None:
     assert len(trained(CSVLogger("/dev/full"), overwrite=True)["epochs"]) == 2
-    assert "/dev/full: cannot write (No space left on device): make room there or name another --output" in logged()
+    assert "/dev/full: cannot write (No space left on device): make room there or name another `output`" in logged()
 
 
 @pytest.mark.slow
