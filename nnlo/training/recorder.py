@@ -10,7 +10,7 @@ from typing import Any
 
 from nnlo.model.metric_sums import compute_means, has_weights, with_unit_weights
 from nnlo.model.tracker import MetricTracker
-from nnlo.training.loss_curve import LossCurve
+from nnlo.training.loss_trend import LossTrend
 
 Entry = dict[str, Any]
 
@@ -64,7 +64,7 @@ class EpochRecorder:
     """
 
     total_steps = 0
-    loss_curve: LossCurve | None = None
+    loss_curve: LossTrend | None = None
 
     def __init__(
         self, metric_names: Sequence[str], clock: Callable[[], float], tracker: MetricTracker | None = None

@@ -7,11 +7,15 @@ import math
 import numpy as np
 import pytest
 
-from nnlo.training.loss_curve import LossCurve
+from nnlo.training.loss_trend import LossTrend
 
 
-def follow(losses) -> LossCurve:
-    curve = LossCurve()
+def judge(losses, epochs) -> bool:
+    return follow(losses).is_falling(losses.reshape(epochs, -1).mean(1).tolist())
+
+
+def follow(losses) -> LossTrend:
+    curve = LossTrend()
     for loss in losses:
         curve.add(float(loss))
     return curve
@@ -30,17 +34,25 @@ SHAPES = {
 }
 
 
-@pytest.mark.parametrize("updates", [40, 1000, 20_000])
+@pytest.mark.parametrize(("updates", "epochs"), [(40, 1), (40, 4), (1000, 5), (20_000, 100)])
 @pytest.mark.parametrize("shape", SHAPES)
-def test_only_a_clear_fall_counts(shape, updates):
+def test_only_a_clear_fall_counts(shape, updates, epochs):
     function, falls = SHAPES[shape]
     noise = np.random.default_rng(0).normal(0, 0.003, updates)
-    assert follow(function(np.linspace(0, 1, updates)) + noise).is_falling() == falls
+    assert judge(function(np.linspace(0, 1, updates)) + noise, epochs) == falls
 
 
 def test_noise_is_hardly_ever_a_fall():
     rng = np.random.default_rng(0)
-    assert sum(follow(rng.normal(2, 0.3, 100)).is_falling() for _ in range(300)) <= 3
+    assert sum(judge(rng.normal(2, 0.3, 100), 4) for _ in range(300)) <= 3
+
+
+def test_epochs_show_a_fall_that_the_noise_of_batches_hides():
+    rng = np.random.default_rng(0)
+    batches = rng.normal(2, 0.3, 25)
+    losses = np.concatenate([rng.permutation(batches) - 0.01 * epoch for epoch in range(4)])
+    assert not follow(losses).is_falling()
+    assert judge(losses, 4)
 
 
 def test_a_few_updates_are_not_judged():
@@ -58,7 +70,7 @@ def test_an_update_without_a_loss_is_left_out():
 
 def test_a_saved_curve_goes_on():
     losses = np.random.default_rng(0).random(700).tolist()
-    curve = LossCurve(**follow(losses[:301]).state_dict())
+    curve = LossTrend(**follow(losses[:301]).state_dict())
     for loss in losses[301:]:
         curve.add(loss)
     assert curve == follow(losses)
