@@ -11,6 +11,7 @@ from nnlo.adapter import adapter_of
 from nnlo.comm.base import Transport
 from nnlo.errors import NnloError
 from nnlo.logs import LOG, announce
+from nnlo.reporting.few_steps import takes_few_steps
 from nnlo.resume.checkpoint import RestoredCheckpoint, catch_malformed_checkpoint, describe_resume
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.controller import TrainingController
@@ -23,10 +24,9 @@ from nnlo.runtime.rng import RngState
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.flat import Arena
 from nnlo.training.callbacks import CallbackList
-from nnlo.training.few_steps import takes_few_steps
 from nnlo.training.history import History
 from nnlo.training.job import Job
-from nnlo.training.loss_curve import LossCurve
+from nnlo.training.loss_trend import LossTrend
 
 
 class Observers(NamedTuple):
@@ -92,7 +92,7 @@ class Coordinator(ABC):
         # A curve without its beginning cannot be judged, so a resumed run has one only if its checkpoint has.
         saved_curve = context.restored.master.loss_curve if context.restored else {}
         if saved_curve is not None and takes_few_steps(job):
-            self.recorder.loss_curve = LossCurve(**saved_curve)
+            self.recorder.loss_curve = LossTrend(**saved_curve)
         self._step_recorder = parts.step_recorder(self.recorder, callbacks, self._epoch_samples)
         self._step_recorder.counts_samples = job.loss.step.counts_terms and job.loss.weighs_batches
         self._failure_detector = parts.failure_detector(
