@@ -266,11 +266,18 @@ class LoopEngine(GradientEngine):
         self._keep_weights()
         flat.gather(counters)
         own = (flat.vector.to("cpu", copy=True), flat.buffers.clone(), counters)
-        flat.load(arena.vector, arena.buffers, arena.counters.to(self._device))
+        if self.norms and self._handover.stage is Stage.TRAINING:
+            self.norms.note()
+        self._load(arena.vector, arena.buffers, arena.counters.to(self._device))
         try:
             yield
         finally:
-            flat.load(*own)
+            self._load(*own)
+
+    def _load(self, vector: Tensor, buffers: Tensor, counters: Tensor) -> None:
+        self.flat.load(vector, buffers, counters)
+        if self.norms:  # no batch has made this change
+            self.norms.begin()
 
     # Checkpoints.
 

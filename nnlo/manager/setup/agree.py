@@ -18,7 +18,7 @@ from nnlo.manager.facts import check_facts
 from nnlo.manager.setup.probe import ModelFacts, StepFacts, adapt_to_facts
 from nnlo.model.batch_step import IGNORED_LABEL, BatchWeight
 from nnlo.model.manual.trial import TrialStep
-from nnlo.model.norm_layers import find_norms
+from nnlo.model.running_statistics.layers import find_norms
 from nnlo.released.digests import adopt_earlier_layout
 from nnlo.released.earlier_run import FOLLOWS_BATCHES
 from nnlo.roles.plan import ExchangePlan, ReplyContent

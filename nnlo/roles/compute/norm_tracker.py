@@ -6,13 +6,13 @@ import torch
 from torch import Tensor
 
 from nnlo.model.inspect.state import read_version
-from nnlo.model.norm_layers import find_norms
+from nnlo.model.running_statistics.effects import BatchEffect, RunningStatistics, Statistics
+from nnlo.model.running_statistics.layers import find_norms
 from nnlo.tensors.flat import FlatModel, count_elements
-from nnlo.tensors.running_statistics import Effect, RunningStatistics, Statistics
 
 
 class NormTracker:
-    """Adds up the `Effect` of the forward passes between each `begin` and the following calls of `note`.
+    """Adds up the `BatchEffect` of the forward passes between each `begin` and the following calls of `note`.
 
     BatchNorm counts how often it has run. InstanceNorm and Keras' layer do not, but torch counts their writes to the
     running mean. So no hook is needed, and a device is never waited for.
@@ -30,7 +30,7 @@ class NormTracker:
         self._statistics = RunningStatistics(flat.layout, self._device)
         self._counters = torch.zeros(count_elements(flat.layout.counters), dtype=torch.int64, device=self._device)
         self._settings: tuple[list[list[float]], Tensor] | None = None  # the last ones, which seldom change
-        self._unsent: Effect | None = None
+        self._unsent: BatchEffect | None = None
         self.begin()
 
     def begin(self) -> None:

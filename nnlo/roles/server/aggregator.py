@@ -21,6 +21,7 @@ from nnlo.comm.base import SendRequest, Transport, Waitable
 from nnlo.comm.messages import BatchedHeader, Flag, Header, Kind
 from nnlo.errors import PeerLost
 from nnlo.logs import EACH_TIME, LOG
+from nnlo.model.running_statistics.effects import RunningStatistics
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.plan import ExchangePlan
@@ -30,7 +31,6 @@ from nnlo.roles.server.store import combined_info, merge_buffers, merge_effects
 from nnlo.roles.server.wire import WireFormat
 from nnlo.tensors.flat import Arena
 from nnlo.tensors.placement import HOST
-from nnlo.tensors.running_statistics import RunningStatistics
 from nnlo.training.job import Job
 
 

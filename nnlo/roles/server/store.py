@@ -21,6 +21,7 @@ from nnlo.comm.base import Channel
 from nnlo.comm.messages import Header, Opening
 from nnlo.compress import Codec
 from nnlo.model.metric_sums import update_weight
+from nnlo.model.running_statistics.effects import BatchEffect, RunningStatistics, combine_effects
 from nnlo.optim.flat_optimizer import FlatOptimizer
 from nnlo.roles.control import Control
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
@@ -31,7 +32,6 @@ from nnlo.roles.server.wire import WireFormat
 from nnlo.storage.checkpoint.serialize import algorithm_state_dict, load_algorithm_state
 from nnlo.tensors.flat import Arena
 from nnlo.tensors.placement import HOST
-from nnlo.tensors.running_statistics import Effect, RunningStatistics, combine_effects
 
 
 class ParameterStore(ABC):
@@ -364,7 +364,7 @@ def merge_buffers(arena: Arena, messages: Sequence[Sequence[ReceivedUpdate]], we
         torch.where(arena.batch_counts, largest, counters[0], out=arena.counters)
 
 
-def merge_effects(statistics: RunningStatistics, messages: Sequence[Sequence[ReceivedUpdate]]) -> Effect:
+def merge_effects(statistics: RunningStatistics, messages: Sequence[Sequence[ReceivedUpdate]]) -> BatchEffect:
     """The effect that the batches of all these messages have on the running statistics."""
     return combine_effects([statistics.read_effect(message[0].arena.effect) for message in messages])
 

@@ -36,7 +36,7 @@ class Statistics(NamedTuple):
     counts: Tensor
 
 
-class Effect(NamedTuple):
+class BatchEffect(NamedTuple):
     """What some batches do to the statistics. `total` has a number for each statistic, and the others for each layer.
 
     Attributes:
@@ -103,11 +103,11 @@ class RunningStatistics:
             _choose_section(buffers, counters, dtype).index_copy_(0, index, part.to(dtype))
         counters.index_copy_(0, self._count_index, statistics.counts.index_select(0, self._counting_layers))
 
-    def read_effect(self, memory: Tensor) -> Effect:
+    def read_effect(self, memory: Tensor) -> BatchEffect:
         """Views of the `effect` of an arena."""
-        return Effect(*memory.split([len(self._layer_of), *[self._layers] * EFFECT_ROWS]))
+        return BatchEffect(*memory.split([len(self._layer_of), *[self._layers] * EFFECT_ROWS]))
 
-    def find_effect(self, before: Statistics, after: Statistics, settings: Tensor) -> Effect:
+    def find_effect(self, before: Statistics, after: Statistics, settings: Tensor) -> BatchEffect:
         """The effect of the forward passes that have turned `before` into `after`.
 
         Args:
@@ -130,16 +130,16 @@ class RunningStatistics:
         weight = torch.where(is_averaged, averaged, 1 - decay)
         gain = torch.where(is_averaged, after.counts, 1)
         total = self._per_statistic(weight) * before.values + self._per_statistic(gain) * change
-        return Effect(torch.maximum(total, self._least), weight, decay, averaged, counted)
+        return BatchEffect(torch.maximum(total, self._least), weight, decay, averaged, counted)
 
-    def chain(self, first: Effect, second: Effect) -> Effect:
+    def chain(self, first: BatchEffect, second: BatchEffect) -> BatchEffect:
         """The effect of the batches of `first`, followed by those of `second`."""
         faded = first._replace(
             total=first.total * self._per_statistic(second.decay), weight=first.weight * second.decay
         )
         return combine_effects([faded, second])
 
-    def apply(self, effect: Effect, statistics: Statistics) -> Statistics:
+    def apply(self, effect: BatchEffect, statistics: Statistics) -> Statistics:
         """The statistics after the batches of `effect`."""
         values, counts = statistics
         share = effect.averaged / (counts + effect.averaged).clamp(min=1)
@@ -153,12 +153,12 @@ class RunningStatistics:
         return per_layer.index_select(0, self._layer_of)
 
 
-def combine_effects(effects: Sequence[Effect]) -> Effect:
+def combine_effects(effects: Sequence[BatchEffect]) -> BatchEffect:
     """The effect of batches that have no order among each other."""
     if len(effects) == 1:
         return effects[0]
     total, weight, decay, averaged, counted = (torch.stack(parts) for parts in zip(*effects, strict=True))
-    return Effect(total.sum(0), weight.sum(0), decay.prod(0), averaged.sum(0), counted.sum(0))
+    return BatchEffect(total.sum(0), weight.sum(0), decay.prod(0), averaged.sum(0), counted.sum(0))
 
 
 def _choose_section(buffers: Tensor, counters: Tensor, dtype: torch.dtype) -> Tensor:
