@@ -26,7 +26,7 @@ from nnlo.manager.resume.old_scores import review_old_scores, warn_of_fresh_star
 from nnlo.manager.setup.instances import keep_trained_state, log_separate_states
 from nnlo.manager.setup.lightning import list_stand_ins
 from nnlo.manager.setup.own_model import collect_local_state
-from nnlo.manager.setup.start_lines import find_rate
+from nnlo.manager.start_lines import find_rate
 from nnlo.model.local_state import LocalState
 from nnlo.reporting.advice import announce_server_wait
 from nnlo.reporting.data_advice import advise_on_reading

@@ -59,7 +59,7 @@ from nnlo.manager.setup.generator_setup import follow_torch_group
 from nnlo.manager.setup.instances import keep_trained_state
 from nnlo.manager.setup.measured import record_measured
 from nnlo.manager.setup.own_model import collect_local_state
-from nnlo.manager.setup.start_lines import describe_steps
+from nnlo.manager.start_lines import describe_steps
 from nnlo.optim.scheduler_length import SchedulerLength, find_length
 from nnlo.released.earlier_run import FOLLOWS_BATCHES, WHOLE_PIPELINE
 from nnlo.reporting.advice import describe_default_mode, describe_global_batch
