@@ -42,7 +42,7 @@ class LocalState:
     """Watches the tensors that are taken for constant or may outgrow their place in a message, and the extra state.
 
     A worker keeps its own copy of one that changes. It is part of the worker's checkpoint, and rank 0 gets it when
-    training ends.
+    training ends. `roles/validation/worker_state.py` gives rank 0 the extra state and new buffers at sync points too.
 
     Args:
         module: the model, before training.
@@ -52,7 +52,7 @@ class LocalState:
 
     Attributes:
         is_collected: whether rank 0 asks the workers for their changes.
-        warns_of_resized: whether a warning is yet to name a resized or sparse tensor; one stands for all.
+        warns_of_resized: whether a warning names a resized or sparse tensor; one stands for all of its kind.
     """
 
     is_collected = True
@@ -75,6 +75,7 @@ class LocalState:
         self._unused: dict[str, RemovableHandle] = {}  # those of them that have had no gradient yet
         self._warns_of_checkpoints = warns
         self._reported: set[str] = set()
+        self._reported_effects: set[str] = set()
         self._extra = {name: describe_entry(value) for name, value in read_extra(module).items()} if watches else None
 
     def find_changes(self) -> dict[str, Tensor]:
@@ -101,13 +102,18 @@ class LocalState:
                 DECLARATION,
             )
         elif self._is_persistent(name) and self.warns_of_resized:
-            self.warns_of_resized = False
-            LOG.warning(
-                "'%s' of the model has changed, and is not exchanged, since it is resized or sparse: each worker keeps"
-                " its own of such tensors, the final weights have the first worker's, and a parameter server"
-                " validates without them",
-                name,
-            )
+            if tensor.layout is torch.strided and not isinstance(tensor, nn.Parameter):
+                effect = "and validation and the final weights have the first worker's"
+            else:
+                effect = "the final weights have the first worker's, and a parameter server validates without them"
+            if effect not in self._reported_effects:
+                self._reported_effects.add(effect)
+                LOG.warning(
+                    "'%s' of the model has changed, and is not exchanged, since it is resized or sparse: each worker"
+                    " keeps its own of such tensors, %s",
+                    name,
+                    effect,
+                )
 
     def _is_persistent(self, name: str) -> bool:
         owner, leaf = find_owner(self._module, name)
@@ -132,11 +138,8 @@ class LocalState:
 
     def state_dict(self, persistent_only: bool = False) -> dict[str, Any]:
         """The changed tensors, each as its type, its shape and its bytes; and any extra state that has changed."""
-        state = {
-            saved_name(name): [str(one.dtype).removeprefix("torch."), list(one.shape), as_bytes(one.to_dense())]
-            for name, one in self.find_changes().items()
-            if not persistent_only or self._is_persistent(name)
-        }
+        changes = self.find_changes().items()
+        state = encode_tensors({name: one for name, one in changes if not persistent_only or self._is_persistent(name)})
         if self._extra is not None:
             entries = read_extra(self._module).items()
             if extra := {name: value for name, value in entries if describe_entry(value) != self._extra.get(name)}:
@@ -250,6 +253,14 @@ class LocalState:
         write_tensors(self._module, tensors)
         if EXTRA_KEY in state:
             write_encoded_extra(self._module, state[EXTRA_KEY])
+
+
+def encode_tensors(tensors: Mapping[str, Tensor]) -> dict[str, Any]:
+    """The tensors as `LocalState.state_dict` has them: each as its type, its shape and its bytes."""
+    return {
+        saved_name(name): [str(one.dtype).removeprefix("torch."), list(one.shape), as_bytes(one.to_dense())]
+        for name, one in tensors.items()
+    }
 
 
 def decode_tensors(state: Mapping[str, Any]) -> dict[str, Tensor]:

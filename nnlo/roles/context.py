@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 from torch import nn
@@ -29,9 +29,6 @@ from nnlo.tensors.ownership import ModelTurn
 from nnlo.tensors.placement import HOST
 from nnlo.tensors.slices import LayoutSlice
 from nnlo.training.signals import SignalCatcher
-
-if TYPE_CHECKING:
-    from nnlo.roles.validation.worker_state import StateGiver
 
 #: Waits as `Transport.wait` of the given group does, without a deadline.
 IdleWait = Callable[[Transport, Sequence[Waitable]], Awaitable[list[Waitable]]]
@@ -71,7 +68,7 @@ class RankContext:
         read_ahead: With automatic batch shares, the most batches that any worker requests before it needs them.
         warnings: Those that a worker adds to its state in a checkpoint; none if all ranks share one process.
         idle_wait: How a worker waits for what rank 0 has to decide; it may validate meanwhile.
-        state_giver: On the first worker, what gives its extra state and new buffers to a rank 0 that does not train.
+        offer_state: On the first worker, `StateGiver.offer_if_needed`, if rank 0 is another process.
     """
 
     plan: ExchangePlan
@@ -103,4 +100,4 @@ class RankContext:
     read_ahead: int = 0
     warnings: RunWarnings = field(default_factory=RunWarnings)
     idle_wait: IdleWait = field(default=lambda transport, sources: transport.wait(sources))
-    state_giver: StateGiver | None = None
+    offer_state: Callable[[], Awaitable[None]] | None = None

@@ -63,11 +63,12 @@ async def run_role(transport: Transport, job: Job, context: RankContext) -> floa
     if group is not None and group.id in list_assistants(group, job, context):
         assistant = ValidationAssistant(group, job, context)
         context = replace(context, idle_wait=assistant.wait)
-    if group is not None:
-        context = replace(context, state_giver=open_giver(group, job, context.module))
+    giver = None if group is None else open_giver(group, job, context.module)
+    if giver:
+        context = replace(context, offer_state=giver.offer_if_needed)
     waited = await _run_training(transport, job, context)
-    if context.state_giver:
-        await context.state_giver.serve_until_dismissed(context.idle_wait)
+    if giver:
+        await giver.serve_until_dismissed(context.idle_wait)
     if assistant:
         await assistant.serve_until_dismissed()
     return waited

@@ -172,7 +172,7 @@ class GradientEngine:
         self.missing = context.optimized.missing
         self.before_discard: Callable[[], None] = lambda: None
         self._local_state = context.local_state
-        self._state_giver = context.state_giver
+        self._offer_state = context.offer_state
         self._locator = context.train_data.locator
         self._epoch_starts = context.train_data.epoch_starts
         self._replay_check = context.train_data.replay_check
@@ -293,8 +293,8 @@ class GradientEngine:
             result.unread += batch.missing
             result.count += 1
         self._watchdog.end()
-        if self._state_giver:
-            await self._state_giver.offer_if_needed()
+        if self._offer_state:
+            await self._offer_state()
         return result
 
     def _check_constants(self) -> None:

@@ -12,6 +12,7 @@ from nnlo.roles.validation.collective import ValidationLead, open_channels
 from nnlo.roles.validation.dispatcher import PieceDispatcher
 from nnlo.roles.validation.model import ValidationModel
 from nnlo.roles.validation.validator import Validator
+from nnlo.roles.validation.worker_state import StateReceiver
 from nnlo.training.job import Job
 
 
@@ -25,6 +26,7 @@ class ValidationRanks:
         validator: Validates on rank 0.
         model: Has the weights of its model.
         attributes: Knows what callbacks have changed.
+        worker_state: Knows what training has changed in the first worker's model alone.
         detector: Gives up a worker that is silent for too long.
 
     Attributes:
@@ -39,11 +41,13 @@ class ValidationRanks:
         validator: Validator,
         model: ValidationModel,
         attributes: AttributeWatcher,
+        worker_state: StateReceiver,
         detector: FailureDetector,
     ) -> None:
         self._job = job
         self._validator = validator
         self._attributes = attributes
+        self._worker_state = worker_state
         self._delivered: dict[str, str] = {}
         self._local_state = context.local_state
         self._size = 1 if transport.is_one_process or not context.val_data else len(set(transport.job_ranks))
@@ -100,6 +104,8 @@ class ValidationRanks:
         cause = self._validator.find_unshared()
         if self._attributes.changes:  # which waiting workers may not have yet
             cause = cause or "a model whose attributes a callback sets"
+        if self._worker_state.latest:  # each assistant would compute with its own
+            cause = cause or "a model whose extra state or resized buffers differ between the workers"
         return cause and f"this mode cannot share {cause} among the ranks: {sharing.advise_collective(self._job)}"
 
     def describe(self, is_long: bool) -> str:

@@ -149,12 +149,12 @@ class ValidationScheduler:
             self.validator.is_exclusive = True
             self._needs_main_thread = True  # where the master's optimizer steps, with the same parameters
         detector = FailureDetector(transport, job.config.fault_tolerance, 1, history, recorder.seconds)
-        self.ranks = ValidationRanks(
-            transport, job, context, self.validator, self.model, controller.attributes, detector
-        )
-        self.dispatcher = self.ranks.dispatcher
         timeout = replace(detector, sync_every=context.plan.sync_every)
         self.worker_state = StateReceiver(transport, job, context, timeout)
+        self.ranks = ValidationRanks(
+            transport, job, context, self.validator, self.model, controller.attributes, self.worker_state, detector
+        )
+        self.dispatcher = self.ranks.dispatcher
         self._lost_workers = len(history["lost"])
         self._has_val_data = val_loader is not None
         self._validates_within_epochs = self._has_val_data and job.validate_every is not None
@@ -358,9 +358,7 @@ class ValidationScheduler:
             task = run_now(partial(validator.complete, means, with_training_set))
             self._transport.trace.add("validation", began, cost)
             return task
-        if self.worker_state.latest:  # each assistant would compute with its own state
-            self.dispatcher.begin(can_share=False)
-        elif self.ranks.call_assistants():
+        if self.ranks.call_assistants():
             sharing = Sharing(self.dispatcher.begin_pass, self.model, self.epoch_samples)
             return self._transport.offload_steps(
                 validator.evaluate_in_steps(with_training_set, sharing), "validation", cost

@@ -18,7 +18,6 @@ from __future__ import annotations
 
 from contextlib import suppress
 from functools import cached_property
-from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -29,7 +28,7 @@ from nnlo.comm.messages import Header, Kind
 from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.errors import PeerLost
 from nnlo.logs import LOG
-from nnlo.model.local_state import decode_tensors
+from nnlo.model.local_state import decode_tensors, encode_tensors
 from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.roles.context import IdleWait, RankContext
 from nnlo.storage.blob_channel import BlobChannel, Timeout
@@ -37,7 +36,7 @@ from nnlo.storage.checkpoint.serialize import SerializedTree, Tree, deserialize,
 from nnlo.tensors.extra_state import EXTRA_KEY
 from nnlo.tensors.flat import HEADER_BYTES
 from nnlo.tensors.module_state import describe_entry, encode_extra, read_extra
-from nnlo.tensors.named import are_identical, as_bytes, list_persistent_buffers, saved_name
+from nnlo.tensors.named import are_identical, list_persistent_buffers, saved_name
 from nnlo.torch_compat import non_persistent_buffers, own_buffers
 from nnlo.training.job import Job
 
@@ -87,12 +86,6 @@ class StateReader:
         if changed := {name: value for name, value in extra.items() if name in self._changed_extra}:
             state[EXTRA_KEY] = encode_extra(changed)
         return state
-
-
-def encode_tensors(tensors: dict[str, Tensor]) -> dict[str, Any]:
-    return {
-        name: [str(one.dtype).removeprefix("torch."), list(one.shape), as_bytes(one)] for name, one in tensors.items()
-    }
 
 
 class StateGiver:
