@@ -79,6 +79,7 @@ class LoopEngine(GradientEngine):
         self.device_timer: DeviceTimer | None = None
         self._has_codec = job.algorithm.codec is not None
         self._used_micro_steps = 0
+        self._is_script_training = False  # whether the script runs, and this worker waits for its next micro-step
         self._totals = self._metric_sums.numpy() if self._metric_sums.is_cpu else None
         self._step_log = StepLogWriter(transport, self._metric_sums) if job.config.observation.log_every else None
         self.flat.separate_storages()
@@ -101,8 +102,10 @@ class LoopEngine(GradientEngine):
         self.flat.cast_parameters()
         if self.norms:
             self.norms.begin()
+        self._is_script_training = stage is Stage.TRAINING
         with WorkerContext(self._locate), self.flat.lend_buffers():
             await self._handover.pause(stage)
+        self._is_script_training = False
         if self.norms and stage is Stage.TRAINING:
             self.norms.note()
         self._keep_weights()
@@ -266,7 +269,7 @@ class LoopEngine(GradientEngine):
         self._keep_weights()
         flat.gather(counters)
         own = (flat.vector.to("cpu", copy=True), flat.buffers.clone(), counters)
-        if self.norms and self._handover.stage is Stage.TRAINING:
+        if self.norms and self._is_script_training:
             self.norms.note()
         self._load(arena.vector, arena.buffers, arena.counters.to(self._device))
         try:
