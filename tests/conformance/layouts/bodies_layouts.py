@@ -15,8 +15,8 @@ import torch
 
 import nnlo
 from nnlo.errors import OptionsError
-from tests.conformance.layouts.features import ENDINGS, FEATURES, Feature
-from tests.conformance.layouts.plain import RATE, Outcome, train_plainly
+from tests.conformance.layouts.features import ENDINGS, FEATURES, KINDS, Feature
+from tests.conformance.layouts.plain import RATE, Outcome, train_plainly, validate
 from tests.conformance.layouts.table import (
     LAYOUTS,
     MODES,
@@ -63,6 +63,16 @@ def list_compared() -> list[Case]:
     ]
 
 
+def list_kinds() -> list[Case]:
+    """Each kind of model in every layout, with one mode for each way in which workers get their weights."""
+    modes = [mode for mode in MODES if mode.name in ("downpour", "pipeline_sync", "easgd_sync", "allreduce")]
+    cases = [
+        *itertools.product(modes, LAYOUTS, ["auto"], KINDS),
+        *itertools.product(modes, [ONE_MASTER], ["mpi"], KINDS),
+    ]
+    return [case for case in cases if not find_refusal(*case[:2])]
+
+
 def list_refused() -> list[Case]:
     """Options are refused before they meet a transport or the data, so one of each is enough."""
     pairs = itertools.product(MODES, [*LAYOUTS, SERVERS_AND_AGGREGATOR])
@@ -88,7 +98,8 @@ def train(world: MPI.Intracomm, case: Case, parts: int = 1) -> Outcome | None:
         if feature.interruption:
             options |= {"checkpoint": comm.bcast(folder), "restore": "auto"}
             first = fit(comm, feature, parts, options | feature.interruption())
-            assert first.epochs[-1]["samples"] <= feature.samples, "the interruption came after the first epoch"
+            stop = (2 if feature.has_early_best else 1) * feature.samples
+            assert first.epochs[-1]["samples"] <= stop, "the interruption came too late"
         outcome = fit(comm, feature, parts, options)
         for state in comm.gather(outcome.state) or []:
             torch.testing.assert_close(state, outcome.state, rtol=0, atol=0)
@@ -102,6 +113,10 @@ def fit(comm: MPI.Intracomm, feature: Feature, parts: int, options: dict[str, An
     history = nnlo.fit(
         model, *feature.make_loaders(), loss=feature.make_loss(), metrics=["acc"], comm=comm, verbose=False, **options
     )
+    if options.get("restore_best_weights"):
+        best, last = (epoch["val_loss"] for epoch in history["epochs"])
+        assert best < last, "the best weights are the last ones"
+        assert validate(model, feature.make_loss(), list(feature.make_loaders()[1])) == pytest.approx(best, rel=1e-4)
     return Outcome(model.state_dict(), [{name: epoch[name] for name in METRICS} for epoch in history["epochs"]])
 
 
@@ -154,6 +169,17 @@ def body_layout_equals_one_master(
     if feature.cuts_epoch:
         outcome, expected = map(keep_last_validation, (outcome, expected))
     assert_equal(outcome, expected)
+
+
+@pytest.mark.sampled(7)
+@parametrize(list_kinds())
+def body_kind_of_model_has_its_best_weights_and_resumes(
+    comm: MPI.Intracomm, mode: Mode, layout: Layout, transport: str, feature: Feature
+) -> None:
+    expected = train_reference(comm, mode, feature, parts=1)
+    outcome = train(comm, (mode, layout, transport, feature))
+    if comm.rank == 0:
+        assert_equal(outcome, expected)
 
 
 @pytest.mark.sampled(4)

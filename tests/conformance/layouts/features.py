@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, default_collate
 
 import nnlo
+from tests.conformance.layouts.kinds import LAYERS
 
 #: Neither two nor three ranks get equal parts of such a batch.
 BATCH = 7
@@ -21,6 +22,7 @@ IGNORED = -100
 MOST_SAMPLES = 12 * BATCH
 
 Sample = tuple[Tensor, Tensor]
+MakeLayer = Callable[[int, int], nn.Module]
 
 
 class Network(nn.Module):
@@ -31,10 +33,10 @@ class Network(nn.Module):
     `norm`.
     """
 
-    def __init__(self, norm: nn.Module | None = None) -> None:
+    def __init__(self, norm: nn.Module | None = None, make_layer: MakeLayer = nn.Linear) -> None:
         super().__init__()
         self.norm = norm or nn.Identity()
-        self.hidden = nn.Linear(INPUTS, 5)
+        self.hidden = make_layer(INPUTS, 5)
         self.head = nn.Linear(5, CLASSES)
         self.offsets = nn.Parameter(torch.zeros(MOST_SAMPLES, CLASSES))
         self.register_buffer("visits", torch.zeros(MOST_SAMPLES))
@@ -124,6 +126,8 @@ class Feature:
     Attributes:
         class_weights: The weights of `nn.CrossEntropyLoss`.
         has_norm: Whether the model begins with BatchNorm.
+        make_layer: Builds the hidden layer of a model without BatchNorm.
+        has_early_best: Whether the validation data have a class of their own, so that training makes their loss worse.
         rate_factors: What a callback multiplies the learning rate by, for one epoch after another.
         options: Further options of `fit`.
         interruption: The options of a first call of `fit`, which a second call resumes.
@@ -137,6 +141,8 @@ class Feature:
     epochs: int = 2
     class_weights: tuple[float, ...] | None = None
     has_norm: bool = False
+    make_layer: MakeLayer = nn.Linear
+    has_early_best: bool = False
     rate_factors: tuple[float, ...] = (1.0,)
     options: dict[str, Any] = field(default_factory=dict, compare=False)
     interruption: Callable[[], dict[str, Any]] | None = None
@@ -146,13 +152,16 @@ class Feature:
         """The same model on every rank. With `parts`, it computes on one rank what a team of that size computes."""
         torch.manual_seed(0)
         if not self.has_norm:
-            return Network()
+            return Network(make_layer=self.make_layer)
         return Network(nn.BatchNorm2d(INPUTS) if parts == 1 else GhostBatchNorm(INPUTS, parts))
 
     def make_loaders(self) -> tuple[DataLoader, DataLoader]:
         """The training data and the validation data."""
         generator = torch.Generator().manual_seed(1)
         train, val = ([self.make_sample(k, generator) for k in range(count)] for count in (self.samples, BATCH + 3))
+        if self.has_early_best:
+            train = [(x, label.clamp(max=1)) for x, label in train]
+            val = [(x, torch.tensor(2)) for x, _ in val]
         return DataLoader(train, BATCH, collate_fn=self.collate), DataLoader(val, BATCH, collate_fn=self.collate)
 
     def make_loss(self) -> nn.CrossEntropyLoss:
@@ -176,4 +185,15 @@ FEATURES = [
 ENDINGS = [
     Feature("rounds", samples=8 * BATCH, interruption=lambda: {"rounds": 1, "epochs": None}, cuts_epoch=True),
     Feature("extended", interruption=lambda: {"epochs": 1}),
+]
+#: Kinds of model. A first call ends with the best weights of two epochs, and a second call resumes from the last ones.
+KINDS = [
+    Feature(
+        name,
+        epochs=3,
+        make_layer=layer,
+        has_early_best=True,
+        interruption=lambda: {"epochs": 2, "restore_best_weights": True},
+    )
+    for name, layer in LAYERS.items()
 ]
