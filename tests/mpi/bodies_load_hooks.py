@@ -46,9 +46,10 @@ def body_an_estimate_becomes_the_scale_on_all_ranks(comm, layout, first_worker):
     """Hardly anything is learnt, so the scale stays at the first worker's estimate, and not at its initial 1."""
     with shared_folder(comm) as folder:
         options = {"checkpoint": folder, "restore": "auto", "lr": 1e-6, **LAYOUTS[layout]}
+        if layout == "easgd":  # else a late worker begins with an estimate that the other one has moved
+            options["synchronous"] = True
         first = fit(comm, quantised(100), 1, **options)[1][0]
         resumed = fit(comm, quantised(100), 2, **options)[1][0]
-    # An asynchronous server gives a fast worker more batches, so their number differs from run to run.
     steps = comm.bcast(first.seen, root=first_worker)
     assert steps > 0
     assert resumed.seen == 100
