@@ -8,7 +8,6 @@ from functools import partial
 from weakref import WeakSet
 
 import numpy as np
-import torch
 
 from nnlo.combinations import ENDED, RANGE_RESUME, refuse
 from nnlo.errors import OptionsError
@@ -21,7 +20,6 @@ from nnlo.loop.progress import EpochPolicy, Progress
 from nnlo.loop.rendezvous import END_EPOCH, END_PHASE, FINISH, FOLLOW
 from nnlo.loop.roles.setup import Length
 from nnlo.loop.roles.step_rendezvous import RECORD, Call
-from nnlo.runtime.forks import is_exit_for_error, is_exiting
 from nnlo.runtime.rng import RngState
 
 
@@ -52,11 +50,6 @@ class PlainLoop(EpochPolicy):
         super().__init__(progress)
         self._epochs = epochs
         self._before_pass: dict[int, tuple[Means, Callable[[], None]]] = {}  # the logs and buffers, by the epoch
-
-    @property
-    def may_be_complete(self) -> bool:
-        has_epochs_left = self._epochs is not None and self._state.epoch + 1 < self._epochs
-        return self._is_after_pass and not has_epochs_left
 
     def begin_pass(self) -> None:
         progress = self._progress
@@ -122,21 +115,8 @@ class CountedLoop(EpochPolicy):
         self._start = int(start)
         self._count = OPEN_END if stop == OPEN_END else len(range(start, stop))
         self._finishes = finishes
-        self._is_exhausted = False
         length = self._count if finishes else OPEN_END
         self._length = Length(steps=length) if self.counts_steps else Length(length)
-
-    @property
-    def may_be_complete(self) -> bool:
-        if is_exit_for_error():
-            return False
-        # A `break` looks the same as an error that the script has caught, so it counts only at a boundary.
-        return self._is_exhausted or (self._progress.has_left_loop and self._is_at_boundary)
-
-    @property
-    @abstractmethod
-    def _is_at_boundary(self) -> bool:
-        """Whether the script is at a usual place for a `break`, with no pass or step left half done."""
 
     def begin_micro_step(self, iterator: LoaderIterator | None) -> None:
         self._start_if_postponed(iterator)
@@ -163,7 +143,6 @@ class CountedLoop(EpochPolicy):
                     yield number
                     self._start_if_postponed()
             progress.driver.repeat_swallowed_error()
-            self._is_exhausted = True
             if self._finishes:
                 progress.finish()
         except GeneratorExit:
@@ -208,7 +187,6 @@ class EpochLoop(CountedLoop):
     """The policy for `Run.epochs`: each iteration of the script's loop is an epoch."""
 
     call = "run.epochs()"
-    _has_begun_pass = False  # one that may train, in this epoch
 
     @property
     def moment(self) -> str:
@@ -221,15 +199,6 @@ class EpochLoop(CountedLoop):
     @property
     def can_resume(self) -> bool:
         return self._state.passes.can_resume(self._state.iterators.trained)
-
-    @property
-    def _is_at_boundary(self) -> bool:
-        if self._state.is_within_epoch:
-            return self._is_after_pass and self._state.iterators.lead is None  # else it trains on a further pass
-        return not self._has_begun_pass
-
-    def begin_pass(self) -> None:
-        self._has_begun_pass |= torch.is_grad_enabled()
 
     def begin_micro_step(self, iterator: LoaderIterator | None) -> None:
         super().begin_micro_step(iterator)
@@ -270,7 +239,6 @@ class EpochLoop(CountedLoop):
                 if source.trains:
                     source.set_epoch(self.epoch)
             state.passes.begins_at_step = False
-            self._has_begun_pass = False
             yield self._start + state.epoch - state.first_epoch
             if state.passes.to_skip:
                 raise OptionsError("restore: the saved run had more passes in this epoch: resume with the same loop")
@@ -300,14 +268,19 @@ class StepLoop(CountedLoop):
     call = "run.steps()"
     counts_steps = True
     _earlier_micro_steps = 0  # of this epoch, before the current step
+    _open_step: int | None = None  # the step that the script is in, or has left by `break`
+    _first_pending = 0  # the first step whose gradients may still await the optimizer
 
     @property
     def moment(self) -> str:
         return f"step {self._state.step}"
 
-    @property
-    def _is_at_boundary(self) -> bool:
-        return self._progress.micro_steps > self._earlier_micro_steps and not self._state.has_pending_gradients
+    def stop_at_exit(self) -> bool:
+        state = self._state
+        if self._open_step is not None:
+            is_done = self._progress.micro_steps > self._earlier_micro_steps and not state.has_pending_gradients
+            state.step = self._open_step + 1 if is_done else self._first_pending
+        return state.has_pending_gradients or not state.has_validated
 
     def end_pass(self, lead: LoaderIterator) -> bool:
         lead.source.set_epoch(lead.source.passes)
@@ -324,7 +297,11 @@ class StepLoop(CountedLoop):
             state.iterators.forget_reading()
             state.generators.hold(STEPS)
             self._earlier_micro_steps = progress.micro_steps
+            self._open_step = state.step
+            if not state.has_pending_gradients:
+                self._first_pending = state.step
             yield state.step - state.first_step
+            self._open_step = None
             has_validated = self._has_any_validated()
             state.step += 1
             if state.step < stop and has_validated:
@@ -382,7 +359,6 @@ class LoopNumbers:
         self._left = left
 
     def __next__(self) -> int:
-        self._progress.has_left_loop = False
         self._left.discard(self._numbers)
         while self._left:
             self._left.pop().close()
@@ -393,7 +369,6 @@ class LoopNumbers:
             while (number := next(self, None)) is not None:
                 yield number
         except GeneratorExit:
-            self._progress.has_left_loop = not is_exiting()
             self._left.add(self._numbers)
             self._progress.note_trained_weights()
             self._progress.state.generators.release(STEPS)

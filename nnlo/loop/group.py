@@ -38,6 +38,7 @@ class Answer(NamedTuple):
         is_resumable: Whether its script could resume from a checkpoint that is saved now.
         has_read: Whether it has read its shard of a loader to the end since the last call, without training on it.
         logs: What it has logged after the training.
+        exit_code: The code with which its script is exiting, if any.
     """
 
     peer: int
@@ -48,6 +49,7 @@ class Answer(NamedTuple):
     is_resumable: bool
     has_read: bool
     logs: Totals
+    exit_code: int = 0
 
     def encode(self) -> bytes:
         return serialize(list(self))

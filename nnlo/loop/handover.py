@@ -71,6 +71,7 @@ class Report:
         stops: Whether training ends.
         is_complete: Whether the training has run all epochs or steps that were asked for.
         is_remainder: Whether the epoch is what `Run.steps` has left after its last validation.
+        saves: Whether a checkpoint is due whatever its interval.
     """
 
     is_resumable: bool = False
@@ -78,6 +79,7 @@ class Report:
     stops: bool = False
     is_complete: bool = False
     is_remainder: bool = False
+    saves: bool = False
 
 
 @dataclass(eq=False)

@@ -16,6 +16,7 @@ from nnlo.loop.logs import Means
 from nnlo.loop.rendezvous import END_EPOCH, END_PASS, END_PHASE, FINISH, PAUSE, START, TRAIN, Rendezvous
 from nnlo.loop.roles.setup import Length
 from nnlo.loop.seeding import Seeding
+from nnlo.loop.state import Gradients
 from nnlo.runtime.forks import note_exit
 from nnlo.runtime.rng import RngState
 from nnlo.storage.checkpoint.serialize import Tree
@@ -74,19 +75,12 @@ class EpochPolicy(ABC):
         """Whether the script could resume between the batches of its current pass."""
         return True
 
-    @property
-    @abstractmethod
-    def may_be_complete(self) -> bool:
-        """Whether the script may have trained all that it meant to, although it has not ended the training."""
-
-    @property
-    def _is_after_pass(self) -> bool:
-        """Whether the script has ended a pass in this epoch, or without a prepared loader a step."""
-        state = self._state
-        if self._progress.ended_passes:
-            return True
-        # Without a prepared loader, any step may be the last.
-        return self._progress.micro_steps > 0 and not (state.iterators.trained or state.has_pending_gradients)
+    def stop_at_exit(self) -> bool:
+        """React to an exit with a code other than 0. Return whether the next job has to go on within this epoch."""
+        latest = self._state.iterators.latest
+        if latest and latest.queue.waiting and not (latest.is_trained or latest.evaluates or latest.spans_epochs):
+            return True  # the script has fetched the first batch of a further pass
+        return self._state.passes.is_unfinished or not self._state.is_within_epoch
 
 
 class Progress:
@@ -110,7 +104,6 @@ class Progress:
         restoring: After a resume, closing this stack loads the checkpoint again; see `reload`.
         trained_sums: A checksum of the weights when the script left its loop; None while it trains.
         final_buffers: Restores the final buffers, if the script runs further batches after the training has ended.
-        has_left_loop: Whether the script has left `Run.epochs` or `Run.steps` early, and not by `sys.exit`.
         has_prepared: Whether the script has called `Run.prepare`.
         is_finished: Whether the script has ended the training.
     """
@@ -141,7 +134,6 @@ class Progress:
         self.restoring: ExitStack | None = None
         self.trained_sums: list[list[float]] | None = None
         self.final_buffers: Callable[[], None] | None = None
-        self.has_left_loop = False
         self.has_prepared = False
         self.is_finished = False
 
@@ -152,11 +144,6 @@ class Progress:
         is_cut_short = worker is not None and worker.rendezvous.is_cut_short
         is_over = self._handover.stage is Stage.DONE or self._handover.is_over
         return is_over or is_cut_short or self.state.passes.to_skip > 0
-
-    @property
-    def may_be_complete(self) -> bool:
-        """Whether the training has ended, or the script's latest loop may have come to its end."""
-        return self._handover.stage is Stage.DONE or (self.phase_policy or self.policy).may_be_complete
 
     def start(self, length: Length | None, iterator: LoaderIterator | None = None) -> None:
         """Set up the training on all ranks, and load any checkpoint. If `length` is None, end without training."""
@@ -350,17 +337,53 @@ class Progress:
         are_alike = calls.count(call) == len(calls)
         if FINISH in calls and call != FINISH:
             self.warnings.warn(f"worker {calls.index(FINISH)} has left its loop, so training ends", everywhere=True)
+        is_exit = any(answer.exit_code for answer in answers)
+        if is_exit and self.warnings.has_checkpoints:
+            is_resumable = self._save_at_exit(are_alike, [answer.value for answer in answers])
+            if not self._handover.is_training:  # a callback has stopped it at that checkpoint
+                return
         if are_alike and call != FINISH:
             self.comparison.check_weights([answer.value for answer in answers])
         self.comparison.end_epoch([answer.value for answer in answers])
         is_complete = are_alike and call == END_PHASE and finishes
         logs = state.logs.read() if any(answer.value["is_used"] for answer in answers) else None
         is_remainder = (self.phase_policy or self.policy).counts_steps and calls.count(END_EPOCH) < len(calls)
+        is_remainder |= is_exit  # which may come before the validation
         state.epoch += logs is not None
         self._begin_epoch()
         self.rendezvous.leave(Report(is_resumable, logs, is_complete or FINISH in calls, is_complete, is_remainder))
         if call == END_PHASE and not are_alike:
             self.end_epoch(call, finishes, is_resumable)
+
+    def _save_at_exit(self, have_all_left: bool, descriptions: list[Tree]) -> bool:
+        """Save the position in an unfinished epoch, since a script exits with a code other than 0. All call this.
+
+        Returns:
+            Whether the end of the epoch gets a checkpoint instead. Workers that differ, or have weights that are not
+            finite, save neither.
+        """
+        state = self.state
+        trained = state.iterators.trained
+        is_unfinished = (self.phase_policy or self.policy).stop_at_exit() and not self._handover.is_over
+        if is_unfinished and state.has_pending_gradients:
+            state.gradients = Gradients.CLEAN
+            for iterator in trained:
+                iterator.rewind()
+        place = [iterator.seeds.number for iterator in state.passes.current]
+        if self.rendezvous.is_lockstep:
+            place += [state.step, *(iterator.shard.position - len(iterator.queue.waiting) for iterator in trained)]
+        has_trained = self.restoring is None and (self.micro_steps > 0 or not state.is_within_epoch)  # since a resume
+        is_sound = has_trained and self.comparison.are_weights_sound(descriptions)
+        answers = self.rendezvous.meet("compares its position", [is_sound, is_unfinished, place])
+        are_sound, are_unfinished, places = zip(*(answer.value for answer in answers), strict=True)
+        for iterator in trained:
+            is_cycled = iterator.spans_epochs and iterator.has_steps_left
+            if is_cycled or (any(are_unfinished) and iterator in state.passes.current):
+                iterator.state = IteratorState.OPEN  # a checkpoint has the positions of open passes only
+        if all(are_sound) and any(are_unfinished) and have_all_left and places.count(place) == len(places):
+            self.rendezvous.leave(Report(is_resumable=True, saves=True))
+            self.rendezvous.rest(is_expected=True)
+        return all(are_sound) and not any(are_unfinished)
 
     def _begin_epoch(self) -> None:
         state = self.state
@@ -387,6 +410,8 @@ class Progress:
             self.start(None)
         objects.load_late_objects()
         objects.end_restoring()
+        if self.rendezvous.exit_code and self._handover.micro_step and self._handover.micro_step.loss is None:
+            self.state.gradients = Gradients.LOCAL  # the backward pass has failed, so its batch is not done
         if self._handover.stage is not Stage.DONE:
             with ExitStack() as afterwards:
                 if self.trained_sums is not None and self.trained_sums != objects.sum_weights():

@@ -7,6 +7,7 @@ call that never comes, and mismatched calls raise an error that names them.
 
 from __future__ import annotations
 
+import sys
 import zlib
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -53,6 +54,7 @@ class Rendezvous:
         is_lockstep: Whether all workers make the same calls, as in `allreduce`.
         step: Within `Run.steps`, the current step; else None.
         late_logs: The means of what all workers have logged after the training, as of the last call.
+        exit_code: The code with which the script is exiting, if any.
     """
 
     driver: RoleDriver
@@ -61,6 +63,7 @@ class Rendezvous:
     is_lockstep: bool
     step: int | None = None
     late_logs: dict[str, float] = field(default_factory=dict)
+    exit_code: int = 0
 
     @property
     def has_drawn_part(self) -> bool:
@@ -79,6 +82,8 @@ class Rendezvous:
         """Hand the finished batch's record, if any, to the worker role. If a worker was lost, the rest regroup here."""
         handover = self.driver.handover
         worker = self.driver.allreduce
+        if worker:
+            worker.rendezvous.exit_code = self.exit_code
         if worker and worker.rendezvous.lost:
             handover.micro_step = handover.micro_step or MicroStep(0)
         elif worker and worker.rendezvous.is_cut_short:
@@ -143,6 +148,10 @@ class Rendezvous:
             elif self._is_epoch_put_off(answers):
                 if call == END_EPOCH:
                     return []
+                continue
+            elif len(calls) > 1 and calls - {EXIT, *_ENDINGS} and any(answer.exit_code for answer in answers):
+                if call not in (EXIT, *_ENDINGS):  # which the worker that is exiting will never make
+                    sys.exit(next(answer.exit_code for answer in answers if answer.exit_code))
                 continue
             else:
                 _check_calls([] if calls <= _ENDINGS else answers)
@@ -220,7 +229,8 @@ class Rendezvous:
         samples = iterator.current.samples if iterator else int(not is_padding)
         logs = self.state.logs.read() if self.driver.handover.stage is Stage.DONE else {}
         peer = group.transport.id if group else 0
-        return Answer(peer, call, value, name_loader(iterator), samples, is_resumable, self.warnings.has_read, logs)
+        has_read = self.warnings.has_read
+        return Answer(peer, call, value, name_loader(iterator), samples, is_resumable, has_read, logs, self.exit_code)
 
     def _exchange(self, own: Answer) -> list[Answer]:
         group = self.driver.group

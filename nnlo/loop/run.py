@@ -59,7 +59,7 @@ from nnlo.options import build_options
 from nnlo.resolve.in_trial import adapt_to_trial
 from nnlo.resolve.keywords import name_keywords, name_keywords_in_errors
 from nnlo.resolve.training import make_algo, training_options
-from nnlo.runtime.forks import find_exit_code, note_exit
+from nnlo.runtime.forks import exit_code_of, find_exit_code, note_exit
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.rng import RngState
 from nnlo.signatures.training import InitKeywords
@@ -673,13 +673,15 @@ class Run:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None) -> None:
-        if error is None or (isinstance(error, SystemExit) and not error.code):
+        if isinstance(error, SystemExit):
+            self._progress.rendezvous.exit_code = exit_code_of(error.code)
+            self.finish()
+            note_exit(error.code)
+        elif error is None:
             self.finish()
         else:
             self._driver.abort(error)
             self._disconnect()
-        if isinstance(error, SystemExit):
-            note_exit(error.code)
 
 
 def _disconnect_all(error: BaseException | None) -> None:
@@ -707,13 +709,9 @@ def separate_runs() -> Iterator[None]:
 
 def _disconnect_at_exit() -> None:
     code = find_exit_code()  # which the end of a transport would take for that of an exit that was caught
-    error = getattr(sys, "last_value", None)
-    if error is None and code:
-        for run in list(_open_runs):
-            # After the training, the code is the script's own matter, and may be that of an exit that it has caught.
-            if not run._progress.may_be_complete:
-                run._driver.abort(SystemExit(code))
-    _disconnect_all(error)
+    for run in _open_runs:
+        run._progress.rendezvous.exit_code = code
+    _disconnect_all(getattr(sys, "last_value", None))
     note_exit(code)
 
 

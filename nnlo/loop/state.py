@@ -117,6 +117,7 @@ class LoopState:
     def count_step(self) -> None:
         """Increment `step` if an optimizer has stepped since the last call. Call this when a batch is done."""
         self.step += self.has_stepped
+        self.passes.steps += self.has_stepped
         self.has_stepped = False
 
     def begin_phase(self, number: int, start: int = 0) -> None:

@@ -34,7 +34,6 @@ _resets: list[Callable[[], object]] = []
 _forking_thread = threading.local()
 _sys_exit = sys.exit
 _exit_code = 0
-_is_exit_for_error = False
 
 
 class ParentOnly:
@@ -82,7 +81,7 @@ def reset_in_children(reset: Callable[[], object]) -> None:
 
 def exit_code_of(status: object) -> int:
     """The exit code that Python derives from the argument of `sys.exit`."""
-    return status if isinstance(status, int) else int(status is not None)
+    return int(status) if isinstance(status, int) else int(status is not None)
 
 
 def record_exits() -> None:
@@ -93,19 +92,8 @@ def record_exits() -> None:
 
 def note_exit(status: object) -> None:
     """Remember that the process is ending as by `sys.exit(status)`."""
-    global _exit_code, _is_exit_for_error
+    global _exit_code
     _exit_code = exit_code_of(status)
-    _is_exit_for_error = sys.exc_info()[1] is not None
-
-
-def is_exiting() -> bool:
-    """Whether the noted exit has a code other than 0."""
-    return _exit_code != 0
-
-
-def is_exit_for_error() -> bool:
-    """Whether the exit was noted while an exception was being handled, as in an `except` clause."""
-    return _is_exit_for_error
 
 
 def find_exit_code() -> int:

@@ -1,73 +1,53 @@
-"""What `sys.exit` means for a loop that is still open."""
+"""How a script's exit ends a loop that is still open. `bodies_exits.py` tests what the next job makes of it."""
 
+import json
 from pathlib import Path
 
 import pytest
 
-from nnlo.runtime.status import read_status
+from nnlo.runtime.status import describe_ending, read_status
 from tests.mpi.launch import launch
 
 SCRIPT = Path(__file__).parent / "scripts" / "exiting.py"
-LEAVING = SCRIPT.with_name("leaving.py")
+#: The epoch of the last checkpoint, if it keeps the position after the fourth step, and if it ends the second epoch.
+WITHIN_PASS = pytest.approx(4 / 3)
+AFTER_EPOCH = 2
 
 
 @pytest.mark.parametrize(
-    ("way", "ranks", "code"),
-    [("code", 1, 3), ("code", 2, 3), ("returned", 2, 3), ("with", 2, 3), ("text", 1, 1), ("epoch_left", 1, 3)],
-)
-def test_an_exit_with_a_code_fails_an_open_loop(tmp_path, way, ranks, code):
-    result = launch(ranks, [str(SCRIPT), way], cwd=tmp_path)
-    status = read_status(tmp_path / "cp")
-    assert (result.code, status["state"], status["exit_code"]) == (code, "failed", code), result
-
-
-@pytest.mark.parametrize(
-    ("way", "code"),
+    ("kind", "way", "ranks", "code", "epoch"),
     [
-        ("zero", 0),
-        ("caught", 0),
-        ("thread", 0),
-        ("finished", 3),
-        ("after_pass", 3),
-        ("caught_later", 0),
-        ("no_loader", 3),
+        ("epochs", "code", 3, 3, WITHIN_PASS),
+        ("epochs", "first", 3, 3, WITHIN_PASS),
+        ("range", "except", 3, 3, WITHIN_PASS),
+        ("epochs", "text", 1, 1, WITHIN_PASS),
+        ("epochs", "argparse", 1, 2, WITHIN_PASS),
+        ("epochs", "unittest", 1, 1, WITHIN_PASS),
+        ("epochs", "raise", 3, 3, AFTER_EPOCH),
+        ("epochs", "thread", 1, 0, AFTER_EPOCH),
+        ("epochs", "caught", 1, 0, AFTER_EPOCH),
     ],
 )
-def test_other_exits_leave_the_training_done(tmp_path, way, code):
-    result = launch(1, [str(SCRIPT), way], cwd=tmp_path)
+def test_an_exit_keeps_its_code_and_writes_all_files(tmp_path, kind, way, ranks, code, epoch):
+    result = launch(ranks, [str(SCRIPT), kind, way], cwd=tmp_path)
     assert (result.code, read_status(tmp_path / "cp")["state"]) == (code, "done"), result
-
-
-@pytest.mark.parametrize(
-    ("kind", "place", "ranks"),
-    [
-        ("epochs", "end", 3),
-        ("epochs", "start", 1),
-        ("epochs", "validated", 1),
-        ("epochs", "exhausted", 1),
-        ("steps", "end", 2),
-    ],
-)
-def test_an_exit_after_a_break_keeps_the_results(tmp_path, kind, place, ranks):
-    result = launch(ranks, [str(LEAVING), kind, "break", place], cwd=tmp_path)
-    assert (result.code, read_status(tmp_path / "cp")["state"]) == (3, "done"), result
     assert (tmp_path / "weights.pt").exists()
-    assert list((tmp_path / "cp").glob("0*"))
+    [history] = (tmp_path / "out").glob("*history.json")
+    assert len(json.loads(history.read_text())["epochs"]) == 2
+    [manifest] = (tmp_path / "cp").glob("0*/manifest.json")
+    assert json.loads(json.loads(manifest.read_text())["content"])["epoch"] == epoch
 
 
-@pytest.mark.parametrize(
-    ("kind", "way", "place"),
-    [
-        ("epochs", "exit", "end"),
-        ("epochs", "exit_in_except", "end"),
-        ("epochs", "return_in_except", "batch"),
-        ("epochs", "return_in_except", "backward"),
-        ("epochs", "return_in_except", "second_pass"),
-        ("steps", "exit", "end"),
-        ("steps", "return_in_except", "batch"),
-        ("steps", "return_in_except", "backward"),
-    ],
-)
-def test_an_exit_within_a_loop_or_for_an_error_fails_it(tmp_path, kind, way, place):
-    result = launch(1, [str(LEAVING), kind, way, place], cwd=tmp_path)
-    assert (result.code, read_status(tmp_path / "cp")["state"]) == (3, "failed"), result
+def test_the_others_follow_a_worker_that_exits_alone(tmp_path):
+    result = launch(3, [str(SCRIPT), "epochs", "alone"], cwd=tmp_path)
+    assert (result.code, read_status(tmp_path / "cp")["state"]) == (3, "done"), result
+
+
+def test_a_job_keeps_the_code_of_a_worker_that_exits_alone_within_its_backward_pass(tmp_path):
+    result = launch(3, [str(SCRIPT), "epochs", "backward"], cwd=tmp_path)
+    status = read_status(tmp_path / "cp")
+    assert (result.code, status["state"], status["exit_code"]) == (3, "failed", 3), result
+
+
+def test_a_status_has_a_number_as_its_exit_code():
+    assert json.dumps(describe_ending(SystemExit(True))["exit_code"]) == "1"

@@ -108,6 +108,11 @@ class LoaderIterator:
         return self.is_open or (self.is_exhausted and bool(self.queue.waiting))
 
     @property
+    def has_steps_left(self) -> bool:
+        """Whether the pass has batches that no optimizer step has followed, also if the script has dropped it."""
+        return self.stepped != self.shard.steps and (self.is_active or not self.is_exhausted)
+
+    @property
     def spans_epochs(self) -> bool | None:
         """Whether the script goes on with this pass in a new epoch; None until that is known."""
         return self.epoch is None or self.source.spans_epochs
@@ -170,6 +175,11 @@ class LoaderIterator:
         if self.padding is not Padding.ALWAYS:
             self.padding = Padding.ALWAYS
             self.shard.cut_last_step(self.source.least_part)
+
+    def rewind(self) -> None:
+        """Go back to the last optimizer step, by putting the later batches back into the queue."""
+        taken = self.shard.position - len(self.queue.waiting) - self.stepped
+        self.queue.waiting.extendleft([self.queue.taken] * taken)
 
     def note_contents(self) -> None:
         if not self.source.is_stream:

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from nnlo.loop.data.iterators import LoaderIterator
 from nnlo.storage.checkpoint.serialize import Tree
 
-_SAVED = ("keys", "finished", "finished_keys", "have_run_out", "are_whole", "are_cut", "ending_keys")
+_SAVED = ("keys", "finished", "finished_keys", "have_run_out", "are_whole", "are_cut", "ending_keys", "last_steps")
 
 
 @dataclass(eq=False)
@@ -33,6 +33,8 @@ class EpochPasses:
         are_whole: Whether all passes of the last epoch have.
         are_cut: Whether the script has ended the last epoch by a count, before a loader had run out.
         ending_keys: The loaders that have ended a pass by running out.
+        steps: The optimizer steps of this epoch.
+        last_steps: Those of the last epoch.
         has_other_steps: Whether the script has trained outside the passes in this epoch.
         begins_at_step: Whether the script has read `Run.step` before the first batch of this epoch.
         reads_position: Whether it has ever read `Run.step` or `Run.batch_index`.
@@ -47,6 +49,8 @@ class EpochPasses:
     are_whole: bool = False
     are_cut: bool = False
     ending_keys: list[str] = field(default_factory=list)
+    steps: int = 0
+    last_steps: int = 0
     has_other_steps: bool = False
     begins_at_step: bool = False
     reads_position: bool = False
@@ -82,6 +86,13 @@ class EpochPasses:
         return all(shard.position != shard.steps or (shard.steps == 1 and self.finished) for shard in shards)
 
     @property
+    def is_unfinished(self) -> bool:
+        """Whether the epoch has steps left. If the script ends its epochs by a count, the last epoch tells how many."""
+        if self.last_steps and (self.are_cut or all(iterator.spans_epochs for iterator in self.current)):
+            return self.steps < self.last_steps
+        return bool(self.current) and all(iterator.has_steps_left for iterator in self.current)
+
+    @property
     def can_skip(self) -> bool:
         """Whether there are finished passes, and a resumed script would go through them again until they run out."""
         is_new = not (self.are_cut or {*self.keys} & {*self.finished_keys})
@@ -109,12 +120,16 @@ class EpochPasses:
         self.finished_keys = []
         self.have_run_out = True
         self.has_other_steps = False
+        self.last_steps = self.steps
+        self.steps = 0
 
     def state_dict(self) -> Tree:
         """Return what a resumed script cannot show again. The keys are part of the file format."""
-        return {name: getattr(self, name) for name in _SAVED} | {"skipped": self.finished if self.can_skip else 0}
+        state = {name: getattr(self, name) for name in _SAVED}
+        state["steps"] = self.steps if self.reads_position else 0  # the script's own count starts over
+        return state | {"skipped": self.finished if self.can_skip else 0}
 
     def load_state_dict(self, state: Tree) -> None:
         self.current = []
-        for name in state.keys() & _SAVED:
+        for name in state.keys() & {*_SAVED, "steps"}:
             setattr(self, name, state[name])

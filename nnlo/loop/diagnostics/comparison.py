@@ -10,6 +10,8 @@ from nnlo.loop.data.iterators import LoaderIterator
 from nnlo.loop.diagnostics.batches import BatchWarnings
 from nnlo.loop.objects import LoopObjects, sum_tensors
 from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.tensors.flat import is_all_finite
+from nnlo.tensors.sharded import local_part
 
 #: The sums of two workers' weights may differ by this fraction of their L1 norm, for rounding.
 _TOLERANCE = 1e-5
@@ -66,6 +68,15 @@ class Comparison:
                     "exchanged: if training depends on it, register it as a buffer, or change it alike on all workers "
                     "in mode='allreduce'"
                 )
+
+    def are_weights_sound(self, descriptions: Sequence[Tree]) -> bool:
+        """Return whether the workers' weights are equal, and this worker's are finite. A buffer may hold inf."""
+        try:
+            self.check_weights(descriptions)
+        except TrainingError:
+            return False
+        has_nan = any(local_part(buffer).isnan().any() for buffer in self._objects.module.buffers())
+        return not has_nan and all(is_all_finite(local_part(weight)) for weight in self._objects.list_optimized())
 
     def check_weights(self, descriptions: Sequence[Tree]) -> None:
         """Raise TrainingError if the workers' `describe` results show different weights for a parameter."""

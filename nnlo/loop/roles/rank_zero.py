@@ -323,7 +323,7 @@ class LoopValidation(ValidationScheduler):
         if first["is_complete"]:  # a request to stop comes too late
             request.stop_training = False
         is_signalled = self._signals.caught is not None or any(report["is_signalled"] for report in reports)
-        announcer.send(int(progress.checkpointer.plan(first["is_resumable"], stops, is_signalled)))
+        announcer.send(int(progress.checkpointer.plan(first["is_resumable"], stops or first["saves"], is_signalled)))
         return stops
 
     def _end_epoch(self, progress: Any, reports: list[Tree], seconds: float, is_last: bool) -> None:

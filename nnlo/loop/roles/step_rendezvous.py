@@ -51,8 +51,8 @@ T = TypeVar("T")
 Rows = NDArray[np.float64]
 
 #: The columns of a row: the worker's call, its weight, the loader whose batch it has, the buckets that it has started,
-#: whether it has left out `Call.WEIGH`, and what else the call needs.
-CALL, WEIGHT, LOADER, BUCKETS, UNWEIGHED, RECORD = range(6)
+#: whether it has left out `Call.WEIGH`, the code with which its script is exiting, and what else the call needs.
+CALL, WEIGHT, LOADER, BUCKETS, UNWEIGHED, EXIT_CODE, RECORD = range(7)
 #: The column after the records: whether the worker has postponed an end, and whether the row has that end's record.
 _NOT_POSTPONED, _HELD_BACK, _ENCLOSED = range(3)
 #: If collectives take longer than this on a device without streams, the host finds out whether that device hangs.
@@ -128,6 +128,7 @@ class StepRendezvous:
         deferred: A collective that all workers run before their next call, whichever that is.
         lost: The error, if a worker has been lost in this micro-step.
         is_cut_short: Whether a worker has left its loop, so that nobody trains before the next sync point.
+        exit_code: The code with which this worker's script is exiting, if any.
     """
 
     def __init__(
@@ -157,6 +158,7 @@ class StepRendezvous:
         self.deferred: Callable[[], Awaitable[None]] | None = None
         self.lost: PeerLost | None = None
         self.is_cut_short = False
+        self.exit_code = 0
 
     @property
     def is_aborted(self) -> bool:
@@ -212,7 +214,7 @@ class StepRendezvous:
         await self.run_deferred()
         loader = self.loader if Call.FOLLOW < call < Call.NEXT_STEP else 0
         started = self.buckets.started if self.buckets else 0
-        row = [call, weight, loader, started, self.is_unweighed, *record, *self._padding[len(record) :]]
+        row = [call, weight, loader, started, self.is_unweighed, self.exit_code, *record, *self._padding[len(record) :]]
         while True:
             rows = await self._gather(row, message)
             calls = rows[:, CALL].tolist()
@@ -231,6 +233,8 @@ class StepRendezvous:
             self.is_cut_short = True
             self.gathered_samples = []  # which the worker that has left would keep, unlike the others
             return rows
+        if code := int(max(rows[:, EXIT_CODE], key=abs)):  # this step cannot be given up, but the job keeps the code
+            raise SystemExit(code)
         other = next(rank for rank, call in enumerate(calls) if call != calls[0])
         first, second = (_DESCRIPTIONS[Call(int(calls[rank]))] for rank in (0, other))
         raise TrainingError(
@@ -262,7 +266,7 @@ class StepRendezvous:
             self.postponed = None
             await postponed.commit(self._postponed_records)
         elif least == _NOT_POSTPONED and any(states):
-            self._rows[self._postponed_states != _NOT_POSTPONED, :RECORD] = (Call.END, 0, 0, 0, 0)
+            self._rows[self._postponed_states != _NOT_POSTPONED, :EXIT_CODE] = (Call.END, 0, 0, 0, 0)
 
     async def receive(self) -> list[Bytes]:
         """After `meet`, return the message of each worker; see `Meeting.receive`. All workers call this, or none."""

@@ -251,6 +251,8 @@ class Stepping(ABC):
         if optimizer is not None and self.handover.is_training:
             self._driver.roles.optimizers.note_step(optimizer)
             self._collectives.warnings.announce_resume(optimizer)
+        if not (self._driver.allreduce and self._driver.allreduce.rendezvous.lost):
+            state.iterators.note_step()
         state.has_stepped |= state.has_pending_gradients and not progress.policy.counts_steps
         state.gradients = Gradients.CLEAN
         if micro_step is None:

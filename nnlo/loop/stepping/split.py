@@ -86,7 +86,6 @@ class SplitStepping(AveragedStepping):
 
     def _end_step(self, optimizer: Optimizer | None) -> None:
         if not self._is_aborted:
-            self.state.iterators.note_step()
             self._passes_at_step = self.state.backward_passes
         elif self._progress.policy.counts_steps:  # which ends the micro-step later, after the scheduler's step
             return

@@ -1,55 +1,73 @@
-"""A loop whose last worker exits in its second step, or after a pass: exiting.py WAY. It checkpoints to "cp"."""
+"""A loop that is left in the second of its three passes, and then ends its script: exiting.py KIND WAY.
 
+It checkpoints to "cp". If it gets past its loop, the first worker saves its weights to "weights.pt".
+"""
+
+import argparse
 import sys
 import threading
-from contextlib import nullcontext, suppress
+import unittest
+from contextlib import suppress
 
 import torch
 
 import nnlo
 
-WAY = sys.argv[1]
-OPTIONS = {"split_batches": True, "checkpoint": "cp", "restore": "auto", "verbose": False}
+KIND, WAY = sys.argv[1:]
 
 
-def leave():
+class Failing(unittest.TestCase):
+    def test_fails(self):
+        self.fail()
+
+
+def train(run):
+    model = torch.nn.Linear(2, 1)
+    loader = torch.utils.data.DataLoader(torch.ones(18, 2), 6)
+    model, optimizer, loader = run.prepare(model, torch.optim.SGD(model.parameters(), 0.1), loader)
+    for _ in range(3) if KIND == "range" else run.epochs(3):
+        for x in loader:
+            if run.step == 4 and WAY == "alone" and run.worker == 1:
+                sys.exit(3)
+            if run.step == 4 and WAY not in ("alone", "backward"):
+                return model
+            optimizer.zero_grad()
+            output = model(x)
+            if run.step == 4 and WAY == "backward" and run.worker == 1:
+                output.register_hook(lambda _: sys.exit(3))
+            run.backward(output.square().mean())
+            optimizer.step()
+        run.mean(1.0)
+    return model
+
+
+def main():
+    run = nnlo.init(split_batches=True, checkpoint="cp", output="out", verbose=False)
+    model = train(run)
+    if run.is_main:
+        torch.save(model.state_dict(), "weights.pt")
+    if WAY == "raise":
+        raise SystemExit(3)
+    if WAY == "text":
+        sys.exit("no data")
+    if WAY == "argparse":
+        argparse.ArgumentParser().parse_args(["--unknown"])
+    if WAY == "unittest":
+        unittest.main(argv=["exiting.py"])
+    if WAY == "except":
+        try:
+            raise OSError("a file cannot be read")
+        except OSError:
+            sys.exit(3)
     if WAY == "thread":
         thread = threading.Thread(target=sys.exit, args=[3])
         thread.start()
         thread.join()
-    elif WAY == "caught":
+    if WAY == "caught":
         with suppress(SystemExit):
             sys.exit(3)
-    elif WAY in ("text", "zero", "code", "with"):
-        sys.exit({"text": "no data", "zero": 0}.get(WAY, 3))
+    return 3 if WAY == "code" or (WAY == "first" and run.is_main) else 0
 
 
-def loop():
-    model = torch.nn.Linear(2, 1)
-    run = nnlo.init(**OPTIONS, **({"epochs": 2} if WAY == "epoch_left" else {}))
-    with run if WAY == "with" else nullcontext():
-        loader = torch.utils.data.DataLoader(torch.ones(12, 2), 4)
-        model, optimizer, loader = run.prepare(model, torch.optim.SGD(model.parameters(), 0.1), loader)
-        if WAY == "no_loader":
-            loader = map(run.split, torch.ones(3, 4, 2))
-        for step, x in enumerate(loader):
-            if step == 1 and run.worker == run.num_workers - 1:
-                if WAY == "returned":
-                    return 3
-                leave()
-            optimizer.zero_grad()
-            run.backward(model(x).square().mean())
-            optimizer.step()
-    if WAY == "finished":
-        run.finish()
-    if WAY == "caught_later":
-        with suppress(SystemExit):
-            sys.exit(3)
-        raise SystemExit(0)  # as pytest ends; nnlo cannot see this
-    return 3
-
-
-if WAY in ("returned", "finished", "after_pass", "epoch_left", "no_loader"):
-    sys.exit(loop())
-else:
-    loop()
+if code := main():
+    sys.exit(code)
