@@ -8,13 +8,14 @@ the shards of a `DistributedSampler`, or collate the parts of a batch. A job tha
 from __future__ import annotations
 
 from collections import ChainMap
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from torch.utils.data import DataLoader, IterableDataset, default_collate
 
 from nnlo.data.batches.library_loaders import has_own_iterator, without_own_iterator
 from nnlo.data.datasets.samplers import find_epoch_sampler
+from nnlo.data.datasets.seeded_order import find_sampler_generator
 from nnlo.data.datasets.wrappers import list_epoch_datasets
 from nnlo.data.sources import yields_batches
 from nnlo.logs import warn_once
@@ -39,12 +40,24 @@ _COLLATE_PARTS = ("split_batches", "micro_batch")
 
 def read_as_released(source: Any, name: str, layers: Sequence[Values]) -> Any:
     """The source of the argument `name`, or a copy whose iterator is left out if the job cannot iterate it."""
+    return _leave_out_iterator(
+        source, name, lambda loader: _find_need_for_indices(loader, name, layers) or _find_need_within(loader)
+    )
+
+
+def read_on_virtual_ranks(source: Any) -> Any:
+    """As `read_as_released`, for split batches on virtual ranks: each would draw another order from a generator."""
+    reason = "the generator that the virtual ranks share"
+    return _leave_out_iterator(source, "train_data", lambda loader: reason if find_sampler_generator(loader) else "")
+
+
+def _leave_out_iterator(source: Any, name: str, find_reason: Callable[[DataLoader[Any]], str]) -> Any:
     if not (isinstance(source, DataLoader) and has_own_iterator(source)):
         return source
     twin = without_own_iterator(source)
     if yields_batches(twin):  # all releases have iterated it, as they do if it overrides `__iter__`
         return source
-    reason = _find_need_for_indices(source, name, layers) or _find_need_within(source)
+    reason = find_reason(source)
     if not reason:
         return source
     if launched_rank() == 0:

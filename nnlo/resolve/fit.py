@@ -12,6 +12,7 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from nnlo.adapter import adapter_of, as_optimizer_function, as_torch_module
 from nnlo.combinations import SHARDED_FIT, refuse
+from nnlo.comm.virtual import VirtualWorld
 from nnlo.data.sample_weights import SampleWeights
 from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
@@ -22,6 +23,7 @@ from nnlo.model.spec import ModelSpec
 from nnlo.optim.instances import OptimizerInstances
 from nnlo.optim.optimizer_set import as_list
 from nnlo.optim.spec import check_optimizer
+from nnlo.released.own_iterators import read_on_virtual_ranks
 from nnlo.resolve.compiled import optimizes_on_workers, select_compiled_optimizer
 from nnlo.resolve.defaults import give_optimizer_to_workers
 from nnlo.resolve.option_set import OptionSet, Values
@@ -147,6 +149,8 @@ def build_fit_manager(
     Raises:
         OptionsError: If the options cannot work.
     """
+    if isinstance(comm, VirtualWorld) and comm.size > 1 and options.get("split_batches"):
+        data = read_on_virtual_ranks(data[0]), data[1]
     steps: Values = {"training_step": options.get("step"), "validation_step": options.get("validation_step")}
     source = ModelSpec(type(model).__name__, "fit()", lambda: model, get_datasets=lambda: data, **steps)
     resolved = resolve_fit(option_set, options, source, adapter_of(model).compiled.get("optimizer") is not None)

@@ -193,8 +193,9 @@ def collate_time_first(samples):
             lambda kind: kind(TensorDataset(X, Y), 8, collate_fn=collate_time_first),
             {"step": lambda model, batch: step(model, [side.T for side in batch])},
         ),
+        (lambda kind: kind(TensorDataset(X, Y), 8, shuffle=True, generator=torch.Generator().manual_seed(1)), {}),
     ],
-    ids=["DistributedSampler", "set_epoch", "collate_fn"],
+    ids=["DistributedSampler", "set_epoch", "collate_fn", "generator of virtual ranks"],
 )
 def test_an_own_iterator_does_not_cost_a_loader_what_nnlo_does_for_a_plain_loader(make_loader, options, caplog):
     expected, model = build_model(), build_model()
