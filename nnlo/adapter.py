@@ -35,19 +35,21 @@ class WrappedOptimizer:
 
 
 class NormLayer(NamedTuple):
-    """Running statistics that have one momentum.
+    """A running mean and spread of a normalisation layer.
 
     Attributes:
         owner: The torch module that has them as buffers.
-        means: The names of the means.
-        spreads: The names of the variances or deviations.
+        mean: The name of the mean.
+        spread: The name of the variance or deviation.
         read_momentum: Returns the current momentum, as torch defines it.
+        is_frozen: Returns whether the layer leaves its statistics alone at present.
     """
 
     owner: nn.Module
-    means: tuple[str, ...]
-    spreads: tuple[str, ...]
+    mean: str
+    spread: str
     read_momentum: Callable[[], float | None]
+    is_frozen: Callable[[], bool]
 
 
 class ModelAdapter:
@@ -98,7 +100,7 @@ class ModelAdapter:
         layer: Any = self.module
         if not (isinstance(layer, NORMS) or _is_scripted_norm(layer)):
             return []
-        return [NormLayer(layer, ("running_mean",), ("running_var",), lambda: layer.momentum)]
+        return [NormLayer(layer, "running_mean", "running_var", lambda: layer.momentum, lambda: not layer.training)]
 
     def pool_statistics(self, layer: Any, group: Any, number: int) -> dict[str, Any] | None:
         """The attributes with which such a layer takes the statistics of a `StepGroup`; None for a layer of torch."""

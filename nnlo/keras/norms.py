@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any
 
 from torch import Tensor
@@ -12,33 +11,31 @@ from nnlo.keras.module import KerasModule
 from nnlo.model.global_batch.step_group import StepGroup
 from nnlo.model.sync_norm.statistics import LayerSums, pool_moments
 
-#: A layer's means and spreads, by the attribute that has their momentum. It has most of them only with `renorm`.
-_STATISTICS = {
-    "momentum": (("moving_mean",), ("moving_variance", "moving_stddev")),
-    "renorm_momentum": (("renorm_mean",), ("renorm_stddev",)),
-}
+#: The momentum, the mean and the spread of a layer, by the names of its attributes.
+_STATISTICS = [("momentum", "moving_mean", "moving_variance")]
+#: With `renorm`, the variance is no moving average: Keras derives it from the deviation in every step.
+_RENORM_STATISTICS = [("momentum", "moving_mean", "moving_stddev"), ("renorm_momentum", "renorm_mean", "renorm_stddev")]
 
 
 def list_moving_statistics(module: KerasModule) -> list[NormLayer]:
     """The statistics of the model's `BatchNormalization` layers, at any depth."""
     names = {id(variable): name for name, variable in module.variables_by_name.items()}
 
-    def find_names(layer: Any, attributes: tuple[str, ...]) -> tuple[str, ...]:
-        keys = (id(getattr(layer, attribute, None)) for attribute in attributes)
-        return tuple(names[key] for key in keys if key in names)
+    def describe(layer: Any, momentum: str, mean: str, spread: str) -> NormLayer:
+        return NormLayer(
+            module,
+            names[id(getattr(layer, mean))],
+            names[id(getattr(layer, spread))],
+            read_momentum=lambda: 1 - float(getattr(layer, momentum)),  # Keras' is the share of the old value
+            is_frozen=lambda: not layer.trainable,
+        )
 
     return [
-        NormLayer(module, found, find_names(layer, spreads), partial(_read_momentum, layer, momentum))
+        describe(layer, *attributes)
         for layer in module.shared_model._flatten_layers()
-        if is_keras(layer, "BatchNormalization")
-        for momentum, (means, spreads) in _STATISTICS.items()
-        if (found := find_names(layer, means))
+        if is_keras(layer, "BatchNormalization") and id(getattr(layer, "moving_mean", None)) in names
+        for attributes in (_RENORM_STATISTICS if getattr(layer, "renorm", False) else _STATISTICS)
     ]
-
-
-def _read_momentum(layer: Any, attribute: str) -> float:
-    """Keras' momentum is the share of the old value, and torch's that of the new."""
-    return 1 - float(getattr(layer, attribute))
 
 
 class PooledMoments:

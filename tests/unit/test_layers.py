@@ -60,6 +60,7 @@ ALIASES = {
     "nnlo.released.earlier_run": "training",
     "nnlo.released.master_state": "resume",
     "nnlo.released.schedules": "roles",
+    "nnlo.released.unsent_updates": "roles",
     "nnlo.released.val_batches": "manager",
     "nnlo.released.own_iterators": "resolve",
     "nnlo.released.added_parameters": "loop",

@@ -20,7 +20,7 @@ def find_norms(module: nn.Module, layout: Layout) -> list[tuple[NormLayer, NormS
     for owner in module.modules():
         for layer in adapter_of(owner).list_running_statistics():
             statistics = []
-            for name in (*layer.means, *layer.spreads):
+            for name in (layer.mean, layer.spread):
                 tensor = getattr(owner, name, None)
                 if tensor in buffers:
                     offset = buffers.pop(tensor)
@@ -28,7 +28,7 @@ def find_norms(module: nn.Module, layout: Layout) -> list[tuple[NormLayer, NormS
                     offset = counters.pop(tensor) * torch.int64.itemsize // tensor.itemsize
                 else:
                     continue
-                statistics.append(Statistic(offset, tensor.numel(), tensor.dtype, is_spread=name in layer.spreads))
+                statistics.append(Statistic(offset, tensor.numel(), tensor.dtype, is_spread=name == layer.spread))
             if statistics:
                 count = counters.pop(getattr(owner, "num_batches_tracked", None), None)
                 found.append((layer, NormSlots(tuple(statistics), count)))

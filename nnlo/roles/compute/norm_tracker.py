@@ -5,6 +5,7 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
+from nnlo.adapter import NormLayer
 from nnlo.model.inspect.state import read_version
 from nnlo.model.running_statistics.effects import BatchEffect, RunningStatistics, Statistics
 from nnlo.model.running_statistics.layers import find_norms
@@ -54,21 +55,24 @@ class NormTracker:
     def _read(self) -> tuple[Statistics, list[int]]:
         """The statistics, and the number of writes to each layer's mean so far."""
         self._flat.gather(self._counters)
-        writes = [read_version(getattr(layer.owner, layer.means[0])) for layer in self._layers]
+        writes = [read_version(getattr(layer.owner, layer.mean)) for layer in self._layers]
         return self._statistics.read(self._flat.buffers, self._counters), writes
 
     def _read_settings(self, writes: list[int]) -> Tensor:
         """The `settings` of `RunningStatistics.find_effect`."""
         momenta = [layer.read_momentum() for layer in self._layers]
-        runs = [
-            1 if self._has_micro_batches else max(1, new - old) for old, new in zip(self._writes, writes, strict=True)
-        ]
         rows: list[list[float]] = [
             [1.0 if momentum is None else 1 - float(momentum) for momentum in momenta],
             [momentum is None for momentum in momenta],
-            [*runs],
+            [self._count_runs(*each) for each in zip(self._layers, self._writes, writes, strict=True)],
         ]
         if self._settings is None or self._settings[0] != rows:
             settings = torch.tensor(rows, dtype=self._statistics.dtype, device="cpu")
             self._settings = (rows, settings.to(self._device, non_blocking=True))
         return self._settings[1]
+
+    def _count_runs(self, layer: NormLayer, writes_before: int, writes: int) -> int:
+        """How often a layer has run, if its statistics have changed and it has counted no batch."""
+        if layer.is_frozen():  # so the user's code has set them
+            return 0
+        return 1 if self._has_micro_batches else max(1, writes - writes_before)

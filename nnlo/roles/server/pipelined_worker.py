@@ -10,6 +10,7 @@ import torch
 from nnlo.comm.base import SendRequest, Transport
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.data.scheduler import BatchSpan
+from nnlo.released.unsent_updates import add_effect
 from nnlo.roles.context import RankContext
 from nnlo.roles.server.worker import PendingRequest, Worker
 from nnlo.tensors.flat import Arena
@@ -141,6 +142,8 @@ class PipelinedWorker(Worker):
     def _restore_batches(self, spans: list[BatchSpan], saved: dict[str, Any] | None) -> None:
         """Also fill the pipeline as it is in an uninterrupted run, where the first weights come one update later."""
         if saved is not None:
+            if "unsent" in saved:
+                saved["unsent"] = add_effect(saved["unsent"], self._wire)
             self._unsent = self._find_unsent(spans, saved)
             if self._unsent or (self._is_alone and saved.get("finished")):
                 saved.update(owed=False, held=True)

@@ -37,6 +37,7 @@ class Worker:
         x: The weights of its next batch.
         gradients: The gradient of each batch.
         weights: What the loss of each batch was divided by.
+        statistics: The state of the model's `norm` before and after each batch.
     """
 
     def __init__(self, model: nn.Module, loss: nn.CrossEntropyLoss) -> None:
@@ -50,12 +51,15 @@ class Worker:
         self.gradients: list[Tensor] = []
         self.weights: list[float] = []
         self.rows = 0
+        self.statistics: list[tuple[dict[str, Tensor], dict[str, Tensor]]] = []
 
     def compute(self, batch: Sample) -> float:
         """Add the gradient of a batch at `x`; returns the loss."""
         inputs, labels = batch
         vector_to_parameters(self.x.clone(), self.model.parameters())
+        before = copy.deepcopy(self.model.norm.state_dict())
         loss = self.loss(self.model(inputs), labels)
+        self.statistics.append((before, copy.deepcopy(self.model.norm.state_dict())))
         self.gradients.append(parameters_to_vector(torch.autograd.grad(loss, list(self.model.parameters()))))
         self.weights.append(weigh_labels(self.loss, labels))
         self.rows += len(labels)
@@ -179,6 +183,21 @@ class Elastic(Rule):
         for worker, pull in zip(senders, pulls, strict=True):
             worker.x = worker.x - pull
             self.w += pull
+
+    def exchange_buffers(self, senders: Sequence[Worker], workers: Sequence[Worker]) -> None:
+        """BatchNorm's statistics follow every batch. A worker's batches have an order, and the workers have none."""
+        norm = self.centre.norm
+        old = {name: buffer.clone() for name, buffer in norm.named_buffers()}
+        super().exchange_buffers(senders, workers)
+        batches = [(age, *pair) for worker in senders for age, pair in enumerate(reversed(worker.statistics))]
+        for name, buffer in norm.named_buffers():
+            if name == "num_batches_tracked":
+                buffer.copy_(old[name] + len(batches))
+                continue
+            kept = 1 - norm.momentum
+            values = [(after[name] - kept * before[name]) / norm.momentum for _, before, after in batches]
+            mean = average(values, [kept**age for age, _, _ in batches])
+            buffer.copy_(mean.lerp(old[name], kept ** len(batches)))
 
 
 class EnergyMatching(Rule):
