@@ -28,22 +28,22 @@ class ModelSnapshot:
         # A parametrized module has a class of its own, with a property for each such tensor.
         self._members = {type(module): dict(vars(type(module))) for module in filter(is_parametrized, self._classes)}
         self._containers = [(one, copy(one)) for module in self._classes for one in _list_containers(module)]
-        self._parameters = set(model.parameters())
+        self._parts = (*model.modules(), *model.parameters())
         self._places = {place: tensor for place, tensor in list_places(model) if not is_lazy(tensor)}
         self._memory = {tensor: tensor.data for tensor in self._places.values()}
         self._values = {tensor: _local_part(data).to("cpu", copy=True) for tensor, data in self._memory.items()}
 
     def has_changed(self) -> bool:
         """Whether a parameter, a persistent buffer or a dtype has changed, or the model has other submodules."""
-        places = dict(list_places(self._model))
         for (owner, leaf), old in self._places.items():
-            new = places.get((owner, leaf))
+            new = getattr(owner, leaf, None)
             if leaf not in non_persistent_buffers(owner):
-                if new is None or not _has_value(new, self._values[old]):
+                if not isinstance(new, Tensor) or not _has_value(new, self._values[old]):
                     return True
-            elif new is not None and new.dtype != self._values[old].dtype:
+            elif isinstance(new, Tensor) and new.dtype != self._values[old].dtype:
                 return True
-        return set(self._model.parameters()) != self._parameters or set(self._model.modules()) != self._classes.keys()
+        # Not by hashes: that of a metric of torchmetrics changes with its state.
+        return list(map(id, (*self._model.modules(), *self._model.parameters()))) != list(map(id, self._parts))
 
     def restore(self) -> None:
         """Undo all changes."""

@@ -109,6 +109,18 @@ def test_a_hook_that_changes_a_tensor_leaves_no_trace_in_the_best_weights(change
     assert model.count_flags() == 0
 
 
+@pytest.mark.slow
+def test_a_metric_that_loads_its_state_is_no_change(saved):
+    from torchmetrics import MeanMetric
+
+    for epochs in (1, 2):
+        model = models.Flagging(lambda model: None)
+        model[0].metric = MeanMetric()
+        model[0].metric.persistent(True)
+        train("fit", model, epochs, **saved)
+    assert model.count_flags() == 4
+
+
 @pytest.mark.parametrize("way", WAYS)
 def test_a_hook_that_changes_no_tensor_keeps_its_flags(way, saved):
     for epochs in (1, 2):
