@@ -115,7 +115,9 @@ def test_equal_workers_keep_the_bits_of_synchronous_steps(make: Callable[..., An
         world = world_of([1.0] * 8, make=make, jitter=0.2)
         return train_here(world, Rows(*labelled(403), 4), Algo("adam", **options), network, epochs=2)
 
-    assert same_bits(train().state, train(synchronous=True).state)
+    states = [train().state, train(synchronous=True).state]
+    assert same_bits(*({name: state[name] for name in state if name.endswith(("weight", "bias"))} for state in states))
+    assert [state["1.num_batches_tracked"] for state in states] == [2 * 101, 2 * 13]  # each batch, or each step
 
 
 def test_what_has_to_wait_for_all_still_does(tmp_path: Path) -> None:

@@ -189,7 +189,7 @@ def test_integer_buffers_are_the_leads_on_all_ranks() -> None:
 
     team, alone = run(2), run(1)
     assert team.delays == alone.delays
-    assert team.state["norm.num_batches_tracked"] == alone.state["norm.num_batches_tracked"] < 16
+    assert team.state["norm.num_batches_tracked"] == alone.state["norm.num_batches_tracked"] == 16
     torch.testing.assert_close(
         team.state["norm.running_mean"], alone.state["norm.running_mean"], rtol=1e-14, atol=1e-14
     )
