@@ -115,6 +115,12 @@ def find_owner(module: nn.Module, name: str) -> tuple[nn.Module, str]:
     return uncompiled(reduce(getattr, path, module)), leaf
 
 
+def is_persistent(module: nn.Module, name: str) -> bool:
+    """Whether the tensor of this name is a parameter, or a buffer that is no cache."""
+    owner, leaf = find_owner(module, name)
+    return leaf not in non_persistent_buffers(owner)
+
+
 def uncompiled(module: nn.Module) -> nn.Module:
     """The module within the result of torch.compile; any other module itself."""
     while COMPILED_MODULE in own_modules(module):
@@ -149,9 +155,11 @@ def view_bytes(tensor: Tensor) -> Tensor:
 
 
 def are_identical(first: Tensor, second: Tensor) -> bool:
-    """Compare by bytes, so that NaN equals itself. Those of a quantized tensor lack its scale."""
-    if first.is_quantized or (first.shape, first.dtype) != (second.shape, second.dtype):
+    """Compare by bytes, so that NaN equals itself. Quantized tensors must have the same scale too."""
+    if (first.shape, first.dtype) != (second.shape, second.dtype):
         return False
+    if first.is_quantized:
+        return torch.equal(first.cpu(), second.cpu())
     return torch.equal(as_bytes(first), as_bytes(second))
 
 

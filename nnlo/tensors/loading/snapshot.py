@@ -6,6 +6,7 @@ from collections import OrderedDict
 from collections.abc import Iterable
 from copy import copy
 from dataclasses import is_dataclass
+from itertools import zip_longest
 from types import SimpleNamespace
 from typing import Any
 
@@ -15,7 +16,7 @@ from torch.nn.parameter import is_lazy
 from torch.nn.utils.parametrize import is_parametrized
 
 from nnlo.tensors.named import are_identical, list_places
-from nnlo.tensors.sharded import is_sharded
+from nnlo.tensors.sharded import is_sharded, local_part
 from nnlo.torch_compat import non_persistent_buffers
 
 
@@ -30,20 +31,21 @@ class ModelSnapshot:
         self._containers = [(one, copy(one)) for module in self._classes for one in _list_containers(module)]
         self._parts = (*model.modules(), *model.parameters())
         self._places = {place: tensor for place, tensor in list_places(model) if not is_lazy(tensor)}
-        self._memory = {tensor: tensor.data for tensor in self._places.values()}
-        self._values = {tensor: _local_part(data).to("cpu", copy=True) for tensor, data in self._memory.items()}
+        self._memory = {tensor: local_part(tensor) for tensor in self._places.values()}
+        self._values = {tensor: data.to("cpu", copy=True) for tensor, data in self._memory.items()}
 
     def has_changed(self) -> bool:
         """Whether a parameter, a persistent buffer or a dtype has changed, or the model has other submodules."""
         for (owner, leaf), old in self._places.items():
             new = getattr(owner, leaf, None)
             if leaf not in non_persistent_buffers(owner):
-                if not isinstance(new, Tensor) or not _has_value(new, self._values[old]):
+                if not isinstance(new, Tensor) or not are_identical(local_part(new), self._values[old]):
                     return True
             elif isinstance(new, Tensor) and new.dtype != self._values[old].dtype:
                 return True
         # Not by hashes: that of a metric of torchmetrics changes with its state.
-        return list(map(id, (*self._model.modules(), *self._model.parameters()))) != list(map(id, self._parts))
+        parts = (*self._model.modules(), *self._model.parameters())
+        return any(part is not saved for part, saved in zip_longest(parts, self._parts))
 
     def restore(self) -> None:
         """Undo all changes."""
@@ -67,11 +69,11 @@ class ModelSnapshot:
             if getattr(owner, leaf, tensor) is not tensor:
                 setattr(owner, leaf, tensor)
             data = self._memory[tensor]
-            if tensor.layout is torch.strided and not is_sharded(tensor):
-                tensor.data = data
-            if not _has_value(data, self._values[tensor]):  # a constant may be read-only memory
+            if not are_identical(data, self._values[tensor]):  # a constant may be read-only memory
                 with torch.inference_mode(data.is_inference()):
-                    _local_part(data).copy_(self._values[tensor])
+                    data.copy_(self._values[tensor])
+            if tensor.layout in (torch.strided, torch.sparse_coo) and not is_sharded(tensor):
+                tensor.data = data  # last, since `copy_` gives a sparse tensor new memory
 
 
 def _list_containers(module: nn.Module) -> list[Any]:
@@ -80,14 +82,3 @@ def _list_containers(module: nn.Module) -> list[Any]:
     settings = [one for one in values if is_dataclass(type(one)) or type(one) is SimpleNamespace]
     values += [getattr(one, "__dict__", None) for one in settings]
     return [value for value in values if type(value) in (list, set, dict, OrderedDict)]
-
-
-def _has_value(tensor: Tensor, saved: Tensor) -> bool:
-    if tensor.is_quantized and saved.is_quantized:
-        return torch.equal(tensor.cpu(), saved)
-    return are_identical(_local_part(tensor.detach()), saved)
-
-
-def _local_part(tensor: Any) -> Tensor:
-    part: Tensor = tensor.to_local() if is_sharded(tensor) else tensor
-    return part

@@ -11,6 +11,7 @@ from torch.nn.utils import prune
 from torch.utils.data import DataLoader, TensorDataset
 
 import nnlo
+from nnlo.tensors.loading.hooks import run_load_hooks
 from tests.support import load_hooks as models
 from tests.support.loops import Alone, assert_close, assert_same, batches, classify, dataset, plain_sgd, running
 
@@ -107,6 +108,27 @@ def test_a_hook_that_changes_a_tensor_leaves_no_trace_in_the_best_weights(change
     best = train("fit", model, 1, val_data=dataset(45).tensors[:2], restore_best_weights=True)
     assert_same(best, train("fit", models.Flagging(CHANGES[change]), 1))
     assert model.count_flags() == 0
+
+
+@pytest.mark.parametrize("layout", [torch.sparse_coo, torch.sparse_csr])
+@pytest.mark.parametrize(
+    "change",
+    [lambda edges: edges.mul_(2), lambda edges: edges.values().mul_(2), lambda edges: edges.copy_(edges * 2)],
+    ids=["multiplied", "values", "copied"],
+)
+@pytest.mark.filterwarnings("ignore:Sparse CSR tensor support")
+def test_a_hook_that_writes_to_a_sparse_buffer_leaves_no_trace(layout, change):
+    def hook(module, _):
+        change(module.edges)
+        module.is_loaded = True
+
+    model = nn.Linear(2, 2)
+    edges = torch.eye(2).to_sparse(layout=layout)
+    model.register_buffer("edges", edges)
+    model.register_load_state_dict_post_hook(hook)
+    run_load_hooks(model)
+    assert model.edges is edges and torch.equal(edges.to_dense(), torch.eye(2))
+    assert not hasattr(model, "is_loaded")
 
 
 @pytest.mark.slow
