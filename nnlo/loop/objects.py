@@ -29,15 +29,14 @@ from nnlo.tensors.loading.hooks import ENTRIES_KEY, describe_entries, run_load_h
 from nnlo.tensors.loading.pruning import read_lagging_weights, write_lagging_weights
 from nnlo.tensors.named import (
     as_real,
-    find_owner,
     find_parameter,
+    is_persistent,
     list_places,
     name_parameters,
     named_tensors,
     uncompiled,
 )
 from nnlo.tensors.sharded import has_shards, is_sharded, local_part
-from nnlo.torch_compat import non_persistent_buffers
 
 #: The `EpochPolicy.moment` of objects that are prepared outside `Run.epochs` and `Run.steps`.
 OUTSIDE_LOOP = "no epoch"
@@ -449,11 +448,7 @@ def _save_module(module: nn.Module) -> Tree:
     """Return the state of a module that is not trained, without the buffers that are not persistent."""
     if has_shards(module):
         return module_state.read_state_dict(module)
-    tensors = module_state.list_tensors(module)
-    for name in list(tensors):
-        owner, leaf = find_owner(module, name)
-        if leaf in non_persistent_buffers(owner):
-            del tensors[name]
+    tensors = {name: one for name, one in module_state.list_tensors(module).items() if is_persistent(module, name)}
     state: Tree = {_MODULE_KEY: [tensors, module_state.encode_extra(module_state.read_extra(module))]}
     if entries := describe_entries(module):
         state[ENTRIES_KEY] = entries

@@ -15,13 +15,13 @@ from nnlo.adapter import adapter_of
 from nnlo.errors import DataError
 from nnlo.io_errors import is_file
 from nnlo.logs import LOG
-from nnlo.model.local_state import LocalState, find_saved_entries
+from nnlo.model.local_state import LocalState
 from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.roles.validation.model import ValidationModel
 from nnlo.storage.checkpoint.serialize import read_tree, write_tree
 from nnlo.storage.io.atomic import atomic_write
 from nnlo.tensors.flat import Layout
-from nnlo.tensors.loading.hooks import run_load_hooks
+from nnlo.tensors.loading.hooks import ENTRIES_KEY, run_load_hooks
 from nnlo.training.best_weights import find_saved_best, restore_best
 from nnlo.training.history import History
 
@@ -60,7 +60,7 @@ def load_result(restored: RestoredCheckpoint, module: nn.Module, layout: Layout,
     if (takes_best or restored.is_over) and (best := find_saved_best(restored.record.callbacks)):
         restore_best(best, module, restored.history, saved_names)
     else:
-        run_load_hooks(module, find_saved_entries(changes), saved_names)
+        run_load_hooks(module, changes.get(ENTRIES_KEY), saved_names)
     path = restored.checkpoint.folder / RESULT_FILE
     if not is_file(path):
         ending = {"outcome": restored.record.outcome, "stop_reason": restored.record.stop_reason or None}

@@ -23,11 +23,11 @@ from nnlo.tensors.named import (
     as_real,
     compute_checksum,
     find_owner,
+    is_persistent,
     name_parameters,
     named_tensors,
     saved_name,
 )
-from nnlo.torch_compat import non_persistent_buffers
 
 #: The key of the added and the removed parameters in a checkpoint.
 PARAMETERS_KEY = "nnlo.parameters"
@@ -101,7 +101,7 @@ class LocalState:
                 name,
                 DECLARATION,
             )
-        elif self._is_persistent(name) and self.warns_of_resized:
+        elif is_persistent(self._module, name) and self.warns_of_resized:
             if tensor.layout is torch.strided and not isinstance(tensor, nn.Parameter):
                 effect = "and validation and the final weights have the first worker's"
             else:
@@ -115,14 +115,10 @@ class LocalState:
                     effect,
                 )
 
-    def _is_persistent(self, name: str) -> bool:
-        owner, leaf = find_owner(self._module, name)
-        return leaf not in non_persistent_buffers(owner)
-
     def find_resized(self) -> dict[str, Tensor]:
         """The buffers that have got another shape, so that each worker has its own; caches are left out."""
         buffers = {name: one for name, one in self._module.named_buffers() if one.shape != self._shapes.get(name)}
-        return {name: buffer for name, buffer in buffers.items() if self._is_persistent(name)}
+        return {name: buffer for name, buffer in buffers.items() if is_persistent(self._module, name)}
 
     @contextmanager
     def keep_resized(self) -> Iterator[None]:
@@ -138,8 +134,10 @@ class LocalState:
 
     def state_dict(self, persistent_only: bool = False) -> dict[str, Any]:
         """The changed tensors, each as its type, its shape and its bytes; and any extra state that has changed."""
-        changes = self.find_changes().items()
-        state = encode_tensors({name: one for name, one in changes if not persistent_only or self._is_persistent(name)})
+        changes = self.find_changes()
+        if persistent_only:
+            changes = {name: tensor for name, tensor in changes.items() if is_persistent(self._module, name)}
+        state = encode_tensors(changes)
         if self._extra is not None:
             entries = read_extra(self._module).items()
             if extra := {name: value for name, value in entries if describe_entry(value) != self._extra.get(name)}:
@@ -205,7 +203,7 @@ class LocalState:
         """Keep the result of `find_scales`, and do not count a cache that the hooks have computed as a change."""
         self._adopted = find_scales(self._module, entries)
         for name, tensor in named_tensors(self._module).items():
-            if name in self._checksums and saved_name(name) not in state and not self._is_persistent(name):
+            if name in self._checksums and saved_name(name) not in state and not is_persistent(self._module, name):
                 self._checksums[name] = compute_checksum(tensor)
 
     def write_adopted(self, vector: Tensor, layout: Layout) -> None:
@@ -272,11 +270,6 @@ def decode_tensors(state: Mapping[str, Any]) -> dict[str, Tensor]:
         as_bytes(value).copy_(data)
         tensors[saved_name(name)] = value
     return tensors
-
-
-def find_saved_entries(state: Mapping[str, Any]) -> SavedEntries | None:
-    """What `run_load_hooks` needs of a result of `LocalState.save`; None for a model without load hooks."""
-    return state.get(ENTRIES_KEY)
 
 
 def refuse_parameters(cure: str = _CURE, **changes: Collection[str]) -> NoReturn:

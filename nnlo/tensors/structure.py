@@ -140,18 +140,11 @@ def map_tensors(batch: Any, function: Callable[[Tensor], Any]) -> Any:
 
 def list_non_tensors(batch: Any) -> list[Any]:
     """What a batch holds besides tensors and None, such as numbers, texts and NumPy's arrays."""
-    others: list[Any] = []
 
     def is_leaf(part: Any) -> bool:
         return isinstance(part, Tensor) or not (isinstance(part, tuple | list | Mapping) or _attribute_names(part))
 
-    def collect(leaf: Any) -> Any:
-        if not (leaf is None or isinstance(leaf, Tensor)):
-            others.append(leaf)
-        return leaf
-
-    map_leaves(batch, is_leaf, collect)
-    return others
+    return [leaf for leaf in _list_leaves(batch, is_leaf) if not (leaf is None or isinstance(leaf, Tensor))]
 
 
 def to_device(batch: Any, device: torch.device | str, non_blocking: bool = False) -> Any:
@@ -187,14 +180,18 @@ def is_array(part: Any) -> bool:
 
 def list_arrays(batch: Any) -> list[Any]:
     """The tensors and numpy arrays of numbers in a batch, in order."""
-    arrays: list[Any] = []
+    return _list_leaves(batch, is_array)
 
-    def collect(array: Any) -> Any:
-        arrays.append(array)
-        return array
 
-    map_leaves(batch, is_array, collect)
-    return arrays
+def _list_leaves(batch: Any, is_leaf: Callable[[Any], bool]) -> list[Any]:
+    leaves: list[Any] = []
+
+    def collect(leaf: Any) -> Any:
+        leaves.append(leaf)
+        return leaf
+
+    map_leaves(batch, is_leaf, collect)
+    return leaves
 
 
 def count_samples(batch: Any) -> int:
@@ -258,12 +255,6 @@ def isolate(tensor: Tensor) -> Tensor:
     leaf.register_post_accumulate_grad_hook(pass_on)  # type: ignore[no-untyped-call]
     with torch.enable_grad():
         return leaf if tensor.is_leaf else leaf.clone()  # a step could not write to a leaf
-
-
-def clone_retaining_graph(tensor: Tensor) -> Tensor:
-    """As `clone`, but a backward pass does not free the graph behind an input, which other micro-batches share."""
-    with torch.enable_grad():
-        return isolate(tensor).clone()
 
 
 def is_differentiable_input(tensor: Tensor) -> bool:

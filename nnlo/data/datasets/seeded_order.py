@@ -52,16 +52,11 @@ class _PlainPasses:
         return batches
 
 
-def find_any_sampler_generator(data: Data | None) -> torch.Generator | None:
+def find_sampler_generator(loader: DataLoader[Any]) -> torch.Generator | None:
     """The `generator` of the sampler in the user's DataLoader, or of one that it wraps; None if there is none.
 
     A sampler of any class counts, since the caller runs the user's own sampler.
     """
-    return find_sampler_generator(data.loader) if isinstance(data, DatasetData) and data.loader is not None else None
-
-
-def find_sampler_generator(loader: DataLoader[Any]) -> torch.Generator | None:
-    """As `find_any_sampler_generator`, for the loader itself."""
     sampler: Any = loader.sampler if loader.batch_sampler is None else loader.batch_sampler
     while sampler is not None:
         if isinstance(generator := getattr(sampler, "generator", None), torch.Generator):
@@ -72,13 +67,14 @@ def find_sampler_generator(loader: DataLoader[Any]) -> torch.Generator | None:
 
 def with_seeded_order(data: Data, val_data: Data | None, validation_freq: int) -> Data:
     """A copy of the training data in the order that their `generator` gives; without a generator, `data` itself."""
-    generator = find_any_sampler_generator(data)
+    if not isinstance(data, DatasetData) or data.loader is None:
+        return data
+    loader: Any = data.loader
+    generator = find_sampler_generator(loader)
     if generator is None:
         return data
-    assert isinstance(data, DatasetData) and data.loader is not None
-    loader: Any = data.loader
     val_loader = val_data.loader if isinstance(val_data, DatasetData) else None
-    if val_loader is not None and generator not in (val_loader.generator, find_any_sampler_generator(val_data)):
+    if val_loader is not None and generator not in (val_loader.generator, find_sampler_generator(val_loader)):
         val_loader = None
     if data.sampler:
         batches = data.sampler.source

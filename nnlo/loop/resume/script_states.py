@@ -21,7 +21,6 @@ from nnlo.loop.resume.saved_script import SavedScript
 from nnlo.loop.resume.schedule import follow_script
 from nnlo.loop.state import LoopState
 from nnlo.loop.values import digest_tree, has_changed_values
-from nnlo.model.local_state import find_saved_entries
 from nnlo.released.added_parameters import check_optimized_names
 from nnlo.released.loop_state import WorkerReader, upgrade_script_state
 from nnlo.resume.checkpoint import RestoredCheckpoint
@@ -30,6 +29,7 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.validation.model import write_weights
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.storage.checkpoint.shards import index_shards
+from nnlo.tensors.loading.hooks import ENTRIES_KEY
 
 _VALUES = "the dict run.state"
 
@@ -139,7 +139,7 @@ class ScriptStates:
             loop={**own["loop"], "objects": objects, "position": position},
             weights=dict(self._restored.master.weights),
             local=own["local"],
-            entries=find_saved_entries(first["local"]),  # the same for all, so that their weights stay equal
+            entries=first["local"].get(ENTRIES_KEY),  # the same for all, so that their weights stay equal
             shards=self._shard_index,
             all_passes=[entry for position in self._positions.values() for entry in position["passes"]],
             has_same_workers=self._has_same_workers,

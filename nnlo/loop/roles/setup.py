@@ -58,10 +58,9 @@ from nnlo.roles.heartbeats import HeartbeatReceiver, HeartbeatSender
 from nnlo.roles.peers.coordinator import PeerCoordinator
 from nnlo.roles.peers.worker import PeerWorker
 from nnlo.tensors.flat import StateChanges, is_all_finite
-from nnlo.tensors.named import find_owner
+from nnlo.tensors.named import is_persistent
 from nnlo.tensors.ownership import ModelTurn
 from nnlo.text.formatting import pluralize
-from nnlo.torch_compat import non_persistent_buffers
 from nnlo.training.job import Job
 from nnlo.training.kind import Groups, TrainingKind
 from nnlo.training.seeds import JobSeeds
@@ -91,9 +90,8 @@ def _assume_changes(module: nn.Module) -> StateChanges:
     """
     changing = list_declared(module)
     for name, buffer in module.named_buffers():
-        owner, leaf = find_owner(module, name)
         is_mask = buffer.dtype is torch.bool or buffer.is_sparse or not is_all_finite(buffer)
-        if leaf not in non_persistent_buffers(owner) and not is_mask:
+        if is_persistent(module, name) and not is_mask:
             changing.add(name)
     return StateChanges(frozenset(changing))
 

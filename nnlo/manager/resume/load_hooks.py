@@ -13,12 +13,12 @@ import torch
 
 from nnlo.comm.agreement import run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport
-from nnlo.model.local_state import decode_tensors, find_saved_entries
+from nnlo.model.local_state import decode_tensors
 from nnlo.resume.checkpoint import catch_malformed_checkpoint
 from nnlo.roles.broadcast import broadcast_state
 from nnlo.roles.context import RankContext
 from nnlo.roles.validation.model import write_weights
-from nnlo.tensors.loading.hooks import has_load_hooks, run_load_hooks
+from nnlo.tensors.loading.hooks import ENTRIES_KEY, has_load_hooks
 from nnlo.tensors.loading.pruning import list_pruned_layers
 from nnlo.tensors.module_state import keep_state, list_tensors, write_tensors
 from nnlo.topology.tree import Role
@@ -37,7 +37,7 @@ async def run_hooks_on_all(transport: Transport, job: Job, context: RankContext)
     is_guest = transport.shares_process and transport.rank > 0  # which has the model of rank 0
     has_model = not is_guest and job.topology.nodes[transport.rank].role is not Role.SERVER
     await run_on_all(transport, lambda: _run_hooks(context, saved) if has_model and saved["weights"] else None)
-    context.local_state.note_load_hooks(saved["changes"], find_saved_entries(saved["changes"]))
+    context.local_state.note_load_hooks(saved["changes"], saved["changes"].get(ENTRIES_KEY))
     if context.restored:
         context.local_state.write_adopted(context.restored.master.weights["vector"], context.optimized.layout)
 
@@ -62,5 +62,4 @@ def _run_hooks(context: RankContext, saved: dict[str, Any]) -> None:
     names = [name for name in changed if name in own and own[name].layout is torch.strided]
     with keep_state(module, names):
         write_tensors(module, {name: changed[name] for name in names})
-        kept = context.local_state.list_saved(saved["changes"])
-        run_load_hooks(module, find_saved_entries(saved["changes"]), kept)
+        context.local_state.run_load_hooks(saved["changes"], saved["changes"].get(ENTRIES_KEY))

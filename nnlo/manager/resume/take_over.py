@@ -16,7 +16,8 @@ from torch.utils.data import DataLoader
 from nnlo.comm.agreement import all_gather_object, run_and_broadcast, run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport
 from nnlo.data.datasets.batches import PyDatasetData, find_batch_source
-from nnlo.data.datasets.seeded_order import find_any_sampler_generator, find_sampler_generator
+from nnlo.data.datasets.seeded_order import find_sampler_generator
+from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.io_errors import suppress_bad_file
 from nnlo.released.earlier_run import WHOLE_PIPELINE
 from nnlo.storage.checkpoint.store import SavedCheckpoint, list_checkpoints
@@ -80,7 +81,8 @@ async def _align_generators(
         # Each worker iterates this loader for its share of the batches. Checkpoints keep the generators of a stream.
         for held in dict.fromkeys(filter(None, (source.generator, find_sampler_generator(source)))):
             await _broadcast_state(transport, held, None)
-    generator = find_any_sampler_generator(job.data)
+    loader = job.data.loader if isinstance(job.data, DatasetData) else None
+    generator = None if loader is None else find_sampler_generator(loader)
     if generator is None or not job.splits_batches:
         return job
     if job.config.is_trial:

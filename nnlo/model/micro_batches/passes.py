@@ -32,7 +32,7 @@ from nnlo.model.micro_batches.state import ModelState
 from nnlo.runtime.rng import RNG_LOCK, RngState
 from nnlo.tensors.gather.joining import Joined, Joining, join_alone
 from nnlo.tensors.gather.parts import ListMemory, Part, Piece
-from nnlo.tensors.structure import clone_retaining_graph, map_tensors
+from nnlo.tensors.structure import clone_batch, isolate_batch
 
 #: What the step gets at a call of `gather` that is not known yet, given its own piece.
 _AtCall = Callable[[Piece], Joined]
@@ -368,7 +368,7 @@ class MicroBatchPass:
         self._reseed(0, micro_batch.first_row + 1)
         self._is_in_step = True
         try:
-            batch = map_tensors(micro_batch.batch, clone_retaining_graph)  # the step may write to it, and run again
+            batch = clone_batch(isolate_batch(micro_batch.batch))  # the step may write to it, and run again
             self._lists.batches.note(batch, micro_batch.samples)
             with GatherContext(gather), self._numbers, self._state.running():
                 result = self._step(batch)
