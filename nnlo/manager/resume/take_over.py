@@ -93,7 +93,7 @@ async def _align_generators(
 async def _broadcast_state(transport: Transport, generator: torch.Generator, earlier: Mapping[str, Any] | None) -> str:
     """Set the generator to the first state of the `earlier` run, or else to rank 0's; return that state as text."""
     own_text = base64.b64encode(generator.get_state().numpy().tobytes()).decode()
-    text = await run_and_broadcast(transport, lambda: (earlier or {}).get("generator", own_text))
+    text: str = await run_and_broadcast(transport, lambda: (earlier or {}).get("generator", own_text))
     state = torch.frombuffer(bytearray(base64.b64decode(text)), dtype=torch.uint8)
     await run_on_all(transport, lambda: generator.set_state(state))
     return text

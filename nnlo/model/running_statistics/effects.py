@@ -99,13 +99,14 @@ class RunningStatistics:
 
     def write(self, statistics: Statistics, buffers: Tensor, counters: Tensor) -> None:
         """Copy the statistics to these sections of an arena."""
-        for (dtype, index), part in zip(self._indices.items(), statistics.values.split(self._sizes), strict=True):
+        parts = statistics.values.split_with_sizes(self._sizes)
+        for (dtype, index), part in zip(self._indices.items(), parts, strict=True):
             _choose_section(buffers, counters, dtype).index_copy_(0, index, part.to(dtype))
         counters.index_copy_(0, self._count_index, statistics.counts.index_select(0, self._counting_layers))
 
     def read_effect(self, memory: Tensor) -> BatchEffect:
         """Views of the `effect` of an arena."""
-        return BatchEffect(*memory.split([len(self._layer_of), *[self._layers] * EFFECT_ROWS]))
+        return BatchEffect(*memory.split_with_sizes([len(self._layer_of), *[self._layers] * EFFECT_ROWS]))
 
     def find_effect(self, before: Statistics, after: Statistics, settings: Tensor) -> BatchEffect:
         """The effect of the forward passes that have turned `before` into `after`.

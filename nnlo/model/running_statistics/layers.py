@@ -30,6 +30,7 @@ def find_norms(module: nn.Module, layout: Layout) -> list[tuple[NormLayer, NormS
                     continue
                 statistics.append(Statistic(offset, tensor.numel(), tensor.dtype, is_spread=name == layer.spread))
             if statistics:
-                count = counters.pop(getattr(owner, "num_batches_tracked", None), None)
+                tracked = getattr(owner, "num_batches_tracked", None)
+                count = None if tracked is None else counters.pop(tracked, None)
                 found.append((layer, NormSlots(tuple(statistics), count)))
     return found
