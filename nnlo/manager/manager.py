@@ -44,6 +44,7 @@ from nnlo.reporting.profiling.session import ProfilingSession
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.runtime.forks import EndForks
 from nnlo.runtime.memory import keep_freed_memory
+from nnlo.runtime.rng import RngState
 from nnlo.runtime.scoped import deterministic_kernels, freeze_heap, keep_torch_threads
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.storage.io.files import write_history
@@ -325,11 +326,14 @@ class MPIManager(LegacyAttributes):
         if synchronous and isinstance(algo, Algo):
             algo = algo.as_synchronous()
         self._name_options: Callable[[], AbstractContextManager[None]] = partial(name_manager_keywords, MPIManager)
-        with self._name_options(), RunWarnings() as self.build_warnings:
+        with RngState(), self._name_options(), RunWarnings() as self.build_warnings:
             self._set_up(RunConfig.of(**keywords), comm, data, algo, model_builder, train_list, val_list, val_data)
 
     def train(self) -> History | None:
         """Train from the initial weights; every rank has to call this.
+
+        The training draws its random numbers from `seed`. Afterwards, also after an error, the global generators of
+        torch, NumPy and Python are as they were.
 
         Returns:
             The history on rank 0, None elsewhere.
@@ -386,7 +390,7 @@ class MPIManager(LegacyAttributes):
         Raises:
             DataError: On every rank, if a file fails the check.
         """
-        with self._exclusive_call("check_data()"), self.job.release_on_exit():
+        with RngState(), self._exclusive_call("check_data()"), self.job.release_on_exit():
             return self.world.run(self._make_session().check_data)
 
     def rehearse(self) -> str | None:
@@ -614,7 +618,8 @@ class MPIManager(LegacyAttributes):
         atexit.register(self._abort_unused)
 
     def _train(self, run: _RankMain = Session.train) -> TrainingResult | None:
-        with self.open_session() as session, EndForks():
+        # `open_session` cannot restore the generators: a custom loop's script goes on drawing while its session is open.
+        with RngState(), self.open_session() as session, EndForks():
             result = self.world.run(partial(run, session))
             self.history = result.history if result else None
         return result
@@ -622,7 +627,12 @@ class MPIManager(LegacyAttributes):
     def _run_evaluator(self, exports: Mapping[str, Path]) -> dict[str, float] | None:
         self.signals.caught = None  # a signal that has ended a training is not meant for this call
         is_shared = self.job.shares_validation
-        with self._exclusive_call("evaluate()"), self.job.release_on_exit(), watch_for_hangs(self._stall_timeout):
+        with (
+            RngState(),
+            self._exclusive_call("evaluate()"),
+            self.job.release_on_exit(),
+            watch_for_hangs(self._stall_timeout),
+        ):
             means = self.world.run(partial(self._make_session().evaluate, exports=exports, is_shared=is_shared))
         return None if means is None else {f"val_{name}": value for name, value in means.items()}
 
