@@ -23,7 +23,7 @@ those of a custom loop. `storage/` reads the files, and `released/` gives what a
    new schedule to the saved step. `optim/use.py` tells an edited rate from one that a training has left behind.
 7. After `on_train_begin`, `load_callback_states` (`resume/callback_states.py`) gives each callback its saved state.
 8. `review_old_scores` (`manager/resume/old_scores.py`) forgets best scores of another metric or other validation data.
-9. `send_states` (`roles/peers/restore.py`; with a server, `roles/server/checkpoint_barrier.py`) sends each worker its
+9. `send_states` (`roles/peers/restore.py`; with a server, `roles/server/phase.py`) sends each worker its
    remaining batches and its state, which a peer loads in `_receive_saved_state`: that of its optimizer and its random
    generators. The number of workers may have changed. The workers then take the first step.
 

@@ -12,7 +12,7 @@ from nnlo.comm.trace import Mark
 from nnlo.data.datasets.order_digest import OrderComparison
 from nnlo.data.scheduler import BatchSpan
 from nnlo.data.share_scheduler import ShareScheduler
-from nnlo.errors import PeerLost, Preempted, ProtocolError, RanksLost, TrainingError
+from nnlo.errors import PeerLost, ProtocolError, RanksLost, TrainingError
 from nnlo.logs import LOG
 from nnlo.released.master_state import began_without_pacer
 from nnlo.resume.checkpoint import RestoredCheckpoint
@@ -22,10 +22,10 @@ from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.coordinator.base import Coordinator, Observers
 from nnlo.roles.coordinator.parts import find_parts
 from nnlo.roles.plan import ExchangePlan
-from nnlo.roles.server.checkpoint_barrier import CheckpointBarrier
 from nnlo.roles.server.device_store import DeviceStore
 from nnlo.roles.server.links import WorkerLink, open_links
 from nnlo.roles.server.pacer import Pacer
+from nnlo.roles.server.phase import MasterPhase, StopCause
 from nnlo.roles.server.replies import Reply, ReplyQueue
 from nnlo.roles.server.store import MasterStore
 from nnlo.roles.server.wire import WireFormat
@@ -66,7 +66,7 @@ class Master(Coordinator):
 
     It holds at most one update of each worker. Once a step has applied it, the worker's reply is queued, and is sent as
     soon as the worker has batches to compute. A worker that expects no reply may send its next message before its
-    update is applied; that message is deferred until then.
+    update is applied; that message is deferred until then. `MasterPhase` describes checkpoints and stops.
     """
 
     #: The fewest batches to assign at a time, other than at the end of an epoch.
@@ -76,8 +76,7 @@ class Master(Coordinator):
         plan = context.plan
         tree = job.topology.exchange_group
         self._store = self._make_store(transport, job, context)
-        wire = self._store.wire
-        self._links = open_links(transport, tree, wire, context.barrier.slots if context.barrier else {})
+        self._links = open_links(transport, tree, self._store.wire, context.barrier.slots if context.barrier else {})
         self._all_links = dict(self._links)  # the update of a worker that is gone may still be pending
         self._survivors = len(self._links)  # also those that have left, since a loss may be noticed after that
         self._link_of: dict[Waitable, WorkerLink] = {link.channel: link for link in self._links.values()}
@@ -108,16 +107,14 @@ class Master(Coordinator):
         self._pacer = self._make_pacer()
         self._rate_ratio = 1.0  # of the last step, which may have had fewer updates than there are workers
         sender = ControlSender(transport)
+        self._phase = phase = MasterPhase(transport, workers, self._failure_detector, context)
         self._replies = ReplyQueue(
-            plan, wire, self._scheduler, self._store, self.recorder, self._links, self.controller, sender, self._pacer
+            plan, phase, self._scheduler, self._store, self.recorder, self._links, self.controller, sender, self._pacer
         )
-        self._checkpoint_barrier = CheckpointBarrier(transport, workers, self._failure_detector, context.checkpointing)
         self._pending: dict[int, Header] = {}
         self._deferred: dict[int, Header] = {}
         self._unregistered = set(workers)  # those that have not said hello yet
         self._needs_weights: set[int] = set()  # those that were idle when the restored checkpoint was saved
-        self._signalled = False
-        self._stopping = False
         self._holds_at_sync_points = self._must_hold_at_sync_points(context)
         self._restore()
 
@@ -141,9 +138,7 @@ class Master(Coordinator):
         init = job.init_context(0, job.topology.workers, context.layout, context.optimized)
         if job.config.devices.master_gpu and context.device != HOST and not context.shared:
             return DeviceStore(job.server, plan, wire, init, transport.alloc, context.device)
-        shared_weights = None
-        if context.shared:
-            shared_weights = context.shared.weights
+        shared_weights = context.shared.weights if context.shared else None
         return MasterStore(job.server, plan, wire, init, transport.alloc, shared_weights)
 
     def _make_pacer(self) -> Pacer | None:
@@ -189,7 +184,7 @@ class Master(Coordinator):
     def _begin_step(self, lr_samples: int, updates: Sequence[ReceivedUpdate] = ()) -> None:
         if updates and (groups := self.job.kind.read_loop_settings(updates[0].sums)) is not None:
             self.controller.follow_loop(groups)
-        if not self._stopping:  # in shared memory, a step may be reported after the stop
+        if not self._phase.is_stopping:  # in shared memory, a step may be reported after the stop
             self.controller.check_step()
         if self._pacer and self._pacer.is_active:
             epoch = self.job.schedule_epoch(lr_samples, self._epoch_samples)
@@ -199,13 +194,12 @@ class Master(Coordinator):
     # The event loop.
 
     async def _serve(self) -> None:
-        transport = self.transport
         if self._restored:
             await self._resume(self._restored)
         for channel in self._channels:
             channel.post_recv()
         while self._links:
-            began = transport.trace.now()
+            began = self.transport.trace.now()
             channels = self._message_order.select(self._channels, self._replies.awaiting_reply)
             ready = await self._wait([*channels, *self.validation.sources(), *self._heartbeats.channels], began)
             self._receive_heartbeats()
@@ -219,11 +213,11 @@ class Master(Coordinator):
                     link.stash()
             if not ready and self._pacer and self._pacer.stop_waiting_if_overdue():
                 await self._step_and_reply()
-            if transport.clock() >= self._failure_detector.next_check:
+            if self.transport.clock() >= self._failure_detector.next_check:
                 self._check_timeouts(channels)
-        if not (self.finished or self._stopping):
-            self.failure = RanksLost("every worker is lost")
-        elif not isinstance(self.failure, Preempted):
+        if not (self.finished or self._phase.is_stopping):
+            self._fail("every worker is lost", RanksLost)
+        elif self._phase.stop_cause is not StopCause.SIGNAL:
             if self.finished:  # perhaps by the loss of a worker, without a step
                 self._store.flush()
             await self._run_sync_point()
@@ -248,9 +242,9 @@ class Master(Coordinator):
             if self._deferred:
                 for peer in self._deferred.keys() - self._pending.keys():
                     self._on_message(peer, self._deferred.pop(peer))
-        if self._replies.requests_state:
+        if self._phase.is_collecting:
             await self._complete_checkpoint()
-        if self.plan.idles_at_sync_points and not (self._pending or self._stopping):
+        if self.plan.idles_at_sync_points and not (self._pending or self._phase.is_stopping):
             await self._pass_postponed_sync_point()
         self._flush_replies()
 
@@ -280,7 +274,7 @@ class Master(Coordinator):
     def _on_message(self, peer: int, header: Header) -> None:
         self._failure_detector.on_message(peer)
         if header.flags & Flag.SIGNALLED:
-            self._signalled = True
+            self._phase.is_signalled = True
         if peer in self._pending:
             self._links[peer].release(peer)
             self._deferred[peer] = header
@@ -288,7 +282,7 @@ class Master(Coordinator):
             self._on_update(peer, header)
         elif header.kind is Kind.STATE:
             self._links[peer].release(peer)
-            self._checkpoint_barrier.paused.add(peer)
+            self._phase.paused.add(peer)
         elif header.kind is Kind.BYE:
             LOG.debug("worker %d leaves", peer)
             if header.flags & Flag.LOST:
@@ -350,7 +344,7 @@ class Master(Coordinator):
     def _next_step(self) -> list[int]:
         """The senders of the next step's updates; empty if it has to wait."""
         senders: list[int] = []
-        if self._stopping or self._batches_left <= 0:  # these updates are dropped, so they wait for no others
+        if self._phase.is_stopping or self._batches_left <= 0:  # these updates are dropped, so they wait for no others
             return sorted(self._pending)
         if self._pacer and self._pacer.is_active:
             return [] if self._pacer.is_waiting else sorted(self._pending)
@@ -377,7 +371,7 @@ class Master(Coordinator):
 
     async def _take_step(self, senders: Sequence[int]) -> None:
         """Apply the pending updates of these workers, as far as they are admitted, and reply."""
-        if self._stopping:
+        if self._phase.is_stopping:
             self._drop_at_stop(senders)
             return
         for peer in senders:
@@ -462,7 +456,8 @@ class Master(Coordinator):
 
     def _reply_to_step(self, replies: Mapping[int, Reply | None]) -> None:
         self._begin_checkpoint_if_due()
-        self._stopping |= self._stops_at_once and not self._replies.requests_state
+        if self._stops_at_once and not self._phase.is_collecting:
+            self._phase.stop(StopCause.DONE)
         self._queue_replies(replies)
 
     def _trace_step(self, applied: Sequence[ReceivedUpdate], began: Mark) -> None:
@@ -476,20 +471,17 @@ class Master(Coordinator):
 
     async def _run_sync_point(self) -> None:
         """Pass a sync point if one is due, perhaps left over from a checkpoint; training may stop there."""
-        if self.plan.idles_at_sync_points and (self._replies.requests_state or self._unregistered or self._stopping):
+        phase = self._phase
+        if self.plan.idles_at_sync_points and (phase.is_collecting or phase.is_stopping or self._unregistered):
             return  # not all loops could take part in it
         if self._sync_points.is_due(self.samples_done, self.batches_done, self.finished):
             await self._gather_centre()
             can_preempt = self.job.config.checkpoints.checkpoint and self.job.config.replay.replay is None
-            is_preempted = self._preemption_requested if can_preempt else None
-            stop = await self.validation.run_sync_point(self, is_preempted)
-            self._stopping |= stop or self.finished
+            if await self.validation.run_sync_point(self, phase.is_preempted if can_preempt else None) or self.finished:
+                phase.stop(StopCause.DONE)
 
     async def _gather_centre(self, for_checkpoint: bool = False) -> None:
-        """Collect the slices of other servers into `arena`, and `for_checkpoint` their state too.
-
-        With one server there is nothing to collect; `ShardedMaster` overrides this.
-        """
+        """In a `ShardedMaster`, collect the other servers' slices into `arena`, and `for_checkpoint` their state."""
 
     def _queue_replies(self, replies: Mapping[int, Reply | None]) -> None:
         """Accept the next messages of these workers, and reply to those that expect it."""
@@ -506,14 +498,14 @@ class Master(Coordinator):
         if self._replies.awaiting_reply and not (self._unregistered and self.plan.is_synchronous):
             if self._pacer:
                 self._pacer.batches_left = self._batches_left
-            self._replies.flush(self._lr_samples(), self._stopping, self._pending)
+            self._replies.flush(self._lr_samples(), self._pending)
 
     # Failures.
 
     def _fail(self, reason: str, kind: type[TrainingError] = TrainingError) -> None:
         """Stop training; every rank raises a TrainingError with this reason."""
         self.failure = kind(reason)
-        self._stopping = True
+        self._phase.stop(StopCause.FAILURE)
 
     def _receive_heartbeats(self) -> None:
         """A worker within a long step is not silent, nor are those whose aggregator waits for it."""
@@ -530,7 +522,7 @@ class Master(Coordinator):
 
     def _blocked_workers(self) -> set[int]:
         """The workers that cannot go on by themselves, so that their silence is no fault."""
-        return self._replies.awaiting_reply.keys() | self._pending.keys() | self._checkpoint_barrier.paused
+        return self._replies.awaiting_reply.keys() | self._pending.keys() | self._phase.paused
 
     def _on_workers_lost(self, workers: Sequence[int], lost: PeerLost) -> None:
         was_finished = self.finished
@@ -543,65 +535,63 @@ class Master(Coordinator):
 
     def _remove_worker(self, peer: int) -> None:
         """Remove a worker that is done or lost; its unfinished batches are assigned to others."""
-        if peer in self._pending and not self._stopping:  # its last update will still be applied
+        if peer in self._pending and not self._phase.is_stopping:  # its last update will still be applied
             self._mark_done(peer, self._pending[peer])
         self._links.pop(peer).remove_worker(peer)
         self._channels = list(dict.fromkeys(link.channel for link in self._links.values()))
         self._unregistered.discard(peer)
         self._deferred.pop(peer, None)
         self._replies.remove_worker(peer)
-        self._checkpoint_barrier.paused.discard(peer)
+        self._phase.paused.discard(peer)
         self._scheduler.remove_worker(peer)
         if self._pacer:
             self._pacer.remove_worker(peer)
 
     # Checkpoints.
 
-    def _preemption_requested(self) -> bool:
-        return self._signalled or self._signals.caught is not None
-
     def _is_training_over(self) -> bool:
-        return self._stopping or self.finished or self._stops_at_once
+        return self._phase.is_stopping or self.finished or self._stops_at_once
 
     def _begin_checkpoint_if_due(self) -> None:
         """If a checkpoint is due, have the replies ask all workers for their states."""
-        if self._replies.requests_state or self.failure or not self.checkpointer.is_enabled:
+        if self._phase.is_collecting or self.failure or not self.checkpointer.is_enabled:
             return
-        preempted = self._preemption_requested()
-        if self._message_order.decide_checkpoint(self._is_checkpoint_due(self._is_training_over(), preempted)):
-            self._signalled = preempted
-            self._replies.requests_state = True
+        is_due = self._is_checkpoint_due(self._is_training_over(), self._phase.is_preempted())
+        if self._message_order.decide_checkpoint(is_due):
+            self._phase.begin_checkpoint()
 
     async def _complete_checkpoint(self) -> None:
         """Once all workers have paused, save the checkpoint and let them go on."""
-        if not self._links or self._pending or self._checkpoint_barrier.paused != self._links.keys():
+        phase = self._phase
+        if not self._links or self._pending or phase.paused != self._links.keys():
             return
         if self.failure or not self.checkpointer.can_save:
-            await self._checkpoint_barrier.discard_states(self._links)
+            for peer in self._links:  # or the worker would be stuck sending its state
+                await phase.channels[peer].discard()
             self.checkpointer.on_discarded()
         else:
             over = self._is_training_over()
-            preempting = self._signalled and not over
+            preempting = phase.is_signalled and not over
             await self.checkpointer.begin(self.samples_done, self._store.version, over, preempting)
-            await self._checkpoint_barrier.collect_states(self._links, self.checkpointer)
+            await self.checkpointer.collect([(phase.numbers[peer], phase.channels[peer]) for peer in self._links])
             with self.transport.trace.span("saving"):
                 await self._gather_centre(for_checkpoint=True)
                 self.checkpointer.commit(self.state_dict(), preempting)
             if preempting:
                 await self._preempt()
-            self._stopping |= preempting or self._stops_at_once
-        self._replies.requests_state = False
-        for peer in self._checkpoint_barrier.paused:
+                phase.stop(StopCause.SIGNAL)
+            elif self._stops_at_once:
+                phase.stop(StopCause.DONE)
+        for peer in phase.paused:
             self._replies.on_state_received(peer)
-        self._checkpoint_barrier.paused.clear()
+        phase.end_checkpoint()
 
     def state_dict(self) -> Tree:
-        numbers = self._checkpoint_barrier.numbers
         state = {
             **super().state_dict(),
-            "stepper": self._store.state_dict(numbers),
+            "stepper": self._store.state_dict(self._phase.numbers),
             "dealer": self._scheduler.state_dict(),
-            "owed": [numbers[peer] for peer in self._replies.pending_weights],
+            "owed": [self._phase.numbers[peer] for peer in self._replies.pending_weights],
         }
         if self._pacer:
             state["unequal"] = self._pacer.speeds.are_unequal
@@ -611,7 +601,7 @@ class Master(Coordinator):
 
     def _load_pattern_state(self, restored: RestoredCheckpoint) -> bool:
         state = restored.master
-        peers = self._checkpoint_barrier.resuming_workers(restored)
+        peers = self._phase.resuming_workers(restored)
         self._needs_weights = {peers[number] for number in state.awaiting_weights if number in peers}
         self.controller.control.configure(self._store.state)  # its settings decide which state an optimizer has
         self._store.load_state_dict(state.store, peers)
@@ -629,7 +619,7 @@ class Master(Coordinator):
     async def _resume(self, restored: RestoredCheckpoint) -> None:
         """Send the workers their saved states, and catch up on what was left open when the checkpoint was saved."""
         has_deltas = self._store.deltas is not None and restored.master.has_deltas
-        await self._checkpoint_barrier.send_states(restored, self._scheduler.assigned, has_deltas)
+        await self._phase.send_states(restored, self._scheduler.assigned, has_deltas)
         await self.validation.resume(restored.master.deferred_validation)
         restored.drop_tensors()
         await self._run_sync_point()

@@ -15,9 +15,9 @@ from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.server.links import WorkerLink
 from nnlo.roles.server.pacer import Assignment, Pacer
+from nnlo.roles.server.phase import MasterPhase
 from nnlo.roles.server.send_buffers import SendBuffer
 from nnlo.roles.server.store import MasterStore
-from nnlo.roles.server.wire import WireFormat
 from nnlo.tensors.flat import HEADER_BYTES
 from nnlo.training.recorder import EpochRecorder
 
@@ -69,7 +69,7 @@ class ReplyQueue:
 
     Args:
         plan: The protocol.
-        wire: The layout of messages.
+        phase: Tells whether replies are to ask for the workers' states, or to stop the workers.
         scheduler: Assigns batches.
         store: Sends the payloads.
         recorder: Counts their bytes.
@@ -80,14 +80,13 @@ class ReplyQueue:
 
     Attributes:
         awaiting_reply: The reply that each waiting worker is to get.
-        requests_state: Set while every reply is to ask for the worker's state, for a checkpoint.
-        pending_weights: Replies with weights that idle workers get only after that checkpoint.
+        pending_weights: Replies with weights that idle workers get only after the checkpoint under way.
         after_step: The reply to an applied update, if that is the centre weights or a delta.
         before_sync_point: The reply to a request for the weights, if a sync point may follow the worker's update.
     """
 
     plan: ExchangePlan
-    wire: WireFormat
+    phase: MasterPhase
     scheduler: BatchScheduler
     store: MasterStore
     recorder: EpochRecorder
@@ -98,17 +97,16 @@ class ReplyQueue:
 
     def __post_init__(self) -> None:
         self._low_water_mark = low_water_mark(self.plan)
-        self._restart = Reply(Kind.WEIGHTS, self.wire.weights_message_bytes)
+        self._restart = Reply(Kind.WEIGHTS, self.store.wire.weights_message_bytes)
         #: The reply to each kind of request.
         self.for_request = {
             Kind.HELLO: self._restart,
-            Kind.REQUEST: Reply(Kind.REPLY, self.wire.weights_message_bytes),
+            Kind.REQUEST: Reply(Kind.REPLY, self.store.wire.weights_message_bytes),
             Kind.IDLE: _BATCHES_ONLY,
         }
-        self.after_step = Reply(Kind.REPLY, self.wire.reply_message_bytes)
+        self.after_step = Reply(Kind.REPLY, self.store.wire.reply_message_bytes)
         self.before_sync_point = replace(self.for_request[Kind.REQUEST], flags=Flag.WAIT)
         self.awaiting_reply: dict[int, Reply] = {}
-        self.requests_state = False
         self.pending_weights: dict[int, Reply] = {}
 
     def reply_for_applied(self, buffer: SendBuffer | None, lr_samples: int) -> Reply | None:
@@ -143,22 +141,16 @@ class ReplyQueue:
         if reply and reply.buffer:
             reply.buffer.reserved -= 1
 
-    def flush(self, lr_samples: int, stopping: bool, pending: Collection[int]) -> None:
-        """Send the replies that need not wait longer.
-
-        Args:
-            lr_samples: The position of the learning-rate schedule.
-            stopping: Whether training ends, so that workers are told to stop.
-            pending: The workers whose update waits for a step.
-        """
+    def flush(self, lr_samples: int, pending: Collection[int]) -> None:
+        """Send the replies that need not wait longer. `pending` are the workers whose update waits for a step."""
         plan = self.plan
-        if plan.pulls_first and plan.is_synchronous and not self.requests_state and self._awaits_request(pending):
+        if plan.pulls_first and plan.is_synchronous and not self.phase.is_collecting and self._awaits_request(pending):
             return
-        stopping = stopping or self.scheduler.is_finished
+        stopping = self.phase.is_stopping or self.scheduler.is_finished
         pacer = self.pacer
         if pacer and pacer.speeds.are_unequal and len(self.awaiting_reply) == len(self.links):
             pacer.is_active = True
-        if pacer and pacer.is_active and (self.requests_state or not stopping):
+        if pacer and pacer.is_active and (self.phase.is_collecting or not stopping):
             self._flush_paced(pacer, lr_samples, pending)
             return
         outbox: _Outbox = {}
@@ -175,7 +167,7 @@ class ReplyQueue:
 
     def _flush_paced(self, pacer: Pacer, lr_samples: int, pending: Collection[int]) -> None:
         """Ask the waiting workers for their states, or begin a step with them unless one is under way."""
-        if self.requests_state:
+        if self.phase.is_collecting:
             assignments = {peer: Assignment(1, pacer.restate_span(peer)) for peer in self.awaiting_reply}
         elif pacer.is_waiting or pending:
             return
@@ -185,7 +177,7 @@ class ReplyQueue:
             reply = self.awaiting_reply.pop(peer)
             if reply is _BATCHES_ONLY:  # it may have waited for several steps
                 reply = self.after_step
-            flags = Flag.SAVE if self.requests_state else Flag.NONE
+            flags = Flag.SAVE if self.phase.is_collecting else Flag.NONE
             if span is not None:
                 flags |= Flag.REASSIGN
             header = replace(self._header(peer, reply, flags, lr_samples, span or NO_BATCHES), share=share)
@@ -202,7 +194,7 @@ class ReplyQueue:
         """Add a worker's reply, with new batches if it needs some; False if the worker has to wait for batches."""
         reply = self.awaiting_reply[peer]
         scheduler = self.scheduler
-        if self.requests_state:
+        if self.phase.is_collecting:
             if self.plan.refreshes_idle_workers and not reply.buffer and not scheduler.outstanding(peer):
                 self.pending_weights[peer] = reply  # it gets them with its next batches, as they are by then
                 reply = _BATCHES_ONLY

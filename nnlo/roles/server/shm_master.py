@@ -112,9 +112,8 @@ class SharedMemoryMaster(Master):
     def _flush_replies(self) -> None:
         # If a sync point is still due, the job is being preempted: workers go on until the checkpoint, and the sync
         # point is passed once the job is resumed.
-        overdue = self._sync_points.is_due(self.samples_done, self.batches_done, self.finished)
         samples = batches = NEVER
-        if not overdue:
+        if not self._sync_points.is_due(self.samples_done, self.batches_done, self.finished):
             samples, batches = self._sync_points.next_due()
         version = NEVER if self.job.rounds is None else self.job.rounds
         if self.controller.is_stepwise:
@@ -122,8 +121,8 @@ class SharedMemoryMaster(Master):
         due = (version, samples, batches)
         self._shared.announce_control(self.controller.control.number)
         # Paced steps are taken by the master, and so are the first, of which the journal would tell it too late.
-        takes_steps = self._pacer is not None and not self._pacer.speeds.seem_equal
-        self._shared.set_control(self._stopping, self._replies.requests_state or takes_steps, len(self._links), due)
+        may_pace = self._pacer is not None and not self._pacer.speeds.seem_equal
+        self._shared.set_control(self._phase.is_stopping, self._phase.is_collecting or may_pace, len(self._links), due)
         super()._flush_replies()
 
     def _remove_worker(self, peer: int) -> None:

@@ -78,7 +78,7 @@ class ShardedMaster(Master):
     async def _take_step(self, senders: Sequence[int]) -> None:
         store = self._store
         sent = [self._as_update(peer, self._pending[peer]) for peer in senders if self._pending[peer].has_payload]
-        fresh = [update for update in sent if store.is_fresh(update.info) and not self._stopping]
+        fresh = [update for update in sent if store.is_fresh(update.info) and not self._phase.is_stopping]
         if fresh and self._prepares:
             store.configure(self.controller.control, store.lr_factor)  # what is frozen does not count for the norm
             if missing := await store.prepare(fresh):
