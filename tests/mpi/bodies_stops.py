@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import torch
 
+import nnlo
 from tests.mpi.bodies import bodies_test
+from tests.support import counting
 from tests.support.jobs import Rows, Run, labelled, meet, same_bits, train
 from tests.support.resuming import BATCH, SAMPLES, algo_of, network, sgd
 from tests.support.stops import AlternatingRate, StopAtValidation
@@ -35,6 +37,30 @@ def body_a_resume_after_a_synchronous_stop_gives_the_same_bits(comm: MPI.Intraco
         shutil.rmtree(folder)
         assert resumed.last["samples"] == 4 * SAMPLES
         assert same_bits(resumed.state, expected.state)
+
+
+@pytest.mark.parametrize("sync_every", [1, 3])
+def body_hogwild_repeats_no_batch_after_a_stop(comm: MPI.Intracomm, sync_every) -> None:
+    """Simultaneous writes may lose a step, so this counts the batches that the workers have computed."""
+
+    def step(model: torch.nn.Module, batch: Any) -> torch.Tensor:
+        if model.training and torch.is_grad_enabled():
+            seen.extend(batch[0].flatten().tolist())
+        return model(batch[0]).mean()
+
+    folder = comm.bcast(tempfile.mkdtemp() if comm.rank == 0 else None)
+    data = (counting.X, counting.Y)
+    options = {"mode": "downpour", "hogwild": True, "sync_every": sync_every, "validate_every": 11, "batch": 2}
+    options |= {"epochs": 1, "checkpoint": f"{folder}/run", "restore": "auto", "verbose": False}
+    seen: list[float] = []
+    for callbacks in ([StopAtValidation()], [StopAtValidation()], []):
+        nnlo.fit(counting.OneHot(counting.SAMPLES), data, data, step=step, comm=comm, callbacks=callbacks, **options)
+    all_seen = comm.gather(seen)
+    if all_seen:
+        shutil.rmtree(folder)
+        # The trial step at each start takes samples 0 and 1.
+        trained = [sample for samples in all_seen for sample in samples if sample > 1]
+        assert sorted(trained) == list(range(2, counting.SAMPLES))
 
 
 @pytest.mark.parametrize(

@@ -124,8 +124,8 @@ class AsyncSharedMemoryWorker(SharedMemoryWorker):
                 header = self._with_signal_flag(header)
                 while not self._try_apply(header):
                     reply = await self._await_request(Kind.REQUEST)
-                    if reply.kind is Kind.STOP or self._shared.read_field(STOPPING):
-                        self._drop_update(header)
+                    if reply.kind is Kind.STOP or (reply.flags & Flag.SAVE and self._shared.read_field(STOPPING)):
+                        self._settle_at_stop(header)
                         return reply
                     self._accept_batches(reply)
             if news := await self._poll_master():
@@ -197,9 +197,17 @@ class AsyncSharedMemoryWorker(SharedMemoryWorker):
             if not plan.pulls_first:
                 self._receive_weights(weights)
 
-    def _drop_update(self, header: Header) -> None:
-        """Give up an update, since training ends before it could be applied."""
-        if restarts_after_rejection(self._plan, header):
+    def _settle_at_stop(self, header: Header) -> None:
+        """Deal with an update that was under way when training stopped.
+
+        With Hogwild!, its steps are in the centre weights already. So it goes into the journal although the store is
+        closed, and the master reads that before this worker's next message.
+        Any other update is given up. Its batches stay assigned, so a resumed run trains them.
+        """
+        if self._plan.is_in_place:
+            with self._shared:
+                self._apply_locked(header)
+        elif restarts_after_rejection(self._plan, header):
             with self._shared:
                 self._restart_from_centre()
 
