@@ -11,7 +11,7 @@ from nnlo.comm.base import Channel, SendRequest, SplitChannel, Transport
 from nnlo.comm.messages import Header
 from nnlo.comm.mpi.large_messages import call_mpi
 from nnlo.comm.mpi.progress import MpiRequest, ProgressEngine
-from nnlo.comm.mpi.segments import SegmentOutbox
+from nnlo.comm.mpi.segments import MultipartSend, SegmentOutbox
 from nnlo.comm.shm.channel import SENT
 from nnlo.errors import PeerLost, ProtocolError
 from nnlo.tensors.flat import HEADER_BYTES, align_up
@@ -43,8 +43,11 @@ def start_send(
 class MpiChannel(Channel):
     """One end of a channel. The peer's messages arrive in `incoming` in their order, one for each `post_recv`.
 
-    With an `outbox`, a message travels in several parts, each of which is a message of MPI. Only the last part is
-    waited for. MPI matches messages in order, so the earlier parts have arrived by then.
+    With an `outbox`, a message travels in several parts, each of which is a message of MPI. MPI matches them in
+    order, but a short part may be complete long before a long one ahead of it. The message is ready once all are.
+
+    Attributes:
+        request: The receive that the engine polls: that of the last part, and then of any that is still under way.
     """
 
     def __init__(
@@ -69,8 +72,9 @@ class MpiChannel(Channel):
         self._received = self.incoming.numpy().data
         self._outbox = outbox
         self.is_segmented = outbox is not None
-        requests = [call_mpi(comm.Recv_init, part, self._rank, tag) for part in self._list_parts_to_receive()]
-        *self._earlier_requests, self.request = requests
+        self._receives = [call_mpi(comm.Recv_init, part, self._rank, tag) for part in self._list_parts_to_receive()]
+        self.request = self._receives[-1]
+        self._unfinished: list[Any] = []  # the receives ahead of `request` that are not known to be complete
         self._persistent: _PersistentSend | None = None
         # A request that has failed is never started again.
         self._max_persistent = 0 if transport.is_fault_tolerant else MAX_PERSISTENT_BYTES
@@ -88,16 +92,30 @@ class MpiChannel(Channel):
 
     def post_recv(self) -> None:
         if not self.is_lost:
-            for request in self._earlier_requests:
+            for request in self._receives:
                 request.Start()
-            self.request.Start()
+            *self._unfinished, self.request = self._receives
             self.is_posted = True
 
     def complete(self) -> None:
-        for request in self._earlier_requests:
-            request.Wait()
+        """Called once `request` is complete. This must not wait for the other parts, whose sender may be silent."""
+        while self._unfinished:
+            self.request = self._unfinished.pop()
+            if not self._test_part():
+                return
         self.is_posted = False
         self._arrived = True
+
+    def _test_part(self) -> bool:
+        """Whether `request` is complete; False if the peer has died while it sent that part."""
+        liveness = self._engine.liveness
+        try:
+            return bool(self.request.Test())
+        except liveness.errors:
+            liveness.poll_failures()
+            if not self.is_lost:
+                raise
+            return False
 
     def lose(self) -> None:
         """Called if the peer is lost."""
@@ -137,13 +155,13 @@ class MpiChannel(Channel):
     def cancel(self) -> None:
         """Cancel the receive, if one is posted."""
         if self.is_posted:
-            for request in [*self._earlier_requests, self.request]:
+            for request in [*self._unfinished, self.request]:
                 request.Cancel()
                 request.Wait()
 
     def free(self) -> None:
         """Free the requests of MPI."""
-        for request in [*self._earlier_requests, self.request]:
+        for request in self._receives:
             request.Free()
         self._free_send()
 
@@ -182,5 +200,9 @@ class MpiSplitChannel(MpiChannel, SplitChannel):
     def _send_both(self, head: bytes, body: memoryview, until_taken: bool) -> SendRequest:
         if self._outbox:
             return self._outbox.send([head, *self._cut(body)])
-        start_send(self._engine, self._comm, head, self._rank, self.peer, self._tag)
-        return start_send(self._engine, self._comm, body, self._rank, self.peer, self._tag, until_taken)
+        message = MultipartSend(2)
+        message.started = [
+            start_send(self._engine, self._comm, head, self._rank, self.peer, self._tag),
+            start_send(self._engine, self._comm, body, self._rank, self.peer, self._tag, until_taken),
+        ]
+        return message

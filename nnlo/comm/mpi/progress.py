@@ -29,7 +29,7 @@ class PendingOp(Protocol):
     nbytes: int
 
     def complete(self) -> None:
-        """Called once MPI has completed the operation."""
+        """Called once MPI has completed `request`. An operation of several parts may stay posted, with another."""
 
 
 class PendingRecv(PendingOp, Protocol):

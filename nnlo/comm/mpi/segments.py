@@ -32,12 +32,12 @@ SHORT_BYTES = 4096
 Part = memoryview | bytes
 
 
-class _SegmentedSend(SendRequest):
-    """The send of a message of `count` parts. `started` has the sends of those that have left the outbox."""
+class MultipartSend(SendRequest):
+    """The send of a message of `count` parts, which is complete once all are. `started` has their sends so far."""
 
     def __init__(self, count: int) -> None:
         self._count = count
-        self.started: list[MpiRequest] = []
+        self.started: list[SendRequest] = []
 
     @property
     def ready(self) -> bool:
@@ -64,7 +64,7 @@ class SegmentOutbox:
         self.rank = rank
         self._count = count
         self._segment_bytes = math.ceil(sender.segmenting.message_bytes[peer] / count)
-        self.unsent: deque[tuple[Part, _SegmentedSend]] = deque()
+        self.unsent: deque[tuple[Part, MultipartSend]] = deque()
         self.in_flight: list[MpiRequest] = []
 
     def cut(self, memory: memoryview) -> list[memoryview]:
@@ -75,7 +75,7 @@ class SegmentOutbox:
 
     def send(self, parts: Sequence[Part]) -> SendRequest:
         """Queue the parts of a message. They leave whenever the rank waits or makes progress."""
-        message = _SegmentedSend(len(parts))
+        message = MultipartSend(len(parts))
         self.unsent.extend((part, message) for part in parts)
         self._sender.add(self)
         return message
@@ -159,5 +159,6 @@ class SegmentSender:
     def _start_next_part(self, outbox: SegmentOutbox, start: Any) -> MpiRequest:
         part, message = outbox.unsent.popleft()
         request = call_mpi(start, part, outbox.rank, self.segmenting.tag)
-        message.started.append(self._engine.begin(MpiRequest(request, outbox.peer, len(part))))
-        return message.started[-1]
+        send = self._engine.begin(MpiRequest(request, outbox.peer, len(part)))
+        message.started.append(send)
+        return send
