@@ -1,4 +1,18 @@
-"""The files of a checkpoint as typed state. A `Tree` in it is the `state_dict` of one owner, which alone loads it."""
+"""The files of a checkpoint as typed state.
+
+A `Tree` in it is the `state_dict` of one owner, which loads it. Before you change a tree's keys, see its other readers:
+
+- `MasterState.controller`: `resume.fit_schedule` and `optim.instances`.
+- `MasterState.scheduler`: `resume.checkpoint`.
+- `MasterState.recorder`: `roles.shards.master`, which renumbers the ranks in it.
+- The states of the algorithm: `roles.server.master` and `manager.setup.instances`.
+- `RunRecord.callbacks`: `training.best_weights`.
+- `WorkerState.tree`: `resume.checkpoint`, `loop.resume.script_states` and `roles.peers.restore`.
+- `WorkerState.local`: `manager.result`, `manager.resume.load_hooks` and `roles.validation.worker_state`.
+- `WorkerState.generator`: `manager.order.generator_state`.
+
+The classes below pick their fields from within the trees, and the modules of `released` upgrade those of old releases.
+"""
 
 from __future__ import annotations
 
