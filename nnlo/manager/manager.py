@@ -618,7 +618,7 @@ class MPIManager(LegacyAttributes):
         atexit.register(self._abort_unused)
 
     def _train(self, run: _RankMain = Session.train) -> TrainingResult | None:
-        # `open_session` cannot restore the generators: a custom loop's script goes on drawing while its session is open.
+        # `open_session` must not restore the generators: a custom loop's script draws while its session is open.
         with RngState(), self.open_session() as session, EndForks():
             result = self.world.run(partial(run, session))
             self.history = result.history if result else None
