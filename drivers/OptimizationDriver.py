@@ -8,6 +8,7 @@ from typing import Any, NoReturn
 
 import nnlo
 import nnlo.runtime.fast_import  # before anything imports torch
+from nnlo.adapter import keep_backend
 from nnlo.algos import MODES, SHARED
 from nnlo.cli.command import Command, run
 from nnlo.cli.search import describe_one_process, print_dry_run, print_summary, score_best_trial
@@ -137,6 +138,7 @@ def _load_space(config: SearchConfig) -> Space:
     return run_on_all_sync(config.load_space, undo=lambda _: None)
 
 
+@keep_backend()
 def main(argv: Sequence[str] | None = None) -> NoReturn:
     run(PROG, partial(search, argv))
 

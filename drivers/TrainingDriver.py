@@ -9,6 +9,7 @@ from typing import Any, NoReturn
 
 import nnlo.runtime.fast_import  # noqa: F401  (before anything imports torch)
 from nnlo import MPIManager
+from nnlo.adapter import keep_backend
 from nnlo.cli.command import Command, run
 from nnlo.cli.evaluate import complete_options, evaluate, format_metrics
 from nnlo.cli.predict import write_predictions
@@ -207,6 +208,7 @@ def train(argv: Sequence[str] | None = None, command_line: Command | None = None
         print_summary(manager)
 
 
+@keep_backend()
 def main(argv: Sequence[str] | None = None) -> NoReturn:
     run(PROG, lambda: train(argv))
 

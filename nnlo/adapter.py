@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from importlib import import_module
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
@@ -18,6 +18,12 @@ from nnlo.torch_compat import BATCH_NORMS, NORMS
 #: The endings of Keras' files that hold weights.
 KERAS_SUFFIXES = (".h5", ".hdf5", ".keras")
 _Job = TypeVar("_Job")
+
+_BACKEND = "KERAS_BACKEND"
+#: The number of open contexts of `keep_backend`. Those of virtual ranks overlap, so the last to end restores.
+_backend_scopes = 0
+#: The value that `lend_backend` has replaced, or None for an unset variable; empty if there is nothing to restore.
+_replaced_backend: list[str | None] = []
 
 
 class WrappedModel(nn.Module):
@@ -224,8 +230,39 @@ def refuse_keras_optimizers(subject: str, optimizers: Iterable[object]) -> None:
 
 
 def select_backend() -> None:
-    """Have Keras use torch when it is imported, whatever the environment or its own settings say."""
-    os.environ["KERAS_BACKEND"] = "torch"
+    """Have Keras use torch from now on, also in child processes, whatever the environment or its own settings say."""
+    _replaced_backend.clear()
+    os.environ[_BACKEND] = "torch"
+
+
+@contextmanager
+def keep_backend() -> Iterator[None]:
+    """A context for a whole command: what `lend_backend` sets within it lasts until its end, and no longer."""
+    global _backend_scopes
+    _backend_scopes += 1
+    try:
+        yield
+    finally:
+        _backend_scopes -= 1
+        if not _backend_scopes and _replaced_backend:
+            given = _replaced_backend.pop()
+            if given is None:
+                os.environ.pop(_BACKEND, None)
+            else:
+                os.environ[_BACKEND] = given
+
+
+@contextmanager
+def lend_backend() -> Iterator[None]:
+    """A context for the code of a model file, which may import Keras at any point: Keras then gets torch.
+
+    Afterwards KERAS_BACKEND is as before, unless `select_backend` has been called, as it is for a Keras model.
+    """
+    with keep_backend():
+        if os.environ.get(_BACKEND) != "torch":
+            _replaced_backend[:] = [os.environ.get(_BACKEND)]
+            os.environ[_BACKEND] = "torch"
+        yield
 
 
 def is_keras(value: object, kind: str) -> bool:

@@ -19,7 +19,7 @@ import re
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cache
 from pathlib import Path
@@ -52,6 +52,10 @@ WARNED_ONCE: set[str] = set()
 _collectors: list[RunWarnings] = []
 _searches: list[SearchWarnings] = []
 _spellers: list[Callable[[str], str]] = []
+#: The open contexts of `keep_logging`.
+_calls: list[ExitStack] = []
+#: The logger's `level` and `propagate` as the script has set them, while the logger has handlers of nnlo.
+_script_settings = logging.NOTSET, True
 
 
 class RunWarnings:
@@ -170,15 +174,32 @@ LOG.addFilter(_skip_repeated)
 LOG.addFilter(_prefix_unhandled)
 
 
+@contextmanager
+def keep_logging() -> Iterator[ExitStack]:
+    """A context or a decorator for a call of nnlo: what `configure_logging` sets within it ends with it.
+
+    A log that has to last longer, as that of a custom loop does, is taken from the yielded stack with `pop_all`.
+    """
+    with ExitStack() as call:
+        _calls.append(call)
+        try:
+            yield call
+        finally:
+            _calls.remove(call)
+
+
 def configure_logging(level: str, file: Path | None, rank: int) -> None:
     """Log from `level` up, to stderr and to `file`; on stderr, ranks other than 0 show only warnings and errors.
+
+    Within `keep_logging`, this holds for that call, and the files of enclosing calls go on. Otherwise it holds for the
+    process, in place of any earlier log. The script's own handlers stay on the logger.
 
     Raises OptionsError if the file cannot be written or is not a log of nnlo.
     """
     level_number = logging.getLevelName(level.upper())
     screen = _ScreenHandler()
     screen.addFilter(lambda record: _is_on_screen(record, level_number, rank))
-    handlers: list[logging.Handler] = [screen]
+    handlers: list[_OwnHandler] = [screen]
     if file is not None:
         _check_log_file(file)
         try:
@@ -189,11 +210,40 @@ def configure_logging(level: str, file: Path | None, rank: int) -> None:
     for handler in handlers:
         handler.setFormatter(formatter)
         handler.setLevel(level_number)
-    for handler in LOG.handlers:
+    if _calls:
+        _calls[-1].callback(_replace_handlers, handlers, [])
+    _replace_handlers([] if _calls else _list_own_handlers(), handlers)
+
+
+def _list_own_handlers() -> list[_OwnHandler]:
+    return [handler for handler in LOG.handlers if isinstance(handler, _OwnHandler)]
+
+
+def _replace_handlers(old: Sequence[_OwnHandler], new: Sequence[_OwnHandler]) -> None:
+    """Exchange handlers of nnlo, and fit the logger to those that it then has.
+
+    Logs may end in any order, since a custom loop is no `with` block. After the last, the script's settings are back.
+    """
+    global _script_settings
+    earlier = _list_own_handlers()
+    if not earlier:
+        _script_settings = LOG.level, LOG.propagate
+    elif LOG.level != _choose_level(earlier):  # the script has set a level meanwhile
+        _script_settings = LOG.level, _script_settings[1]
+    # A new list, since another thread may be logging.
+    LOG.handlers = [handler for handler in (*LOG.handlers, *new) if handler not in old]
+    for handler in old:
         handler.close()
-    LOG.handlers = handlers
-    LOG.propagate = False
-    LOG.setLevel(min(level_number, logging.WARNING))  # a run keeps its warnings at any level
+    if own := _list_own_handlers():
+        LOG.setLevel(_choose_level(own))
+        LOG.propagate = False  # or a root handler would print each line again
+    else:
+        level, LOG.propagate = _script_settings
+        LOG.setLevel(level)
+
+
+def _choose_level(handlers: Iterable[logging.Handler]) -> int:
+    return min(logging.WARNING, *(handler.level for handler in handlers))  # a run keeps its warnings at any level
 
 
 def _check_log_file(path: Path) -> None:
@@ -329,15 +379,31 @@ class _LineFormatter(logging.Formatter):
         return f"{seconds:8.3f} s  {role} {rank}  {level}{message}"
 
 
-class _ScreenHandler(logging.StreamHandler):  # type: ignore[type-arg]
+class _OwnHandler(logging.Handler):
+    """A handler that `configure_logging` has added. Of nested calls that log to one place, only the innermost writes.
+
+    Attributes:
+        destination: Tells that place from others.
+    """
+
+    destination: object
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        rivals = [handler for handler in _list_own_handlers() if handler.destination == self.destination]
+        return rivals[-1:] == [self] and bool(super().filter(record))
+
+
+class _ScreenHandler(_OwnHandler, logging.StreamHandler):  # type: ignore[type-arg]
     """Writes to stderr; a progress bar is cleared for the line and redrawn below it."""
+
+    destination = "screen"
 
     def emit(self, record: logging.LogRecord) -> None:
         with tqdm.external_write_mode(self.stream, nolock=True):
             super().emit(record)
 
 
-class _AppendingHandler(logging.Handler):
+class _AppendingHandler(_OwnHandler):
     """Appends each line with a single write, so that lines of several processes on a host do not interleave.
 
     The first line that cannot be written is followed by a warning on the screen.
@@ -345,6 +411,7 @@ class _AppendingHandler(logging.Handler):
 
     def __init__(self, path: Path) -> None:
         super().__init__()
+        self.destination = os.path.realpath(path)
         self._path = path
         self._file = -1
         self._failed = False

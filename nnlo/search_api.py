@@ -7,7 +7,7 @@ from typing import Any
 
 from nnlo.combinations import TRIAL_SEARCH, refuse
 from nnlo.comm import choose_comm
-from nnlo.logs import SearchWarnings
+from nnlo.logs import SearchWarnings, keep_logging
 from nnlo.loop.run import separate_runs
 from nnlo.optimize.function.run import run_function_search
 from nnlo.optimize.python.config import search_options
@@ -96,7 +96,7 @@ def search(
     """
     if TrialScope.current is not None:
         refuse(TRIAL_SEARCH)
-    with RngState(), keep_torch_threads(), alarm_scope(), SearchWarnings():
+    with keep_logging(), RngState(), keep_torch_threads(), alarm_scope(), SearchWarnings():
         if train_data is None and val_data is None:
             return run_function_search(build, space, trials, verbose, choose_comm(comm), options, separate_runs)
         return run_python_search(build, space, (train_data, val_data), trials, verbose, choose_comm(comm), options)

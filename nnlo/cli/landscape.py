@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn
 
+from nnlo.adapter import keep_backend
 from nnlo.cli.command import Command, run
 from nnlo.cli.training import NOTES
 from nnlo.comm import world_comm
@@ -138,5 +139,6 @@ def run_landscape(argv: Sequence[str] | None) -> None:
     choose_masterless_world(world_comm()).run(measure)
 
 
+@keep_backend()
 def main(argv: Sequence[str] | None = None) -> NoReturn:
     run(PROG, lambda: run_landscape(argv))

@@ -78,6 +78,7 @@ class RoleDriver:
         last_checks: Checks that run just before `at_end`, while the history still accepts warnings.
         at_end: Clean-ups that run when training ends, also by an error.
         at_close: Clean-ups that run once the workers can no longer communicate.
+        log: Ends the log that `init` was asked for. It is closed after the clean-ups, which may still write to it.
     """
 
     servers: ScriptRelay
@@ -107,6 +108,7 @@ class RoleDriver:
         self.last_checks = ExitStack()
         self.at_end = ExitStack()
         self.at_close = ExitStack()
+        self.log = ExitStack()
         self.device = torch.device("cpu")
         self.group: WorkerGroup | None = None
         self.stream = 0
@@ -223,20 +225,22 @@ class RoleDriver:
 
     def serve(self) -> NoReturn:
         """Run the parameter server's role to its end, then exit this process with the job's exit code."""
-        try:
-            while self.is_open:
-                self._send(None)
-        except NnloError as error:  # the workers raise it too
-            LOG.error("%s", error)
-            sys.exit(error.exit_code)
+        with self.log.pop_all():  # which has to get the error too
+            try:
+                while self.is_open:
+                    self._send(None)
+            except NnloError as error:  # the workers raise it too
+                LOG.error("%s", error)
+                sys.exit(error.exit_code)
         sys.exit(0)
 
     def abort(self, error: BaseException) -> None:
         """Throw the script's `error` into the roles, to end the job on all ranks. A single process just cleans up."""
         if self.is_open:
-            with suppress(type(error)):
-                self._coroutines.throw(error)
-            self._release(error)
+            with self.log:
+                with suppress(type(error)):
+                    self._coroutines.throw(error)
+                self._release(error)
 
     def repeat_swallowed_error(self) -> None:
         """Raise again for an error or preemption that ended the job, in case the script caught it and went on."""
@@ -253,15 +257,16 @@ class RoleDriver:
         except StopIteration:
             self._release()
         except BaseException as error:
-            self._release(error)
-            if not isinstance(error, Preempted):
-                self._swallowed = TrainingError(f"the loop goes on after its training has failed: {error}")
-                raise
-            self._swallowed = SystemExit(error.exit_code)
-            note_exit(error.exit_code)
-            if self.worker.rank == 0:
-                LOG.warning("%s", spell_as_keywords(str(error), training_options()))
-            raise self._swallowed from error
+            with self.log:
+                self._release(error)
+                if not isinstance(error, Preempted):
+                    self._swallowed = TrainingError(f"the loop goes on after its training has failed: {error}")
+                    raise
+                self._swallowed = SystemExit(error.exit_code)
+                note_exit(error.exit_code)
+                if self.worker.rank == 0:
+                    LOG.warning("%s", spell_as_keywords(str(error), training_options()))
+                raise self._swallowed from error
 
     def _is_deadlocked(self, seconds: float) -> bool:
         """Whether the script has waited in nnlo for `seconds`, while another one waits for it in torch.distributed.

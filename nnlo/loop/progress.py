@@ -425,6 +425,7 @@ class Progress:
         self.is_finished = True
         self.at_finish.close()
         self._release_objects()
+        self.driver.log.close()
 
     def _release_objects(self) -> None:
         """Let go of the models and optimizers. The run itself lives on, for `Run.mean` and the prepared loaders."""

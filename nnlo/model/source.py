@@ -5,12 +5,15 @@ from __future__ import annotations
 import importlib
 import os
 import pkgutil
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from types import ModuleType
 from typing import Any
 
-from nnlo.adapter import KERAS_SUFFIXES, keras_adapter, select_backend
+from torch import nn
+
+from nnlo.adapter import KERAS_SUFFIXES, adapter_of, keras_adapter, lend_backend, select_backend
 from nnlo.errors import OptionsError
 from nnlo.model.spec import HOOKS, ModelSpec
 from nnlo.model.user_code import find_running_script, load_file, user_code
@@ -59,6 +62,22 @@ class ModelSource(ModelSpec):
         if not isinstance(self.name, str) or not self.name or "/" in self.name or os.sep in self.name:
             raise OptionsError(f"{what}: get_name() returned {self.name!r}, which cannot be part of a file name")
 
+    def call(self, function: Callable[..., Any] | None, *arguments: Any) -> Any:
+        with lend_backend():
+            return super().call(function, *arguments)
+
+    def get_model(self, **params: Any) -> nn.Module:
+        with lend_backend():
+            model = super().get_model(**params)
+            if adapter_of(model).is_keras:
+                select_backend()  # for the processes of the script's own loaders, which import Keras anew
+        return model
+
+
+def lend_backend_to(builder: object) -> AbstractContextManager[None]:
+    """A context for a job: that of `lend_backend` if the builder has a model file, whose steps and data then run."""
+    return lend_backend() if isinstance(getattr(builder, "source", None), ModelSource) else nullcontext()
+
 
 def ready_made() -> list[str]:
     """The names of the models that come with the library."""
@@ -66,10 +85,10 @@ def ready_made() -> list[str]:
     return sorted(entry.name for entry in pkgutil.iter_modules(package.__path__) if not entry.name.startswith("_"))
 
 
+@lend_backend()
 def load_model(spec: str | os.PathLike[str]) -> ModelSpec:
     """The model that `--model` names: a ready-made model, a .py file or a Keras file. Raises OptionsError."""
     text = os.fspath(spec)
-    select_backend()
     if text.endswith((".json", *KERAS_SUFFIXES)):
         return load_keras_file(Path(text))
     if text.endswith(".py") or "/" in text or os.sep in text:

@@ -137,7 +137,7 @@ class ModelSpec:
         """
         value = getattr(self.build, "parameter_range", None)
         with user_code(self.what, self.file):
-            space = value() if callable(value) else value
+            space = self.call(value) if callable(value) else value
             return space if isinstance(space, dict) else list(space or [])
 
     @property
