@@ -10,10 +10,13 @@ checkpoint of an unfinished trial.
 from __future__ import annotations
 
 import atexit
+import ctypes
 import signal
 import sys
 import threading
 import time
+from collections.abc import Callable
+from functools import partial
 from types import FrameType, TracebackType
 from typing import Any
 
@@ -26,6 +29,8 @@ from nnlo.runtime.supervision import is_save_requested
 PREEMPTION_SIGNALS = (signal.SIGUSR1, signal.SIGTERM, signal.SIGINT)
 #: Seconds after a job has stopped in which a copy of its signal may still arrive, as by way of a launcher.
 COPY_SECONDS = 5.0
+#: Room for C's `struct sigaction`, whose layout depends on the system.
+_ACTION_BYTES = 512
 
 _copies_end = 0.0
 
@@ -47,6 +52,17 @@ def restore_handlers(handlers: dict[signal.Signals, Any], expects_copies: bool) 
         if handler is None or handler is signal.SIG_DFL:  # None: not set by Python
             handler = _ignore_copy if expects_copies else signal.SIG_DFL
         signal.signal(number, handler)
+
+
+def _save_native_handler(number: int) -> Callable[[], object]:
+    """Return a function that puts back the signal's present handler in C.
+
+    Python's `signal` does not know handlers that were set without it, such as that of `faulthandler.register`.
+    """
+    sigaction = ctypes.CDLL(None).sigaction
+    action = ctypes.create_string_buffer(_ACTION_BYTES)
+    sigaction(number, None, action)
+    return partial(sigaction, number, action, None)
 
 
 def _set_copies_end(moment: float) -> None:
@@ -108,6 +124,7 @@ class SignalCatcher:
         self._is_preempted = False
         self._parent = parent
         self._previous_handlers: dict[signal.Signals, Any] = {}
+        self._native_handlers: dict[signal.Signals, Callable[[], object]] = {}
         self._parent_only: ParentOnly | None = None
         self._is_entered = False
 
@@ -128,6 +145,7 @@ class SignalCatcher:
         self._is_entered = True
         if self._parent is None and threading.current_thread() is threading.main_thread():
             watched = _list_watched_signals()
+            self._native_handlers = {number: _save_native_handler(number) for number in watched}
             self._previous_handlers = {number: signal.signal(number, self._handle) for number in watched}
             self._parent_only = ParentOnly(self._give_up)
         return self
@@ -149,6 +167,9 @@ class SignalCatcher:
         if signal.getsignal(signal.SIGALRM) != self._handle:  # a handler that the script has set meanwhile stays
             self._previous_handlers.pop(signal.SIGALRM, None)
         restore_handlers(self._previous_handlers, expects_copies)
+        if not expects_copies:  # a copy could be fatal with the native handler
+            for number in self._previous_handlers:
+                self._native_handlers[number]()
         self._previous_handlers = {}
 
     def _give_up(self) -> None:
