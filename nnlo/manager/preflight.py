@@ -36,7 +36,7 @@ from nnlo.data.arrays.names import check_names
 from nnlo.data.plan import ProbeBatch, TrainingDataPlan, ValidationDataPlan
 from nnlo.data.sources import find_names
 from nnlo.errors import OptionsError
-from nnlo.logs import announce_if_slow
+from nnlo.logs import LOG, announce_if_slow
 from nnlo.manager.data_probe import read_first_batch
 from nnlo.manager.data_setup import plan_training_data, unsharded_copy
 from nnlo.manager.facts import check_facts, warn_of_unread_options
@@ -49,7 +49,7 @@ from nnlo.manager.setup.lightning import attach_stand_ins, count_optimizer_steps
 from nnlo.manager.setup.loss_rule import choose_loss_rule, count_global_batch, plan_gathers, with_one_batch
 from nnlo.manager.setup.norms import plan_norms
 from nnlo.manager.setup.obstacles import show_obstacles
-from nnlo.manager.setup.own_model import borrow_model, forbid_old_views, forbid_original, shape_and_place
+from nnlo.manager.setup.own_model import borrow_model, forbid_original, list_models, shape_and_place
 from nnlo.manager.setup.probe import (
     NO_FACTS,
     ModelFacts,
@@ -66,6 +66,7 @@ from nnlo.manager.validation_data import plan_validation_data
 from nnlo.manager.weighting import resolve_weights
 from nnlo.model import user_code
 from nnlo.model.checks import ModelError
+from nnlo.model.inspect.old_views import OLD_VIEW_WARNING, OldViews
 from nnlo.model.inspect.state import SavedState
 from nnlo.model.labels import warn_of_labels_first
 from nnlo.model.local_state import LocalState
@@ -127,6 +128,7 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
     job, train_data, val_data = await inspect_data(transport, job, plan_training_data)
     with report_if_slow(transport, job, BUILDING):
         module = await borrow_model(transport, job, loan)
+        old_views = OldViews(list_models(job, transport.rank, module))
         adopt_names(module, find_names(job.data, train_data.sample), warns=transport.rank == 0)
         await run_on_all(transport, partial(refuse_unused_methods, job, module))
         attach_stand_ins(module, transport.rank, workers.hosts, loan)
@@ -137,7 +139,7 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
     job = await adapt_to_model(transport, job, module, train_data, place)
     with SavedState(module) as state:
         with report_if_slow(transport, job, PROBING):
-            facts = await _probe(transport, job, state, train_data, val_data)
+            facts = await _probe(transport, job, state, train_data, val_data, old_views)
         with report_if_slow(transport, job, COMPARING):
             agreement = await agree(transport, job, plan, module, facts)
             job = await choose_loss_rule(transport, agreement.job, state, train_data, facts.training)
@@ -222,7 +224,12 @@ def _adapt_to_keras(job: Job, module: nn.Module, sample: ProbeBatch | None, warn
 
 
 async def _probe(
-    transport: Transport, job: Job, state: SavedState, train: TrainingDataPlan, val: ValidationDataPlan | None
+    transport: Transport,
+    job: Job,
+    state: SavedState,
+    train: TrainingDataPlan,
+    val: ValidationDataPlan | None,
+    old_views: OldViews,
 ) -> ModelFacts:
     """Try the model: the training step on workers, and the validation step on rank 0."""
     is_worker = job.topology.nodes[transport.rank].worker > 0
@@ -230,7 +237,7 @@ async def _probe(
     def try_training() -> ModelFacts:
         if not is_worker or train.sample is None:
             return NO_FACTS
-        with forbid_original(job, transport.rank), forbid_old_views(state.module):
+        with forbid_original(job, transport.rank), old_views.watch():
             return _probe_part_or_batch(job, state, train)
 
     def try_validation(label_name: str | None) -> StepFacts | None:
@@ -241,7 +248,7 @@ async def _probe(
         if sample is None or not (transport.rank == 0 or stands_in):
             return None
         try:
-            with SavedState(state.module) as validated:
+            with SavedState(state.module) as validated, old_views.watch():
                 return probe_validation(job, validated, sample, label_name)
         except ModelError as error:
             raise OptionsError(f"in validation, with eval mode, {error}") from error
@@ -249,9 +256,12 @@ async def _probe(
             raise OptionsError(f"--val-data: {error}") from error
 
     facts = await run_on_all(transport, try_training)
-    names = await all_gather_object(transport, facts.training and facts.training.label_name)
-    label_name = next((name for name in names if name is not None), None)
-    return replace(facts, validation=await run_on_all(transport, partial(try_validation, label_name)))
+    found = await all_gather_object(transport, [facts.training and facts.training.label_name, old_views.is_any_used])
+    label_name = next((name for name, _ in found if name is not None), None)
+    validation = await run_on_all(transport, partial(try_validation, label_name))
+    if transport.rank == 0 and (old_views.is_any_used or any(uses_view for _, uses_view in found)):
+        LOG.warning(OLD_VIEW_WARNING)
+    return replace(facts, validation=validation)
 
 
 def _probe_part_or_batch(job: Job, state: SavedState, train: TrainingDataPlan) -> ModelFacts:

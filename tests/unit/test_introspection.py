@@ -22,7 +22,6 @@ KNOWN = {
     "comm/torch_address.py": {"_read_sources"},
     "loop/data/queue.py": {"release_unused"},
     "loop/distributed/adoption.py": {"check_at_start"},
-    "manager/setup/own_model.py": {"_find_views"},
     "model/inspect/settings.py": {
         "_list_methods",
         "_list_function_variables",

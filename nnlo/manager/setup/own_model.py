@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
@@ -24,16 +23,15 @@ from nnlo.manager.data_probe import read_first_batch
 from nnlo.manager.data_setup import unsharded_copy
 from nnlo.manager.setup.probe import run_forward
 from nnlo.model import user_code
+from nnlo.model.inspect.old_views import list_tensor_values
 from nnlo.model.inspect.state import has_lazy_tensors, initialize_lazy_modules
 from nnlo.model.local_state import LocalState
 from nnlo.model.replica import place_model
 from nnlo.model.step import enter_training_mode
 from nnlo.storage.blob_channel import BlobChannel
-from nnlo.tensors.named import named_tensors
 from nnlo.tensors.ownership import BorrowedModel
 from nnlo.tensors.placement import HOST, copy_to, device_of
 from nnlo.tensors.sharded import has_shards
-from nnlo.torch_compat import has_storage, may_share_storage
 from nnlo.training.job import Job
 from nnlo.training.seeds import seed_construction
 
@@ -102,28 +100,21 @@ def _copy_if_taken(job: Job, rank: int) -> nn.Module:
 
 
 class _UseDetector(TorchFunctionMode):
-    """Sets `is_used` when a torch function other than `ignored` computes a tensor from one of `tensors`."""
+    """Sets `is_used` when a torch function computes a tensor from one of `tensors`."""
 
-    def __init__(self, tensors: Sequence[Tensor], ignored: object = None) -> None:
+    def __init__(self, tensors: Sequence[Tensor]) -> None:
         super().__init__()
         self._tensors = {id(tensor): tensor for tensor in tensors}
-        self._ignored = ignored
         self.is_used = False
 
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
         result = func(*args, **kwargs or {})
-        if not torch.compiler.is_compiling() and func is not self._ignored and _list_tensors([result]):
-            inputs = _list_tensors([*args, *(kwargs or {}).values()])
+        if not torch.compiler.is_compiling() and list_tensor_values([result]):
+            inputs = list_tensor_values([*args, *(kwargs or {}).values()])
             self.is_used |= any(id(tensor) in self._tensors for tensor in inputs)
         return result
-
-
-def _list_tensors(values: Sequence[Any]) -> list[Tensor]:
-    """Return the tensors in `values`, including those one level down in lists and tuples."""
-    lists = (value if isinstance(value, list | tuple) else [value] for value in values)
-    return [item for items in lists for item in items if isinstance(item, Tensor)]
 
 
 @contextmanager
@@ -144,37 +135,10 @@ def forbid_original(job: Job, rank: int) -> Iterator[None]:
                 )
 
 
-@contextmanager
-def forbid_old_views(module: nn.Module) -> Iterator[None]:
-    """Raise OptionsError if the `with` body uses a view of a trainable parameter that was created before it.
-
-    Training moves the weights to a flat vector, and such a view would keep the values of the start.
-    """
-    views = _find_views(module)
-    if not views:
-        yield
-        return
-    with _UseDetector(views, Tensor.detach) as detector:  # by which a trial saves the model's attributes
-        yield
-    if detector.is_used:
-        raise OptionsError(
-            "the step, the loss or the model uses a view of a weight that was taken before training, such as "
-            "weight.detach(), and would not follow it: take the view where it is used, or clone() it to keep the values"
-        )
-
-
-def _find_views(module: nn.Module) -> list[Tensor]:
-    """Return all live tensors that share storage with a trainable parameter, but are no parameters or buffers."""
-    shared = set()
-    for parameter in module.parameters():
-        is_dense = type(parameter) is nn.Parameter and parameter.layout is torch.strided
-        if parameter.requires_grad and is_dense and may_share_storage(parameter):
-            shared.add(parameter.untyped_storage())
-    if not shared:
-        return []
-    own = set(map(id, named_tensors(module).values()))
-    tensors = [item for item in gc.get_objects() if type(item) is Tensor and id(item) not in own]
-    return [item for item in tensors if has_storage(item) and item.untyped_storage() in shared]
+def list_models(job: Job, rank: int, module: nn.Module) -> list[nn.Module]:
+    """Return the rank's model `module` and, if that is the copy of a virtual rank, the original."""
+    original = _find_original(job, rank)
+    return [module] if original is None else [module, original]
 
 
 async def shape_and_place(

@@ -25,8 +25,8 @@ Only these places outside `check/` look into the interpreter, or at the identity
   itself gets no warning. It never decides how a list is joined.
 - `optim/use.py` reads an optimizer's count of steps, the learning rate of its constructor, and the order of its groups'
   keys, which `load_state_dict` changes. A resume tells a decayed learning rate from an edited one.
-- `manager/setup/own_model.py` reads all tensors, by `gc`, if a weight's memory is shared. An old view of a weight would
-  silently keep its first values, and torch does not list a storage's views.
+- `model/inspect/old_views.py` reads which tensors the probed step uses, and which of them outlive it, if a weight's
+  memory is shared. An old view of a weight would silently keep its first values. It only warns.
 - `loop/distributed/adoption.py` reads all modules, by `gc`, if there is a process group. A DDP wrapper that is made
   after `prepare` would silently average too, and a model does not know its wrapper.
 - `runtime/forks.py` reads whether `__main__` still has `__file__`. Python does not tell exit handlers whether the
