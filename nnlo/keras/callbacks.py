@@ -17,6 +17,7 @@ from nnlo.adapter import is_keras, restores_weights
 from nnlo.errors import OptionsError
 from nnlo.keras.backend import import_keras, swap_values
 from nnlo.keras.callback_state import CallbackState
+from nnlo.keras.checkpoint_names import CheckpointNames
 from nnlo.keras.module import KerasModule
 from nnlo.keras.optimizer import list_parts, read_settings, write_settings
 from nnlo.logs import LOG
@@ -85,6 +86,7 @@ class KerasCallbacks(ScoreKeeper):
         self._aliases: set[str] = set()
         self._states: list[CallbackState] = []
         self._fresh_starts: list[FreshStart] = []
+        self._checkpoint_names = CheckpointNames()
         self._epoch: int | None = None
         self._first_batch: int | None = None
         for callback in callbacks:
@@ -211,6 +213,9 @@ class KerasCallbacks(ScoreKeeper):
                 warnings.filterwarnings("ignore", "Learning rate reduction is conditioned on")
                 callback.on_epoch_end(epoch, training_logs)
             logs.update(training_logs)  # it adds the learning rate
+        elif is_keras(callback, "ModelCheckpoint"):
+            with self._checkpoint_names.add_to(Path(_find_replaced_path(callback, epoch, logs)), self.manager.model):
+                callback.on_epoch_end(epoch, logs)
         else:
             callback.on_epoch_end(epoch, logs)
 

@@ -20,7 +20,7 @@ from nnlo.keras.backend import import_keras
 from nnlo.keras.module import KerasModule
 from nnlo.keras.old_models import OldModelReader, code_error, unknown_class_error
 from nnlo.logs import LOG
-from nnlo.model.weight_files import read_provenance
+from nnlo.model.weight_files import adopt_archive_names, read_provenance
 from nnlo.storage.io.weights import remember_training
 
 
@@ -60,8 +60,10 @@ def read_model(source: Path | str, custom_objects: Mapping[str, Any] | None = No
                     model = keras.saving.deserialize_keras_object(document)
         if not is_keras(model, "Model"):
             raise OptionsError(f"it holds a {document['class_name']}: give a whole model")
-        if saved and saved.suffix == ".keras" and (provenance := read_provenance(saved)):
-            remember_training(KerasModule(model), provenance)
+        if saved:
+            module = KerasModule(model)
+            remember_training(module, read_provenance(saved))
+            adopt_archive_names(module, saved)
         return model
     except OptionsError as error:
         raise OptionsError(f"{what}: {error}") from error

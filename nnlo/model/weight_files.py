@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary
 
+import h5py
 import torch
 from safetensors import safe_open
 from safetensors.torch import load_file
@@ -25,6 +26,7 @@ from nnlo.adapter import KERAS_SUFFIXES, adapter_of
 from nnlo.errors import DataError, describe_error
 from nnlo.io_errors import is_file, raise_if_io_error, retry_io
 from nnlo.logs import LOG
+from nnlo.released.keras_names import list_twin_files
 from nnlo.runtime.launcher import launched_rank
 from nnlo.tensors.extra_state import EXTRA_KEY, Decoder
 from nnlo.tensors.module_state import list_tensors, load_state_dict, read_state_dict
@@ -84,8 +86,36 @@ def load_weights(model: nn.Module, path: Path) -> None:
     Raises:
         DataError: if the file cannot be read, or naming the tensors that do not fit.
     """
-    if not adapter_of(model).load_archive(path):
+    if adapter_of(model).load_archive(path):
+        adopt_archive_names(model, path)
+    else:
         load_stored_state(model, _choose_entry(model, _read_state_dict(path), path), path)
+
+
+def adopt_archive_names(model: nn.Module, path: Path) -> None:
+    """Note the names of the data that a file of Keras was trained on. `model` has just got its weights."""
+    provenance = read_provenance(path) or _read_twin_provenance(model, path)
+    _adopt_names(model, provenance)
+
+
+def _read_twin_provenance(model: nn.Module, path: Path) -> dict[str, Any]:
+    """The provenance of a file that a run wrote beside `path`, if that has names and the very weights of `model`."""
+    for twin in filter(is_file, list_twin_files(path)):
+        provenance = read_provenance(twin)
+        if "names" not in provenance:
+            continue
+        with suppress(DataError):  # the user has not asked for this file
+            stored = {compute_checksum(value) for value in _read_state_dict(twin).values() if isinstance(value, Tensor)}
+            if all(compute_checksum(weights) in stored for weights in model.parameters() if weights.requires_grad):
+                return provenance
+    return {}
+
+
+def _adopt_names(model: nn.Module, provenance: Mapping[str, Any]) -> None:
+    names = {}
+    with suppress(TypeError, ValueError):  # a damaged provenance does not keep the weights from loading
+        names = dict(provenance.get("names", {}))
+    set_trained_names(model, names)
 
 
 def _choose_entry(model: nn.Module, saved: Mapping[str, Any], path: Path) -> Mapping[str, Any]:
@@ -143,10 +173,7 @@ def load_stored_state(model: nn.Module, stored: Mapping[str, Any], path: Path) -
     except Exception as error:  # from the module's own load_state_dict hooks
         reason = textwrap.shorten(str(error) or describe_error(error), width=400)
         raise DataError(f"weights file '{path}' does not fit the model: {reason}: {_MISMATCH_ADVICE}") from error
-    names = {}
-    with suppress(TypeError, ValueError):
-        names = dict(find_provenance(stored).get("names", {}))
-    set_trained_names(model, names)
+    _adopt_names(model, find_provenance(stored))
 
 
 def find_provenance(state: Mapping[str, Any]) -> dict[str, Any]:
@@ -173,7 +200,8 @@ def _read_provenance(path: Path) -> dict[str, Any]:
         with zipfile.ZipFile(path) as archive:
             return dict(json.loads(archive.read(KERAS_PROVENANCE)))
     if path.suffix in KERAS_SUFFIXES:
-        return {}
+        with h5py.File(path) as file:
+            return dict(json.loads(file.attrs[PROVENANCE_KEY]))
     _warn_of_unsafe_torch(path)
     return find_provenance(read_pt(path, mmap=True))
 

@@ -56,6 +56,7 @@ ALIASES = {
     "nnlo.released.__init__": "errors",
     "nnlo.released.option_names": "errors",
     "nnlo.released.digests": "tensors",
+    "nnlo.released.keras_names": "tensors",
     "nnlo.released.pickled_data": "tensors",
     "nnlo.released.earlier_run": "training",
     "nnlo.released.master_state": "resume",

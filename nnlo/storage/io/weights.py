@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
+import h5py
 import torch
 from safetensors import SafetensorError
 from safetensors.torch import save, save_file
@@ -178,7 +179,8 @@ def write_keras(path: Path, module: nn.Module) -> bool:
     with atomic_write(path) as temporary:
         try:
             adapter_of(module).save_archive(temporary)
-            _add_provenance(temporary, module)
+            if provenance := _PROVENANCE.get(unwrap_model(module)):
+                add_provenance(temporary, provenance)
         except Exception as error:
             if _is_disk_error(error, temporary):
                 raise
@@ -189,11 +191,17 @@ def write_keras(path: Path, module: nn.Module) -> bool:
     return True
 
 
-def _add_provenance(path: Path, module: nn.Module) -> None:
-    """Put the model's provenance into its .keras file, as a further member of the archive, which Keras ignores."""
-    if provenance := _PROVENANCE.get(unwrap_model(module)):
+def add_provenance(path: Path, provenance: str) -> None:
+    """Put a provenance, as JSON, into a file of Keras: as a member of an archive, or as an attribute of an HDF5 file.
+
+    Keras ignores both.
+    """
+    if path.suffix == ".keras":
         with zipfile.ZipFile(path, "a") as archive:
             archive.writestr(zipfile.ZipInfo(KERAS_PROVENANCE), provenance)
+    else:
+        with h5py.File(path, "r+") as file:
+            file.attrs[PROVENANCE_KEY] = provenance
 
 
 def _is_disk_error(error: Exception, path: Path) -> bool:
