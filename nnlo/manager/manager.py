@@ -36,6 +36,7 @@ from nnlo.manager.setup.instances import share_trained_state
 from nnlo.manager.sharing import all_gather_tensors, broadcast_model, broadcast_optimizer
 from nnlo.manager.weighting import weighted_loss, weighting_of, with_label_weights
 from nnlo.model import ModelBuilder, ModelPytorch
+from nnlo.model.source import lend_backend_to
 from nnlo.observer import Observer
 from nnlo.optim import Schedule
 from nnlo.optim.schedules import ScheduleFunction, SchedulerFunction
@@ -674,6 +675,7 @@ class MPIManager(LegacyAttributes):
                 deterministic_kernels(self.job.config.devices.deterministic),
                 WorkerContext(WorkerInfo),
                 keep_torch_threads(),
+                lend_backend_to(self.job.builder),
             ):
                 yield
         finally:
