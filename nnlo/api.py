@@ -24,9 +24,9 @@ from nnlo.data.datasets.sharded import ShardedLoader
 from nnlo.data.h5 import H5Data
 from nnlo.data.sources import hint_at_several_sets
 from nnlo.errors import OptionsError
-from nnlo.logs import configure_logging, warn_once
+from nnlo.logs import configure_logging, keep_logging, warn_once
 from nnlo.manager.checks import choose_masterless_world
-from nnlo.manager.evaluation.ranks import choose_ranks
+from nnlo.manager.evaluation.ranks import OneModel, choose_ranks
 from nnlo.manager.setup.held_generators import save_loop_generators
 from nnlo.manager.setup.instances import load_trained_state, warn_of_lost_progress
 from nnlo.manager.sharing import lend_model
@@ -79,6 +79,7 @@ PREDICTION_OPTIONS = (
 
 
 @name_keywords(training_options)
+@keep_logging()
 def fit(
     model: nn.Module,
     train_data: Any,
@@ -224,6 +225,7 @@ def evaluate(
     Args:
         model: A torch module or a Keras model; on every rank it gets the weights and buffers that it has on rank 0.
             A Keras model keeps the loss and metrics of its `compile()`, unless others are given.
+            After `MPIManager.train()`, all ranks may pass `manager.model`; rank 0 then computes alone.
         data: Any data that `fit` takes. It has to be the same on all ranks. A loader from `run.prepare` stands for the
             samples of all workers.
         step: As the `validation_step` of `fit`: `step(model, batch)` returns the loss, or a dict with "loss", further
@@ -248,14 +250,17 @@ def evaluate(
         >>> list(scores)
         ['loss', 'acc', 'auc']
     """
-    model, samples, comm = _resolve_arguments(model, data, comm, predicts=False)
+    ranks = choose_ranks("evaluate", comm, model, data)
+    if isinstance(ranks, OneModel):
+        return ranks.share(partial(evaluate, model, data, step=step, sample_weights=sample_weights, **options))
+    model, samples = _resolve_arguments(model, data, comm, predicts=False)
     keywords: dict[str, Any] = {**options, "step": step, "sample_weights": sample_weights}
     if is_inside_job():
         keywords.setdefault("device", str(device_of(model)))
     seeds = JobSeeds.of_script()
     # The lock, since a training may be reading ahead.
     with RNG_LOCK, RngState(), _keep_generators(data), as_evaluation(), keep_current_gpu(model):
-        manager = build_evaluation_manager(model, samples, keywords, comm)
+        manager = build_evaluation_manager(model, samples, keywords, ranks)
         if keywords.get("seed") is None:
             manager.job = replace(manager.job, seeds=seeds)
         return manager.evaluate_in_place(model)
@@ -278,6 +283,7 @@ def predict(
 
     Args:
         model: The model; on every rank it gets the weights and buffers that it has on rank 0.
+            After `MPIManager.train()`, all ranks may pass `manager.model`; rank 0 then computes alone.
         data: Any data that `fit` takes, or their inputs alone. Nothing is shuffled. The last item of a tuple counts as
             the labels unless `forward` requires it; in `((a, b), None)`, all arrays are inputs. A loader from
             `run.prepare` stands for the samples of all workers, or with `comm=MPI.COMM_SELF` for those of this one.
@@ -303,7 +309,10 @@ def predict(
         >>> logits.shape
         torch.Size([50, 2])
     """
-    model, samples, comm = _resolve_arguments(model, data, comm, predicts=True)
+    ranks = choose_ranks("predict", comm, model, data)
+    if isinstance(ranks, OneModel):
+        return ranks.share(partial(predict, model, data, step=step, verbose=verbose, **options))
+    model, samples = _resolve_arguments(model, data, comm, predicts=True)
     if step is not None and not callable(step):
         raise OptionsError(f"step must be a function of (model, batch), not {step!r}")
     if unknown := sorted(options.keys() - PREDICTION_OPTIONS):
@@ -313,7 +322,7 @@ def predict(
     if is_inside_job():
         values.setdefault("device", str(device_of(model)))
     values = adapt_to_trial(values)
-    world = choose_masterless_world(comm)
+    world = choose_masterless_world(ranks)
 
     async def run(transport: Transport) -> Tensor | dict[str, Any]:
         with ExitStack() as loan:
@@ -329,11 +338,10 @@ def predict(
         return run_everywhere(world, run)
 
 
-def _resolve_arguments(model: Any, data: Any, comm: Any, predicts: bool) -> tuple[nn.Module, Any, Any]:
-    """Return the module, the data and the ranks that a call of `evaluate` or `predict` means."""
+def _resolve_arguments(model: Any, data: Any, comm: Any, predicts: bool) -> tuple[nn.Module, Any]:
+    """Return the module and the data that a call of `evaluate` or `predict` means."""
     module = check_model(model.viewed_model if isinstance(model, ModelView) else model)
     warn_of_older_weights(module)
-    ranks = choose_ranks(comm, data)
     if isinstance(data, ShardedLoader):
         callers = choose_comm(comm)
         is_alone = callers is None or callers.size == 1  # the script may then join the workers' results by itself
@@ -342,9 +350,9 @@ def _resolve_arguments(model: Any, data: Any, comm: Any, predicts: bool) -> tupl
                 "with a comm of one rank, nnlo.predict covers only this worker's shard of a prepared loader: "
                 "for all samples, give its dataset"
             )
-            return module, data, ranks
+            return module, data
         data = data.join_shards(parameter_dtype(module), predicts, allows_shard=is_alone)
-    return module, data, ranks
+    return module, data
 
 
 def _keep_generators(data: Any) -> AbstractContextManager[None]:

@@ -529,6 +529,12 @@ class World(ABC):
         """
         return peer
 
+    def announce_loop(self) -> None:  # noqa: B027, since only a world of several processes has others to tell
+        """Tell rank 0 that this process is about to end its custom loops and begin another."""
+
+    def leave_script(self) -> None:  # noqa: B027
+        """Tell rank 0 that the script of this process has ended."""
+
     def run(self, main: Main[T]) -> T | None:
         """Run `main` on every rank, with that rank's transport to all others."""
         try:

@@ -10,7 +10,6 @@ from typing import Any
 from torch import nn
 
 from nnlo.adapter import as_torch_module
-from nnlo.comm import choose_comm
 from nnlo.comm.agreement import run_everywhere
 from nnlo.data import as_data, names_files
 from nnlo.errors import OptionsError
@@ -18,6 +17,7 @@ from nnlo.landscape.analysis import Analysis, Weights
 from nnlo.landscape.options import LandscapeOptions
 from nnlo.manager import MPIManager
 from nnlo.manager.checks import choose_masterless_world
+from nnlo.manager.evaluation.ranks import choose_ranks
 from nnlo.model import ModelBuilder, user_code
 from nnlo.options import build_options
 from nnlo.tensors.placement import HOST, copy_to
@@ -110,7 +110,7 @@ def analyze(
         devices=build_options(DeviceArguments, {"device": str(next(model.parameters()).device), **options}),
         verbose=verbose,
     )
-    world = choose_masterless_world(choose_comm(comm))
+    world = choose_masterless_world(choose_ranks("landscape", comm, model, None))
     return run_everywhere(world, analysis.run)
 
 

@@ -19,9 +19,11 @@ from nnlo.algos import MODES, Algorithm, Pattern
 from nnlo.algos.allreduce import Allreduce
 from nnlo.combinations import DISTRIBUTED_LOSS, FIT_OPTION, IDLE_RANK, TRIAL_GROUP, TRIAL_SERVER, VIRTUAL_LOOP, refuse
 from nnlo.comm import choose_comm
+from nnlo.comm.base import World
 from nnlo.comm.virtual.local import LocalWorld, has_virtual_clock
+from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.errors import OptionsError
-from nnlo.logs import configure_logging
+from nnlo.logs import configure_logging, keep_logging
 from nnlo.loop.calls.late_logs import LateLogs
 from nnlo.loop.calls.run_log import log_value
 from nnlo.loop.calls.splitting import DrawnBatches
@@ -50,7 +52,7 @@ from nnlo.loop.stepping.local import GuidedStepping, LocalStepping, SentStepping
 from nnlo.loop.stepping.split import SplitStepping
 from nnlo.loop.weight_files import read_weights, save_weights
 from nnlo.manager import MPIManager
-from nnlo.manager.checks import choose_world, make_topology
+from nnlo.manager.checks import choose_masterless_world, choose_world, make_topology
 from nnlo.manager.devices import options_for_algorithm
 from nnlo.model.global_batch.step_group import LOOP_GATHERS
 from nnlo.observer import Observer
@@ -137,9 +139,24 @@ def init(
     values = adapt_to_trial(values)
     if process_group and values.get("on_worker_loss") == "continue":
         refuse(DISTRIBUTED_LOSS, kind=f"process_group={process_group!r}")
-    if values.keys() & {"log_level", "log_file"}:
-        output = build_options(OutputArguments, values)
-        configure_logging(output.level, output.log_file, launched_rank())
+    comm = choose_comm(comm)
+    _end_earlier_runs(comm)
+    if "seed" in values:
+        seed_construction(values["seed"])
+    with keep_logging() as log:
+        if values.keys() & {"log_level", "log_file"}:
+            output = build_options(OutputArguments, values)
+            configure_logging(output.level, output.log_file, launched_rank())
+        run = Run(comm, values, {"callbacks": callbacks, "verbose": verbose}, process_group)
+        run._driver.log.push(log.pop_all())
+    return run
+
+
+def _end_earlier_runs(comm: Any) -> None:
+    """Finish the runs of this process before one on `comm` begins, and disconnect those whose ranks all take part."""
+    world = choose_masterless_world(comm)
+    ranks = _list_processes(world)
+    world.announce_loop()  # rank 0 may be waiting in a call of its own, and only then comes here
     for earlier in list(_open_runs):
         if read_script_seed() is None:
             if earlier._driver.handover.is_training and earlier._state.generators.are_workers:
@@ -149,10 +166,16 @@ def init(
                 )
             earlier.finish()  # which gives the script its random state back
         with RngState():  # the script may have seeded torch for this run
-            earlier._disconnect()
-    if "seed" in values:
-        seed_construction(values["seed"])
-    return Run(choose_comm(comm), values, {"callbacks": callbacks, "verbose": verbose}, process_group)
+            holds_group = earlier._driver.is_like_torchrun  # of which a process has only one
+            if holds_group or _list_processes(earlier._world) <= ranks:
+                earlier._disconnect()
+            else:  # its other ranks may never call `init`, so it stays connected until they do, or exit
+                earlier.finish()
+
+
+def _list_processes(world: World) -> set[int]:
+    """Return the launcher's ranks of `world`; none if it lies within this process."""
+    return set() if isinstance(world, VirtualWorld) else {world.rank_in_job(peer) for peer in range(world.size)}
 
 
 def _choose_stepping(algorithm: Algorithm, splits_batches: bool) -> type[Stepping]:
@@ -711,6 +734,7 @@ def _disconnect_at_exit() -> None:
     code = find_exit_code()  # which the end of a transport would take for that of an exit that was caught
     for run in _open_runs:
         run._progress.rendezvous.exit_code = code
+        run._world.leave_script()  # rank 0 may be waiting in a call of its own, and only then comes to its exit
     _disconnect_all(getattr(sys, "last_value", None))
     note_exit(code)
 

@@ -33,6 +33,7 @@ from nnlo.tensors.sharded import has_shards
 from nnlo.training.config.core import TrainingArguments, option_names
 from nnlo.training.config.weights import ScoreArguments
 
+_NO_MODEL = ": if it is the model of an MPIManager, which only rank 0 has, pass comm.bcast(manager.model)"
 _TEST_OPTIONS = sorted(option_names(ScoreArguments))
 #: Options of TrainingDriver that name a model or data, or that make it do something other than train.
 DRIVER_OPTIONS = ("model_params", "data", "evaluate", "predict", "dry_run", "check_data", *_TEST_OPTIONS)
@@ -47,7 +48,7 @@ def check_model(model: object) -> nn.Module:
     """The model as a torch module. Raises OptionsError."""
     model = as_torch_module(model)
     if not isinstance(model, nn.Module):
-        raise OptionsError(f"model must be a torch.nn.Module, not {model!r:.60}")
+        raise OptionsError(f"model must be a torch.nn.Module, not {model!r:.60}{_NO_MODEL if model is None else ''}")
     if isinstance(model, (nn.DataParallel, nn.parallel.DistributedDataParallel)):
         raise OptionsError(f"nnlo distributes the model itself: give model.module, without {type(model).__name__}")
     if has_shards(model):

@@ -16,6 +16,7 @@ from nnlo.comm import excepthook
 from nnlo.comm.backoff import reduce_timer_slack
 from nnlo.comm.base import Condition, Main, Pause, World
 from nnlo.comm.fabrics import find_fabrics
+from nnlo.comm.mpi.attendance import Attendance, Intent, Turnout, list_lost_ranks, make_absence_error, record_losses
 from nnlo.comm.mpi.blocking import wait_for_request
 from nnlo.comm.mpi.hosting import (
     FIRST_WORKER,
@@ -53,6 +54,7 @@ REPORT_DELAY = 0.4
 MAX_REPORT_DELAY = 2.0
 #: Seconds after which a rank that waits for others to begin says so.
 REMINDER_DELAY = 30.0
+_SERVER_ADVICE = "give the earlier custom loop a mode without a server, such as mode='allreduce'"
 
 
 def _connect_host(comm: MPI.Intracomm, transport: str, peer: int) -> tuple[HostEndpoint | None, dict[int, int]]:
@@ -156,10 +158,12 @@ class MpiWorld(World):
     def open(self) -> MpiTransport:
         """Create this rank's transport to all others; every rank calls this."""
         reduce_timer_slack()
-        wait_for_request(self.comm.Ibarrier(), self._make_start_check())
+        self._wait_for_ranks()
         comm = self.comm.Dup()
         if comm.size == MPI.COMM_WORLD.size:
             unlink_mpich_memory()
+        if self._is_whole_job and Attendance.current is None:
+            Attendance.current = Attendance(self.comm)
         peers = tuple(range(self._first_peer, self.size))
         failures = MpiFailures(comm, self._first_peer) if has_ulfm() else None
         host, host_of = _connect_host(self.comm, self.transport, peers[comm.rank])
@@ -168,6 +172,62 @@ class MpiWorld(World):
         engine.is_open_mpi_over_tcp = _is_open_mpi_over_tcp(self.comm)
         engine.thread.level = query_thread_level()
         return MpiTransport(comm, peers, self.spin, engine)
+
+    @property
+    def _is_whole_job(self) -> bool:
+        """Whether these are all ranks of the job, and not those of a trial, which its search looks after."""
+        return 1 < self.comm.size == MPI.COMM_WORLD.size and not self.outlives_errors
+
+    @property
+    def _attendance(self) -> Attendance | None:
+        """What tells who makes a call; None for a part of the job, before its first call, and in exit handlers."""
+        attendance = Attendance.current
+        return attendance if attendance and self._is_whole_job and not attendance.has_left else None
+
+    def describe_absence(self) -> str | None:
+        """Say which rank is known to make no call, and what to do about it; None if all may come."""
+        if lost := list_lost_ranks().intersection(self._job_ranks):
+            return f"rank {min(lost)} is lost: resume from a checkpoint in a new job"
+        if servers := {rank for loop in OPEN_LOOPS for rank in loop.absent_ranks}.intersection(self._job_ranks):
+            return f"rank {min(servers)} is a parameter server, whose script ends in run.prepare(): {_SERVER_ADVICE}"
+        return None
+
+    def attend(self, call: Intent, has_model: bool = True) -> Turnout:
+        """Wait until it is known who else makes `call`. Without an `Attendance`, all ranks are taken to make it.
+
+        Raises:
+            OptionsError: If rank 0 and some of the others make it, or rank 0 alone starts a training.
+        """
+        if self._attendance is None:
+            return Turnout.ALL
+        turnout = self._attendance.attend(call, has_model, self._make_start_check())
+        if turnout is Turnout.SOME:
+            error = make_absence_error(
+                "some have left the script, make another call or have no model: make the same call on all ranks"
+            )
+            error.is_duplicate = self.comm.rank > 0
+            raise error
+        return turnout
+
+    def announce_loop(self) -> None:
+        if self._attendance:
+            self._attendance.announce_init()
+
+    def leave_script(self) -> None:
+        if Attendance.current:
+            Attendance.current.leave()
+
+    def _wait_for_ranks(self) -> None:
+        """Wait until all ranks have come. Raises OptionsError if one never will."""
+        if not self.outlives_errors and (absence := self.describe_absence()):
+            raise make_absence_error(absence)
+        if self._attendance is None:
+            wait_for_request(self.comm.Ibarrier(), self._make_start_check())
+        elif self.attend(Intent.START) is Turnout.ALONE:
+            raise make_absence_error(
+                "rank 0 has left the script, as a parameter server does in run.prepare(): "
+                f"make the call on all ranks, {_SERVER_ADVICE}"
+            )
 
     def _make_start_check(self) -> Callable[[], None]:
         """What to call while the other ranks have not begun. In a custom loop, they may first need a message."""
@@ -185,8 +245,10 @@ class MpiWorld(World):
             transport = self.open()
         except MPI.Exception as error:
             self.abort(error)
+        lost = transport.engine.liveness.lost
         try:
-            result = yield from follow_pauses(self._run_rank(main, transport))
+            with record_losses(lambda: [self.rank_in_job(peer) for peer in lost]):
+                result = yield from follow_pauses(self._run_rank(main, transport))
         except BaseException as error:
             if not getattr(error, "agreed", False):
                 self.abort(error)
