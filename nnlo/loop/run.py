@@ -158,19 +158,20 @@ def _end_earlier_runs(comm: Any) -> None:
     ranks = _list_processes(world)
     world.announce_loop()  # rank 0 may be waiting in a call of its own, and only then comes here
     for earlier in list(_open_runs):
+        # If a run has other ranks, which may never call `init`, it stays connected until they do, or exit.
+        # But a process has only one default group of torch.distributed.
+        disconnects = _list_processes(earlier._world) <= ranks or earlier._driver.is_like_torchrun
         if read_script_seed() is None:
             if earlier._driver.handover.is_training and earlier._state.generators.are_workers:
                 earlier._progress.warnings.warn(
                     "the last run was not finished, so random numbers since then differ between workers, and may "
                     "repeat from run to run: call run.finish() after a break, or write `with nnlo.init() as run`"
                 )
-            earlier.finish()  # which gives the script its random state back
+            earlier._end_training()  # which gives the script its random state back
         with RngState():  # the script may have seeded torch for this run
-            holds_group = earlier._driver.is_like_torchrun  # of which a process has only one
-            if holds_group or _list_processes(earlier._world) <= ranks:
+            earlier._end_training()
+            if disconnects:
                 earlier._disconnect()
-            else:  # its other ranks may never call `init`, so it stays connected until they do, or exit
-                earlier.finish()
 
 
 def _list_processes(world: World) -> set[int]:
@@ -670,13 +671,16 @@ class Run:
         Returns:
             The history, on every worker; None if nothing was trained.
         """
-        while self._left_loops:
-            self._left_loops.pop().close()
-        self._progress.finish()
+        self._end_training()
         self._late_logs.publish(self._keywords["verbose"])
         if isinstance(self._world, LocalWorld):
             self._close_world()
         return self._driver.history
+
+    def _end_training(self) -> None:
+        while self._left_loops:
+            self._left_loops.pop().close()
+        self._progress.finish()
 
     def _close_world(self) -> None:
         if self in _open_runs:
