@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -21,8 +21,8 @@ from nnlo.training.replay import CHECKPOINT_CODE, LOST_WORKER_CODE, RecordedRun,
 class MessageOrder:
     """The default order of the master's messages: they are received as they arrive, and nothing is recorded."""
 
-    def select(self, channels: Sequence[Channel], awaiting_reply: Collection[int]) -> Sequence[Channel]:
-        """The channels to listen to next. Workers that are `awaiting_reply` send nothing."""
+    def select(self, channels: Sequence[Channel], find_blocked: Callable[[], Collection[int]]) -> Sequence[Channel]:
+        """The channels to listen to next. `find_blocked` gives the workers that wait for the master."""
         return channels
 
     def on_message(self, channel: Channel) -> None:
@@ -80,14 +80,16 @@ class ReplayOrder(MessageOrder):
         self._source = source
         self._next = 0
 
-    def select(self, channels: Sequence[Channel], awaiting_reply: Collection[int]) -> Sequence[Channel]:
+    def select(self, channels: Sequence[Channel], find_blocked: Callable[[], Collection[int]]) -> Sequence[Channel]:
         if self._next == len(self._codes):
             return channels
         peer = self._codes[self._next]
         if peer == LOST_WORKER_CODE:
             raise TrainingError(f"{self._source}: the recorded run lost a rank here, which a replay cannot repeat")
+        if peer == CHECKPOINT_CODE:
+            raise self._deviation("a checkpoint began there, and none can begin now")
         selected = [channel for channel in channels if channel.peer == peer]
-        if not selected or peer in awaiting_reply:
+        if not selected or peer in find_blocked():  # only another worker's message could release it
             state = "waits" if selected else "is not there"
             raise self._deviation(f"rank {peer} sent a message there, and {state} now")
         return selected
@@ -107,7 +109,9 @@ class ReplayOrder(MessageOrder):
         return recorded
 
     def finish(self, arena: Arena) -> None:
-        if self._digest is None:
+        if self._digest is None:  # the recorded run was cut off, so there are no weights to compare
+            if self._next < len(self._codes):
+                LOG.warning("%s: the run has stopped before its record, after %d messages", self._source, self._next)
             return
         if self._next != len(self._codes) or _digest(arena) != self._digest:
             raise self._deviation("the run has come to other weights")

@@ -51,3 +51,12 @@ def test_a_job_is_told_to_leave_and_goes_on_bit_for_bit_and_another_is_repeated(
     assert "repeated\n" in left.stdout and "not repeated" not in left.stdout
     virtual = train_here(VirtualWorld(4), **repeatable(), replay=tmp_path / "r")
     assert same_bits(weights(tmp_path, "repeated"), virtual.state)
+
+
+@pytest.mark.slow
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize("layout", [{"pipeline": True}, {"synchronous": True}, {"n_servers": 2}], ids=str)
+def test_a_replay_that_stops_early_ends_the_job(mpi: str, layout: dict[str, Any], tmp_path: Path) -> None:
+    options = json.dumps({"mode": "downpour", "validate_every": 5, "checkpoint_interval": 1, **layout})
+    result = launch(4, [str(SCRIPT.with_name("stopped_replay.py")), str(tmp_path), options], mpi=mpi, timeout=60)
+    assert result.code != 0 and "the run does not follow its record" in result.stderr, result

@@ -1,4 +1,4 @@
-"""Callbacks that preempt a training, or count its steps."""
+"""Callbacks that preempt or stop a training, or count its steps."""
 
 from __future__ import annotations
 
@@ -18,6 +18,18 @@ class Told(Callback):
     def on_train_batch_end(self, batch: int, logs: dict[str, Any]) -> None:
         if logs["samples"] >= self.samples and self.manager.signals.caught is None:
             self.manager.signals.caught = "SIGUSR1"
+
+
+class StopAfter(Callback):
+    """Asks for a stop once so many samples are done."""
+
+    def __init__(self, samples: float, at_once: bool = False) -> None:
+        self.samples = samples
+        self.at_once = at_once
+
+    def on_train_batch_end(self, batch: int, logs: dict[str, Any]) -> None:
+        if logs["samples"] >= self.samples:
+            self.manager.stop("enough", self.at_once)
 
 
 class Steps(Callback):

@@ -200,7 +200,7 @@ class Master(Coordinator):
             channel.post_recv()
         while self._links:
             began = self.transport.trace.now()
-            channels = self._message_order.select(self._channels, self._replies.awaiting_reply)
+            channels = self._message_order.select(self._channels, self._blocked_workers)
             ready = await self._wait([*channels, *self.validation.sources(), *self._heartbeats.channels], began)
             self._receive_heartbeats()
             for source in ready:

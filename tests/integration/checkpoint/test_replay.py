@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import random
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -11,8 +13,8 @@ import pytest
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, OptionsError, TrainingError
-from nnlo.training.replay import RecordedRunWriter, read_recorded_run
-from tests.support.callbacks import Told
+from nnlo.training.replay import CHECKPOINT_CODE, RecordedRunWriter, read_recorded_run
+from tests.support.callbacks import StopAfter, Told
 from tests.support.jobs import Rows, Run, labelled, same_bits, train_here
 from tests.support.resuming import BATCH, SAMPLES, algo_of, network, same_figures, sgd
 
@@ -24,6 +26,12 @@ WAYS = {
     "easgd": {"mode": "easgd", "sync_every": 2},
     "gem": {"mode": "gem"},
     "backup": sgd(synchronous=True, backup_workers=1),
+}
+STOPPED_WAYS = {
+    "pipeline": (sgd(pipeline=True), {}),
+    "synchronous": (sgd(synchronous=True), {}),
+    "easgd": (WAYS["easgd"], {}),
+    "servers": (sgd(pipeline=True), {"num_servers": 2, "size": 5}),
 }
 
 
@@ -101,6 +109,52 @@ def test_a_run_that_deviates_is_reported(tmp_path: Path) -> None:
     file.write_bytes(head + bytes([1, 0] * 500))
     with pytest.raises(TrainingError, match="rank 1 sent a message there, and"):
         learn(2, sgd(), replay=file)
+
+
+@pytest.mark.parametrize("at_once", [False, True])
+@pytest.mark.parametrize("way", STOPPED_WAYS)
+def test_a_replay_that_stops_early_deviates(way: str, at_once: bool, tmp_path: Path) -> None:
+    """The stop finds the workers at other points than the record has them, such as paused for a checkpoint."""
+    options, layout = STOPPED_WAYS[way]
+    run = partial(learn, options={**options, "validate_every": 5}, epochs=3, checkpoint_interval=1, **layout)
+    run(1, record=tmp_path / "r", checkpoint=tmp_path / "first", callbacks=[StopAfter(math.inf)])
+    for samples in (40, 80, 160, 200):
+        stop = StopAfter(samples, at_once)
+        with pytest.raises(TrainingError, match="does not follow its record"):
+            run(2, replay=tmp_path / "r", checkpoint=tmp_path / str(samples), callbacks=[stop])
+
+
+@pytest.mark.parametrize(
+    ("options", "codes", "said"),
+    [
+        (sgd(synchronous=True), [1, 2, 3, 1, 1], "after 4 messages: rank 1 sent a message there, and waits now"),
+        (sgd(), [1, 2, 3, 1, CHECKPOINT_CODE, 1, 1], "after 6 messages: rank 1 sent a message there, and waits now"),
+        (sgd(), [1, CHECKPOINT_CODE], "after 1 messages: a checkpoint began there, and none can begin now"),
+    ],
+    ids=["its update waits for a step", "it has paused for a checkpoint", "a checkpoint before any step"],
+)
+def test_a_replay_does_not_wait_for_what_cannot_come(
+    options: dict[str, Any], codes: list[int], said: str, tmp_path: Path
+) -> None:
+    learn(1, options, record=tmp_path / "r", checkpoint=tmp_path / "a")
+    edited = RecordedRunWriter(tmp_path / "edited", read_recorded_run(tmp_path / "r").job_info)
+    edited.add(*codes)
+    edited.close()
+    with pytest.raises(TrainingError, match=said):
+        learn(2, options, replay=tmp_path / "edited", checkpoint=tmp_path / "b")
+
+
+def test_a_stop_before_the_end_of_a_record_without_weights_gets_a_warning(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """In synchronous steps, the workers may leave in the order in which the record has their next updates."""
+    file = tmp_path / "r"
+    learn(1, sgd(synchronous=True), record=file, callbacks=[StopAfter(math.inf)])
+    file.write_bytes(file.read_bytes()[:-34])
+    learn(2, sgd(synchronous=True), replay=file, callbacks=[StopAfter(math.inf)])
+    assert "has stopped before its record" not in caplog.text
+    learn(2, sgd(synchronous=True), replay=file, callbacks=[StopAfter(24, at_once=True)])
+    assert "the run has stopped before its record, after 9 messages" in caplog.text
 
 
 @pytest.mark.parametrize(
