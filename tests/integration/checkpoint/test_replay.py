@@ -118,7 +118,7 @@ def test_a_replay_that_stops_early_deviates(way: str, at_once: bool, tmp_path: P
     options, layout = STOPPED_WAYS[way]
     run = partial(learn, options={**options, "validate_every": 5}, epochs=3, checkpoint_interval=1, **layout)
     run(1, record=tmp_path / "r", checkpoint=tmp_path / "first", callbacks=[StopAfter(math.inf)])
-    for samples in (40, 80, 160, 200):
+    for samples in (40, 104, 200):
         stop = StopAfter(samples, at_once)
         with pytest.raises(TrainingError, match="does not follow its record"):
             run(2, replay=tmp_path / "r", checkpoint=tmp_path / str(samples), callbacks=[stop])

@@ -27,4 +27,4 @@ def learn(stop: StopAfter, **files: Any) -> None:
 
 
 learn(StopAfter(math.inf), record=FOLDER / "r", checkpoint=FOLDER / "first")
-learn(StopAfter(80), replay=FOLDER / "r", checkpoint=FOLDER / "second")
+learn(StopAfter(SAMPLES), replay=FOLDER / "r", checkpoint=FOLDER / "second")
