@@ -1,3 +1,5 @@
+from unittest.mock import AsyncMock
+
 import pytest
 import torch
 
@@ -13,3 +15,9 @@ def inputs(tmp_path, monkeypatch):
     torch.set_num_threads(1)
     yield
     torch.set_num_threads(threads)
+
+
+@pytest.fixture
+def averaged_statistics(monkeypatch):
+    """Have a master average its running statistics as releases up to 0.13.0 did, so that theirs can be compared too."""
+    monkeypatch.setattr("nnlo.manager.setup.agree._follows_batches", AsyncMock(return_value=False))

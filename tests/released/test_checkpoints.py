@@ -28,6 +28,7 @@ def prepare_checkpoint(name):
 
 @pytest.mark.parametrize("name", CHECKPOINTS)
 @pytest.mark.slow
+@pytest.mark.usefixtures("averaged_statistics")
 def test_checkpoint_resumes_to_the_released_result(name, caplog):
     prepare_checkpoint(name)
     result = train(CHECKPOINTS[name], checkpoint="checkpoint", restore="auto")

@@ -19,9 +19,17 @@ def cases(names):
 
 
 @pytest.mark.parametrize("name", cases(v0_1_0_second.FITS))
+@pytest.mark.usefixtures("averaged_statistics")
 def test_checkpoint_resumes_to_the_released_result(name):
     unpack("files", name, ".", v0_1_0_second.FOLDER)
     assert_close(v0_1_0_second.fit(name, checkpoint="checkpoint", restore="auto"), EXPECTED[name])
+
+
+@pytest.mark.parametrize("name", cases(["keras_downpour"]))
+def test_statistics_that_follow_every_batch_leave_the_resumed_training_as_it_was(name):
+    unpack("files", name, ".", v0_1_0_second.FOLDER)
+    result = v0_1_0_second.fit(name, checkpoint="checkpoint", restore="auto")
+    assert_close(*({key: run[key] for key in ("loss", "samples", "restored_at")} for run in (result, EXPECTED[name])))
 
 
 @pytest.mark.parametrize("name", cases(["plain_torch", "keras_one_process"]))
