@@ -104,7 +104,7 @@ def test_it_can_be_preempted_again_while_a_sync_point_is_still_due(
 ) -> None:
     """That point was left due the first time, as the validation before it was under way."""
     dropped: list[int] = []
-    monkeypatch.setattr(AsyncSharedMemoryWorker, "_drop_update", lambda worker, header: dropped.append(header.samples))
+    monkeypatch.setattr(AsyncSharedMemoryWorker, "_settle_at_stop", lambda _, header: dropped.append(header.samples))
 
     def train(**options: Any) -> Run:
         world, data = on_one_host(4, costs=Costs(compute=1e-3, offload=1e-2)), Rows(*labelled(80), 8)
