@@ -112,7 +112,7 @@ class ValidationRanks:
         """On how many ranks the last validation ran; "" without other ranks or validation data.
 
         `is_long` says whether validation took much of the job's time. Only then does the text say why not all ranks
-        took part, and what would help.
+        took part, and what would help. A lost worker is always named as the cause.
         """
         if self._size == 1:
             return ""
@@ -128,6 +128,6 @@ class ValidationRanks:
             usual = f"workers help only if a long validation keeps them waiting: to validate on all ranks, {advice}"
             reason = self.dispatcher.fault or usual
         text = f"validation ran on {ranks} of {self._size} ranks"
-        if is_long and ranks != self._size:
+        if ranks != self._size and (is_long or reason == sharing.LOST_WORKER):
             return f"{text}, since {reason}"
         return text
