@@ -465,7 +465,10 @@ class Search:
         """Keep what `question` and `best` need of a trial, so that they need not go through all trials each time."""
         if trial.status is Status.RUNNING:
             return
-        observation = Observation(trial.number, trial.parameters, trial.after, None)
+        is_unfinished = trial.status in (Status.PRUNED, Status.RESTING)
+        observation = Observation(
+            trial.number, trial.parameters, trial.after, None, is_unfinished=is_unfinished, epochs=trial.epochs
+        )
         if has_result(trial, self.figure):
             costs = self.figure.costs(self._extrapolate_time(trial))
             observation = replace(observation, cost=costs[0], other_costs=costs[1:])

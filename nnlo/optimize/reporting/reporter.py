@@ -12,6 +12,7 @@ from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.objective import LAST
 from nnlo.optimize.protocol import PackedWeights
 from nnlo.optimize.reporting.progress import SearchProgress, TrialCounts, describe_result, format_duration
+from nnlo.optimize.reporting.range_ends import describe_range_ends
 from nnlo.optimize.reporting.tracking import SearchTracker
 from nnlo.optimize.results import rank_trials
 from nnlo.optimize.search import Search
@@ -104,6 +105,8 @@ class SearchReporter(SearchObserver):
             size = self.search.searcher.space.size
             if size is not None and len(self.search.ended) >= size:
                 self._progress.print(f"the space is exhausted: it has {pluralize(size, 'point')}")
+            for remark in describe_range_ends(self.search):
+                self._progress.print(remark)
         if self._restored and len(self.search.trials) == len(self._restored):
             _warn_of_used_timeout(self.search)
         if self.files is not None:

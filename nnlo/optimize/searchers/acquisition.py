@@ -10,7 +10,8 @@ from collections.abc import Callable
 
 import numpy as np
 
-from nnlo.optimize.searchers.surrogate import Array
+from nnlo.optimize.searchers.draws import SAME, measure_distances
+from nnlo.optimize.searchers.surrogate import Array, Surrogate
 from nnlo.optimize.space import Space
 
 RANDOM_CANDIDATES = 1000
@@ -22,12 +23,30 @@ CHILDREN = 120
 #: For each generation, the standard deviation of a mutation.
 SPREADS = np.geomspace(0.4, 0.004, 12)
 
+#: Two points with the same choices are neighbours if no number differs by more than this share of its range.
+NEAR = 0.02
+
 
 def rank_candidates(space: Space, score: Callable[[Array], Array], starts: Array, rng: np.random.Generator) -> Array:
     """Points of the unit cube by falling score, from two searches: one from random points, and one from `starts`."""
     anywhere = rng.random((RANDOM_CANDIDATES, len(space.names)))
     units, scores = zip(*(_evolve(space, score, first, rng) for first in (anywhere, starts)), strict=True)
     return np.vstack(units)[np.argsort(-np.hstack(scores), kind="stable")]
+
+
+def defer_repeats(space: Space, surrogate: Surrogate, candidates: Array, tried: Array) -> Array:
+    """The candidates in their order, but those that nearly repeat a tried point come last, the closest at the end.
+
+    With noisy costs, the expected improvement can stay highest at the best point, above all at the end of a range.
+    A neighbour of tried points is worth a trial only if its predicted cost is below theirs, as near a minimum.
+    """
+    points = snap(space, candidates)
+    distances = measure_distances(space, points, tried)
+    nearest = distances.min(axis=1)
+    costs, _ = surrogate.predict(np.vstack([points, tried]))
+    costs_to_beat = np.where(distances <= NEAR, costs[len(points) :], np.inf).min(axis=1)
+    is_new = (nearest > SAME) & (costs[: len(points)] < costs_to_beat)
+    return candidates[np.argsort(np.where(is_new, -np.inf, -nearest), kind="stable")]
 
 
 def _evolve(

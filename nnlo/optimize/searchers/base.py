@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import json
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
 from typing import ClassVar
@@ -16,6 +17,10 @@ from nnlo.errors import OptionsError
 from nnlo.optimize.space import Space
 from nnlo.optimize.trial import Parameters, Trial
 from nnlo.registry import Registry
+
+#: An unfinished trial counts as worse than this share of the complete ones. The median would still attract a search,
+#: since it comes close to the best cost as the search converges.
+UNFINISHED_QUANTILE = 0.75
 
 
 def point_key(point: Parameters) -> str:
@@ -39,18 +44,51 @@ class Candidate:
 
 @dataclass(frozen=True)
 class Observation(Candidate):
-    """A point that was tried, and its cost: less is better; None if the trial failed.
+    """A point that was tried, and its cost: less is better; None if the trial failed, or was pruned without a value.
 
     With several objectives, `cost` is that of the first one, and `other_costs` has the rest.
+
+    Attributes:
+        is_unfinished: Whether the trial is pruned or paused, so that its cost is only that of a report.
+        epochs: How many reports it has made.
     """
 
     cost: float | None
     other_costs: tuple[float, ...] = ()
+    is_unfinished: bool = False
+    epochs: int = 0
 
     @property
     def costs(self) -> tuple[float, ...] | None:
-        """The cost in each objective; None if the trial failed."""
+        """The cost in each objective; None if the trial has none."""
         return None if self.cost is None else (self.cost, *self.other_costs)
+
+
+def has_succeeded(trial: Observation) -> bool:
+    """Whether the trial has a finite cost in every objective."""
+    costs = trial.costs
+    return costs is not None and all(map(math.isfinite, costs))
+
+
+def limit_unfinished(ended: Sequence[Observation]) -> list[Observation]:
+    """The results, in which each unfinished trial is worse than most complete ones, in every objective.
+
+    Reports may look better than final values: a function may report another metric than it returns, or a model may
+    overfit later. While no trial is complete, there are only reports to compare, and they stay as they are.
+    """
+    complete = [trial.costs for trial in ended if not trial.is_unfinished and has_succeeded(trial)]
+    if not complete:
+        return list(ended)
+    quantiles = np.quantile(np.array(complete), UNFINISHED_QUANTILE, axis=0)
+    limits = np.nextafter(quantiles, np.inf).tolist()  # so that a complete trial wins a tie
+
+    def limit(trial: Observation) -> Observation:
+        if not trial.is_unfinished or trial.costs is None:
+            return trial
+        costs = tuple(map(max, trial.costs, limits))
+        return trial if costs == trial.costs else replace(trial, cost=costs[0], other_costs=costs[1:])
+
+    return [limit(trial) for trial in ended]
 
 
 class Searcher(ABC):
@@ -115,13 +153,14 @@ class Searcher(ABC):
         return self.space.drop_unused({**drawn, **point})
 
     def choose(self, number: int, ended: Sequence[Observation], running: Sequence[Candidate]) -> Parameters:
-        """The point of a trial: one of the first points, else what `ask` returns for these arguments.
+        """The point of a trial: one of the first points, else what `ask` returns.
 
+        `ask` gets the results as `limit_unfinished` leaves them, so that no searcher is drawn to pruned trials.
         In a finite space, a random untried point takes the place of a point that another trial has.
         """
         if number < len(self.first_points):
             return self.first_points[number]
-        point = self.ask(number, ended, running)
+        point = self.ask(number, limit_unfinished(ended), running)
         if self.space.size is None:
             return point
         tried = {trial.key for trial in (*ended, *running)}

@@ -30,9 +30,9 @@ import numpy as np
 
 from nnlo.errors import OptionsError
 from nnlo.optimize.pareto import pareto_front
-from nnlo.optimize.searchers.acquisition import PARENTS, rank_candidates
-from nnlo.optimize.searchers.base import Candidate, Observation, Searcher
-from nnlo.optimize.searchers.draws import RandomStream, first_untried, has_succeeded, trial_rng
+from nnlo.optimize.searchers.acquisition import PARENTS, defer_repeats, rank_candidates
+from nnlo.optimize.searchers.base import Candidate, Observation, Searcher, has_succeeded
+from nnlo.optimize.searchers.draws import RandomStream, first_untried, trial_rng
 from nnlo.optimize.searchers.surrogate import Array, Surrogate, draw_weights, fit_kernel, scalarize
 from nnlo.optimize.space import Space, UnitPoint
 from nnlo.optimize.trial import Parameters
@@ -99,7 +99,7 @@ class BayesianSearcher(Searcher):
     def _maximize_improvement(
         self, rng: np.random.Generator, ended: Sequence[Observation], running: Sequence[Candidate]
     ) -> Array:
-        """Points of the unit cube by falling expected improvement. `ended` is in the order of the trials' numbers."""
+        """Points of the unit cube by falling expected improvement, repeats last. `ended` is sorted by number."""
         costs = _scale(clipped_costs(ended))
         weights = draw_weights(costs, rng)
         ranking = np.argsort(scalarize(costs, weights), kind="stable").tolist()
@@ -107,7 +107,8 @@ class BayesianSearcher(Searcher):
         units = self._to_units([ended[index] for index in chosen])
         pending = self._to_units(running[-MAX_RUNNING:])
         surrogate = Surrogate(self.space, self._fit_kernels(ended), units, costs[:, chosen], pending, weights)
-        return rank_candidates(self.space, surrogate.expected_improvement, units[:PARENTS], rng)
+        candidates = rank_candidates(self.space, surrogate.expected_improvement, units[:PARENTS], rng)
+        return defer_repeats(self.space, surrogate, np.asarray(candidates), np.array([*units, *pending]))
 
     def _fit_kernels(self, ended: Sequence[Observation]) -> list[Any]:
         """The kernel of each objective, which is kept for as long as the sample that it is fitted to stays the same."""

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import itertools
-import math
 from collections.abc import Iterable, Sequence
 from enum import IntEnum
 
 import numpy as np
+from numpy.typing import NDArray
 
-from nnlo.optimize.searchers.base import Candidate, Observation, point_key
-from nnlo.optimize.space import Space
+from nnlo.optimize.searchers.base import Candidate, point_key
+from nnlo.optimize.space import Categorical, Space
 from nnlo.optimize.trial import Parameters
+
+#: Two points with the same choices count as the same if no number differs by more than this share of its range.
+SAME = 0.001
 
 
 class RandomStream(IntEnum):
@@ -30,10 +33,17 @@ def trial_rng(seed: int, purpose: RandomStream, number: int) -> np.random.Genera
     return np.random.default_rng(np.random.SeedSequence([seed, purpose, number]))
 
 
-def has_succeeded(trial: Observation) -> bool:
-    """Whether the trial has a finite cost in every objective."""
-    costs = trial.costs
-    return costs is not None and all(map(math.isfinite, costs))
+def measure_distances(space: Space, units: NDArray[np.float64], others: NDArray[np.float64]) -> NDArray[np.float64]:
+    """For each pair of points of the unit cube, the largest difference in a dimension. Shape: (units, others).
+
+    Different choices are at least 1 apart, however many there are.
+    """
+    distances = np.zeros((len(units), len(others)))
+    for column, dimension in enumerate(space.dimensions):
+        scale = dimension.size if isinstance(dimension, Categorical) else 1
+        differences = np.subtract.outer(units[:, column] * scale, others[:, column] * scale)
+        np.maximum(distances, np.abs(differences), out=distances)
+    return distances
 
 
 def first_untried(

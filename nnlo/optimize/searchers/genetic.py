@@ -7,7 +7,7 @@ NSGA-II: by their front, and then by crowding distance.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from operator import itemgetter
 from typing import ClassVar
@@ -17,8 +17,8 @@ from numpy.typing import NDArray
 
 from nnlo.errors import OptionsError
 from nnlo.optimize.pareto import pareto_order
-from nnlo.optimize.searchers.base import Candidate, Observation, Searcher
-from nnlo.optimize.searchers.draws import RandomStream, first_untried, has_succeeded, trial_rng
+from nnlo.optimize.searchers.base import Candidate, Observation, Searcher, has_succeeded
+from nnlo.optimize.searchers.draws import SAME, RandomStream, first_untried, measure_distances, trial_rng
 from nnlo.optimize.space import Categorical, Space, UnitPoint
 from nnlo.optimize.trial import Parameters
 
@@ -27,6 +27,9 @@ COOLING = 3
 
 #: How many children are bred in search of an untried point before a random one is taken.
 MAX_BREEDING_ATTEMPTS = 10
+
+#: With how many of the latest trials a child is compared, so that breeding stays fast in a long search.
+MAX_COMPARED = 500
 
 #: A member of the population: its rank, where less is better, and its trial.
 Member = tuple[float, Observation]
@@ -60,7 +63,19 @@ class GeneticSearcher(Searcher):
         progress = number // self.population / self.iterations
         attempts = range(MAX_BREEDING_ATTEMPTS if len(members) >= 2 else 0)
         children = (self.space.from_unit(self.child(rng, members, progress)) for _ in attempts)
-        return first_untried(self.space, rng, [*ended, *running], children)
+        trials = [*ended, *running]
+        return first_untried(self.space, rng, trials, self._defer_repeats(children, trials))
+
+    def _defer_repeats(self, children: Iterable[Parameters], trials: Sequence[Candidate]) -> Iterator[Parameters]:
+        """The children in their order, but those that are nearly the point of a recent trial come last."""
+        tried = np.array([self.space.to_unit(trial.parameters) for trial in trials[-MAX_COMPARED:]])
+        repeats = []
+        for child in children:
+            if measure_distances(self.space, np.array([self.space.to_unit(child)]), tried).min() > SAME:
+                yield child
+            else:
+                repeats.append(child)
+        yield from repeats
 
     def members(self, ended: Sequence[Observation]) -> list[Member]:
         """The population: the best trials so far, then those that ended last; none that failed."""

@@ -14,15 +14,18 @@ from __future__ import annotations
 import copy
 import importlib
 import json
+import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, ClassVar
 
+import numpy as np
+
 from nnlo.errors import OptionsError
-from nnlo.optimize.searchers.base import Candidate, Observation, Searcher
-from nnlo.optimize.searchers.draws import RandomStream, first_untried, has_succeeded, trial_rng
+from nnlo.optimize.searchers.base import Candidate, Observation, Searcher, has_succeeded, limit_unfinished
+from nnlo.optimize.searchers.draws import RandomStream, first_untried, trial_rng
 from nnlo.optimize.space import Categorical, Dimension, Integer, NumericRange, Space, Value
 from nnlo.optimize.trial import Parameters, Status, Trial
 
@@ -79,10 +82,11 @@ class OptunaSearcher(Searcher):
     """Tree-structured Parzen estimators ("tpe"), CMA-ES ("cmaes", with random categorical values) or NSGA-II ("nsga2").
 
     All have Optuna's default settings: NSGA-II has generations of 50, and TPE begins with 10 random trials. Failed
-    trials are reported as such, and all samplers ignore them.
+    trials are reported as such, and all samplers ignore them. Pruned and paused trials are reported as pruned, which
+    TPE ranks behind the complete ones. A sampler that would ignore them gets a poor cost for them instead.
 
-    As long as trials run one at a time, the points are those of Optuna's own `study.optimize` with this seed. In a
-    finite space, or with trials side by side, a random point takes the place of one that was tried.
+    Apart from that, and as long as trials run one at a time, the points are those of Optuna's own `study.optimize` with
+    this seed. In a finite space, or with trials side by side, a random point takes the place of one that was tried.
     """
 
     settings: ClassVar[Mapping[str, str]] = {"optuna_sampler": "sampler"}
@@ -217,12 +221,17 @@ class _ReplayedStudy:
     """An Optuna study that replays a search; `seen` lists the events that it has processed, in order."""
 
     def __init__(self, optuna: Any, space: Space, sampler: Any, objectives: int) -> None:
-        self._fail_state = optuna.trial.TrialState.FAIL
+        self._states = optuna.trial.TrialState
+        samplers = optuna.samplers
+        self._ignores_pruned = isinstance(
+            sampler, (samplers.CmaEsSampler, samplers.NSGAIISampler, samplers.NSGAIIISampler, samplers.GPSampler)
+        )
         self._study = _create_study(optuna, sampler, objectives)
         # With one point left, GridSampler looks for the grid_id that an enqueued trial lacks. Its result is stored.
         self._harmless_errors = [KeyError] if isinstance(sampler, optuna.samplers.GridSampler) else []
         self._space = space
         self._trials: dict[int, Any] = {}
+        self._complete: list[Observation] = []
         self.seen: list[Candidate] = []
 
     def draw(self, number: int, first_points: Sequence[Parameters]) -> Parameters:
@@ -252,7 +261,7 @@ class _ReplayedStudy:
         """Register the trial that follows a draw; if it has another point, the draw is reported as failed."""
         params = _to_optuna_params(candidate.parameters)
         if self._drawn.params != params:
-            self._study.tell(self._drawn, state=self._fail_state)
+            self._study.tell(self._drawn, state=self._states.FAIL)
             self._study.enqueue_trial(params)
             self._ask()
         self._trials[candidate.number] = self._drawn
@@ -262,11 +271,33 @@ class _ReplayedStudy:
         """Report the result of a registered trial."""
         trial = self._trials[observation.number]
         with suppress(*self._harmless_errors):
-            if has_succeeded(observation):
+            if observation.is_unfinished:
+                self._tell_unfinished(trial, observation)
+            elif has_succeeded(observation):
+                self._complete.append(observation)
                 self._study.tell(trial, observation.costs)
             else:
-                self._study.tell(trial, state=self._fail_state)
+                self._study.tell(trial, state=self._states.FAIL)
         self.seen.append(observation)
+
+    def _tell_unfinished(self, trial: Any, observation: Observation) -> None:
+        """Report a pruned or paused trial so that the sampler learns to avoid its point."""
+        if self._ignores_pruned and self._complete:
+            self._study.tell(trial, self._estimate_costs(observation))
+            return
+        if observation.epochs and len(self._study.directions) == 1:  # Optuna takes no reports of several objectives
+            trial.report(math.nan if observation.cost is None else observation.cost, observation.epochs)
+        self._study.tell(trial, state=self._states.PRUNED)
+
+    def _estimate_costs(self, unfinished: Observation) -> Sequence[float] | None:
+        """The costs of an unfinished trial: as `limit_unfinished` leaves them, or the worst ones if it has none.
+
+        Only the trials before it count, since a study cannot change a result.
+        """
+        if has_succeeded(unfinished):
+            return limit_unfinished([*self._complete, unfinished])[-1].costs
+        worst: list[float] = np.max(np.array([trial.costs for trial in self._complete]), axis=0).tolist()
+        return [math.nextafter(cost, math.inf) for cost in worst]
 
 
 def search_events(ended: Sequence[Observation], running: Sequence[Candidate]) -> list[Candidate]:
