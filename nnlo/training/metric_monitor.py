@@ -86,6 +86,9 @@ def resolve_metric_name(name: str, measured: Collection[str], flag: str) -> str:
     hint = "; val_ metrics need --val-data" if not any(key.startswith("val_") for key in measured) else ""
     if isinstance(measured, MeasuredNames) and isinstance(measured.metrics.get(name), DatasetMetric):
         hint += f"; only validation measures {name}"
+    kind = name.removeprefix("val_")
+    if kind in METRICS and not any(find_metric_name(one, measured) for one in (kind, f"val_{kind}")):
+        hint += f"; to measure {kind}, add it to --metrics"
     raise OptionsError(f"{flag} {name}: not measured: choose one of {', '.join(measured)}{hint}")
 
 

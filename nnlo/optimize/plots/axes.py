@@ -7,6 +7,7 @@ trials are drawn in a band beyond its worse end.
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
@@ -30,7 +31,10 @@ MIN_TICK_GAP = 0.06
 """The least distance between two ticks whose labels do not overlap."""
 
 MAX_LABEL_LENGTH = 13
-"""The most characters in the label of a choice."""
+"""The most characters in the label of a choice, unless it takes more to tell the choices apart."""
+
+EXTRA_LETTERS = 8
+"""How many more characters a label may have for that."""
 
 GOLDEN = (math.sqrt(5) - 1) / 2
 
@@ -56,9 +60,11 @@ def ticks_of(dimension: Dimension, most: int) -> Ticks:
         ticks = [(dimension.to_unit(value), format_tick(value, dimension.low, dimension.high)) for value in values]
         return ticks if dimension.log else _align_decimals(ticks)
     assert isinstance(dimension, Categorical)
-    return [
-        (dimension.to_unit(value), shorten(str(value), MAX_LABEL_LENGTH)) for value in thin_out(dimension.values, most)
-    ]
+    texts = list(map(str, dimension.values))
+    if not _are_distinct(texts):  # such as 1 and "1"
+        texts = list(map(repr, dimension.values))
+    labels = shorten_all(texts, MAX_LABEL_LENGTH)
+    return thin_out(list(zip(map(dimension.to_unit, dimension.values), labels, strict=True)), most)
 
 
 def ticks_with_ends(dimension: Dimension, most: int) -> Ticks:
@@ -96,6 +102,37 @@ def shorten(text: str, longest: int) -> str:
     """The text without its middle if it is too long."""
     half = (longest - 1) // 2
     return text if len(text) <= longest else f"{text[:half]}…{text[-half:]}"
+
+
+def shorten_all(texts: Sequence[str], longest: int) -> list[str]:
+    """Short labels that differ. If nothing else tells them apart, they end with their number in the list."""
+    short = [shorten(text, longest) for text in texts]
+    if _are_distinct(short):
+        return short
+    longer = longest + EXTRA_LETTERS
+    parts = texts if max(map(len, texts)) <= longer else _drop_common_ends(texts)
+    labels = [shorten(part, longer) for part in parts]
+    if _are_distinct(labels):
+        return labels
+    return [f"{label} #{number}" for number, label in enumerate(short, 1)]
+
+
+def _drop_common_ends(texts: Sequence[str]) -> list[str]:
+    """The texts without the words and numbers with which all of them begin or end."""
+    words = [re.findall(r"[^\W_]+(?:\.\d+)?|.", text, re.DOTALL) for text in texts]
+    head = _count_common_words(words)
+    tail = _count_common_words([one[head:][::-1] for one in words])
+    return ["…" * bool(head) + "".join(one[head : len(one) - tail]) + "…" * bool(tail) for one in words]
+
+
+def _count_common_words(texts: Sequence[Sequence[str]]) -> int:
+    """The number of words with which all these texts begin."""
+    shortest = min(map(len, texts))
+    return next((at for at in range(shortest) if len({words[at] for words in texts}) > 1), shortest)
+
+
+def _are_distinct(texts: Sequence[str]) -> bool:
+    return len(set(texts)) == len(texts)
 
 
 MIN_VALUES_FOR_OUTLIERS = 8

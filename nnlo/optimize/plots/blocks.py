@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from nnlo.optimize.plots.style import INK, STATUS_STYLES, add_legend
 from nnlo.optimize.plots.view import View
-from nnlo.optimize.trial import Status
+from nnlo.optimize.trial import BusyInterval, Status
 from nnlo.text.formatting import format_percent, pluralize
 
 if TYPE_CHECKING:
@@ -17,7 +18,8 @@ WIDTH = 9.2
 MANY_BLOCKS = 16
 """If there are more blocks than this, their rows are thinner."""
 
-PALE = (Status.RESTING, Status.PRUNED)
+DARK = (Status.DONE, Status.FAILED)
+CONTINUED_COLOR = "0.8"
 LETTER_INCHES = 0.09
 
 
@@ -52,8 +54,11 @@ def draw(figure: Figure, view: View) -> None:
     panel = figure.subplots()
     blocks = _block_rows(view)
     unit, name = view.time_axis
-    for status in STATUS_STYLES:
-        _draw_bars(panel, view, status)
+    last = _find_last_intervals(view)
+    for status, style in STATUS_STYLES.items():
+        bars = [interval for interval in last if last[interval] is status]
+        _draw_bars(panel, view, bars, style.color, f"{status} ({len(bars)})")
+    _draw_bars(panel, view, [one for one in view.stretches if one not in last], CONTINUED_COLOR, "continued later")
     is_crowded = len(blocks) > MANY_BLOCKS
     _label_bars(panel, view, 6.5 if is_crowded else 8)
     panel.set(xlim=(0, view.seconds / unit or 1), ylim=(len(blocks) - 0.4, -0.6), xlabel=name)
@@ -62,9 +67,13 @@ def draw(figure: Figure, view: View) -> None:
     add_legend(figure)
 
 
-def _draw_bars(panel: Axes, view: View, status: Status) -> None:
-    """Draw the intervals after which the trial had this status."""
-    bars = [interval for interval in view.stretches if interval.status is status]
+def _find_last_intervals(view: View) -> dict[BusyInterval, Status]:
+    """The last interval of each trial that is not running, with its present status: a paused one may be pruned."""
+    last = {interval.trial: interval for interval in sorted(view.stretches, key=lambda interval: interval.ended)}
+    return {last[trial.number]: trial.status for trial in view.tried if trial.number in last}
+
+
+def _draw_bars(panel: Axes, view: View, bars: Sequence[BusyInterval], color: str, label: str) -> None:
     if not bars:
         return
     unit, _ = view.time_axis
@@ -72,20 +81,18 @@ def _draw_bars(panel: Axes, view: View, status: Status) -> None:
     rows = [row_of[bar.block] for bar in bars]
     starts = [bar.began / unit for bar in bars]
     widths = [(bar.ended - bar.began) / unit for bar in bars]
-    label = f"{status} ({len(bars)})"
-    panel.barh(
-        rows, widths, 0.8, starts, color=STATUS_STYLES[status].color, edgecolor="white", linewidth=0.6, label=label
-    )
+    panel.barh(rows, widths, 0.8, starts, color=color, edgecolor="white", linewidth=0.6, label=label)
 
 
 def _label_bars(panel: Axes, view: View, size: float) -> None:
     """Write the trial's number into each bar that is wide enough."""
     unit, _ = view.time_axis
     rows = _block_rows(view)
+    last = _find_last_intervals(view)
     for interval in view.stretches:
         text = str(interval.trial)
         width = WIDTH * (interval.ended - interval.began) / (view.seconds or 1)
         if width > LETTER_INCHES * (len(text) + 0.6):
-            color = INK if interval.status in PALE else "white"
+            color = "white" if last.get(interval) in DARK else INK
             middle = (interval.began + interval.ended) / 2 / unit
             panel.text(middle, rows[interval.block], text, ha="center", va="center_baseline", size=size, color=color)

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
-from nnlo.optimize.plots.axes import shorten, ticks_of, trial_position
+from nnlo.optimize.plots.axes import shorten_all, ticks_of, trial_position
 from nnlo.optimize.plots.style import INK, add_legend, draw_dots, draw_ring
 from nnlo.optimize.plots.view import View
 from nnlo.optimize.space import Categorical, Dimension
@@ -110,8 +110,10 @@ def draw(figure: Figure, view: View) -> None:
     panels = figure.subplots(*_grid_shape(view), sharey=True, squeeze=False).flatten()
     curves = partial_dependences(view)
     dimensions = _list_varying(view)
+    titles = shorten_all([dimension.name for dimension in dimensions], MAX_NAME_LENGTH)
     for index, dimension in enumerate(dimensions):
         _draw_panel(panels[index], view, dimension)
+        panels[index].set_title(titles[index])
         if dimension.name in curves:
             _draw_dependence(panels[index], dimension, curves[dimension.name])
     for panel in panels[len(dimensions) :]:
@@ -139,7 +141,6 @@ def _draw_panel(panel: Axes, view: View, dimension: Dimension) -> None:
         rotation = 90 if len(ticks) > 6 else 30
     panel.tick_params(axis="x", labelsize=8.5, rotation=rotation)
     panel.set_xlim(-0.04, 1.04)
-    panel.set_title(shorten(name, MAX_NAME_LENGTH))
     if len(trials) < len(view.tried):
         panel.set_xlabel(f"used by {len(trials)} of {len(view.tried)} trials")
 

@@ -58,7 +58,9 @@ def _draw_pair(panel: Axes, view: View, trials: Sequence[Trial], x: int, y: int)
     for status, (marker, color) in STATUS_STYLES.items():
         numbers = [trial.number for trial in trials if trial.status is status]
         within = [places[number] for number in numbers if number not in outliers]
-        draw_marks(panel, within, marker, color, f"{status} ({len(numbers)})")
+        total = sum(trial.status is status for trial in view.tried)
+        count = f"{len(numbers)} of {total} have values" if len(numbers) < total else str(total)
+        draw_marks(panel, within, marker, color, f"{status} ({count})")
     draw_marks(panel, [places[number] for number in outliers], "X", "0.5", "worse than the axes show")
     _draw_front(panel, {trial.number: places[trial.number] for trial in view.front}, len(view.merit.all) == 2)
     for axis, scale, index in ((panel.xaxis, x_scale, x), (panel.yaxis, y_scale, y)):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from nnlo.optimize.plots.axes import Ticks, add_end_ticks, shorten, ticks_with_ends, trial_position
-from nnlo.optimize.plots.style import INK, STATUS_STYLES, add_legend, draw_marks
+from nnlo.optimize.plots.axes import Ticks, add_end_ticks, shorten, shorten_all, ticks_with_ends, trial_position
+from nnlo.optimize.plots.style import INK, STATUS_STYLES, add_legend, draw_marks, group_by_status
 from nnlo.optimize.plots.view import View
 from nnlo.optimize.trial import Status, Trial
 from nnlo.reporting.plots.style import COLORS
@@ -43,10 +43,10 @@ def inches(view: View) -> tuple[float, float]:
 
 def _axis_names(view: View) -> list[str]:
     """The names of the axes; the last one is the metric, if any trial has a value."""
-    names = list(view.space)
+    names = shorten_all(list(view.space), MAX_NAME_LENGTH)
     if view.scored:
-        names.append(view.merit.name)
-    return [shorten(name, MAX_NAME_LENGTH) for name in names]
+        names.append(shorten(view.merit.name, MAX_NAME_LENGTH))
+    return names
 
 
 def _has_slanted_names(view: View) -> bool:
@@ -61,6 +61,7 @@ def draw(figure: Figure, view: View) -> None:
     inch = len(names) / figure.get_figwidth()
     _draw_failed(panel, view)
     _draw_scored(panel, view)
+    _mark_unfinished(panel, view)
     bottom = 0.0
     for x, dimension in enumerate(view.dimensions):
         ticks = ticks_with_ends(dimension, MAX_TICKS)
@@ -94,15 +95,28 @@ def _trial_line(view: View, trial: Trial) -> Line:
 
 
 def _draw_failed(panel: Axes, view: View) -> None:
-    """Draw the trials without a finite value, whose lines end at the last hyperparameter."""
+    """Draw the trials that are shown as failed, whose lines end at the last hyperparameter."""
     from matplotlib.collections import LineCollection
 
-    lines = [_trial_line(view, trial) for trial in view.tried if trial.number not in view.scored]
+    lines = [_trial_line(view, trial) for trial in group_by_status(view).get(Status.FAILED, [])]
     marker, color = STATUS_STYLES[Status.FAILED]
     panel.add_collection(
         LineCollection(lines, colors=color, linestyles=":", linewidths=1.0, alpha=0.7, label="_failed")
     )
     draw_marks(panel, [line[-1] for line in lines], marker, color, f"no finite value ({len(lines)})")
+
+
+def _mark_unfinished(panel: Axes, view: View) -> None:
+    """Mark the ends of the lines of pruned and paused trials, and draw the lines of those that have no value."""
+    from matplotlib.collections import LineCollection
+
+    groups = group_by_status(view)
+    for status in (Status.RESTING, Status.PRUNED):
+        marker, color = STATUS_STYLES[status]
+        lines = {trial.number: _trial_line(view, trial) for trial in groups.get(status, [])}
+        if short := [line for number, line in lines.items() if number not in view.scored]:
+            panel.add_collection(LineCollection(short, colors=color, linestyles=":", linewidths=1, label=f"_{status}"))
+        draw_marks(panel, [line[-1] for line in lines.values()], marker, color, f"{status} ({len(lines)})")
 
 
 def _draw_scored(panel: Axes, view: View) -> None:

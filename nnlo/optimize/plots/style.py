@@ -33,10 +33,12 @@ LEGEND_INCHES = 2.3
 """The width of a legend column."""
 
 
-def _group_by_status(view: View) -> dict[Status, list[Trial]]:
-    """The trials by the status that they are shown with: those without a finite value are shown as failed."""
-    shown = {trial.number: trial.status if trial.number in view.scored else Status.FAILED for trial in view.tried}
-    groups = {status: [trial for trial in view.tried if shown[trial.number] is status] for status in STATUS_STYLES}
+def group_by_status(view: View) -> dict[Status, list[Trial]]:
+    """The trials by the status that they are shown with. One that is done without a finite value is shown as failed."""
+    groups: dict[Status, list[Trial]] = {status: [] for status in STATUS_STYLES}
+    for trial in view.tried:
+        lacks_value = trial.status is Status.DONE and trial.number not in view.scored
+        groups[Status.FAILED if lacks_value else trial.status].append(trial)
     return {status: trials for status, trials in groups.items() if trials}
 
 
@@ -55,7 +57,7 @@ def draw_dots(panel: Axes, view: View, places: Mapping[int, float]) -> None:
     scale = view.scale
     outliers = {number for number, value in view.scored.items() if scale.is_outlier(value)}
     arrow = "^" if scale.larger_is_worse else "v"
-    for status, trials in _group_by_status(view).items():
+    for status, trials in group_by_status(view).items():
         marker, color = STATUS_STYLES[status]
         points = {
             trial.number: (places[trial.number], scale.plotted_value(view.scored.get(trial.number)))

@@ -60,7 +60,10 @@ def test_a_metric_that_the_run_does_not_measure() -> None:
     FigureOfMerit.of("val_accuracy").check(MEASURED)
     with pytest.raises(OptionsError) as refused:
         FigureOfMerit.of("val_f1,max").check(MEASURED)
-    assert str(refused.value) == ("--figure-of-merit val_f1: not measured: choose one of loss, acc, val_loss, val_acc")
+    assert str(refused.value) == (
+        "--figure-of-merit val_f1: not measured: choose one of loss, acc, val_loss, val_acc; to measure f1, add it to "
+        "--metrics"
+    )
     with pytest.raises(OptionsError, match="not measured: choose one of loss, acc; val_ metrics need --val-data"):
         LOSS.check(("loss", "acc"))
 

@@ -319,7 +319,7 @@ def test_lines_without_a_metric_end_before_it() -> None:
     assert [len(segment) for segment in collections(panel)["_failed"]] == [4, 4]
     assert [x for x, _ in lines_of(panel)["no finite value (2)"]] == [3, 3]
     assert len(collections(panel)["_others"]) == 4 and set(legend_of(figure)) == {
-        "no finite value (2)", "best 0.2500 (trial 3)",
+        "no finite value (2)", "best 0.2500 (trial 3)", "pruned (1)", "resting (1)",
     }  # fmt: skip
 
 
@@ -351,6 +351,27 @@ def test_the_last_axis_says_that_there_are_worse_ones() -> None:
     assert not [text for text in panel.texts if "worse" in text.get_text()]
 
 
+@pytest.mark.parametrize("name", ["best.png", "parallel.png", "dependence.png", "blocks.png"])
+def test_pruned_trials_are_called_pruned_also_without_a_value_or_after_a_pause(name: str) -> None:
+    view = view_of((DONE, 0.5), (PRUNED, None), (PRUNED, 0.75), (PRUNED, math.nan))
+    view = replace(view, stretches=[replace(one, status=RESTING) if one.trial == 2 else one for one in view.stretches])
+    legend = legend_of(figure_of(name, view))
+    assert "pruned (3)" in legend and not [text for text in legend if text.startswith(("failed", "no finite", "rest"))]
+
+
+@pytest.mark.parametrize(
+    ("choices", "labels"),
+    [
+        ([[128, 64, 32, 16], [128, 128, 32, 16]], ["[128, 64, 32, 16]", "[128, 128, 32, 16]"]),
+        ([f"microsoft/deberta-{size}-finetuned" for size in ("small", "smaller")], ["…small…", "…smaller…"]),
+        ([1, "1"], ["1", "'1'"]),
+        ([f"{'a' * 20}{letter}{'b' * 20}" for letter in "xy"], ["aaaaaa…bbbbbb #1", "aaaaaa…bbbbbb #2"]),
+    ],
+)
+def test_different_choices_have_different_labels(choices: list[Any], labels: list[str]) -> None:
+    assert [text for _, text in ticks_of(parse_dimension("x", choices), 9)] == labels
+
+
 # Blocks.
 
 
@@ -369,7 +390,7 @@ def test_each_interval_is_a_bar_in_the_row_of_its_block() -> None:
         for container, label in zip(*panel.get_legend_handles_labels(), strict=True)
     }
     assert bars == {
-        "resting (1)": [(0, 0, 30)],
+        "continued later": [(0, 0, 30)],
         "failed (1)": [(5, 1, 20)],
         "done (1)": [(30, 1, 20)],
         "pruned (1)": [(pytest.approx(49.9), 0, pytest.approx(0.1))],
