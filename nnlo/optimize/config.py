@@ -27,7 +27,7 @@ from nnlo.optimize.journal import read_trial_journal
 from nnlo.optimize.launch import divide_ranks
 from nnlo.optimize.objective import BEST, DEFAULT_OBJECTIVE, LAST, RESOURCES, FigureOfMerit, choose_objectives
 from nnlo.optimize.plan import SYNCHRONOUS_RECIPES, SearchPlan
-from nnlo.optimize.pruners import pruner_of
+from nnlo.optimize.pruners import Pruner, pruner_of
 from nnlo.optimize.pruners.validated import ValidatedEpochsPruner
 from nnlo.optimize.searchers import SEARCHERS
 from nnlo.optimize.space import Space
@@ -39,14 +39,16 @@ from nnlo.optimize.training.costs import CostFunction, CostMeter, is_taken
 from nnlo.optimize.training.cross_validation import fold_groups
 from nnlo.optimize.training.first_model import list_probe_points
 from nnlo.optimize.training.fold_data import check_fold_data, choose_fold_data
+from nnlo.optimize.training.length import TrialLengths
 from nnlo.optimize.training.names import SearchedNames
-from nnlo.optimize.training.options import TrialOptions
+from nnlo.optimize.training.options import SELECTOR_OPTIONS, TrialOptions
 from nnlo.optimize.training.shared_objects import SharedObjects
 from nnlo.optimize.training.space_checks import SpaceChecks
 from nnlo.optimize.training.stored import (
     COMPILED_OPTIMIZER,
     JOB_OPTIONS,
     KEEPS_OPTIONS,
+    PRUNER_EPOCHS,
     SEED_OF_BUILD,
     describe_provenance,
     summarize_data_files,
@@ -215,7 +217,7 @@ class SearchConfig:
         """One objective. Raises OptionsError if trials cannot be compared by it."""
         of_model = self.source.figure_of_merit
         is_given = self._options.keys() & {"figure_of_merit", "objectives"}
-        measured = self._metric_names(build_algo(self.resolved))
+        measured = self._metric_names(self._build_measuring_algo())
         costs = self._find_costs(measured)
         measured += costs
         objective = FigureOfMerit.of(text, measured, flag, costs)
@@ -228,6 +230,12 @@ class SearchConfig:
             if not (is_given or of_model) and launched_rank() == 0:
                 LOG.warning("%s: for a GAN, name a metric of its samples with --figure-of-merit", problem)
         return objective
+
+    def _build_measuring_algo(self) -> Algo:
+        """An algorithm with only the loss and the metrics. The other options may need the searched values to fit."""
+        names = option_names(ModelArguments)
+        layers = [{name: layer[name] for name in names & layer.keys()} for layer in self.resolved.layers]
+        return build_algo(replace(self.resolved, layers=layers))
 
     def _find_costs(self, measured: Collection[str]) -> dict[str, CostFunction]:
         """The costs that the model offers as objectives, beside the `measured` losses and metrics."""
@@ -259,6 +267,8 @@ class SearchConfig:
             return True
         with suppress(OptionsError, Hung):  # which a trial, or the check of the space, reports
             space = self.load_space()
+            if "metrics" in space.names:
+                return True
             first = space.drop_unused({dimension.name: dimension.grid(2)[0] for dimension in space.dimensions})
             params = self.trial_options.build(first, binds=False)["model_params"]
             with self._trying_model(self.search.limits.trial_seconds):
@@ -308,10 +318,18 @@ class SearchConfig:
         checks = SpaceChecks(self.trial_options)
         checks.check_names()
         checks.check_values()
-        stored = read_trial_journal(self.folder) if self.folder and self.search.opt_restore else None
-        if stored is None or self.space.differences(stored.settings.get("space", [])):  # else it keeps its points
-            self.space = Space(replace(one, when=checks.infer_condition(one)) for one in self.space.dimensions)
+        checks.check_fixed_options()
+        self.space = self._find_stored_space(checks) or checks.infer_conditions()
         return self.space
+
+    def _find_stored_space(self, checks: SpaceChecks) -> Space | None:
+        """The space of a resumed search whose release has inferred fewer conditions, so that it keeps its points."""
+        stored = read_trial_journal(self.folder) if self.folder and self.search.opt_restore else None
+        if stored is None:
+            return None
+        selectors = [name for name in SELECTOR_OPTIONS if name != "worker_optimizer"]
+        spaces = (self.space, checks.infer_conditions(selectors))
+        return next((space for space in spaces if not space.differences(stored.settings.get("space", []))), None)
 
     def _rename_aliases(self, space: Space) -> Space:
         """The space with lr for learning_rate and the like, unless the model has a parameter of that name."""
@@ -472,10 +490,7 @@ class SearchConfig:
             raise OptionsError("--restore-best-weights ranks each trial by its best epoch: drop it, or --rank-by last")
         searcher = search.build_searcher(space)
         names = ("hyper_opt", "pruner", "random_state", "n_fold", "fold_by", *SEARCHERS[search.hyper_opt].settings)
-        pruner = pruner_of(search.pruner, self.resolved.training.epochs, searcher.trials)
-        validation_freq = self.resolved.training.validation_freq or 1
-        if validation_freq > 1 and self.objective.needs_validation:
-            pruner = ValidatedEpochsPruner(pruner, validation_freq)
+        pruner = self._choose_pruner(searcher.trials)
         plan = SearchPlan(
             searcher,
             pruner,
@@ -493,6 +508,7 @@ class SearchConfig:
                 **self._earlier.mark(is_keras(self.resolved.train_set, "PyDataset")),
                 **({GROWING_BUFFER: True} if self._earlier.grows_buffer else {}),
                 **({SEED_OF_BUILD: True} if self._takes_seed_of_build() else {}),
+                **({PRUNER_EPOCHS: pruner.epochs} if pruner.epochs != self.resolved.training.epochs else {}),
                 "of the model": to_plain_value(self.source.defaults),
                 **(summarize_data_files(self.resolved) if has_journal else {}),
                 "provenance": describe_provenance(self.resolved, space, self._options) if has_journal else {},
@@ -509,6 +525,33 @@ class SearchConfig:
         if self.rank == 0:
             self._check_trials(plan)
         return plan
+
+    def _choose_pruner(self, trials: int) -> Pruner[Any]:
+        """The pruner, for the longest trial. Raises OptionsError."""
+        fixed = self.resolved.training.epochs
+        if self.search.pruner == "none":
+            return self._build_pruner(fixed, trials)
+        if self._resumed_settings is not None:  # its trials are paused at the rungs of that length
+            return self._build_pruner(self._resumed_settings.get(PRUNER_EPOCHS, fixed), trials)
+        workers = 1
+        if self.blocks is not None:
+            workers = max(count for block in self.blocks for count in self.roles.count_workers(len(block)))
+        try:
+            return self._build_pruner(TrialLengths(self.trial_options, workers).find_longest(), trials)
+        except OptionsError as error:
+            with suppress(OptionsError):  # a pruner that fits the option `epochs` does no harm to shorter trials
+                pruner = self._build_pruner(fixed, trials)
+                if self.rank == 0:
+                    LOG.warning("%s", error)
+                return pruner
+            raise
+
+    def _build_pruner(self, epochs: int, trials: int) -> Pruner[Any]:
+        pruner = pruner_of(self.search.pruner, epochs, trials)
+        validation_freq = self.resolved.training.validation_freq or 1
+        if validation_freq > 1 and self.objective.needs_validation:
+            return ValidatedEpochsPruner(pruner, validation_freq)
+        return pruner
 
     def _allocate(self, blocks: Blocks, space: Space) -> Allocation:
         workers = self.roles.list_workers(blocks)

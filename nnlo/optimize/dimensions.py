@@ -33,20 +33,26 @@ LARGEST_INTEGER = 2**40
 
 @dataclass(frozen=True)
 class Dimension(ABC):
-    """A hyperparameter. Dashes in its name become underscores. Raises OptionsError for invalid settings.
+    """A hyperparameter. Raises OptionsError for invalid settings.
 
     With `when={"optimizer": "sgd"}`, or a list of values there, only trials with such a value use it.
+
+    Attributes:
+        name: Its name in points and files, as `normalize_name` returns it.
+        given_name: The name as the user has spelt it.
     """
 
     name: str
     when: Mapping[str, Any] = field(default_factory=dict, kw_only=True, hash=False)
+    given_name: str = field(init=False, repr=False, compare=False)
     kind: ClassVar[str]
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "name", _normalize_name(self.name))
+        object.__setattr__(self, "given_name", self.name)
+        object.__setattr__(self, "name", normalize_name(self.name))
         if not isinstance(self.when, Mapping):
             raise OptionsError(f"{self.name}: write a condition as when: {{optimizer: sgd}}, not {self.when!r}")
-        object.__setattr__(self, "when", {_normalize_name(name): values for name, values in self.when.items()})
+        object.__setattr__(self, "when", {normalize_name(name): values for name, values in self.when.items()})
 
     @property
     @abstractmethod
@@ -323,11 +329,17 @@ class Categorical(Dimension):
         return {"name": self.name, "type": self.kind, "choices": list(self.values)}
 
 
-def _normalize_name(name: Any) -> str:
-    identifier = name.replace("-", "_") if isinstance(name, str) else ""
-    if not all(part.isidentifier() for part in identifier.split(".", 1)):
-        raise OptionsError(f"{name!r} is not a valid parameter name: use letters, digits and _")
-    return identifier
+def normalize_name(name: Any) -> str:
+    """The name with underscores for dashes, if that makes it a Python name. Raises OptionsError if it is no text."""
+    if not (isinstance(name, str) and name):
+        raise OptionsError(f"{name!r} is not a valid parameter name: give a text, such as 'width'")
+    identifier = name.replace("-", "_")
+    return identifier if is_python_name(identifier) else name
+
+
+def is_python_name(name: str) -> bool:
+    """Whether a name could be that of an argument or an option, or of an entry of one, as in optimizer_params.eps."""
+    return all(part.isidentifier() for part in name.split(".", 1))
 
 
 def _interpolate(position: float, low: float, high: float, log: bool) -> float:

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from nnlo.errors import OptionsError
+from nnlo.optimize.dimensions import normalize_name
 from nnlo.optimize.space import Space, Value
 from nnlo.optimize.space_file import ALIASES
 from nnlo.options import parse_literal, parse_params
@@ -56,7 +57,7 @@ def _encode_point(given: Any, space: Space) -> dict[str, Value]:
         raise OptionsError(f'a point is a mapping such as {{"lr": 0.01, "width": 64}}, not {given!r}')
     point = {}
     for key, value in given.items():
-        name = str(key).replace("-", "_")
+        name = normalize_name(str(key))
         if name not in space.names:
             name = ALIASES.get(name, name)
         if name not in space.names:

@@ -11,8 +11,10 @@ import torch
 
 from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
+from nnlo.optimize.dimensions import normalize_name
 from nnlo.optimize.function.reports import Reports, choose_pruned_class
 from nnlo.optimize.space import Integer, Real, Space
+from nnlo.optimize.spellings import add_spellings
 from nnlo.optimize.trial import Parameters
 from nnlo.runtime.trial_scope import TrialScope
 
@@ -22,7 +24,8 @@ class Trial:
 
     Attributes:
         number: The number of the trial, from 0.
-        params: The hyperparameters by name, without parameters whose conditions do not hold.
+        params: The hyperparameters by name, without parameters whose conditions do not hold. A name such as
+            `learning-rate` is found under that spelling, and its key is `learning_rate`, for `**params`.
         device: What this rank is to compute on. `nnlo.init` and `nnlo.fit` use it by default.
         user_attrs: The values given to `set_user_attr`.
 
@@ -35,7 +38,7 @@ class Trial:
 
     def __init__(self, number: int, point: Parameters, space: Space, scope: TrialScope, reports: Reports) -> None:
         self.number = number
-        self.params = space.decode(point)
+        self.params = add_spellings(space.decode(point), space)
         self.user_attrs: dict[str, Any] = {}
         self._space = space
         self.device = torch.device(scope.device)
@@ -128,16 +131,16 @@ class Trial:
         """The choices that the space has for a parameter of this trial, or the two ends of its range."""
         if name not in self.params:
             return []
-        dimension = self._space.by_name[name]
+        dimension = self._space.by_name[normalize_name(name)]
         if isinstance(dimension, Integer | Real):
             return [dimension.low, dimension.high]
-        return [self._space.decode({name: value})[name] for value in dimension.grid(2)]
+        return [dimension.decode(value) for value in dimension.grid(2)]
 
     def _read_number(self, name: str, low: float, high: float, step: float | None, log: bool) -> Any:
         scale = "log" if log else step
         entry = (low, high) if scale is None else (low, high, scale)
         value = self.params.get(name)
-        dimension = self._space.by_name.get(name)
+        dimension = self._space.by_name.get(normalize_name(name))
         fits = False
         if isinstance(value, int | type(low)) and low <= value <= high:
             fits = step is None or abs(math.remainder(value - low, step)) < 1e-6 * step

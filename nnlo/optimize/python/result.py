@@ -20,6 +20,7 @@ from nnlo.optimize.protocol import read_packed_state
 from nnlo.optimize.reporting.weights import FrontWeights
 from nnlo.optimize.results import find_front, list_metrics, name_columns, objective_cells
 from nnlo.optimize.space import Space
+from nnlo.optimize.spellings import BestParams, add_spellings
 from nnlo.optimize.trial import Parameters, Status, Trial
 from nnlo.roles.broadcast import broadcast_state
 from nnlo.runtime.rng import RngState
@@ -218,13 +219,15 @@ def _describe(
     rows = {}
     for trial in trials:
         cells = objective_cells(trial.values, plan.objective, trial.number in front)
-        rows[trial.number] = _make_row(trial, cells, space, spell, metrics)
+        row = _make_row(trial, cells, space, spell, metrics)
+        rows[trial.number] = add_spellings(row, space) if function_files else row
     if not front:
         return SearchResult({}, math.nan, None, list(rows.values()))
     best = findings.front[0]
     folder = function_files and function_folder(function_files, best.number)
+    params = spell(space.decode(best.parameters))
     return SearchResult(
-        best_params=spell(space.decode(best.parameters)),
+        best_params=add_spellings(params, space, BestParams) if function_files else params,
         best_value=best.values[0],
         best_model=None,
         trials=list(rows.values()),

@@ -2,24 +2,36 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
+from functools import partial
 from typing import Any
 
+from nnlo.algos import MODES
 from nnlo.errors import OptionsError
-from nnlo.optim.spec import takes_setting
+from nnlo.optim.spec import SETTINGS_WITH_FLAG, takes_setting
 from nnlo.optimize.training.names import SearchedNames
 from nnlo.optimize.trial import Parameters
 from nnlo.options import build_options, unwrap_optional
-from nnlo.resolve.compiled import OPTIMIZER_OPTIONS, select_compiled_optimizer
+from nnlo.resolve.compiled import OPTIMIZER_OPTIONS, optimizes_on_workers, select_compiled_optimizer
 from nnlo.resolve.fit import plain_options
 from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.training import ResolvedConfig
 from nnlo.training.config.applicable import drop_inapplicable, warn_of_dropped_optimizer
-from nnlo.training.config.core import DataArguments, TrainingArguments
+from nnlo.training.config.core import DataArguments, TrainingArguments, modes_with_option
 
 #: Options whose value decides which other options have an effect.
-SELECTOR_OPTIONS = ("mode", "optimizer", "graph", "schedule")
+SELECTOR_OPTIONS = ("mode", "optimizer", "worker_optimizer", "graph", "schedule")
+#: Options of a mode, each with the other options whose values may leave it without effect.
+_DEPENDS_ON = {
+    **dict.fromkeys(("local_lr", "post_local_from"), ("sync_every",)),
+    **dict.fromkeys(("staleness", "max_staleness", "delay_compensation"), ("synchronous",)),
+    **dict.fromkeys(("aggregate", "backup_workers"), ("synchronous",)),
+    **dict.fromkeys(("elastic_lr", "elastic_momentum"), ("worker_optimizer",)),
+    "nesterov_outer": ("outer_momentum",),
+    "error_feedback": ("compress",),
+    "bucket_mib": ("sync_every", "compress", "error_feedback"),
+}
 
 
 @dataclass(frozen=True)
@@ -96,6 +108,9 @@ class TrialOptions:
                 options[option] = next((layer[option] for layer in layers if option in layer), {})
             options[option] = {**options[option], key: values[name]}
         options = self._drop_unread(options, [name for name in SELECTOR_OPTIONS if name in searched])
+        options = self._drop_without_effect(options, searched)
+        for selector in searched.keys() & options.keys() & {"optimizer", "worker_optimizer"}:
+            options = self._drop_settings_of_others(options, selector)
         warn_of_dropped_optimizer(given, options)
         if binds:
             options |= {name: function for name, function in arguments.bind_options().items() if name in options}
@@ -121,6 +136,58 @@ class TrialOptions:
         """The options without those that a trial's value of a `searched` option leaves without effect."""
         return drop_inapplicable(options, options, searched)
 
+    def _list_values(self, option: str) -> list[Any]:
+        """The choices of a searched option, or the ends of its range."""
+        dimension = self.names.space.by_name[option]
+        return [self._check_searched({option: dimension.decode(value)}).get(option) for value in dimension.grid(2)]
+
+    def _drop_without_effect(self, options: Mapping[str, Any], searched: Collection[str]) -> dict[str, Any]:
+        """The options without those of the mode that only other values of a `searched` option give an effect.
+
+        An option that no value gives an effect stays, to be refused.
+        """
+        kept = dict(options)
+        for name in options.keys() & _DEPENDS_ON.keys():
+            for other in _DEPENDS_ON[name]:
+                may_drop = name not in searched or other in SELECTOR_OPTIONS  # else it needs a `when`
+                if not (may_drop and other in searched and other in options):
+                    continue
+                fits = partial(_go_together, name, options[name], other)
+                if not fits(options[other]) and any(map(fits, self._list_values(other))):
+                    kept.pop(name, None)
+        return kept
+
+    def _drop_settings_of_others(self, options: Mapping[str, Any], selector: str) -> dict[str, Any]:
+        """The options without the settings that this trial's optimizer lacks, and another searched one has."""
+        optimizer = options[selector]
+        if optimizer is None:
+            return dict(options)
+        others = [one for one in self._list_values(selector) if one is not None]
+
+        def is_of_others(setting: str) -> bool:
+            return not takes_setting(optimizer, setting) and any(takes_setting(one, setting) for one in others)
+
+        groups = {f"{selector}_params"}
+        if optimizes_on_workers({"mode": options.get("mode") or self.shared.training.mode}):  # one optimizer gets both
+            groups = {"optimizer_params", "worker_optimizer_params"}
+        kept = dict(options)
+        for name, value in options.items():
+            if name in groups and value:
+                kept[name] = {key: item for key, item in value.items() if not is_of_others(key)}
+            elif name in SETTINGS_WITH_FLAG and "optimizer_params" in groups and is_of_others(name):
+                del kept[name]
+        return kept
+
     def resolve(self, options: Mapping[str, Any]) -> ResolvedConfig:
         """The model and the data of the search, with the options of a trial. Raises OptionsError."""
         return self.shared.with_options(self.option_set, options)
+
+
+def _go_together(name: str, value: Any, other: str, other_value: Any) -> bool:
+    """Whether a mode that has both options accepts these values of them."""
+    modes = [mode for mode in modes_with_option(name) if mode in modes_with_option(other)]
+    try:
+        build_options(MODES[modes[0]].options, plain_options({name: value, other: other_value}))
+    except OptionsError:
+        return False
+    return True

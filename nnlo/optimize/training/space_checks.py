@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Sequence
+from dataclasses import replace
 from itertools import product
 
 from nnlo.errors import OptionsError
-from nnlo.logs import LOG
+from nnlo.logs import LOG, warn_once
 from nnlo.optim.spec import MODEL_OPTIMIZER, takes_setting
+from nnlo.optimize.dimensions import is_python_name
 from nnlo.optimize.reporting.progress import format_value
-from nnlo.optimize.space import Condition, Dimension
+from nnlo.optimize.space import Condition, Dimension, Space
 from nnlo.optimize.training.names import list_combinations
 from nnlo.optimize.training.options import SELECTOR_OPTIONS, TrialOptions
+from nnlo.optimize.training.trial_checks import build_algo
 from nnlo.optimize.trial import Parameters
-from nnlo.options import build_options, unwrap_optional
+from nnlo.options import build_options, flag_of, unwrap_optional
+from nnlo.runtime.launcher import launched_rank
 from nnlo.training.config.core import OptimizerArguments, model_option_names
 
 #: Options that the model's function cannot give effect to, unless the model or a function brings the optimizer.
@@ -37,6 +41,8 @@ class SpaceChecks:
             name for name in model_option_names() if unwrap_optional(self._options.option_set.hint(name))[0] is dict
         ]
         for name in names:
+            if not is_python_name(name):
+                raise OptionsError(f"{name!r} is not a valid parameter name: use letters, digits and _")
             option, dot, _ = name.partition(".")
             if dot and option not in groups:
                 raise OptionsError(
@@ -76,12 +82,44 @@ class SpaceChecks:
                 if self._is_read(name, parameters):
                     return
                 problems.append("no trial would read it: drop it")
+        if problems[0] == self._find_shared_problem():  # for which no searched value is to blame
+            raise OptionsError(problems[0])
         raise OptionsError(f"the search space has {name} {format_value(points[0][name])}: {problems[0]}")
 
-    def infer_condition(self, dimension: Dimension) -> Condition:
+    def _find_shared_problem(self) -> str | None:
+        """Why a training would refuse the fixed options beside the defaults of the searched ones; None if it runs."""
+        try:
+            build_algo(self._options.shared)
+        except OptionsError as error:
+            return str(error)
+        return None
+
+    def check_fixed_options(self) -> None:
+        """Raises OptionsError for a fixed option that no trial reads; only warns if the defaults would read it."""
+        axes = {name: self._space.by_name[name].grid(2) for name in SELECTOR_OPTIONS if name in self._space.names}
+        if not axes:
+            return
+        points = [dict(zip(axes, values, strict=True)) for values in product(*axes.values())]
+        for name in filter(self._space.conditions.get, axes):  # some trials have its default
+            points += [{key: point[key] for key in point if key != name} for point in points]
+        read = {name for point in points for name in self._options.build(point, binds=False)}
+        for name in self._names.options:
+            if name in read or name in self._space.names:
+                continue
+            message = f"{flag_of(name)} is read with none of the searched values of {', '.join(axes)}: drop it"
+            if self._find_shared_problem():
+                raise OptionsError(message)
+            if name not in ("optimizer", "lr") and launched_rank() == 0:  # these two have a warning of their own
+                warn_once(message)
+
+    def infer_conditions(self, selectors: Sequence[str] = SELECTOR_OPTIONS) -> Space:
+        """The space in which each dimension is used only with those values of the `selectors` that read it."""
+        return Space(replace(one, when=self._infer_condition(one, selectors)) for one in self._space.dimensions)
+
+    def _infer_condition(self, dimension: Dimension, selectors: Sequence[str]) -> Condition:
         """A dimension's condition, narrowed to the searched optimizers, modes, graphs and schedules that read it."""
         condition = dict(self._space.conditions[dimension.name])
-        selectors = [*SELECTOR_OPTIONS, *sorted(self._names.find_takers(dimension.name))]
+        selectors = [*selectors, *sorted(self._names.find_takers(dimension.name))]
         axes = {
             name: self._space.by_name[name].grid(2)
             for name in selectors

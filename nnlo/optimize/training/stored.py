@@ -25,6 +25,7 @@ from nnlo.training.config.weights import ScoreArguments
 KEEPS_OPTIONS = "keeps_options"
 COMPILED_OPTIMIZER = "compiled_optimizer"
 SEED_OF_BUILD = "seed_of_build"
+PRUNER_EPOCHS = "pruner_epochs"
 #: Options that no trial's result depends on. They are not stored, and may differ when a search is resumed.
 JOB_OPTIONS = {
     name

@@ -175,7 +175,7 @@ def test_what_is_no_point_of_the_space(changes: dict[str, Any], said: str) -> No
         (lambda: Categorical("kind", (1, True)), "kind: the choices 1 and True are the same"),
         (lambda: Categorical("kind", ((3, 3), [3, 3])), "kind: the choices (3, 3) and [3, 3] are the same"),
         (lambda: Categorical("kind", (math.nan,)), "kind: a choice must be a finite number"),
-        (lambda: Real("learning rate", 0, 1), "'learning rate' is not a valid parameter name"),
+        (lambda: Real("", 0, 1), "'' is not a valid parameter name"),
         (lambda: Real(3, 0, 1), "3 is not a valid parameter name"),
         (lambda: Space([]), "nothing to search"),
         (lambda: Space([Real("a-b", 0, 1), Real("a_b", 0, 1)]), "a_b is there twice (- and _ are the same)"),

@@ -78,7 +78,7 @@ def test_a_json_file(tmp_path: Path) -> None:
         ("k: [1, 2, 1]", "k: the choices 1 and 1 are the same: drop one"),
         ("k: [[1, .inf]]", "k: a choice must be a finite number"),
         ("k: {min: 3}", "as a constant, put a dict into a list of one"),
-        ("1st: [1, 2]", "'1st' is not a valid parameter name"),
+        ("'': [1, 2]", "'' is not a valid parameter name"),
         ("k: [1]\nk: [2]", "'k' comes twice"),
         ("k: {low: 1, low: 2, high: 3}", "'low' comes twice"),
         ("a-b: [1]\na_b: [2]", "a_b is there twice"),

@@ -1,0 +1,69 @@
+"""Lets a searched function, and whoever reads its results, write a name with dashes as the space spells it.
+
+Points have `learning_rate` for the name `learning-rate`. That stays the key, since programs pass such dicts on as
+keywords, or copy their items to attributes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any, Self
+
+from nnlo.optimize.space import Space
+
+
+class SpelledDict(dict[str, Any]):
+    """A dict whose items are also found under second spellings; `keys_by_spelling` has the key of each."""
+
+    def __init__(self, items: Any = (), keys_by_spelling: Mapping[str, str] | None = None) -> None:
+        super().__init__(items)
+        self._keys = dict(keys_by_spelling or {})
+
+    def _key(self, name: Any) -> Any:
+        return self._keys.get(name, name)
+
+    def __getitem__(self, name: str) -> Any:
+        return super().__getitem__(self._key(name))
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        super().__setitem__(self._key(name), value)
+
+    def __delitem__(self, name: str) -> None:
+        super().__delitem__(self._key(name))
+
+    def __contains__(self, name: object) -> bool:
+        return super().__contains__(self._key(name))
+
+    def __eq__(self, other: object) -> bool:
+        if not isinstance(other, Mapping) or len(other) != len(self):
+            return False
+        return super().__eq__({self._key(name): value for name, value in other.items()})
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), (list(self.items()), self._keys)
+
+    def get(self, name: str, default: Any = None) -> Any:
+        return super().get(self._key(name), default)
+
+    def pop(self, name: str, *default: Any) -> Any:
+        return super().pop(self._key(name), *default)
+
+    def copy(self) -> Self:
+        return type(self)(self.items(), self._keys)
+
+
+class BestParams(SpelledDict):
+    """Iterating over it gives the names of the space. `keys()`, `items()` and `**` give the Python names."""
+
+    def __iter__(self) -> Iterator[str]:
+        spellings = {key: name for name, key in self._keys.items()}
+        return (spellings.get(key, key) for key in self.keys())
+
+
+def add_spellings(values: dict[str, Any], space: Space, kind: type[SpelledDict] = SpelledDict) -> dict[str, Any]:
+    """The values as a dict of that `kind`; they stay a plain dict if the space spells every name as points do."""
+    keys = {one.given_name: one.name for one in space.dimensions if one.given_name != one.name}
+    return kind(values, keys) if keys else values

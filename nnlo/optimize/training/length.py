@@ -1,0 +1,95 @@
+"""Tells a pruner how many epochs the longest trial of a search has."""
+
+from __future__ import annotations
+
+import copy
+import math
+from contextlib import suppress
+
+from nnlo.data import Data
+from nnlo.data.datasets.lengths import find_length
+from nnlo.data.datasets.wrappers import DatasetData
+from nnlo.data.lists import FileList, resolve_files
+from nnlo.errors import DataError, OptionsError
+from nnlo.optimize.training.names import list_combinations
+from nnlo.optimize.training.options import TrialOptions
+from nnlo.optimize.training.trial_checks import build_algo
+from nnlo.optimize.trial import Parameters
+from nnlo.options import build_options
+from nnlo.resolve.training import ResolvedConfig, make_data
+from nnlo.runtime.rng import RngState
+from nnlo.training.config.core import DataArguments
+from nnlo.training.config.ranks import RanksArguments
+from nnlo.training.config.reading import DataLoadingArguments
+
+#: The names of a space on which the number of a trial's epochs depends.
+_NAMES = ("epochs", "rounds", "batch", "batch_size", "mode", "sync_every", "synchronous")
+
+
+class TrialLengths:
+    """Computes the epochs of trials that have these `options`, and so many `workers`."""
+
+    def __init__(self, options: TrialOptions, workers: int) -> None:
+        self._options = options
+        self._workers = workers
+        self._samples: int | None = None
+
+    def find_longest(self) -> int:
+        """The most epochs that a trial has."""
+        lengths = []
+        for point in self._list_points():
+            with suppress(OptionsError):  # such a trial fails, or the search is refused
+                lengths.append(self._count_epochs(self._options.resolve(self._options.build_unbound(point))))
+        return max(lengths, default=self._options.shared.training.epochs)
+
+    def _list_points(self) -> list[Parameters]:
+        """The choices and the ends of the ranges that decide the length, with those of their conditions."""
+        space = self._options.names.space
+        grids = {name: list(space.by_name[name].grid(2)) for name in _NAMES if name in space.names}
+        for name in list(grids):
+            for parent, values in space.conditions[name].items():
+                known = grids.setdefault(parent, list(space.by_name[parent].grid(2)))
+                known += [value for value in values if value not in known]
+        return [space.drop_unused(point) for point in list_combinations(grids)]
+
+    def _count_epochs(self, resolved: ResolvedConfig) -> int:
+        """The epochs of one trial; with `rounds`, those that they reach into, as in `Job.with_rounds_in_epochs`."""
+        rounds = resolved.training.rounds
+        if rounds is None:
+            return resolved.training.epochs
+        if build_options(DataArguments, *resolved.layers).batch == "all":
+            return rounds
+        algorithm = build_algo(resolved).algorithm
+        ranks = build_options(RanksArguments, *resolved.layers)
+        batches = rounds * algorithm.sync_every
+        if (algorithm.synchronous or ranks.n_masters > 1) and not ranks.split_batches:
+            batches *= self._workers
+        with suppress(DataError), RngState():  # the trials report a bad file, or skip it
+            return self._convert_batches(batches, resolved)
+        return batches
+
+    def _convert_batches(self, batches: int, resolved: ResolvedConfig) -> int:
+        """The epochs that so many batches reach into. For a generator, which only a trial runs, an upper bound."""
+        given = resolved.layers[0]
+        reading = build_options(DataLoadingArguments, given)
+        files = make_data(build_options(DataArguments, *resolved.layers), reading, resolved.source, given, warns=False)
+        data = resolved.readers(files, warns=False)[0]
+        self._samples = self._samples or _count_samples(data, resolved.train_list)
+        if not self._samples:
+            return batches
+        samples = max(1, round(self._samples * (reading.train_split or 1)))
+        return math.ceil(batches * data.batch_size / samples)
+
+
+def _count_samples(data: Data, files: FileList) -> int | None:
+    """The samples of an epoch; None if only a pass over the data could tell."""
+    if data.makes_batches:
+        return None
+    if isinstance(data, DatasetData):
+        return find_length(data.loader.sampler if data.sampler and data.loader is not None else data.dataset)
+    reader = copy.copy(data)
+    if files is not None:
+        reader.file_names = resolve_files(files, "--train-data")
+    samples = reader.count_data()
+    reader.close_files()
+    return samples
