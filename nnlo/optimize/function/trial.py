@@ -13,8 +13,8 @@ from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
 from nnlo.optimize.dimensions import normalize_name
 from nnlo.optimize.function.reports import Reports, choose_pruned_class
+from nnlo.optimize.python.spellings import add_spellings
 from nnlo.optimize.space import Integer, Real, Space
-from nnlo.optimize.spellings import add_spellings
 from nnlo.optimize.trial import Parameters
 from nnlo.runtime.trial_scope import TrialScope
 

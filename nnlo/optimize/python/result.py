@@ -17,10 +17,10 @@ from nnlo.manager.sharing import all_gather_tensors
 from nnlo.optimize.files import function_folder
 from nnlo.optimize.plan import SearchPlan
 from nnlo.optimize.protocol import read_packed_state
+from nnlo.optimize.python.spellings import BestParams, add_spellings
 from nnlo.optimize.reporting.weights import FrontWeights
 from nnlo.optimize.results import find_front, list_metrics, name_columns, objective_cells
 from nnlo.optimize.space import Space
-from nnlo.optimize.spellings import BestParams, add_spellings
 from nnlo.optimize.trial import Parameters, Status, Trial
 from nnlo.roles.broadcast import broadcast_state
 from nnlo.runtime.rng import RngState
