@@ -2,8 +2,8 @@
 
 Only a rank itself knows whether it is late or will never come. So from the job's first call on, each rank tells rank 0
 of every call that needs all ranks, and of the end of its script. Rank 0 decides once it has a note from each, and
-answers the ranks that wait. After the end of its own script, it answers that it has left. No clock is involved: a rank
-that is busy, or blocked in the script's own communication, is waited for.
+answers the ranks that wait. After the end of its own script, it answers that it has left. No clock decides who makes a
+call: a rank that is busy, or blocked in the script's own communication, is waited for.
 
 If a rank dies while its note is due, MPI raises an error, as it would in the call itself.
 """
@@ -11,6 +11,9 @@ If a rank dies while its note is due, MPI raises an error, as it would in the ca
 from __future__ import annotations
 
 import atexit
+import math
+import sys
+import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
 from enum import IntEnum, auto
@@ -20,10 +23,12 @@ import numpy as np
 
 from nnlo.comm.backoff import Backoff
 from nnlo.comm.mpi.blocking import wait_for_request
-from nnlo.comm.mpi.lifecycle import MPI
+from nnlo.comm.mpi.lifecycle import MPI, has_ulfm
 from nnlo.errors import OptionsError
-from nnlo.runtime.forks import reset_in_children
+from nnlo.runtime.forks import find_exit_code, reset_in_children
 
+#: Seconds that rank 0 stays at its exit, if the other ranks may need that exit to learn of its failure.
+_SHORT_STAY = 5.0
 #: The ranks of the job that ended trainings have lost, and for each running one a function that lists its own.
 _lost_ranks: set[int] = set()
 _running: list[Callable[[], Collection[int]]] = []
@@ -64,6 +69,7 @@ class Attendance:
         self._comm = comm.Split(0, MPI.COMM_WORLD.rank)
         self._inits = 0
         self._notes: dict[int, _Note] = {}  # on rank 0: those that have no answer yet
+        self._is_alone = False  # on the other ranks: whether rank 0 has said that it has left
         self.has_left = False
         # MPI deletes this attribute first thing in MPI_Finalize, which a script may call itself.
         self._key = MPI.Comm.Create_keyval(delete_fn=lambda *_: self._end())
@@ -72,9 +78,13 @@ class Attendance:
 
     def attend(self, call: Intent, has_model: bool, check: Callable[[], object]) -> Turnout:
         """Wait until it is known who else makes `call`; `check` is called while waiting."""
+        if self._is_alone:
+            return Turnout.ALONE
         if self._comm.rank:
             self._send(0, _Note(call, has_model, self._inits))
-            return Turnout(self._receive(0, 1, check)[0])
+            turnout = Turnout(self._receive(0, 1, check)[0])
+            self._is_alone = turnout is Turnout.ALONE
+            return turnout
         notes = {rank: self._read_note(rank, check) for rank in range(1, self._comm.size)}
         models = {bool(note.has_model) for note in notes.values()}
         matches = {note.call == call for note in notes.values()}
@@ -125,24 +135,40 @@ class Attendance:
             MPI.COMM_SELF.Delete_attr(self._key)
 
     def _end(self) -> None:
-        """Leave. Rank 0 stays to answer until all have left, unless a lost rank would never say so."""
+        """Leave. Rank 0 stays until all have left, unless a lost rank would never say so.
+
+        It stays to answer their calls, and to take their notes: UCX warns of each message that nobody has received.
+        """
         self.leave()
         if self._comm.rank or list_lost_ranks():
             return
+        deadline = time.monotonic() + (_SHORT_STAY if _may_exit_end_job() else math.inf)
         patience = Backoff(spin=False)
         status = MPI.Status()
+        staying = set(range(1, self._comm.size))
+        staying -= {rank for rank, note in self._notes.items() if note.call == Intent.EXIT}
         with suppress(MPI.Exception):  # a rank has died
             self._answer(Turnout.ALONE)
-            staying = self._comm.size - 1 - sum(note.call == Intent.EXIT for note in self._notes.values())
-            while staying:
+            while staying and time.monotonic() < deadline:
                 if not self._comm.Iprobe(status=status):
                     patience.pause()
                     continue
                 note = _Note(*self._receive(status.source, len(_Note._fields), lambda: None))
                 if note.call == Intent.EXIT:
-                    staying -= 1
+                    staying.remove(status.source)
                 elif note.call != Intent.INIT:
                     self._send(status.source, [Turnout.ALONE])
+            for rank in staying:  # the answer to its next call, if it makes one
+                self._send(rank, [Turnout.ALONE])
+
+
+def _may_exit_end_job() -> bool:
+    """Whether this process may exit without MPI_Finalize, and so free ranks that wait for it in the script's MPI call.
+
+    `python -m mpi4py` aborts the job after all exit handlers, for a code that these cannot always know.
+    """
+    is_run_by_mpi4py = "mpi4py.run" in sys.modules or "mpi4py.run" in sys.orig_argv
+    return is_run_by_mpi4py or (has_ulfm() and find_exit_code() != 0)
 
 
 reset_in_children(lambda: setattr(Attendance, "current", None))

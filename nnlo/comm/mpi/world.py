@@ -214,8 +214,9 @@ class MpiWorld(World):
             self._attendance.announce_init()
 
     def leave_script(self) -> None:
-        if Attendance.current:
-            Attendance.current.leave()
+        # Only for a loop of the whole job: all ranks then leave, and so agree on how calls in exit handlers begin.
+        if self._attendance:
+            self._attendance.leave()
 
     def _wait_for_ranks(self) -> None:
         """Wait until all ranks have come. Raises OptionsError if one never will."""
