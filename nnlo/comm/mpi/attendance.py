@@ -23,7 +23,7 @@ import numpy as np
 
 from nnlo.comm.backoff import Backoff
 from nnlo.comm.mpi.blocking import wait_for_request
-from nnlo.comm.mpi.lifecycle import MPI, has_ulfm
+from nnlo.comm.mpi.lifecycle import MPI
 from nnlo.errors import OptionsError
 from nnlo.runtime.forks import find_exit_code, reset_in_children
 
@@ -165,10 +165,9 @@ class Attendance:
 def _may_exit_end_job() -> bool:
     """Whether this process may exit without MPI_Finalize, and so free ranks that wait for it in the script's MPI call.
 
-    `python -m mpi4py` aborts the job after all exit handlers, for a code that these cannot always know.
+    A failed rank does so with ULFM, and under `python -m mpi4py`, there also for a code that nnlo has not seen.
     """
-    is_run_by_mpi4py = "mpi4py.run" in sys.modules or "mpi4py.run" in sys.orig_argv
-    return is_run_by_mpi4py or (has_ulfm() and find_exit_code() != 0)
+    return find_exit_code() != 0 or "mpi4py.run" in sys.modules
 
 
 reset_in_children(lambda: setattr(Attendance, "current", None))
