@@ -246,7 +246,8 @@ def test_the_history_counts_the_bytes_that_the_codec_states(text: str) -> None:
 
 def test_buffers_travel_beside_what_is_compressed() -> None:
     run = trained(2, downpour("topk:ratio=0.1"), data(), make=normalised)
-    body = align_up(2 * 8) + align_up(8) + align_up(12 * 8) + align_up(9 * 12)
+    effect = align_up((12 + 4) * 8)  # of the batch on the running statistics
+    body = align_up(2 * 8) + align_up(8) + align_up(12 * 8) + effect + align_up(9 * 12)
     assert run.history["epochs"][0]["bytes_up"] == len(SIZES) * (HEADER_BYTES + body) + 3 * HEADER_BYTES
 
 
