@@ -17,7 +17,7 @@ from nnlo.manager.sharing import all_gather_tensors
 from nnlo.optimize.files import function_folder
 from nnlo.optimize.plan import SearchPlan
 from nnlo.optimize.protocol import read_packed_state
-from nnlo.optimize.python.spellings import BestParams, add_spellings
+from nnlo.optimize.python.spellings import add_spellings
 from nnlo.optimize.reporting.weights import FrontWeights
 from nnlo.optimize.results import find_front, list_metrics, name_columns, objective_cells
 from nnlo.optimize.space import Space
@@ -227,7 +227,7 @@ def _describe(
     folder = function_files and function_folder(function_files, best.number)
     params = spell(space.decode(best.parameters))
     return SearchResult(
-        best_params=add_spellings(params, space, BestParams) if function_files else params,
+        best_params=add_spellings(params, space) if function_files else params,
         best_value=best.values[0],
         best_model=None,
         trials=list(rows.values()),

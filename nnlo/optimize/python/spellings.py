@@ -6,8 +6,12 @@ keywords, or copy their items to attributes.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections import OrderedDict
+from collections.abc import Mapping
+from copy import deepcopy
 from typing import Any, Self
+
+from yaml.representer import Representer, SafeRepresenter
 
 from nnlo.optimize.space import Space
 
@@ -43,7 +47,14 @@ class SpelledDict(dict[str, Any]):
         return not self == other
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), (list(self.items()), self._keys)
+        # `torch.load` accepts this class with `weights_only`. A pickled copy thus has only the keys.
+        return OrderedDict, (), None, None, iter(self.items())
+
+    def __copy__(self) -> Self:
+        return self.copy()
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Self:
+        return type(self)(deepcopy(dict(self), memo), self._keys)
 
     def get(self, name: str, default: Any = None) -> Any:
         return super().get(self._key(name), default)
@@ -55,15 +66,12 @@ class SpelledDict(dict[str, Any]):
         return type(self)(self.items(), self._keys)
 
 
-class BestParams(SpelledDict):
-    """Iterating over it gives the names of the space. `keys()`, `items()` and `**` give the Python names."""
-
-    def __iter__(self) -> Iterator[str]:
-        spellings = {key: name for name, key in self._keys.items()}
-        return (spellings.get(key, key) for key in self.keys())
+# Programs write such dicts to YAML files, as they do plain ones.
+SafeRepresenter.add_representer(SpelledDict, SafeRepresenter.represent_dict)
+Representer.add_representer(SpelledDict, Representer.represent_dict)
 
 
-def add_spellings(values: dict[str, Any], space: Space, kind: type[SpelledDict] = SpelledDict) -> dict[str, Any]:
-    """The values as a dict of that `kind`; they stay a plain dict if the space spells every name as points do."""
+def add_spellings(values: dict[str, Any], space: Space) -> dict[str, Any]:
+    """The values as a `SpelledDict`; they stay a plain dict if the space spells every name as points do."""
     keys = {one.given_name: one.name for one in space.dimensions if one.given_name != one.name}
-    return kind(values, keys) if keys else values
+    return SpelledDict(values, keys) if keys else values

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+import yaml
 
 import nnlo
 from nnlo.drivers import OptimizationDriver
@@ -189,7 +190,7 @@ def test_a_function_gets_any_name_as_the_space_spells_it(hyper_opt):
     first = {"learning-rate": 0.0, "model.head.drop-rate": 2, "train/decay": 3, "1st layer": 5, "warm-up": 6}
     result = search(objective, space, trials=2, hyper_opt=hyper_opt, points_to_evaluate=[first], output="out")
     assert column(result, "status") == ["done"] * 2 and result.best_value == 16
-    assert list(result.best_params) == list(space) and result.best_params == first
+    assert {name: result.best_params[name] for name in space} == first
     assert column(result, "learning-rate")[0] == 0
 
 
@@ -206,7 +207,10 @@ def test_a_name_with_a_dash_is_also_found_with_an_underscore():
 
     result = search(objective, {"learning-rate": [1, 2]}, checkpoint="out")
     assert column(result, "value") == [4, 8] and column(result, "learning_rate") == [1, 2]
-    for best in (result.best_params, copy.deepcopy(result.best_params), pickle.loads(pickle.dumps(result)).best_params):
+    for best in (result.best_params, copy.copy(result.best_params), copy.deepcopy(result.best_params)):
         assert best == {"learning_rate": 1} and train(**best) == best["learning_rate"] == best["learning-rate"] == 1
-        assert json.dumps(best) == '{"learning_rate": 1}'
+        assert json.dumps(best) == '{"learning_rate": 1}' and list(best) == ["learning_rate"]
+        assert yaml.safe_dump(best) == yaml.dump(best) == "learning_rate: 1\n"
+    torch.save(result.best_params, "best.pt")
+    assert torch.load("best.pt") == pickle.loads(pickle.dumps(result)).best_params == {"learning_rate": 1}
     assert read_trial_journal(Path("out")).trials[0].parameters == {"learning_rate": 1}
