@@ -256,6 +256,7 @@ class Run:
         if self._world.outlives_errors:  # the function of a trial may join its results by trial.comm
             comm.call.on_join.append(self._collectives.note_join)
             driver.at_close.callback(comm.call.on_join.remove, self._collectives.note_join)
+        self._is_at_exit = False
         self.device = driver.device
         _open_runs.append(self)
         note_exit(None)  # the script has caught any earlier exit
@@ -686,10 +687,21 @@ class Run:
         if self in _open_runs:
             _open_runs.remove(self)
         if self._driver.is_open:
-            self._progress.rendezvous.meet(EXIT)
+            with self._limit_exit():
+                self._progress.rendezvous.meet(EXIT)
             self._progress.warnings.check_joined()
             with RngState():  # the world would go back to the state of `init`
                 self._driver.resume()
+
+    def _limit_exit(self) -> AbstractContextManager[None]:
+        """Limit the wait of a failing script for the others, unless they are known to be on their way out too."""
+        code = self._progress.rendezvous.exit_code
+        group = self._driver.group
+        if not (self._is_at_exit and code and group and self.num_workers > 1) or self._progress.have_all_exited:
+            return nullcontext()
+        from nnlo.comm.mpi.exit_limit import limit_exit  # a single process needs no MPI
+
+        return limit_exit(group.transport, code, build_options(FaultToleranceArguments, self._options).stall_timeout)
 
     def _disconnect(self) -> None:
         self.finish()
@@ -737,6 +749,7 @@ def separate_runs() -> Iterator[None]:
 def _disconnect_at_exit() -> None:
     code = find_exit_code()  # which the end of a transport would take for that of an exit that was caught
     for run in _open_runs:
+        run._is_at_exit = True
         run._progress.rendezvous.exit_code = code
         run._world.leave_script()  # rank 0 may be waiting in a call of its own, and only then comes to its exit
     _disconnect_all(getattr(sys, "last_value", None))

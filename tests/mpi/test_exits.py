@@ -6,9 +6,10 @@ from pathlib import Path
 import pytest
 
 from nnlo.runtime.status import describe_ending, read_status
-from tests.mpi.launch import launch
+from tests.mpi.launch import available, launch
 
 SCRIPT = Path(__file__).parent / "scripts" / "exiting.py"
+ALONE = SCRIPT.with_name("exiting_alone.py")
 #: The epoch of the last checkpoint, if it keeps the position after the fourth step, and if it ends the second epoch.
 WITHIN_PASS = pytest.approx(4 / 3)
 AFTER_EPOCH = 2
@@ -47,6 +48,26 @@ def test_a_job_keeps_the_code_of_a_worker_that_exits_alone_within_its_backward_p
     result = launch(3, [str(SCRIPT), "epochs", "backward"], cwd=tmp_path)
     status = read_status(tmp_path / "cp")
     assert (result.code, status["state"], status["exit_code"]) == (3, "failed", 3), result
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mpi", available())
+@pytest.mark.parametrize(("way", "rank"), [("within", 1), ("after", 0)])
+def test_a_worker_that_exits_alone_ends_the_barrier_of_the_others(tmp_path, mpi, way, rank):
+    result = launch(3, [str(ALONE), way, str(rank), "4"], mpi=mpi, cwd=tmp_path)
+    assert result.code == 3, result
+    assert result.stderr.count(f"rank {rank} exits with code 3, and waits for up to 4 s") == 1, result
+    assert result.stderr.count(f"rank {rank} exits with code 3, and ends the job") == 1, result
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("way", "limit", "code"), [("staggered", 60, 3), ("staggered", 0, 3), ("together", 2, 3), ("caught", 2, 0)]
+)
+def test_an_exit_lets_a_long_save_finish(tmp_path, way, limit, code):
+    result = launch(2, [str(ALONE), way, "1", str(limit)], cwd=tmp_path)
+    assert (result.code, (tmp_path / "weights.pt").exists()) == (code, True), result
+    assert "ends the job" not in result.stderr
 
 
 def test_a_status_has_a_number_as_its_exit_code():
