@@ -101,6 +101,8 @@ class Channel(Waitable):
     shares_memory = False
     #: Whether the transport limits how much is in flight on such channels. See `Transport.segment_messages`.
     is_segmented = False
+    #: Whether the end of a message can leave before the rest is known. See `send_ahead`.
+    sends_ahead = False
 
     def __init__(self, transport: Transport, peer: int, nbytes: int, incoming: Tensor | None = None) -> None:
         self.peer = peer
@@ -157,6 +159,20 @@ class Channel(Waitable):
                 the message could be buffered before (MPI's synchronous mode).
         """
 
+    def send_ahead(self, memory: Tensor, start: int) -> SendRequest:
+        """Start sending the bytes of the next message from `start` on. Only for a channel that `sends_ahead`.
+
+        The peer gets the message as it is when it is sent, even if these bytes have changed by then.
+
+        Args:
+            memory: The message, uint8; on a `SplitChannel`, its body.
+            start: The first byte that is probably final. It lies behind the header.
+        """
+        raise NotImplementedError
+
+    def withdraw(self) -> None:
+        """Have the peer drop what `send_ahead` has sent, since that message will not follow."""
+
     async def complete_send(self, send: SendRequest, wait: WaitFunction) -> None:
         """Wait until the memory of a message that gets no reply may be written again."""
         if not send.ready:
@@ -179,7 +195,7 @@ class SplitChannel(Channel):
 
 
 class Segmenting(NamedTuple):
-    """The channels on which a rank exchanges long messages with many peers at once, and what these messages need.
+    """The channels on which a rank exchanges long messages with its peers, and what these messages need.
 
     Attributes:
         tag: The tag of the channels.
@@ -188,6 +204,8 @@ class Segmenting(NamedTuple):
             the oldest should arrive first, so that their replies come while the rest leave.
         serves_all: Whether every peer gets its message at once, so that a slow peer holds up no other.
         while_computing: Whether messages have to move during `Transport.compute`; alike on all ranks.
+        sends_ahead: Whether the channels should support `Channel.send_ahead`; alike on all ranks.
+        is_crowded: Whether many ranks send to many at once. If not, segments serve only `sends_ahead`.
     """
 
     tag: int
@@ -195,6 +213,8 @@ class Segmenting(NamedTuple):
     ends_together: bool
     serves_all: bool
     while_computing: bool
+    sends_ahead: bool = False
+    is_crowded: bool = True
 
 
 class Task(Waitable, Generic[T]):

@@ -80,8 +80,8 @@ from nnlo.optim.shared_state import can_share_state, state_bytes
 from nnlo.roles.common_weights import CommonWeights
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import Backend, ExchangePlan
+from nnlo.roles.server.early_parts import segment_exchanges
 from nnlo.roles.server.wire import WireFormat
-from nnlo.roles.shards.links import segment_slices
 from nnlo.roles.shards.partition import plan_slices, without_model
 from nnlo.roles.shared_store import DeviceStoreMemory, SharedStoreMemory, StepBarrier
 from nnlo.roles.team import form_exchange_group, form_team
@@ -329,7 +329,7 @@ async def build_rank(
         context = replace(context, turn=ModelTurn(module, layout))
     if job.topology.servers > 1:
         context = replace(context, slices=await run_on_all(transport, partial(plan_slices, job, context)))
-        await segment_slices(job, context)
+    await segment_exchanges(job, context)
     if transport.rank == 0:
         warn_of_unread_options(job, validates=val_data is not None)
         warn_of_few_batches(job, train_data.batches)

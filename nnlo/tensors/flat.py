@@ -353,6 +353,10 @@ class Arena:
         """Size in bytes of the header and the sums, which can be sent without the rest."""
         return HEADER_BYTES + align_up(sums * torch.float64.itemsize)
 
+    def locate(self, element: int) -> int:
+        """The position of an element of `vector` in `storage`, in bytes."""
+        return self._body_range.stop - self.payload.nbytes + element * self.layout.dtype.itemsize
+
     def copy_buffers(self, other: Arena) -> None:
         """Copy the float and integer buffers of another arena."""
         self.buffers.copy_(other.buffers)

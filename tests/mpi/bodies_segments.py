@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import math
 import tempfile
 import time
-from contextlib import contextmanager
-from unittest import mock
 
 import pytest
 from torch import nn
@@ -20,37 +17,13 @@ from tests.mpi.bodies import bodies_test
 from tests.support.jobs import Rows, labelled, same_bits, train, train_here
 from tests.support.placed_ranks import place
 from tests.support.sliced_model import SGD, Network
+from tests.support.slow_hosts import slow_hosts
 
 test = bodies_test(ranks=(4,), seconds=120, sampled=True)
 
 X, Y = labelled(65)
 TAG = 9
 LENGTH = 200_000
-
-
-@contextmanager
-def slow_hosts(has_fabric=False, has_thread=True, fast_link=math.inf):
-    """Gives each rank a host, and tiny slices segments. Yields how many were in flight at the start of each."""
-    from nnlo.comm.mpi.segments import SegmentSender
-
-    in_flight = []
-    start = SegmentSender._start_next_part
-
-    def record(sender, outbox, method):
-        if method.__name__ == "Issend":
-            in_flight.append(1 + sum(len(busy.in_flight) for busy in sender._busy))
-        return start(sender, outbox, method)
-
-    with (
-        mock.patch.multiple(
-            "nnlo.comm.mpi.segment_plan",
-            _describe_rank=lambda transport: (f"host{transport.id}", has_fabric, has_thread),
-            FAST_LINK=fast_link,
-        ),
-        mock.patch.multiple("nnlo.comm.mpi.segments", MIN_SEGMENT_BYTES=20, SHORT_BYTES=8),
-        mock.patch.object(SegmentSender, "_start_next_part", record),
-    ):
-        yield in_flight
 
 
 def wide():

@@ -11,7 +11,7 @@ from nnlo.comm.base import Channel, SendRequest, SplitChannel, Transport
 from nnlo.comm.messages import Header
 from nnlo.comm.mpi.large_messages import call_mpi
 from nnlo.comm.mpi.progress import MpiRequest, ProgressEngine
-from nnlo.comm.mpi.segments import MultipartSend, SegmentOutbox
+from nnlo.comm.mpi.segments import WITHDRAWN, MultipartSend, SegmentOutbox
 from nnlo.comm.shm.channel import SENT
 from nnlo.errors import PeerLost, ProtocolError
 from nnlo.tensors.flat import HEADER_BYTES, align_up
@@ -73,6 +73,9 @@ class MpiChannel(Channel):
         self._outbox = outbox
         self.is_segmented = outbox is not None
         self._receives = [call_mpi(comm.Recv_init, part, self._rank, tag) for part in self._list_parts_to_receive()]
+        if outbox and outbox.is_reversed:
+            self.sends_ahead = True
+            self._receives.reverse()
         self.request = self._receives[-1]
         self._unfinished: list[Any] = []  # the receives ahead of `request` that are not known to be complete
         self._persistent: _PersistentSend | None = None
@@ -103,6 +106,9 @@ class MpiChannel(Channel):
             self.request = self._unfinished.pop()
             if not self._test_part():
                 return
+        if self.sends_ahead and self._received[: len(WITHDRAWN)] == WITHDRAWN:
+            self.post_recv()
+            return
         self.is_posted = False
         self._arrived = True
 
@@ -146,6 +152,14 @@ class MpiChannel(Channel):
         persistent.request.Start()
         persistent.last = self._engine.begin(MpiRequest(persistent.request, self.peer, nbytes))
         return persistent.last
+
+    def send_ahead(self, memory: Tensor, start: int) -> SendRequest:
+        assert self._outbox is not None
+        return self._outbox.send_ahead(memory.numpy().data, start)
+
+    def withdraw(self) -> None:
+        if self._outbox:
+            self._outbox.withdraw(len(self._receives))
 
     def _free_send(self) -> None:
         if self._persistent:

@@ -45,8 +45,10 @@ async def plan_segments(transport: Transport, wanted: Segmenting) -> Segmenting 
     remote = [peer for peer, host in hosts.items() if host != ranks[0].host]
     if not remote or all(rank.has_fabric for rank in ranks):
         return None
-    if wanted.while_computing and not all(rank.has_thread for rank in ranks):
-        return None
+    if not all(rank.has_thread for rank in ranks):
+        if wanted.while_computing or not wanted.is_crowded:
+            return None
+        wanted = wanted._replace(sends_ahead=False)
     if PROBE_BYTES / await _time_link(transport, remote[0]) > FAST_LINK:
         return None
     sizes = {peer: size for peer, size in wanted.message_bytes.items() if hosts[peer] != hosts[transport.id]}

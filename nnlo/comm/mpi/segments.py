@@ -1,4 +1,4 @@
-"""Sends the messages between workers and several servers in segments, a few at a time, so that TCP keeps links busy.
+"""Sends the messages between workers and servers in segments, a few at a time, so that TCP keeps links busy.
 
 With a server on each host, every host sends to every other at once. If it hands all these messages to TCP, the switch's
 queues overflow. Some connections then fall behind, and the links rest while a step waits for the last of them.
@@ -8,6 +8,10 @@ since a plain send ends as soon as the kernel has copied it.
 
 Every message of a channel has the same number of segments, some of which may be empty. So the receiver can post all
 its receives at once, and each segment arrives in its place.
+
+On a channel that sends ahead, the parts of a message travel in reverse order, as a backward pass completes them. Those
+that leave early are copies, which are compared with the finished message. If one differs, the message is withdrawn: it
+ends with `WITHDRAWN` in the place of its header, the receiver posts its receives again, and the right message follows.
 """
 
 from __future__ import annotations
@@ -28,8 +32,12 @@ MIN_SEGMENT_BYTES = 30 << 10
 WINDOW = 4
 #: A part of up to so many bytes, such as a header, takes no place in the window.
 SHORT_BYTES = 4096
+#: The last part of a message that its receiver has to drop. No header begins like this.
+WITHDRAWN = bytes(2)
+#: Once so many messages in a row have changed after parts of them had left, a channel sends nothing ahead any more.
+MOST_CHANGED = 3
 
-Part = memoryview | bytes
+Part = memoryview | bytes | bytearray
 
 
 class MultipartSend(SendRequest):
@@ -56,6 +64,7 @@ class SegmentOutbox:
     Attributes:
         unsent: The waiting parts, each with the send of its message.
         in_flight: The sends that take a place in the window.
+        is_reversed: Whether the parts of a message travel from the last to the first, in both directions.
     """
 
     def __init__(self, sender: SegmentSender, peer: int, rank: int, count: int) -> None:
@@ -66,6 +75,9 @@ class SegmentOutbox:
         self._segment_bytes = math.ceil(sender.segmenting.message_bytes[peer] / count)
         self.unsent: deque[tuple[Part, MultipartSend]] = deque()
         self.in_flight: list[MpiRequest] = []
+        self.is_reversed = sender.segmenting.sends_ahead
+        self._ahead: list[bytearray] = []  # the segments of the next message that are queued or have left
+        self._changed_in_a_row = 0
 
     def cut(self, memory: memoryview) -> list[memoryview]:
         """The segments of a message, or of the room for one. The last segment takes all that is left."""
@@ -75,6 +87,33 @@ class SegmentOutbox:
 
     def send(self, parts: Sequence[Part]) -> SendRequest:
         """Queue the parts of a message. They leave whenever the rank waits or makes progress."""
+        if not self.is_reversed:
+            return self._queue(parts)
+        parts = parts[::-1]
+        if any(early != part for early, part in zip(self._ahead, parts, strict=False)):
+            self._changed_in_a_row += 1
+            self.withdraw(len(parts))
+        elif self._ahead:
+            self._changed_in_a_row = 0
+        rest = parts[len(self._ahead) :]
+        self._ahead = []
+        return self._queue(rest)
+
+    def send_ahead(self, memory: memoryview, start: int) -> SendRequest:
+        """Queue copies of the further segments of `memory` that lie wholly behind `start`."""
+        first = self._count if self._changed_in_a_row >= MOST_CHANGED else math.ceil(start / self._segment_bytes)
+        segments = self.cut(memory)[first : self._count - len(self._ahead)]
+        copies = [bytearray(segment) for segment in reversed(segments)]
+        self._ahead += copies
+        return self._queue(copies)
+
+    def withdraw(self, parts: int) -> None:
+        """End the message of so many `parts` that `send_ahead` has begun, if any, so that its receiver drops it."""
+        if self._ahead:
+            self._queue([*[b""] * (parts - len(self._ahead) - 1), WITHDRAWN])
+            self._ahead = []
+
+    def _queue(self, parts: Sequence[Part]) -> SendRequest:
         message = MultipartSend(len(parts))
         self.unsent.extend((part, message) for part in parts)
         self._sender.add(self)

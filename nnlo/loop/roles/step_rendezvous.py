@@ -42,7 +42,7 @@ from nnlo.loop.distributed.models import DistributedModels
 from nnlo.loop.group import GATHER, Answer
 from nnlo.loop.roles.deadlock import DeadlockWatch
 from nnlo.loop.roles.engine import LoopEngine
-from nnlo.roles.peers.buckets import BucketQueue
+from nnlo.roles.compute.bucket_queue import BucketQueue
 from nnlo.runtime.watchdog import Watchdog
 from nnlo.tensors.rows import Bytes, as_array
 

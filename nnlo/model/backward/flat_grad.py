@@ -189,6 +189,13 @@ class FlatGradients:
             if slot.offset in missing:
                 mark_missing(slot.view(self.vector))
 
+    def unmark_written(self) -> None:
+        """After `end`, take the early mark from the unused parameters whose `grad` a user's hook has written to."""
+        if written := self._unused.difference(self.missing):
+            for slot in self.layout.parameters:
+                if slot.offset in written:
+                    mark_present(slot.view(self.vector))
+
     def _note_missing(self, view: Tensor, offset: int) -> None:
         self.missing.append(offset)
         if offset not in self._unused:  # else it has its mark, and may be on its way to other ranks

@@ -33,6 +33,7 @@ from nnlo.model.backward.gradient_tracker import split_into_runs
 from nnlo.model.metric_sums import update_weight
 from nnlo.model.sync_norm import SyncNorms
 from nnlo.observer import Observer
+from nnlo.roles.compute.bucket_queue import find_bucket_obstacle
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.compute.pausing_engine import PausingEngine
 from nnlo.roles.compute.step_calls import StepCalls
@@ -58,7 +59,6 @@ from nnlo.roles.peers.reducers import (
     Sum,
     wait_for,
 )
-from nnlo.roles.peers.route import find_bucket_obstacle
 from nnlo.roles.peers.stats import RoundStats, StatsAllGather, StatsInLastCall, StatsWithBuffers
 from nnlo.roles.peers.worker import PeerWorker
 from nnlo.runtime.memory import discard_shared_pages

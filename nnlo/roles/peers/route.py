@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-import torch
-
 from nnlo.algos import Pattern
 from nnlo.algos.allreduce import Allreduce
 from nnlo.comm.agreement import all_gather_object, raise_on_all
@@ -15,8 +13,8 @@ from nnlo.comm.unasked_group import WORKERS_ADVICE
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
+from nnlo.roles.compute.bucket_queue import find_bucket_obstacle
 from nnlo.roles.context import RankContext
-from nnlo.roles.plan import ExchangePlan, StepKind
 from nnlo.runtime.accelerator import has_streams
 from nnlo.topology import Role
 from nnlo.training.job import Job
@@ -73,17 +71,6 @@ async def choose_route(world: World, transport: Transport, job: Job, context: Ra
         slower = f"the workers exchange through the host and MPI, which is slower than {backend}"
         warn_once(f"{obstacle}, so {slower}: if that is meant, give {FLAG} mpi")
     return _with_route(context, f"through the host and MPI ({obstacle})")
-
-
-def find_bucket_obstacle(job: Job, plan: ExchangePlan) -> str | None:
-    """Why no part of a gradient is final before its backward pass has ended; None if nothing is in the way."""
-    if job.amp is torch.float16 or job.loss.step.loss_scale:
-        return "a loss scale may repeat that pass: compute in bf16"
-    if job.topology.processes > 1:
-        return "a team adds them up first: drop --n-processes"
-    if plan.step is not StepKind.GRADIENT and not job.kind.is_loop:
-        return "the step or the optimizer runs that pass itself"
-    return None
 
 
 def describe_missing_overlap(transport: Transport, job: Job, context: RankContext) -> str:

@@ -24,6 +24,7 @@ from nnlo.roles.compute.team_engine import choose_engine
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control, ControlReceiver
 from nnlo.roles.plan import Order, ReplyContent
+from nnlo.roles.server.early_parts import EarlyParts
 from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.shards.channel import ShardedChannel
 from nnlo.runtime.work_clock import WorkClock
@@ -127,6 +128,10 @@ class Worker:
             arena.counters = arena.counters.data  # else torch counts a write to them as a change of the gradient
             self._download = GradientDownload(self._engine.batch_gradient.gradients, self._message.vector, staging)
             self._engine.before_discard = self._download.cancel
+        self._early = None
+        if self._channel.sends_ahead and (mirror.is_cpu or (self._download and staging.has_streams)):
+            gradients = self._engine.batch_gradient.gradients
+            self._early = EarlyParts(gradients, self._message, self._channel, transport.background, self._download)
         self._engine.missing.is_complete = context.team is None  # no other rank's gradients reach a worker's optimizer
         self._blobs = BlobChannel(transport, self._root) if context.checkpointing else None
         self._state = self._algorithm.init(self.x, self._update, self._init)
@@ -187,6 +192,8 @@ class Worker:
             error = lost.renumber(self.transport.rank_in_job)
             rank = self.transport.rank_in_job(self.transport.id)
             LOG.warning("%s: worker %d stops, since it cannot reach the master", error, rank, extra=EACH_TIME)
+        if self._early:
+            self._early.close()
         await self._engine.close()
 
     async def _train_step(self) -> Header:
@@ -274,10 +281,14 @@ class Worker:
         self._algorithm.probe(self.x, self._state)
         if self._download:
             self._download.begin()
+        if self._early:
+            self._early.begin()
 
     def _after_batch(self, samples: int) -> None:
         if self._download:
             self._download.end()
+        elif self._early:
+            self._engine.batch_gradient.gradients.unmark_written()
         with self.transport.trace.span("optimizer"):
             self._algorithm.local(self.x, self._gradient, samples, self._state)
         if self._share > 1 and self._plan.gradient_is_update:
@@ -332,7 +343,11 @@ class Worker:
         if self._download:
             self._download.start_rest()
         sums = (self._message.sums, self._sums)
-        self._staging.download(*self._sections_to_download(), sums, (self._is_finite, is_finite))
+        for host, source in (*self._sections_to_download(), sums, (self._is_finite, is_finite)):
+            self._staging.start_download(host, source)
+        if self._early:
+            self._early.send_during(self._staging.prepare_wait())
+        self._staging.finish_downloads()
         return bool(self._is_finite)
 
     def _sections_to_download(self) -> list[tuple[Tensor, Tensor]]:
@@ -371,6 +386,8 @@ class Worker:
         await self._channel.complete_send(self._start_send(header), self._idle_wait)
 
     def _start_send(self, header: Header) -> SendRequest:
+        if self._early and not header.has_payload:
+            self._channel.withdraw()
         self._with_signal_flag(header).write(self._message.memory)
         return self._channel.isend(self._message.storage, header.nbytes)
 

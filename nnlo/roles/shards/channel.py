@@ -66,6 +66,7 @@ class ShardedChannel(Channel):
         ]
         turn = transport.rank % len(others)
         self._links: list[ServerLink] = [self._lead, *others[turn:], *others[:turn]]
+        self.sends_ahead = any(link.channel.sends_ahead for link in self._links)
         # A pipelined worker computes meanwhile, and could start no further send.
         self._window = len(self._links) if context.plan.order is Order.PIPELINED else math.ceil(len(self._links) / 2)
         self._unsent: deque[tuple[ServerLink, Header, Arena]] = deque()
@@ -92,6 +93,19 @@ class ShardedChannel(Channel):
             links = self._links if header.kind is Kind.BYE else [self._lead]
             self._sends += [link.channel.send_header(header) for link in links]
         return _Queued()
+
+    def send_part(self, update: Arena, part: slice) -> list[SendRequest]:
+        """`send_ahead` for the elements `part` of the next update, after all those behind them."""
+        return [
+            link.send_ahead(update, start, stop)
+            for link in self._links
+            if link.channel.sends_ahead
+            for start, stop in link.part.clip([(part.start, part.stop)])
+        ]
+
+    def withdraw(self) -> None:
+        for link in self._links:
+            link.channel.withdraw()
 
     def _prepare_update(self, update: Arena) -> None:
         """Give rank 0 the norm if it needs that, and mark a part of a parameter as missing only if all of it is."""

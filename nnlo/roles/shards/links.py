@@ -29,6 +29,11 @@ class ServerLink(ABC):
     """A worker's end of its channel to one server. Its methods take the arenas of whole messages, not of slices."""
 
     channel: Channel
+    part: LayoutSlice
+
+    @abstractmethod
+    def send_ahead(self, update: Arena, start: int, stop: int) -> SendRequest:
+        """Start sending the elements [start, stop) of this server's slice, after all those behind them."""
 
     @abstractmethod
     def send_update(self, header: Header, update: Arena) -> SendRequest:
@@ -51,20 +56,25 @@ class CopyingLink(ServerLink):
     def __init__(self, transport: Transport, peer: int, wire: WireFormat, part: LayoutSlice, whole: WireFormat) -> None:
         self.channel = transport.channel(peer, tags.EXCHANGE, wire.longest_reply_bytes)
         self.update = wire.update_arena(self.channel.send_buffer(wire.update_bytes))
-        self._part = part
+        self.part = part
         self._weights = wire.weights_arena(self.channel.incoming)
         self._reply = wire.reply_arena(self.channel.incoming)
         self._update_codec = whole.update_codec
         self._reply_codec = wire.reply_codec
+
+    def send_ahead(self, update: Arena, start: int, stop: int) -> SendRequest:
+        own = self.update
+        own.vector[start:stop].copy_(self.part.view(update.vector)[start:stop])
+        return self.channel.send_ahead(own.storage, own.locate(start))
 
     def send_update(self, header: Header, update: Arena) -> SendRequest:
         own = self.update
         own.totals[: len(update.totals)] = update.totals
         nbytes = len(own.storage)
         if isinstance(codec := self._update_codec, SliceableCodec):
-            nbytes -= align_up(len(own.payload)) - align_up(codec.cut(update.payload, self._part, own.payload))
+            nbytes -= align_up(len(own.payload)) - align_up(codec.cut(update.payload, self.part, own.payload))
         else:
-            own.vector.copy_(self._part.view(update.vector))
+            own.vector.copy_(self.part.view(update.vector))
         if own.has_buffers:
             own.copy_buffers(update)
         if own.layout.norms:
@@ -73,9 +83,9 @@ class CopyingLink(ServerLink):
 
     def store_reply(self, header: Header, reply: Arena) -> None:
         if self._reply_codec and header.kind is Kind.REPLY:
-            self._reply_codec.decode(self._reply.payload, self._part.view(reply.vector))
+            self._reply_codec.decode(self._reply.payload, self.part.view(reply.vector))
         else:
-            self._part.view(reply.vector).copy_(self._weights.vector)
+            self.part.view(reply.vector).copy_(self._weights.vector)
         if self._weights.has_buffers:
             reply.copy_buffers(self._weights)
 
@@ -90,9 +100,13 @@ class ZeroCopyLink(ServerLink):
 
     def __init__(self, channel: SplitChannel, part: LayoutSlice, whole: WireFormat) -> None:
         self.channel = channel
+        self.part = part
         self._head_bytes = Arena.sums_end(whole.sums)
         itemsize = whole.layout.dtype.itemsize
         self._bytes = slice(part.start * itemsize, part.stop * itemsize)
+
+    def send_ahead(self, update: Arena, start: int, stop: int) -> SendRequest:
+        return self.channel.send_ahead(update.payload[self._bytes], start * update.vector.itemsize)
 
     def send_update(self, header: Header, update: Arena) -> SendRequest:
         return self.channel.isend_parts(bytes(update.memory[: self._head_bytes]), update.payload[self._bytes])
@@ -126,13 +140,9 @@ def link_to_worker(transport: Transport, peer: int, wire: WireFormat) -> WorkerL
     return WorkerLink(split or transport.channel(peer, tags.EXCHANGE, wire.update_bytes), wire, [peer])
 
 
-async def segment_slices(job: Job, context: RankContext) -> None:
-    """Let the slices travel in segments, where that is faster. Every rank calls this, before it opens its links."""
-    group = context.exchange_group
+def describe_slice_messages(group: Transport, job: Job, context: RankContext) -> Segmenting:
+    """What this rank of `group` needs for the slices to travel in segments."""
     plan = context.plan
-    is_pipelined = plan.order is Order.PIPELINED
-    if group is None or (is_pipelined and job.kind.is_loop):  # nothing would send the segments while a loop computes
-        return
     wires = [slice_wire(job, context.layout, part) for part in context.slices]
     sizes = [max(wire.update_bytes, wire.reply_bytes) for wire in wires]
     is_server = group.rank < len(sizes)
@@ -141,4 +151,4 @@ async def segment_slices(job: Job, context: RankContext) -> None:
     else:
         message_bytes = dict(zip(group.peers, sizes, strict=False))
     ends_together = plan.is_synchronous and not plan.backup_workers
-    await group.segment_messages(Segmenting(tags.EXCHANGE, message_bytes, ends_together, is_server, is_pipelined))
+    return Segmenting(tags.EXCHANGE, message_bytes, ends_together, is_server, plan.order is Order.PIPELINED)

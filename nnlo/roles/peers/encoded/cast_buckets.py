@@ -22,7 +22,8 @@ from torch import Tensor
 from nnlo.comm.base import CollectiveTransport, Condition, Waitable
 from nnlo.compress import Codec
 from nnlo.model.backward.gradient_tracker import split_into_runs
-from nnlo.roles.peers.buckets import BucketQueue, BucketSource
+from nnlo.roles.compute.bucket_queue import BucketQueue
+from nnlo.roles.peers.buckets import BucketSource
 from nnlo.roles.peers.device_link import DeviceLink, DirectLink, HostFlag
 from nnlo.roles.peers.device_reducers import BufferSum, flag_summable
 from nnlo.roles.peers.encoded.schemes import Scheme, SlicedMean, choose_mean
