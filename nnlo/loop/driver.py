@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import astuple
 from enum import Enum, auto
 from functools import partial
@@ -241,6 +241,14 @@ class RoleDriver:
                 with suppress(type(error)):
                     self._coroutines.throw(error)
                 self._release(error)
+
+    def limit_exit(self, code: int, seconds: float) -> AbstractContextManager[None]:
+        """Return a context that ends the job with `code`, unless that is 0, after a wait of `seconds` for workers."""
+        if not code or self.group is None or len(self.group.peers) == 1 or self._world.outlives_errors:
+            return nullcontext()
+        from nnlo.comm.mpi.exit_limit import limit_exit  # a single process needs no MPI
+
+        return limit_exit(self.group.transport, code, seconds, self.handover.is_training)
 
     def repeat_swallowed_error(self) -> None:
         """Raise again for an error or preemption that ended the job, in case the script caught it and went on."""

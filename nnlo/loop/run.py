@@ -235,7 +235,7 @@ class Run:
             driver.ask(partial(share_random_states, driver.group.transport, driver.device, splits_batches))
         stepping = _choose_stepping(algo.algorithm, splits_batches)
         warnings = BatchWarnings(driver, state, "checkpoint" in options)
-        rendezvous = Rendezvous(driver, state, warnings, stepping.is_lockstep)
+        rendezvous = Rendezvous(driver, state, warnings, stepping.is_lockstep, timeout)
         seeding = Seeding(options.get("seed"), driver.stream, state)
         self._driver = driver
         self._progress = Progress(rendezvous, seeding, partial(PlainLoop, epochs=options.get("epochs")))
@@ -687,21 +687,13 @@ class Run:
         if self in _open_runs:
             _open_runs.remove(self)
         if self._driver.is_open:
-            with self._limit_exit():
-                self._progress.rendezvous.meet(EXIT)
+            rendezvous = self._progress.rendezvous
+            exits_alone = self._is_at_exit and not self._progress.have_all_exited
+            with self._driver.limit_exit(rendezvous.exit_code if exits_alone else 0, rendezvous.stall_timeout):
+                rendezvous.meet(EXIT)
             self._progress.warnings.check_joined()
             with RngState():  # the world would go back to the state of `init`
                 self._driver.resume()
-
-    def _limit_exit(self) -> AbstractContextManager[None]:
-        """Limit the wait of a failing script for the others, unless they are known to be on their way out too."""
-        code = self._progress.rendezvous.exit_code
-        group = self._driver.group
-        if not (self._is_at_exit and code and group and self.num_workers > 1) or self._progress.have_all_exited:
-            return nullcontext()
-        from nnlo.comm.mpi.exit_limit import limit_exit  # a single process needs no MPI
-
-        return limit_exit(group.transport, code, build_options(FaultToleranceArguments, self._options).stall_timeout)
 
     def _disconnect(self) -> None:
         self.finish()

@@ -52,17 +52,20 @@ def test_a_job_keeps_the_code_of_a_worker_that_exits_alone_within_its_backward_p
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mpi", available())
-@pytest.mark.parametrize(("way", "rank"), [("within", 1), ("after", 0)])
-def test_a_worker_that_exits_alone_ends_the_barrier_of_the_others(tmp_path, mpi, way, rank):
+@pytest.mark.parametrize(
+    ("way", "rank", "state"), [("within", 1, "done"), ("after", 0, "done"), ("epoch", 1, "failed")]
+)
+def test_a_worker_that_exits_alone_ends_the_barrier_of_the_others(tmp_path, mpi, way, rank, state):
     result = launch(3, [str(ALONE), way, str(rank), "4"], mpi=mpi, cwd=tmp_path)
-    assert result.code == 3, result
+    assert (result.code, read_status(tmp_path / "cp")["state"]) == (3, state), result
     assert result.stderr.count(f"rank {rank} exits with code 3, and waits for up to 4 s") == 1, result
     assert result.stderr.count(f"rank {rank} exits with code 3, and ends the job") == 1, result
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("way", "limit", "code"), [("staggered", 60, 3), ("staggered", 0, 3), ("together", 2, 3), ("caught", 2, 0)]
+    ("way", "limit", "code"),
+    [("staggered", 60, 3), ("staggered", 0, 3), ("together", 2, 3), ("break", 2, 3), ("caught", 2, 0)],
 )
 def test_an_exit_lets_a_long_save_finish(tmp_path, way, limit, code):
     result = launch(2, [str(ALONE), way, "1", str(limit)], cwd=tmp_path)

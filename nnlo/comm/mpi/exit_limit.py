@@ -16,11 +16,15 @@ from nnlo.comm.mpi import world
 from nnlo.comm.mpi.lifecycle import MPI, abort
 from nnlo.comm.mpi.transport import MpiTransport
 from nnlo.runtime.clock import running_time
+from nnlo.runtime.status import report_error
 
 
 @contextmanager
-def limit_exit(transport: Transport, code: int, seconds: float) -> Iterator[None]:
-    """End the job with `code` if the body waits on `transport` for more than `seconds`; 0 for no limit."""
+def limit_exit(transport: Transport, code: int, seconds: float, is_training: bool) -> Iterator[None]:
+    """End the job with `code` if the body waits on `transport` for more than `seconds`; 0 for no limit.
+
+    With `is_training`, the training then counts as failed.
+    """
     assert isinstance(transport, MpiTransport)
     rank = MPI.COMM_WORLD.rank
     start = running_time()
@@ -34,6 +38,8 @@ def limit_exit(transport: Transport, code: int, seconds: float) -> Iterator[None
         waited = running_time() - start
         if 0 < seconds < waited:
             time.sleep(min(rank * world.REPORT_DELAY, world.MAX_REPORT_DELAY))
+            if is_training:
+                report_error(SystemExit(code))
             say(
                 f"ends the job, since other ranks have not left the script within {seconds:g} s: "
                 "exit on all ranks, or raise stall_timeout if they need more time"

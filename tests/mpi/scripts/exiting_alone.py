@@ -16,20 +16,24 @@ world.REMINDER_DELAY = 0.0
 
 model = torch.nn.Linear(2, 1)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
-run = nnlo.init(split_batches=True, stall_timeout=float(sys.argv[3]), verbose=False)
+run = nnlo.init(split_batches=True, stall_timeout=float(sys.argv[3]), checkpoint="cp", verbose=False)
 _, _, loader = run.prepare(model, optimizer, torch.utils.data.DataLoader(torch.ones(18, 2), 6))
 
 
 def train():
     for _ in run.epochs(3):
         for x in loader:
-            if run.step == 4 and (WAY == "together" or (IS_CHOSEN and WAY in ("within", "caught"))):
+            if run.step == 4 and (WAY == "together" or (IS_CHOSEN and WAY in ("within", "epoch", "caught"))):
                 sys.exit(3)
             if run.step == 4 and IS_CHOSEN and WAY == "staggered":
                 return
             optimizer.zero_grad()
             run.backward(model(x).square().mean())
             optimizer.step()
+        if WAY == "epoch":
+            MPI.COMM_WORLD.Barrier()
+        if WAY == "break":
+            break
 
 
 def save():
@@ -49,7 +53,7 @@ elif WAY == "caught":
         train()
     save()
     nnlo.init(verbose=False)
-elif WAY == "staggered":
+elif WAY in ("staggered", "break"):
     train()
     save()
     sys.exit(3)
