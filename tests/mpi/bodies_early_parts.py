@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import math
 import tempfile
+import time
 from collections import Counter
 from functools import partial
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -100,6 +102,34 @@ def body_parts_leave_early_and_only_once(comm, servers, model):
     counts = train_twice(comm, servers, globals()[model])
     assert counts["early"] >= 19
     assert not counts["withdrawn"]
+
+
+def body_parts_arrive_while_the_backward_pass_lasts(comm):
+    from nnlo.comm.mpi.segments import SegmentOutbox
+
+    sends = []
+    have_arrived = []
+    send_ahead = SegmentOutbox.send_ahead
+
+    def record(*arguments):
+        sends.append(send_ahead(*arguments))
+        return sends[-1]
+
+    def wait(_):
+        deadline = time.monotonic() + 30
+        while not all(send.ready for send in sends) and time.monotonic() < deadline:
+            time.sleep(0.01)
+        have_arrived.append(all(send.ready for send in sends))
+
+    class Waiting(Deep):
+        def hidden(self, values, x):
+            if values.requires_grad:
+                values.register_hook(wait)
+            return self.middle(values)
+
+    with mock.patch.object(SegmentOutbox, "send_ahead", record):
+        assert train_twice(comm, 3, Waiting, epochs=1)["early"]
+    assert all(have_arrived)
 
 
 @pytest.mark.parametrize("servers", [1, 3])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from pathlib import Path
 
@@ -49,3 +50,12 @@ def test_a_stall_within_a_sum_ends_the_job():
 def test_the_others_go_on_after_a_stall_within_a_sum(mpi, way):
     result = run(mpi, "cpu", "stall", way, flags=("--with-ft", "ulfm"))
     assert result.code == 0 and result.stdout.count("trained") == RANKS - 1, result
+
+
+@pytest.mark.slow
+def test_parts_leave_for_the_servers_while_the_device_computes():
+    program = [sys.executable, "-m", "tests.mpi.scripts.early_on_device"]
+    result = launch(3, program, mpi="mpich", cwd=Path(__file__).parents[2], timeout=120)
+    assert result.code == 0, result
+    found = json.loads(result.stdout.splitlines()[-1])
+    assert found["is_equal"] and found["early"] and "withdrawn" not in found, result
