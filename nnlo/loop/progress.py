@@ -106,7 +106,7 @@ class Progress:
         final_buffers: Restores the final buffers, if the script runs further batches after the training has ended.
         has_prepared: Whether the script has called `Run.prepare`.
         is_finished: Whether the script has ended the training.
-        have_all_exited: Whether all workers were exiting with a code other than 0 when the training ended.
+        has_exited_alone: Whether this script's exit with a code other than 0 has ended the training of others.
     """
 
     awaits_first_loss: Callable[[], bool]
@@ -137,7 +137,7 @@ class Progress:
         self.final_buffers: Callable[[], None] | None = None
         self.has_prepared = False
         self.is_finished = False
-        self.have_all_exited = False
+        self.has_exited_alone = False
 
     @property
     def is_halted(self) -> bool:
@@ -345,7 +345,7 @@ class Progress:
         if FINISH in calls and call != FINISH:
             self.warnings.warn(f"worker {calls.index(FINISH)} has left its loop, so training ends", everywhere=True)
         is_exit = any(answer.exit_code for answer in answers)
-        self.have_all_exited = all(answer.exit_code for answer in answers)
+        self.has_exited_alone = self.rendezvous.exit_code != 0 and not all(answer.exit_code for answer in answers)
         if is_exit and self.warnings.has_checkpoints:
             is_resumable = self._save_at_exit(are_alike, [answer.value for answer in answers])
             if not self._handover.is_training:  # a callback has stopped it at that checkpoint

@@ -688,7 +688,7 @@ class Run:
             _open_runs.remove(self)
         if self._driver.is_open:
             rendezvous = self._progress.rendezvous
-            exits_alone = self._is_at_exit and not self._progress.have_all_exited
+            exits_alone = self._is_at_exit and self._progress.has_exited_alone
             with self._driver.limit_exit(rendezvous.exit_code if exits_alone else 0, rendezvous.stall_timeout):
                 rendezvous.meet(EXIT)
             self._progress.warnings.check_joined()

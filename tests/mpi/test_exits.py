@@ -52,9 +52,7 @@ def test_a_job_keeps_the_code_of_a_worker_that_exits_alone_within_its_backward_p
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mpi", available())
-@pytest.mark.parametrize(
-    ("way", "rank", "state"), [("within", 1, "done"), ("after", 0, "done"), ("epoch", 1, "failed")]
-)
+@pytest.mark.parametrize(("way", "rank", "state"), [("within", 1, "done"), ("epoch", 1, "failed")])
 def test_a_worker_that_exits_alone_ends_the_barrier_of_the_others(tmp_path, mpi, way, rank, state):
     result = launch(3, [str(ALONE), way, str(rank), "4"], mpi=mpi, cwd=tmp_path)
     assert (result.code, read_status(tmp_path / "cp")["state"]) == (3, state), result
@@ -65,7 +63,7 @@ def test_a_worker_that_exits_alone_ends_the_barrier_of_the_others(tmp_path, mpi,
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("way", "limit", "code"),
-    [("staggered", 60, 3), ("staggered", 0, 3), ("together", 2, 3), ("break", 2, 3), ("caught", 2, 0)],
+    [("staggered", 60, 3), ("staggered", 0, 3), ("together", 2, 3), ("break", 2, 3), ("done", 2, 3), ("caught", 2, 0)],
 )
 def test_an_exit_lets_a_long_save_finish(tmp_path, way, limit, code):
     result = launch(2, [str(ALONE), way, "1", str(limit)], cwd=tmp_path)

@@ -53,12 +53,10 @@ elif WAY == "caught":
         train()
     save()
     nnlo.init(verbose=False)
-elif WAY in ("staggered", "break"):
+elif WAY in ("staggered", "break", "done"):
     train()
     save()
     sys.exit(3)
 else:
     train()
-    if IS_CHOSEN:
-        sys.exit(3)
     MPI.COMM_WORLD.Barrier()
