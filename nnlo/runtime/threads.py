@@ -82,10 +82,20 @@ def count_quota_cores() -> float:
     with suppress(OSError, ValueError):  # a system without cgroups
         for line in _OWN_CGROUPS.read_text().splitlines():
             _, controllers, name = line.split(":", 2)
-            if not controllers or "cpu" in controllers.split(","):
-                group = Path(name.lstrip("/"))
-                quotas += [_read_quota(_CGROUPS / controllers / each) for each in (group, *group.parents)]
+            group = Path(name.lstrip("/"))
+            for root in _find_cpu_hierarchies(controllers):
+                quotas += [_read_quota(root / each) for each in (group, *group.parents)]
     return min(quotas)
+
+
+def _find_cpu_hierarchies(controllers: str) -> list[Path]:
+    """The folders in which cgroups with these controllers can have a quota. Version 2 lists no controllers."""
+    if not controllers:
+        return [_CGROUPS]
+    if "cpu" not in controllers.split(","):
+        return []
+    # The kernel may list "cpuacct,cpu" where the folder is "cpu,cpuacct", as on RHEL 7.
+    return [folder for folder in _CGROUPS.glob("*") if "cpu" in folder.name.split(",")]
 
 
 def _read_quota(group: Path) -> float:
@@ -101,11 +111,13 @@ def _read_quota(group: Path) -> float:
 def _count_slot_cores() -> float:
     """The cores of this job's slot in HTCondor; infinite under other systems.
 
-    HTCondor writes their number into both variables, and users seldom change OMP_THREAD_LIMIT.
+    HTCondor writes their number into each of these variables that the job has not set. Users seldom set
+    OMP_THREAD_LIMIT, but a site may keep HTCondor from setting it.
     """
     if "_CONDOR_SLOT" not in os.environ and "_CONDOR_SCRATCH_DIR" not in os.environ:
         return math.inf
-    return _read_count("OMP_THREAD_LIMIT") or _read_count("OMP_NUM_THREADS") or math.inf
+    threads = max(_read_count("OMP_NUM_THREADS"), _read_count("MKL_NUM_THREADS"))
+    return _read_count("OMP_THREAD_LIMIT") or threads or math.inf
 
 
 def _read_count(variable: str) -> int:
@@ -136,15 +148,18 @@ class ThreadLimits:
         """The most threads that keep a rank within its part of the quota and the slot; infinite if neither applies.
 
         OMP_NUM_THREADS overrides a quota, as the user's choice. It does not override a slot, since HTCondor sets it.
+        In a slot it is also a limit, because torch starts with MKL_NUM_THREADS, which HTCondor sets to the whole slot.
         """
         cores = self.slot if self.requested else min(self.quota, self.slot)
         on_host = [other for other, (host, _) in enumerate(places) if host == places[rank][0]]
-        if math.isinf(cores) or 0 < self.requested * len(on_host) <= cores:
+        if math.isinf(cores):
             return math.inf
+        if 0 < self.requested * len(on_host) <= cores:
+            return self.requested
         if rank in masters:
             return 1
         workers = sum(other not in masters for other in on_host)
-        return max(1, cores // workers)
+        return min(max(1, cores // workers), self.requested or math.inf)
 
 
 def threads_per_rank(
@@ -246,7 +261,7 @@ def binding_warning(rank: int, places: Sequence[Placement], masters: Collection[
 def set_threads(rank: int, places: Sequence[Placement], masters: Collection[int]) -> int:
     """Set the number of threads that torch uses; returns that number.
 
-    If OMP_NUM_THREADS is set, the number stays, unless the ranks would exceed HTCondor's slot.
+    If OMP_NUM_THREADS is set, the number stays, except in a slot of HTCondor: see `ThreadLimits.share`.
     The call also tells `count_read_threads` which ranks share this rank's cores.
     """
     import torch

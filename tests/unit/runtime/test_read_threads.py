@@ -68,6 +68,10 @@ def test_the_workers_of_a_loader_divide_the_cores():
         ("0::/job/step", {"job/step/cpu.max": "max 100000", "job/cpu.max": "250000 100000"}, 2.5),
         ("0::/", {"cpu.max": "max 100000"}, math.inf),
         ("3:cpu,cpuacct:/pod", {"cpu,cpuacct/cpu.cfs_quota_us": "400", "cpu,cpuacct/cpu.cfs_period_us": "100"}, 4),
+        ("3:cpuacct,cpu:/a", {"cpu,cpuacct/a/cpu.cfs_quota_us": "300", "cpu,cpuacct/a/cpu.cfs_period_us": "100"}, 3),
+        ("3:cpu,cpuacct:/", {"cpuacct,cpu/cpu.cfs_quota_us": "300", "cpuacct,cpu/cpu.cfs_period_us": "100"}, 3),
+        ("3:cpuacct,cpu:/", {"cpu/cpu.cfs_quota_us": "300", "cpu/cpu.cfs_period_us": "100"}, 3),
+        ("4:cpuset:/a\n3:cpu:/", {"cpu/a/cpu.cfs_quota_us": "300", "cpu/a/cpu.cfs_period_us": "100"}, math.inf),
         ("3:cpu:/", {"cpu/cpu.cfs_quota_us": "-1", "cpu/cpu.cfs_period_us": "100"}, math.inf),
     ],
 )

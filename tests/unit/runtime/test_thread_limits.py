@@ -20,11 +20,11 @@ def prepare(tmp_path, monkeypatch):
     def prepare(quota: str, variables: dict[str, str]) -> None:
         (tmp_path / "own").write_text("0::/\n")
         (tmp_path / "cpu.max").write_text(f"{quota} 100\n")
-        for name in (*SLOT, "_CONDOR_SCRATCH_DIR"):
+        for name in (*SLOT, "_CONDOR_SCRATCH_DIR", "MKL_NUM_THREADS"):
             monkeypatch.delenv(name, raising=False)
         for name, value in variables.items():
             monkeypatch.setenv(name, value)
-        torch.set_num_threads(int(variables.get("OMP_NUM_THREADS") or len(CORES)))
+        torch.set_num_threads(int(variables.get("MKL_NUM_THREADS") or variables.get("OMP_NUM_THREADS") or len(CORES)))
 
     monkeypatch.setattr(threads, "_CGROUPS", tmp_path)
     monkeypatch.setattr(threads, "_OWN_CGROUPS", tmp_path / "own")
@@ -85,6 +85,29 @@ def test_ranks_divide_a_slot_that_they_would_exceed(prepare, variables, hosts, m
 )
 def test_a_single_process_obeys_its_quota(prepare, quota, variables, expected):
     prepare(quota, variables)
+    set_threads_alone()
+    assert torch.get_num_threads() == expected
+
+
+@pytest.mark.parametrize("limit", ["8", ""], ids=["with OMP_THREAD_LIMIT", "without"])
+@pytest.mark.parametrize(
+    ("chosen", "hosts", "masters", "expected"),
+    [
+        ("1", "aa", (), [1, 1]),
+        ("4", "aa", (), [4, 4]),
+        ("3", "aaa", (0,), [1, 3, 3]),
+        ("6", "aa", (), [4, 4]),
+        ("2", "a", (), [2]),
+    ],
+)
+def test_a_chosen_number_holds_though_mkl_is_given_the_whole_slot(prepare, limit, chosen, hosts, masters, expected):
+    prepare("max", SLOT | {"MKL_NUM_THREADS": "8", "OMP_THREAD_LIMIT": limit, "OMP_NUM_THREADS": chosen})
+    assert count_threads(hosts, masters) == expected
+
+
+@pytest.mark.parametrize(("slot", "expected"), [(SLOT, 2), ({}, 8)], ids=["in a slot", "elsewhere"])
+def test_a_single_process_follows_mkl_only_outside_a_slot(prepare, slot, expected):
+    prepare("max", slot | {"MKL_NUM_THREADS": "8", "OMP_NUM_THREADS": "2"})
     set_threads_alone()
     assert torch.get_num_threads() == expected
 
