@@ -278,6 +278,9 @@ def _check_all_have_gpus(
     if with_gpu:
         problem += f", and rank {job_ranks[next(iter(with_gpu))]} does"
         fix = "ask the launcher for GPUs on every host"
+    if any(visible.gpus and visible.host == host for visible in visible_by_rank):
+        # A wrapper that gives each rank one GPU also gives one to the master, and has none left for the last worker.
+        fix = f"let every rank on {host} see its GPUs, without a wrapper or flag that gives each rank its own"
     raise OptionsError(f"{flag_text}: {problem}: {fix}, or give --device cpu alone")
 
 

@@ -58,6 +58,14 @@ def test_what_does_not_fit_is_refused(wanted: dict[str, Any], sights: list[Visib
     assert str(refused.value).startswith(said)
 
 
+@pytest.mark.parametrize("gpus", [1, 8])
+def test_the_advice_names_the_wrapper_if_the_master_has_taken_the_last_workers_gpu(gpus: int) -> None:
+    sights = [VisibleDevices("a", str(rank), int(rank < gpus)) for rank in range(gpus + 1)]
+    advice = f"rank {gpus} on a sees no GPU.*: let every rank on a see its GPUs, without a wrapper"
+    with pytest.raises(OptionsError, match=advice):
+        choose_devices(DeviceArguments(device="cuda"), sights, range(1, gpus + 1), validators=[0])
+
+
 @pytest.mark.parametrize(
     ("given", "said"),
     [
