@@ -145,6 +145,8 @@ def choose_network_layer(library: MpiLibrary) -> None:
     spans_nodes = is_started_by_srun() and os.environ.get("SLURM_STEP_NUM_NODES", "1") != "1"
     if library.is_mpich_wheel and spans_nodes and os.environ.keys().isdisjoint(NETMOD_VARIABLES):
         os.environ[NETMOD_VARIABLES[0]] = "ofi"
+        # On Ethernet, MPICH prefers libfabric's provider "sockets" to "tcp", and then sometimes hangs at its start.
+        os.environ.setdefault("FI_PROVIDER", "^sockets")
 
 
 def check_before_init(library: MpiLibrary) -> None:

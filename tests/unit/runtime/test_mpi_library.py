@@ -251,6 +251,17 @@ def test_the_wheel_avoids_ucx_between_the_nodes_of_srun(variables, text, layer, 
     assert os.environ.get("MPIR_CVAR_CH4_NETMOD") == layer
 
 
+@pytest.mark.parametrize(
+    ("variables", "text", "provider"),
+    [({}, WHEEL, "^sockets"), ({"FI_PROVIDER": "verbs"}, WHEEL, "verbs"), ({}, MPICH, None)],
+    ids=["the wheel", "the user's choice", "a site's library"],
+)
+def test_the_wheel_avoids_the_provider_that_hangs(variables, text, provider, monkeypatch) -> None:
+    monkeypatch.setattr(os, "environ", BY_SRUN | {"SLURM_STEP_NUM_NODES": "2"} | variables)
+    choose_network_layer(MpiLibrary(text))
+    assert os.environ.get("FI_PROVIDER") == provider
+
+
 def test_the_mpirun_beside_the_library_is_named(started, tmp_path: Path) -> None:
     for folder, names in (("lib", ["libmpi.so.40"]), ("bin", ["mpirun"])):
         (tmp_path / folder).mkdir()
