@@ -28,6 +28,7 @@ for node in $nodes; do
     done
 done
 
+# Before Slurm 24.05, pmi2 takes each of these tasks for a node of its own, so a worker's ranks share no memory.
 # Without --kill-on-bad-exit, the other ranks would wait until the time limit for a rank that was killed.
 exec srun --mpi="${PMI:-$(nnlo pmi)}" --kill-on-bad-exit --ntasks=$((SLURM_JOB_NUM_NODES * SLURM_NTASKS_PER_NODE)) \
     --distribution=arbitrary --cpus-per-task="${SLURM_CPUS_PER_TASK:-1}" \

@@ -171,7 +171,7 @@ def test_the_job_for_pbs_submits_itself_again_after_a_preemption(tmp_path: Path,
 
 
 def run_with_programs(
-    command: list[str | Path], programs: dict[str, str], folder: Path
+    command: list[str | Path], programs: dict[str, str], folder: Path, **variables: str
 ) -> subprocess.CompletedProcess[str]:
     """Run a job script in an environment whose `programs` are these lines of shell."""
     (folder / "bin").mkdir()
@@ -179,7 +179,7 @@ def run_with_programs(
     for name, program in programs.items():
         (folder / "bin" / name).write_text(f"#!/bin/bash\n{program}\n")
         (folder / "bin" / name).chmod(0o755)
-    given = {"VENV": str(folder), "PATH": f"{folder}/bin:/usr/bin:/bin"}
+    given = {"VENV": str(folder), "PATH": f"{folder}/bin:/usr/bin:/bin", **variables}
     return subprocess.run(command, env=given, capture_output=True, text=True, check=False)
 
 
@@ -191,6 +191,21 @@ def test_the_job_for_flux_submits_itself_again_after_saving(tmp_path: Path, code
     assert done.stdout.startswith("run --nodes=2 --tasks-per-node=4 --signal=USR1@120 TrainingDriver ")
     assert " --checkpoint checkpoints/77 --checkpoint-every 30m --restore auto " in done.stdout
     assert ("77 --parent batch examples/flux/train.sh" in done.stdout) == is_submitted
+
+
+@pytest.mark.parametrize("gpus", ["0", "4"])
+def test_the_job_for_flux_asks_for_its_gpus(tmp_path: Path, gpus: str) -> None:
+    done = run_with_programs([EXAMPLES / "flux" / "train.sh"], {"flux": "echo $@"}, tmp_path, GPUS=gpus, RUN="77")
+    launcher, driver = done.stdout.split(" TrainingDriver ")
+    assert re.findall(r"--gpus\S+", launcher) == ([] if gpus == "0" else ["--gpus-per-node=4"])
+    assert ("--device cuda" in driver) == (gpus != "0")
+
+
+def test_the_submit_file_for_htcondor_passes_the_variables_that_its_script_reads() -> None:
+    (passed,) = re.findall(r"^getenv = (.*)$", (EXAMPLES / "htcondor" / "train.sub").read_text(), re.MULTILINE)
+    read = re.findall(r"\$\{(\w+):-", (EXAMPLES / "htcondor" / "train.sh").read_text())
+    assert "TRAIN" in read
+    assert {*read, "NNLO_DATA", "OMP_NUM_THREADS"} <= set(passed.split(", "))
 
 
 def test_the_job_for_htcondor_exits_with_the_code_that_starts_it_again(tmp_path: Path) -> None:

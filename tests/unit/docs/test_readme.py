@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import os
 import re
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from docs.pictures import master, split
 from nnlo.drivers import GetData, OptimizationDriver, TrainingDriver
+from nnlo.runtime import mpi_library
 from tests.support.pages import blocks_of
 
 ROOT = Path(__file__).parents[3]
@@ -33,7 +36,7 @@ def test_every_flag_exists():
     parsers = [driver.command().parser for driver in (TrainingDriver, OptimizationDriver, GetData)]
     known = {option for parser in parsers for action in parser._actions for option in action.option_strings}
     assert "--model" in flags
-    assert flags - {"--mpi", "--kill-on-bad-exit"} <= known  # these two are flags of srun
+    assert flags - {"--mpi", "--kill-on-bad-exit", "--smpiargs"} <= known  # these are flags of srun and jsrun
 
 
 def test_the_example_of_the_library_learns():
@@ -91,6 +94,15 @@ def test_the_speeds_are_those_of_the_benchmarks():
 @pytest.mark.parametrize("diagram", [master, split], ids=["master", "split"])
 def test_the_diagram_is_up_to_date(diagram):
     assert diagram.PATH.read_text() == diagram.draw().svg(), f"python -m {diagram.__name__} draws it anew"
+
+
+def test_the_line_for_srun_exports_what_nnlo_sets_if_it_starts_mpi_itself(monkeypatch):
+    (exported,) = re.findall(r"^export (.*?)  #.*\nsrun ", README, re.MULTILINE)
+    job = {"SLURM_STEP_NUM_NODES": "2"}
+    monkeypatch.setattr(os, "environ", dict(job))
+    monkeypatch.setattr(mpi_library, "is_started_by_srun", lambda: True)
+    mpi_library.choose_network_layer(SimpleNamespace(is_mpich_wheel=True))
+    assert os.environ == job | dict(setting.split("=") for setting in exported.split())
 
 
 def test_the_line_for_jsrun_is_that_of_the_page_on_clusters():

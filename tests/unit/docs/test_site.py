@@ -64,6 +64,7 @@ LAUNCHERS = {
     "--oversubscribe",
     "--pty",
     "--shm-size",
+    "--smpiargs",
     "--gpus-per-task",
     "--gpus-per-node",
 }
