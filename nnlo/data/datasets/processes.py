@@ -23,9 +23,9 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import cached_property, partial
 from multiprocessing import popen_fork
 from multiprocessing.connection import Connection, Pipe
@@ -122,6 +122,17 @@ class LoaderProcesses:
             if not self._forks and (pickled is None or not pickled.is_reusable):
                 pickled = pickle_for_process(self._work)
             self._started.append(_LoaderProcess(pickled or self._work, number, self.count, self._timeout))
+
+    @contextmanager
+    def set_aside(self) -> Iterator[None]:
+        """Have new processes answer the calls of the body, so that the copies in the present ones stay as they are."""
+        kept = self._started
+        self._started = []
+        try:
+            yield
+        finally:
+            self.close()
+            self._started = kept
 
     def close(self) -> None:
         """End the processes."""

@@ -5,7 +5,8 @@ from __future__ import annotations
 import copy
 import os
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain, islice
@@ -29,7 +30,7 @@ from nnlo.data.order.first_pass import EndlessWatcher
 from nnlo.data.order.replay_check import ReplayCheck
 from nnlo.data.plan import BatchRange, ProbeBatch, TrainingDataPlan, ValidationDataPlan, ValidationSource
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator
-from nnlo.errors import DataError, OptionsError
+from nnlo.errors import DataError, NnloError, OptionsError
 from nnlo.io_errors import suppress_unless_io_error
 from nnlo.logs import LOG, warn_once
 from nnlo.manager.data_probe import (
@@ -47,7 +48,7 @@ from nnlo.manager.order.generator_warnings import (
     watch_classes,
     watch_count,
 )
-from nnlo.manager.setup.held_generators import HeldStates, choose_evaluation_loader, find_generators
+from nnlo.manager.setup.held_generators import HeldStates, choose_evaluation_loader, find_generators, keep_stream_state
 from nnlo.runtime.rng import fingerprint_torch_rng, has_random_draws, isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.tensors.structure import list_arrays
@@ -55,6 +56,7 @@ from nnlo.training.job import Job
 from nnlo.training.seeds import SeedPurpose, derive_seed
 
 _OTHER_BATCHES = "the training data yield other batches on each worker"
+_GROUP_ADVICE = "let it yield all samples (in webdataset, nodesplitter=None), or give --collective-backend mpi"
 _SEED_ADVICE = "write random.seed(0); np.random.seed(0); torch.manual_seed(0) before you create the dataset"
 
 
@@ -257,29 +259,72 @@ async def follow_torch_group(
     Every rank must call this, once the workers' process group exists; `is_member` says whether this rank is in it.
 
     Raises:
-        OptionsError: On every rank, if a validation would get only the first worker's share.
+        OptionsError: On every rank, if a stream fails in the group, or shards itself where all of it is needed.
     """
 
-    async def differs(data: Data | None) -> bool:
-        def read_twice() -> list[list[float]] | None:
-            if not (is_member and isinstance(data, IterableData)):
-                return None
-            data.close_files()  # its processes know nothing of the group
+    def read_validation(data: IterableData) -> list[list[float]]:
+        # Rank 0 has read it more often than the others, so one that counts its passes must not seem repeatable.
+        with _trial_in_group(data, "validation"):
             return [_fingerprint_first_batch(data, 0) for _ in range(2)]
 
-        found = list(filter(None, await run_and_gather(transport, read_twice)))
+    def read_training(data: IterableData) -> list[list[float]]:
+        fingerprints = []
+        for _ in range(2):
+            with _trial_in_group(data, "training"):
+                fingerprints.append(_fingerprint_first_batch(data, 0))
+        return fingerprints
+
+    async def gather(read: Callable[[IterableData], list[list[float]]], data: Data | None) -> list[list[list[float]]]:
+        """Two fingerprints of the first batch from each member; none if `data` is no stream."""
+        found = await run_and_gather(transport, lambda: is_member and isinstance(data, IterableData) and read(data))
+        return list(filter(None, found))
+
+    def is_sharded(found: list[list[list[float]]]) -> bool:
         return bool(found) and all(first == again for first, again in found) and not np.allclose(found, found[0])
 
-    if job.config.ranks.master_trains and job.val_data is not job.data and await differs(job.val_data):
+    has_own_validation = job.config.ranks.master_trains and job.val_data is not job.data
+    if has_own_validation and is_sharded(await gather(read_validation, job.val_data)):
         fault = "the validation stream shards itself with torch.distributed, but rank 0 reads it alone"
-        await raise_on_all(
-            transport, OptionsError(f"{fault}: let it yield all samples, or give --collective-backend mpi")
-        )
-    if plan.generated_batches and await differs(job.data):
-        if job.splits_batches:
-            await run_on_all(transport, partial(refuse, OWN_SHARDS, fault=_OTHER_BATCHES))
+        await raise_on_all(transport, OptionsError(f"{fault}: {_GROUP_ADVICE}"))
+    if not plan.generated_batches:
+        return plan
+    found = await gather(read_training, job.data)
+    shards = is_sharded(found)
+    if shards and job.splits_batches:
+        fault = f"{_OTHER_BATCHES}, as with webdataset unless it has nodesplitter=None"
+        await run_on_all(transport, partial(refuse, OWN_SHARDS, fault=fault))
+    if shards or (found and job.data.shards_itself and not np.allclose(found, found[0])):
+        await run_on_all(transport, lambda: _restart_processes(job.data) if is_member else None)
+    if shards:
         return replace(plan, make_loader=partial(plan.make_loader, turn=(0, 1), digests=None))  # type: ignore[call-arg]
     return plan
+
+
+@contextmanager
+def _trial_in_group(data: IterableData, name: str) -> Iterator[None]:
+    """A context for reads that show what a stream does once it sees the process group.
+
+    A job without a group does not make these reads, so they must not change the order of later passes.
+
+    Raises:
+        OptionsError: If the stream fails, which it has not done before the group existed.
+    """
+    try:
+        with data.processes.set_aside(), keep_stream_state(data.stream):
+            yield
+    except (NnloError, OSError):
+        raise
+    except Exception as error:
+        reason = str(error).partition("\n")[0] or type(error).__name__
+        fault = f"the {name} stream fails once nnlo has started torch.distributed ({reason})"
+        raise OptionsError(f"{fault}: {_GROUP_ADVICE}") from error
+
+
+def _restart_processes(data: Data) -> None:
+    """Replace the loader processes of a stream, which know nothing of the group. A later fork would not be safe."""
+    if isinstance(data, IterableData) and data.processes.count:
+        data.close_files()
+        _fingerprint_first_batch(data, 0)
 
 
 def _as_worker(data: Data) -> WorkerContext:

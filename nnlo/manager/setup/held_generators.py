@@ -8,7 +8,8 @@ the training does not change.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -18,7 +19,8 @@ from torch.utils.data import DataLoader, Dataset
 
 from nnlo.data.base import Data
 from nnlo.data.loader import Batch, GeneratorLoader, mix_seed
-from nnlo.model.inspect.walker import list_members, walk
+from nnlo.model.inspect.state import keep_contents
+from nnlo.model.inspect.walker import is_holder, list_members, walk
 from nnlo.open_loop import find_unfinished_loop
 from nnlo.runtime.accelerator import global_generators
 from nnlo.runtime.rng import RNG_LOCK
@@ -64,6 +66,16 @@ class HeldStates:
     def restore(self) -> None:
         for holder, state in self._states:
             holder.load_state_dict(state)
+
+
+@contextmanager
+def keep_stream_state(stream: Any) -> Iterator[None]:
+    """Undo what the body's reads do to the attributes and generators of a stream, which may count its passes."""
+    parts = [member.value for member in walk({"stream": stream}, _list_parts)]
+    attributes = [getattr(part, "__dict__", None) for part in parts if is_holder(part) or isinstance(part, DataLoader)]
+    containers = [part for part in (*parts, *attributes) if type(part) in (list, set, dict)]
+    with keep_contents(containers), HeldStates(find_generators({"stream": stream}).values()):
+        yield
 
 
 def save_loop_generators(data: Any) -> HeldStates:

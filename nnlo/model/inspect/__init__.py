@@ -3,7 +3,7 @@
 Only these modules outside `check/` and this package walk the user's objects:
 
 - `manager/setup/reachable.py`: to undo the probes of the loss.
-- `manager/setup/held_generators.py`: to keep nnlo's own reads from advancing the generators of the user's data.
+- `manager/setup/held_generators.py`: to keep nnlo's own reads from advancing the user's generators and streams.
 - `roles/attributes.py`, `roles/coordinator/controller.py`: to send what a callback changes on rank 0 to the workers.
 - `roles/validation/shared_pass.py`, `evaluation/rounds.py`: to see whether a validation changes the model, so that
   workers cannot share it.

@@ -189,20 +189,29 @@ def keep_attributes(module: nn.Module, tensors: Iterable[Tensor] = (), is_deep: 
     if is_deep:
         values = list(_iter_nested(owners))
     containers = [*map(vars, owners), *(value for value in values if type(value) in (list, set, dict, OrderedDict))]
-    contents = [copy(container) for container in containers]
     unregistered = [value for value in values if type(value) is Tensor and not value.requires_grad]
     saved_tensors = [_SavedTensor(tensor) for tensor in (*unregistered, *tensors) if not has_escaped(tensor)]
+    try:
+        with keep_contents(containers):
+            yield
+    finally:
+        for owner, original in zip(owners, classes, strict=True):
+            if type(owner) is not original:  # a lazy layer with loaded weights changes its class at the first batch
+                owner.__class__ = original
+        for saved in saved_tensors:
+            saved.restore(is_thorough=False)
+
+
+@contextmanager
+def keep_contents(containers: Sequence[Any]) -> Iterator[None]:
+    """Afterwards, these lists, sets and dicts hold the same objects as before."""
+    contents = [copy(container) for container in containers]
     try:
         yield
     finally:
         for container, content in zip(containers, contents, strict=True):
             if not _has_same_items(container, content):  # a loader's thread may be reading shared settings
                 refill(container, content)
-        for owner, original in zip(owners, classes, strict=True):
-            if type(owner) is not original:  # a lazy layer with loaded weights changes its class at the first batch
-                owner.__class__ = original
-        for saved in saved_tensors:
-            saved.restore(is_thorough=False)
 
 
 def _iter_nested(owners: Sequence[nn.Module]) -> Iterator[object]:

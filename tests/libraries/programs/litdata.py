@@ -4,7 +4,7 @@ from litdata import StreamingDataLoader, StreamingDataset
 from litdata.streaming import Cache
 from torch.utils.data import DataLoader
 
-from tests.libraries.harness import BATCH, fit, make_classifier, make_samples, measure, write_once
+from tests.libraries.harness import BATCH, fit, make_classifier, make_samples, measure, show_same_with_group, write_once
 
 
 def write():
@@ -27,4 +27,5 @@ def train_with_its_loader(**options):
 
 write_once(write)
 measure("litdata's StreamingDataset", train)
+show_same_with_group(train)
 measure("litdata's StreamingDataLoader", train_with_its_loader)

@@ -2,7 +2,17 @@
 
 import webdataset as wds
 
-from tests.libraries.harness import BATCH, fit, make_classifier, make_samples, measure, show_refusal, write_once
+from tests.libraries.harness import (
+    BATCH,
+    GROUP,
+    fit,
+    make_classifier,
+    make_samples,
+    measure,
+    show_refusal,
+    show_same_with_group,
+    write_once,
+)
 
 SHARDS = "shard-{0..3}.tar"
 
@@ -19,7 +29,15 @@ def train_on(samples, **options):
 
 
 def train(**options):
-    return train_on(wds.WebDataset(SHARDS, shardshuffle=4, seed=0).shuffle(20, seed=0), **options)
+    return train_on(wds.WebDataset(SHARDS, shardshuffle=4, seed=0, nodesplitter=None).shuffle(20, seed=0), **options)
+
+
+def train_with_default_splitter(**options):
+    return train_on(wds.WebDataset(SHARDS, shardshuffle=False), **options, **GROUP)
+
+
+def train_with_split_by_node(**options):
+    return train_on(wds.WebDataset(SHARDS, shardshuffle=False, nodesplitter=wds.split_by_node), **options, **GROUP)
 
 
 def train_without_seeds(**options):
@@ -32,5 +50,8 @@ def train_with_detshuffle(**options):
 
 write_once(write)
 measure("webdataset, WebLoader", train)
+show_same_with_group(train)
+show_refusal(train_with_default_splitter, "nodesplitter=None")
+show_refusal(train_with_split_by_node, "nodesplitter=None")
 show_refusal(train_without_seeds, "other batches on each worker")
 measure("webdataset with detshuffle", train_with_detshuffle)
