@@ -6,6 +6,7 @@ nnlo sends its own data through a second group, so any collective that the defau
 
 from __future__ import annotations
 
+import math
 import threading
 from collections.abc import Callable
 from contextlib import suppress
@@ -17,6 +18,7 @@ import torch.distributed as dist
 
 from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
+from nnlo.runtime.clock import running_time
 
 #: Seconds between two looks at the default group.
 LOOK_SECONDS = 2.0
@@ -78,6 +80,7 @@ class UnaskedGroup:
         self._rank = dist.get_rank()
         self._size = dist.get_world_size()
         self._published = 0
+        self._behind_since = math.inf
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._watch, name="default group", daemon=True)
         self._thread.start()
@@ -98,6 +101,17 @@ class UnaskedGroup:
             counts = [self._reach_store().add(f"{_COUNTS}/{rank}", 0) for rank in range(self._size)]
             return bool(max(counts) > _count_collectives())
         return False
+
+    def has_lagged_behind_first(self, seconds: float) -> bool:
+        """Whether every call in the last `seconds` has found the first rank ahead by a collective."""
+        is_behind = False
+        with suppress(*_STORE_ERRORS):
+            is_behind = self._reach_store().add(f"{_COUNTS}/0", 0) > _count_collectives()
+        if not is_behind:
+            self._behind_since = math.inf
+        elif self._behind_since == math.inf:
+            self._behind_since = running_time()
+        return running_time() - self._behind_since > seconds
 
     def _watch(self) -> None:
         while not self._closed.wait(LOOK_SECONDS):

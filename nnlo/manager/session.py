@@ -31,6 +31,7 @@ from nnlo.adapter import adapter_of
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport, World
 from nnlo.comm.torch_group import TorchGroup
+from nnlo.comm.unasked_group import UnaskedGroup
 from nnlo.comm.virtual.local import LocalWorld
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data.h5 import H5Data
@@ -83,6 +84,7 @@ from nnlo.runtime.threads import (
     set_threads,
     set_threads_alone,
 )
+from nnlo.runtime.watchdog import Watchdog
 from nnlo.storage.io.export import ModelExporter
 from nnlo.storage.io.weights import select_saved_tensors
 from nnlo.tensors.default_device import redirect_default_device
@@ -286,8 +288,12 @@ class Session:
         """Keep a default group of torch.distributed from harming the training, and from outliving a refusal."""
         if context.torch_group:
             connection.enter_context(_close_if_refused(transport, context.torch_group))
+        watchdog = self.state.guard.watchdog
         if context.group_advice:
-            self.state.guard.watchdog.advice = context.group_advice.after_stall
+            watchdog.advice = context.group_advice.after_stall
+        if context.torch_group and job.config.ranks.master_trains and not job.kind.is_loop:
+            watchdog.is_deadlocked = partial(_is_awaited_by_rank_zero, watchdog)
+            connection.callback(setattr, watchdog, "is_deadlocked", None)  # a reference cycle
         if not job.kind.is_loop:
             given = list_given_objects(job, self.reporting.callbacks)
             connection.enter_context(keep_metrics_local(context.module, given, context.group_advice is not None))
@@ -494,6 +500,15 @@ def _try_scheduler(job: Job, context: RankContext) -> SchedulerLength | None:
         if config.interval == job.config.scheduler_interval and config.frequency == 1:
             return find_length(config.scheduler)
     return None
+
+
+def _is_awaited_by_rank_zero(watchdog: Watchdog, seconds: float) -> bool:
+    """Whether this worker of `fit` has waited for `seconds`, while rank 0 has waited for it in torch.distributed.
+
+    Nothing times the callbacks and metrics of rank 0, which may rightly be slow, and the group has no timeout.
+    """
+    group = UnaskedGroup.current
+    return group is not None and group.has_lagged_behind_first(seconds) and watchdog.has_been_idle(seconds)
 
 
 @contextmanager

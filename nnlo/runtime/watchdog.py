@@ -104,6 +104,7 @@ class Watchdog:
         self.is_device_waiting: Callable[[], bool] = lambda: False
         self.is_deadlocked: Callable[[float], bool] | None = None
         self._since: float | None = None
+        self._last_begun = running_time()  # of any work
         self._trains = False
         self._outer: Watchdog | None = None  # that of a training whose callback has started this one
         self.work: list[_Work] = []
@@ -136,9 +137,14 @@ class Watchdog:
         """Whether a training batch is being timed."""
         return self._since is not None
 
+    def has_been_idle(self, seconds: float) -> bool:
+        """Whether no timed work is under way, and none has begun for `seconds`."""
+        return not (self.is_timing or self.work) and running_time() - self._last_begun > seconds
+
     def begin(self) -> None:
         """Start to time a training batch."""
         self._since = running_time()
+        self._last_begun = self._since
         if not self._trains:
             self._trains = True
             if self._thread.is_alive():  # its next check comes too late if this batch never releases the GIL
@@ -152,6 +158,7 @@ class Watchdog:
         """The main thread has come to other work, so neither its batch nor its step of the set-up hangs."""
         if self._since is not None:
             self.begin()
+        self._last_begun = running_time()
         for work in list(self.work):
             if work.activity == SET_UP:
                 work.since = running_time()
@@ -209,7 +216,7 @@ class Watchdog:
     def _kill_process(self, symptom: str) -> None:
         text = add_stall_advice(f"{self.name} hangs: {symptom} ({self._flag})")
         log_fatal_error(f"nnlo: {text}")
-        print(f"nnlo: {text}; it ends, and this is where it was:", file=sys.stderr, flush=True)
+        print(f"nnlo: error: {text}; it ends, and this is where it was:", file=sys.stderr, flush=True)
         faulthandler.dump_traceback(STDERR, all_threads=True)
         if self.ends_job:
             report_status(state="failed", exit_code=1, cause=Cause.STALL, error=text)

@@ -1,6 +1,9 @@
 """A rank that cannot join torch.distributed is named at once, and no job waits for it without end."""
 
 import re
+import sys
+
+import pytest
 
 from tests.mpi.launch import launch
 
@@ -102,3 +105,49 @@ def test_a_collective_of_one_worker_is_warned_of_and_ends_the_job_with_advice(tm
     assert result.stderr.count("can differ from that on CPUs") == 1, result
     fixes = r"sync_on_compute=False.*collective.backend.{1,2}mpi.*process_group=True"
     assert re.search(rf"rank 0 on \S+ hangs: .*another worker is in a collective call.*{fixes}", result.stderr), result
+
+
+CALLBACK_IN_GROUP = """
+import sys, time, torch, nnlo
+from nnlo.comm import unasked_group
+from nnlo.runtime import watchdog
+
+unasked_group.LOOK_SECONDS = 0.1
+watchdog.MIN_SECONDS = 1  # for frequent checks
+
+def step(model, batch):
+    if torch.distributed.is_initialized():
+        watchdog.Watchdog.current._other_seconds = 0.5
+        torch.distributed.barrier()  # which all workers reach
+    return model(batch).sum()
+
+class Report(nnlo.Callback):
+    def on_epoch_end(self, epoch, logs):
+        if sys.argv[1] == "collective":
+            torch.distributed.barrier()
+        elif epoch == 0:
+            time.sleep(2)
+
+options = dict(split_batches=True, collective_backend="torch", batch=4, epochs=2, verbose=False)
+nnlo.fit(torch.nn.Linear(2, 2), torch.zeros(8, 2), step=step, callbacks=[Report()], **options)
+"""
+
+
+@pytest.mark.slow
+def test_a_collective_of_a_callback_ends_the_job_with_advice(tmp_path):
+    script = tmp_path / "callback.py"
+    script.write_text(CALLBACK_IN_GROUP)
+    result = launch(2, [sys.executable, script, "collective"], timeout=60)
+    assert result.code != 0, result
+    fixes = r"sync_on_compute=False.*collective.backend.{1,2}mpi"
+    assert re.search(rf"error: rank 1 .* hangs: .*another worker is in a collective call.*{fixes}", result.stderr), (
+        result
+    )
+
+
+@pytest.mark.slow
+def test_a_slow_callback_does_not_end_a_job_whose_workers_all_use_the_group(tmp_path):
+    script = tmp_path / "callback.py"
+    script.write_text(CALLBACK_IN_GROUP)
+    result = launch(2, [sys.executable, script, "slow"], timeout=60)
+    assert result.code == 0, result

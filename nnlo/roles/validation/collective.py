@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from typing import Any
 
@@ -35,7 +35,7 @@ from nnlo.roles.validation.model import ValidationModel
 from nnlo.roles.validation.sharing import LOST_WORKER, describe_few_batches
 from nnlo.roles.validation.validator import Validator, copy_objective
 from nnlo.runtime.rng import isolated_rng
-from nnlo.runtime.watchdog import MIN_SECONDS
+from nnlo.runtime.watchdog import MIN_SECONDS, VALIDATION, watched
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.storage.blob_channel import BlobChannel
 from nnlo.tensors.flat import FlatModel
@@ -183,7 +183,9 @@ class ValidationHelper:
                     part.copy_((await self._channel.receive_tree("rank 0"))["part"])
             flat.load(flat.vector, invitation["buffers"], counters)
             adapter_of(module).enforce_constraints()
-            with isolated_rng(seed), WorkerContext(WorkerInfo, *invitation["place"]), eval_mode(module):
+            with isolated_rng(seed), WorkerContext(WorkerInfo, *invitation["place"]), ExitStack() as mode:
+                with watched(VALIDATION):  # a model's own `train` may hang, as in a collective call
+                    mode.enter_context(eval_mode(module))
                 await serve_requests(self._channel, Scorer(module, loss, metrics, seed), self._data)
 
     @contextmanager
