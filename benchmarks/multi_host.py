@@ -3,14 +3,19 @@
 python benchmarks/multi_host.py                                  # all tables
 python benchmarks/multi_host.py --tables two --burst 256kb       # with links that take less of the processor
 python benchmarks/multi_host.py --mpis mpich --programs DDP fit  # some of the figures
+python benchmarks/multi_host.py --tables servers --jobs deep     # one of a table's jobs
 python benchmarks/multi_host.py --tables servers --quick         # only checks that a table's programs run
 
 two     Two hosts at 1 Gbit/s train the model of `helpers/transformer.py`, here with 76 MB, on 8 sequences each. A step
         takes about as long as its gradient needs on the link.
 eight   Eight hosts at 100 Mbit/s train a perceptron of 4 MB, whose batches sleep for 10 ms.
-servers Eight hosts, at 100 Mbit/s and at 1 Gbit/s, each have a worker and a parameter server. They train the 4 MB of
-        `helpers/server_job.py`, whose batches sleep for 0.1 s. DDP has a job of its own, with a rank on each host.
-        A step is the time in which the workers together take as many batches as there are workers.
+servers Each host has a worker and a parameter server, and they train the models of `helpers/server_job.py`. DDP has
+        a job of its own, with a rank on each host. A step is the time in which the workers together take as many
+        batches as there are workers. A deep model's layers sleep in both passes, for 0.6 s in all.
+          shallow   eight hosts at 100 Mbit/s and at 1 Gbit/s; one layer of 4 MB, and batches that sleep for 0.1 s
+          deep      four hosts at 500 Mbit/s; six layers, 24 MB
+          deep-six  six hosts at 200 Mbit/s; three layers, 12 MB
+          deep-one  three hosts at 1 Gbit/s, of which only the first has a server; six layers, 24 MB
 
 The programs take turns within one job for each MPI. A figure is the median step on the slowest rank, without the first
 steps, and then the median of the rounds. The hosts are network namespaces (`helpers/hosts.py`). With bursts of 64 kB,
@@ -65,13 +70,24 @@ class Program(NamedTuple):
     period: int = 1
 
 
-class Table(NamedTuple):
-    """The hosts, the rates of their links, and what they train. The table of servers has a workload of its own."""
+class Job(NamedTuple):
+    """The hosts, the rates of their links, and what they train.
+
+    The table of servers has workloads of its own: a deep model if it has `deep_layers`, and else the shallow one.
+    """
 
     hosts: int
     rates: list[str]
     programs: list[str]
     make_workload: Callable[[int, int], Workload] | None = None
+    deep_layers: int = 0
+    has_one_server: bool = False
+
+    def describe(self, hosts: int) -> str:
+        if self.make_workload:
+            return str(hosts)
+        model = f" and {self.deep_layers} layers" if self.deep_layers else ""
+        return f"{hosts} with {'one server' if self.has_one_server else 'servers'}{model}"
 
 
 class Sizes(NamedTuple):
@@ -113,11 +129,16 @@ WITHOUT_SERVERS = {
 }
 PROGRAMS = WITHOUT_SERVERS | WITH_SERVERS
 _ONLY_TWO = ("custom loop", "custom loop, fp16", ALONE, "fit, local")
-TABLES = {
-    "two": Table(2, ["1gbit"], [name for name in WITHOUT_SERVERS if "8 bits" not in name], make_transformer),
-    "eight": Table(8, ["100mbit"], [name for name in WITHOUT_SERVERS if name not in _ONLY_TWO], make_perceptron),
-    "servers": Table(8, ["100mbit", "1gbit"], ["DDP", *WITH_SERVERS]),
+_ON_DEEP = ["DDP", "fit", *WITH_SERVERS]
+JOBS = {
+    "two": Job(2, ["1gbit"], [name for name in WITHOUT_SERVERS if "8 bits" not in name], make_transformer),
+    "eight": Job(8, ["100mbit"], [name for name in WITHOUT_SERVERS if name not in _ONLY_TWO], make_perceptron),
+    "shallow": Job(8, ["100mbit", "1gbit"], ["DDP", *WITH_SERVERS]),
+    "deep": Job(4, ["500mbit"], _ON_DEEP, deep_layers=6),
+    "deep-six": Job(6, ["200mbit"], _ON_DEEP, deep_layers=3),
+    "deep-one": Job(3, ["1gbit"], ["DDP", "servers"], deep_layers=6, has_one_server=True),
 }
+TABLES = {"two": ["two"], "eight": ["eight"], "servers": ["shallow", "deep", "deep-six", "deep-one"]}
 
 
 def time_median_step(program: Program, make_workload: Callable[[int, int], Workload], sizes: Sizes) -> float:
@@ -129,15 +150,21 @@ def time_median_step(program: Program, make_workload: Callable[[int, int], Workl
     return max(comm.allgather(loss.median_seconds(timed, program.period)))
 
 
-def time_all_batches(program: Program, sizes: Sizes) -> float:
-    """Train the job of the table of servers; returns the seconds for as many batches as there are workers."""
-    model, data, loss = server_job.make_classifier(sizes.width, BATCHES_PER_STEP * sizes.steps * sizes.hosts)
-    program.train(model, data, server_job.BATCH, loss)
+def time_all_batches(name: str, job: Job, sizes: Sizes) -> float:
+    """Train a job of the table of servers; returns the seconds for as many batches as there are workers."""
+    batches = BATCHES_PER_STEP * sizes.steps * sizes.hosts
+    model, data, loss = server_job.make_classifier(sizes.width, batches, job.deep_layers)
+    options = {}
+    if name in WITH_SERVERS:
+        options["n_servers"] = world_comm().size - sizes.hosts
+    elif name == "DDP" and job.deep_layers:
+        options["bucket_cap_mb"] = server_job.DEEP_BUCKET_MB
+    PROGRAMS[name].train(model, data, server_job.BATCH, loss, **options)
     times = chain.from_iterable(world_comm().allgather(loss.times))
     return sizes.hosts * server_job.seconds_per_batch(times)
 
 
-def run_rank(table: str, names: list[str], numbers: list[int], folder: str) -> None:
+def run_rank(job: str, names: list[str], numbers: list[int], folder: str) -> None:
     """One process of a job; the first prints the seconds of each program's step. `numbers` are the `Sizes`."""
     comm = world_comm()
     keep_freed_memory()  # which nnlo would do only for the programs after its first
@@ -146,29 +173,30 @@ def run_rank(table: str, names: list[str], numbers: list[int], folder: str) -> N
     for number, name in enumerate(names):
         if name.startswith("DDP"):
             dist.init_process_group("gloo", f"file://{folder}/{number}", rank=comm.rank, world_size=comm.size)
-        if make_workload := TABLES[table].make_workload:
+        if make_workload := JOBS[job].make_workload:
             results[name] = {"seconds": time_median_step(PROGRAMS[name], make_workload, sizes)}
         else:
-            results[name] = {"seconds": time_all_batches(PROGRAMS[name], sizes)}
+            results[name] = {"seconds": time_all_batches(name, JOBS[job], sizes)}
         if name.startswith("DDP"):
             dist.destroy_process_group()
     if comm.rank == 0:
         print(json.dumps(results))
 
 
-def run_jobs(
-    table: str, mpi: str, hosts: Hosts, arguments: argparse.Namespace
+def run_round(
+    job: str, mpi: str, hosts: Hosts, arguments: argparse.Namespace
 ) -> Iterator[tuple[str, dict[str, float]]]:
-    """One round of a table: a job with one rank on each host, and one with two for the programs with servers."""
+    """One round of a job: an mpirun with one rank on each host, and one with further ranks for the servers."""
     chosen = {*arguments.programs, *(PROGRAMS[name].base for name in arguments.programs), "DDP"}
     sizes = Sizes(len(hosts.names), arguments.steps, arguments.layers, arguments.width)
-    for ranks_per_host, programs in ((1, WITHOUT_SERVERS), (2, WITH_SERVERS)):
-        names = [name for name in TABLES[table].programs if name in chosen and name in programs]
+    servers = 1 if JOBS[job].has_one_server else sizes.hosts
+    for ranks, programs in ((sizes.hosts, WITHOUT_SERVERS), (sizes.hosts + servers, WITH_SERVERS)):
+        names = [name for name in JOBS[job].programs if name in chosen and name in programs]
         if not names:
             continue
         with tempfile.TemporaryDirectory() as folder:
-            program = [PYTHON, __file__, "--rank", json.dumps([table, names, sizes, folder])]
-            command = hosts.mpirun(ranks_per_host * sizes.hosts, program, MPIS[mpi])
+            program = [PYTHON, __file__, "--rank", json.dumps([job, names, sizes, folder])]
+            command = hosts.mpirun(ranks, program, MPIS[mpi])
             yield from figures(command, GLOO_SOCKET_IFNAME="eth0").items()
 
 
@@ -185,14 +213,15 @@ def print_table(results: dict[str, Rounds]) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--tables", nargs="+", choices=TABLES, default=list(TABLES))
+    parser.add_argument("--jobs", nargs="+", choices=JOBS, default=list(JOBS), help="only these jobs of the tables")
     parser.add_argument("--mpis", nargs="+", choices=MPIS, default=list(MPIS))
     parser.add_argument("--programs", nargs="+", choices=PROGRAMS, default=list(PROGRAMS))
     parser.add_argument("--burst", default=BURST, help="how much a link lets pass at once, in tc's notation")
     parser.add_argument("--rounds", type=int, default=1)
     parser.add_argument("--steps", type=int, default=6, help="how many steps of a program are timed")
     parser.add_argument("--layers", type=int, default=6)
-    parser.add_argument("--width", type=int, default=1000, help="of the model in the table of servers")
-    parser.add_argument("--hosts", type=int, help="another number of hosts than a table has")
+    parser.add_argument("--width", type=int, default=1000, help="of the models in the table of servers")
+    parser.add_argument("--hosts", type=int, help="another number of hosts than a job has")
     parser.add_argument("--out", type=Path, help="a JSON file for the results")
     parser.add_argument("--rank", help=argparse.SUPPRESS)
     arguments = parse_with_quick(parser, tables=["two"], mpis=["mpich"], steps=1, layers=0, width=50, hosts=2)
@@ -202,16 +231,15 @@ def main() -> None:
     if reason := missing(arguments.mpis):
         parser.error(reason)
     results = {}
-    for name in arguments.tables:
-        table = TABLES[name]
-        count = arguments.hosts or table.hosts
-        has_servers = name == "servers"
+    for name in (name for table in arguments.tables for name in TABLES[table] if name in arguments.jobs):
+        job = JOBS[name]
+        count = arguments.hosts or job.hosts
+        has_servers = name in TABLES["servers"]
         with Hosts(count, slots=2 if has_servers else 1, in_turn=has_servers) as hosts:
-            for rate, mpi in product(table.rates, arguments.mpis):
+            for rate, mpi in product(job.rates, arguments.mpis):
                 hosts.limit(rate, arguments.burst)
-                jobs = partial(run_jobs, name, mpi, hosts, arguments)
-                setting = f"{count}{' with servers' if has_servers else ''}, {rate}, {mpi}"
-                results[setting] = repeated(jobs, arguments.rounds)
+                setting = f"{job.describe(count)}, {rate}, {mpi}"
+                results[setting] = repeated(partial(run_round, name, mpi, hosts, arguments), arguments.rounds)
     print_table(results)
     if arguments.out:
         arguments.out.write_text(json.dumps(results, indent=1))

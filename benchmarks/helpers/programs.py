@@ -58,8 +58,10 @@ def train_alone(model: nn.Module, data: TensorDataset, batch: int, loss: Loss) -
         optimizer.step()
 
 
-def train_by_ddp(model: nn.Module, data: TensorDataset, batch: int, loss: Loss, hook: Any = None) -> None:
-    wrapped = nn.parallel.DistributedDataParallel(model)
+def train_by_ddp(
+    model: nn.Module, data: TensorDataset, batch: int, loss: Loss, hook: Any = None, **options: Any
+) -> None:
+    wrapped = nn.parallel.DistributedDataParallel(model, **options)
     if hook:
         wrapped.register_comm_hook(None, hook)
     train_alone(wrapped, data, batch, loss)

@@ -75,10 +75,11 @@ def test_regression_compares_with_another_checkout(tmp_path):
 def test_multi_host_has_a_server_on_each_host_at_two_rates(tmp_path):
     if reason := missing():
         pytest.skip(reason)
-    output = run_quickly("multi_host", tmp_path, "--tables", "servers")
+    output = run_quickly("multi_host", tmp_path, "--tables", "servers", "--jobs", "shallow", "deep-one")
     rows = re.findall(r"^\| 2 with servers, (\w+), mpich \| ([\w, ]+) \| \d", output, re.MULTILINE)
     programs = ("DDP", "servers", "servers, pipeline", "servers, synchronous")
     assert rows == [(rate, program) for rate in ("100mbit", "1gbit") for program in programs]
+    assert re.search(r"^\| 2 with one server and 6 layers, 1gbit, mpich \| servers \| \d", output, re.MULTILINE)
 
 
 @pytest.mark.sweep
