@@ -29,6 +29,7 @@ from nnlo.manager.checks import check_split, check_types, choose_world, make_top
 from nnlo.manager.dry_run import DryRun, format_report
 from nnlo.manager.evaluation.trained_model import TrainedModel
 from nnlo.manager.facts import describe_data, describe_options, describe_world
+from nnlo.manager.fit_keywords import explain_fit_keywords
 from nnlo.manager.guard import JobGuard, watch_for_hangs
 from nnlo.manager.rank_zero import Reporting
 from nnlo.manager.session import Session, TrainingResult
@@ -204,6 +205,7 @@ class MPIManager(LegacyAttributes):
 
     Raises:
         OptionsError: For arguments that cannot work.
+        TypeError: For a keyword that only `fit` has. The message says what to write instead.
 
     Example:
         >>> data = torch.randn(200, 1, 28, 28), torch.randint(10, (200,))
@@ -231,6 +233,7 @@ class MPIManager(LegacyAttributes):
     to_test: TrainedModel | None = None  # within `include_test`, receives the model for the test
     _running_call: str | None = None
 
+    @explain_fit_keywords
     def __init__(
         self,
         comm: Any,

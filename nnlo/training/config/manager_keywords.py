@@ -17,7 +17,7 @@ from nnlo.training.config.run_config import OPTION_NAMES, SECTIONS
 #: What the script gives in place of the flags for the data.
 _DATA_KEYWORDS = {"batch": "batch_size", "train_data": "train_list", "val_data": "val_list"}
 #: The settings of the optimizer that have flags. `Algo` takes them among its further keywords.
-_OPTIMIZER_SETTINGS = ("lr", "momentum", "weight_decay")
+OPTIMIZER_SETTINGS = ("lr", "momentum", "weight_decay")
 
 
 def name_manager_keywords(manager_class: type) -> AbstractContextManager[None]:
@@ -34,7 +34,7 @@ def _list_keywords(manager_class: type) -> Keywords:
     sections = (*SECTIONS.values(), ModelArguments, OptimizerArguments, ScheduleArguments)
     fields = of_modes | {field.name: field for section in sections for field in fields_of(section)}
     arguments = [*inspect.signature(manager_class).parameters, *inspect.signature(Algo).parameters]
-    keywords = {OPTION_NAMES.get(name, name): name for name in (*arguments, *of_modes, *_OPTIMIZER_SETTINGS)}
+    keywords = {OPTION_NAMES.get(name, name): name for name in (*arguments, *of_modes, *OPTIMIZER_SETTINGS)}
     keywords |= _DATA_KEYWORDS
     del keywords["elastic_force"]  # the keyword of that name is not divided by the number of workers, as the flag is
     return {name: (keyword, fields[name]) for name, keyword in keywords.items() if name in fields}
