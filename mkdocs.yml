@@ -41,6 +41,7 @@ extra:
 nav:
   - Start: index.md
   - Tutorial: tutorial.md
+  - Train with a master and workers: howto/master.md
   - Python reference: reference/python.md
   - Concepts and glossary: design.md
   - Coming from NNLO: coming-from-nnlo.md
