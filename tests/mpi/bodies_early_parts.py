@@ -154,6 +154,10 @@ def body_a_layer_whose_gradient_is_otherwise_computed_in_place_keeps_its_bits(co
     assert train_twice(comm, 2, partial(Deep, 1025), epochs=1)["early"]
 
 
+def body_a_long_update_leaves_early_on_a_fast_link_too(comm):
+    assert train_twice(comm, 1, partial(Deep, 1025), epochs=1, reason={"fast_link": 1})["early"]
+
+
 @pytest.mark.sampled(4)
 @pytest.mark.parametrize("servers", [1, 2])
 @pytest.mark.parametrize(
@@ -184,6 +188,7 @@ def body_options_that_keep_the_gradient_keep_early_parts(comm, servers, algo, op
         ({"amp": "fp16"}, {}),
         ({}, {"reason": {"has_thread": False}}),
         ({}, {"reason": {"has_fabric": True}}),
+        ({}, {"reason": {"fast_link": 1}}),
     ],
 )
 def body_other_updates_leave_after_the_backward_pass(comm, servers, algo, options):

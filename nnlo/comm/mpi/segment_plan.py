@@ -1,7 +1,7 @@
 """Decides whether messages travel in segments. That changes the speed, and no result.
 
 Segments pay only over TCP, and only on slow links: on fast links, they cost more processor time than they save. So
-rank 0 times a short message to another host.
+rank 0 times a short message to another host. On a fast link, only long messages that are sent ahead have segments.
 """
 
 from __future__ import annotations
@@ -18,6 +18,8 @@ from nnlo.comm.mpi.lifecycle import MPI
 
 #: The bytes a second of a link that is too fast for segments. They pay at 1 Gbit/s, but not at 20.
 FAST_LINK = 2e9 / 8
+#: On a fast link, the shortest message that is sent ahead.
+LEAST_FAST_BYTES = 4 << 20
 PROBE_BYTES = 512 << 10
 #: The quickest probe counts, since the first ones open the connection, and any may have to wait for a core.
 PROBES = 5
@@ -49,9 +51,11 @@ async def plan_segments(transport: Transport, wanted: Segmenting) -> Segmenting 
         if wanted.while_computing or not wanted.is_crowded:
             return None
         wanted = wanted._replace(sends_ahead=False)
-    if PROBE_BYTES / await _time_link(transport, remote[0]) > FAST_LINK:
-        return None
     sizes = {peer: size for peer, size in wanted.message_bytes.items() if hosts[peer] != hosts[transport.id]}
+    if PROBE_BYTES / await _time_link(transport, remote[0]) > FAST_LINK:
+        if not wanted.sends_ahead:
+            return None
+        sizes = {peer: size for peer, size in sizes.items() if size >= LEAST_FAST_BYTES}
     return wanted._replace(message_bytes=sizes)
 
 

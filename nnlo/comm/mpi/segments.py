@@ -28,6 +28,9 @@ from nnlo.comm.mpi.progress import MpiRequest, ProgressEngine
 #: The most segments of a message. More take more processor time, and fewer leave longer queues in the switch.
 MOST_SEGMENTS = 16
 MIN_SEGMENT_BYTES = 30 << 10
+#: A long message has more segments on a channel that sends ahead, since a segment waits until all of it is complete.
+MOST_SEGMENTS_AHEAD = 64
+MIN_SEGMENT_BYTES_AHEAD = 256 << 10
 #: The segments that a rank has in flight. With fewer, its link rests while it waits for their receipts.
 WINDOW = 4
 #: A part of up to so many bytes, such as a header, takes no place in the window.
@@ -141,7 +144,10 @@ class SegmentSender:
         """The outbox of a channel; None, on both its ends, if its messages travel whole."""
         if tag != self.segmenting.tag:
             return None
-        count = min(MOST_SEGMENTS, self.segmenting.message_bytes.get(peer, 0) // MIN_SEGMENT_BYTES)
+        nbytes = self.segmenting.message_bytes.get(peer, 0)
+        count = min(MOST_SEGMENTS, nbytes // MIN_SEGMENT_BYTES)
+        if self.segmenting.sends_ahead:
+            count = max(count, min(MOST_SEGMENTS_AHEAD, nbytes // MIN_SEGMENT_BYTES_AHEAD))
         return SegmentOutbox(self, peer, self._peers.index(peer), count) if count > 1 else None
 
     def add(self, outbox: SegmentOutbox) -> None:
@@ -184,8 +190,11 @@ class SegmentSender:
         if self.segmenting.ends_together:
             return max(waiting, key=self._measure_lag) if has_room else None
         oldest = min(waiting, key=lambda outbox: len(outbox.in_flight))
-        may_exceed = self.segmenting.serves_all and not oldest.in_flight
-        return oldest if has_room or may_exceed else None
+        if self.segmenting.serves_all and not oldest.in_flight:
+            return oldest
+        if self.segmenting.serves_all and self.segmenting.sends_ahead:
+            oldest = waiting[0]  # replies that share the link evenly end together, and their workers then meet again
+        return oldest if has_room else None
 
     def _measure_lag(self, outbox: SegmentOutbox) -> tuple[int, int]:
         """How far an outbox is behind. Among equals, each rank prefers another destination."""
