@@ -29,7 +29,6 @@ from nnlo.manager.checks import check_split, check_types, choose_world, make_top
 from nnlo.manager.dry_run import DryRun, format_report
 from nnlo.manager.evaluation.trained_model import TrainedModel
 from nnlo.manager.facts import describe_data, describe_options, describe_world
-from nnlo.manager.fit_keywords import explain_fit_keywords
 from nnlo.manager.guard import JobGuard, watch_for_hangs
 from nnlo.manager.rank_zero import Reporting
 from nnlo.manager.session import Session, TrainingResult
@@ -58,6 +57,7 @@ from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import OutputArguments, ScheduleArguments, TrainingArguments
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
+from nnlo.training.config.fit_keywords import explain_fit_keywords
 from nnlo.training.config.legacy_manager import LegacyAttributes
 from nnlo.training.config.manager_keywords import name_manager_keywords
 from nnlo.training.config.ranks import SPLIT_MODE, RanksArguments
