@@ -205,7 +205,7 @@ def fit(
 
 @name_keywords(training_options)
 def evaluate(
-    model: nn.Module,
+    model: nn.Module | None,
     data: Any,
     *,
     step: Callable[..., Any] | None = None,
@@ -268,7 +268,7 @@ def evaluate(
 
 @name_keywords(training_options)
 def predict(
-    model: nn.Module,
+    model: nn.Module | None,
     data: Any,
     *,
     step: Callable[..., Any] | None = None,

@@ -64,7 +64,8 @@ def ticks_of(dimension: Dimension, most: int) -> Ticks:
     if not _are_distinct(texts):  # such as 1 and "1"
         texts = list(map(repr, dimension.values))
     labels = shorten_all(texts, MAX_LABEL_LENGTH)
-    return thin_out(list(zip(map(dimension.to_unit, dimension.values), labels, strict=True)), most)
+    ticks = list(zip(map(dimension.to_unit, dimension.values), labels, strict=True))
+    return list(thin_out(ticks, most))
 
 
 def ticks_with_ends(dimension: Dimension, most: int) -> Ticks:
