@@ -84,7 +84,7 @@ def test_the_speeds_are_those_of_the_benchmarks():
     expected.insert(3, tuple(read_benchmark("`fit` with a torch model")))
     (one_server,) = re.findall(r"That is ([\d.]+) of DDP's", (ROOT / "docs" / "benchmarks.md").read_text())
     expected.append(("", one_server))
-    expected.append(("", read_benchmark("synchronous")[0]))
+    expected.append(("", read_benchmark("24 MB, 4 hosts at 500 Mbit/s, a server on each")[0]))
     expected.append(tuple(read_benchmark("`nnlo.search`")))
     expected.append(("", read_benchmark("gzip, a chunk for each image")[3]))
     speeds = r"\| ([\d.]*) ?\| ([\d.]+)(?: \(relative to .+\))? \|$"
