@@ -29,12 +29,14 @@ from nnlo.logs import LOG
 from nnlo.released.keras_names import list_twin_files
 from nnlo.runtime.launcher import launched_rank
 from nnlo.tensors.extra_state import EXTRA_KEY, Decoder
-from nnlo.tensors.module_state import list_tensors, load_state_dict, read_state_dict
+from nnlo.tensors.module_state import list_tensors, load_state_dict, read_state_dict, write_tensors
 from nnlo.tensors.named import (
     OMITTED_KEY,
     compute_checksum,
+    find_owner,
     join_elements,
     join_from_safetensors,
+    list_persistent_buffers,
     memory_key,
     parse_encoded_name,
     saved_name,
@@ -174,6 +176,29 @@ def load_stored_state(model: nn.Module, stored: Mapping[str, Any], path: Path) -
         reason = textwrap.shorten(str(error) or describe_error(error), width=400)
         raise DataError(f"weights file '{path}' does not fit the model: {reason}: {_MISMATCH_ADVICE}") from error
     _adopt_names(model, find_provenance(stored))
+
+
+def load_own_state(model: nn.Module, stored: Mapping[str, Any], path: Path) -> None:
+    """As `load_stored_state`, for a model that is built as the trained one was.
+
+    The model also gets the buffers that training has created or resized, unless its own load hooks see to these.
+    """
+    try:
+        load_stored_state(model, stored, path)
+    except DataError:
+        _adopt_buffers(model, stored)
+        load_stored_state(model, stored, path)
+
+
+def _adopt_buffers(model: nn.Module, stored: Mapping[str, Any]) -> None:
+    """Give the model's buffers their stored shapes and values, and register the stored tensors that it lacks."""
+    tensors = {saved_name(name): value for name, value in stored.items() if isinstance(value, Tensor)}
+    for name in sorted(tensors.keys() - read_state_dict(model).keys()):
+        with suppress(AttributeError):  # loading reports a missing submodule
+            owner, leaf = find_owner(model, name)
+            if not hasattr(owner, leaf):
+                owner.register_buffer(leaf, None)
+    write_tensors(model, {name: tensors[name] for name in list_persistent_buffers(model) if name in tensors})
 
 
 def find_provenance(state: Mapping[str, Any]) -> dict[str, Any]:

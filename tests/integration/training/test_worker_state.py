@@ -8,6 +8,7 @@ import pytest
 import torch
 from torch import nn
 
+import nnlo
 from nnlo.callbacks import Callback
 from nnlo.comm.costs import Costs, Fault, FaultKind, Host
 from nnlo.comm.virtual import VirtualWorld
@@ -21,6 +22,7 @@ from tests.support.stateful import (
     InExtraState,
     InGrowingBuffer,
     X,
+    Y,
     build,
     fit,
     score,
@@ -100,6 +102,15 @@ def test_a_sparse_buffer_that_changes_gets_a_warning(caplog):
 def test_no_worker_validates_with_a_state_of_its_own(caplog):
     fit(build(InExtraState), mode="downpour", share_validation=True, val_batch=8, comm=VirtualWorld(4))
     assert caplog.text.count("cannot share a model whose extra state") == 1
+
+
+@pytest.mark.parametrize("layer", LAYERS)
+@pytest.mark.parametrize("options", [{}, {"mode": "downpour", "block_size": 3, "restore_best_weights": True}])
+def test_the_best_model_of_a_search_has_the_state_of_its_score(layer, options):
+    comm = VirtualWorld(4) if options else None
+    settings = {"trials": 1, "epochs": 2, "batch": 32, "seed": 1, "verbose": False, "comm": comm, **options}
+    result = nnlo.search(lambda: build(layer), {"lr": (0.01, 0.05)}, (X, Y), (X, Y), **settings)
+    assert score(result.best_model) == pytest.approx(result.best_value, rel=1e-5)
 
 
 def test_a_snapshot_has_the_state_of_its_epoch(tmp_path):
