@@ -178,6 +178,11 @@ def load_stored_state(model: nn.Module, stored: Mapping[str, Any], path: Path) -
     _adopt_names(model, find_provenance(stored))
 
 
+def load_own_weights(model: nn.Module, path: Path) -> None:
+    """As `load_own_state`, from the file that the training has written."""
+    load_own_state(model, _read_state_dict(path), path)
+
+
 def load_own_state(model: nn.Module, stored: Mapping[str, Any], path: Path) -> None:
     """As `load_stored_state`, for a model that is built as the trained one was.
 

@@ -90,6 +90,20 @@ def test_a_training_and_a_search_hand_their_class_weights_to_the_test(capsys):
     assert "count the labels" not in capsys.readouterr().err
 
 
+@pytest.mark.parametrize("layer", ["InGrowingBuffer", "InCreatedBuffer"])
+def test_a_search_tests_with_the_buffers_that_training_has_made(layer):
+    Path("net.py").write_text(
+        f"from torch import nn\nfrom tests.support.stateful import {layer}\n"
+        f"def get_model():\n    return nn.Sequential({layer}(), nn.Linear(5, {int(Y.max()) + 1}))\n"
+    )
+    Path("space.json").write_text('{"lr": {"low": 0.05, "high": 0.1}}')
+    flags = [*COMMON, *VALIDATION, *TEST, "--batch", "8"]
+    OptimizationDriver.search([*flags, "--search-space", "space.json", "--num-iterations", "1"])
+    buffer, weight, bias = torch.load("net_t_search/best_weights.pt").values()
+    expected = F.cross_entropy(F.linear(X[ROWS["test"]] - buffer.mean(), weight, bias), Y[ROWS["test"]])
+    assert read("net_t_search/best_test.json")["test"]["loss"] == pytest.approx(expected.item(), rel=1e-5)
+
+
 @pytest.mark.parametrize("counted", ["train", "test"])
 def test_evaluate_takes_the_class_weights_of_fit_or_says_whose_labels_it_counts(counted, caplog):
     model = build()
