@@ -129,8 +129,10 @@ def test_saved_names_have_nothing_of_a_wrapper(tmp_path):
         models = nn.ModuleDict({"generator": DistributedDataParallel(nn.Linear(2, 2))})
         run.save(models, tmp_path / "models.pt")
         run.load(models, tmp_path / "models.pt")
+        assert isinstance(models.generator, DistributedDataParallel)
+        # As the group's last owner, DDP would destroy it with the GIL held, which gloo's threads may still wait for.
+        del models
     assert list(torch.load(tmp_path / "models.pt")) == ["generator.weight", "generator.bias"]
-    assert isinstance(models.generator, DistributedDataParallel)
 
 
 def test_weights_that_a_server_would_lose_are_refused(tmp_path):
