@@ -60,15 +60,16 @@ _ADVICE = {
 
 def explain_fit_keywords(constructor: Callable[P, None]) -> Callable[P, None]:
     """Decorate the constructor of `MPIManager`, so that its TypeError for a keyword of `fit` names the fix."""
-    own_keywords = inspect.signature(constructor).parameters
+    signature = inspect.signature(constructor)
 
     @wraps(constructor)
     def construct(*arguments: P.args, **keywords: P.kwargs) -> None:
         for name in keywords:
-            if name not in own_keywords and (advice := _advise(name)):
+            if name not in signature.parameters and (advice := _advise(name)):
                 raise TypeError(f"MPIManager got an unexpected keyword argument '{name}': {advice}")
         constructor(*arguments, **keywords)
 
+    vars(construct)["__signature__"] = signature  # for `inspect.getfullargspec`, which does not unwrap
     return construct
 
 

@@ -61,3 +61,7 @@ def test_seven_ranks_are_divided_as_the_page_says(keyword, workers):
     manager = MPIManager(VirtualWorld(7), H5Data(8), Algo(), builder, 1, [], [], output=None, **{keyword: 2})
     manager.close()
     assert manager.job.topology.workers == workers
+
+
+def test_the_advice_on_keywords_leaves_the_managers_arguments_visible():
+    assert "num_epochs" in inspect.getfullargspec(MPIManager.__init__).args
