@@ -242,13 +242,13 @@ class RoleDriver:
                     self._coroutines.throw(error)
                 self._release(error)
 
-    def limit_exit(self, code: int, seconds: float) -> AbstractContextManager[None]:
-        """Return a context that ends the job with `code`, unless that is 0, after a wait of `seconds` for workers."""
-        if not code or self.group is None or len(self.group.peers) == 1 or self._world.outlives_errors:
+    def limit_exit(self, status: object, seconds: float, is_alone: Callable[[], bool]) -> AbstractContextManager[None]:
+        """Return a context that ends the job as by `sys.exit(status)` if this worker waits alone for `seconds`."""
+        if not self.is_open or self.group is None or len(self.group.peers) == 1 or self._world.outlives_errors:
             return nullcontext()
         from nnlo.comm.mpi.exit_limit import limit_exit  # a single process needs no MPI
 
-        return limit_exit(self.group.transport, code, seconds, self.handover.is_training)
+        return limit_exit(self.group.transport, status, seconds, is_alone, lambda: self.handover.is_training)
 
     def repeat_swallowed_error(self) -> None:
         """Raise again for an error or preemption that ended the job, in case the script caught it and went on."""

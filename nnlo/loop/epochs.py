@@ -20,6 +20,7 @@ from nnlo.loop.progress import EpochPolicy, Progress
 from nnlo.loop.rendezvous import END_EPOCH, END_PHASE, FINISH, FOLLOW
 from nnlo.loop.roles.setup import Length
 from nnlo.loop.roles.step_rendezvous import RECORD, Call
+from nnlo.runtime.forks import is_exiting
 from nnlo.runtime.rng import RngState
 
 
@@ -359,6 +360,7 @@ class LoopNumbers:
         self._left = left
 
     def __next__(self) -> int:
+        self._progress.has_exit_left_loop = False
         self._left.discard(self._numbers)
         while self._left:
             self._left.pop().close()
@@ -369,6 +371,7 @@ class LoopNumbers:
             while (number := next(self, None)) is not None:
                 yield number
         except GeneratorExit:
+            self._progress.has_exit_left_loop = is_exiting()
             self._left.add(self._numbers)
             self._progress.note_trained_weights()
             self._progress.state.generators.release(STEPS)

@@ -106,7 +106,7 @@ class Progress:
         final_buffers: Restores the final buffers, if the script runs further batches after the training has ended.
         has_prepared: Whether the script has called `Run.prepare`.
         is_finished: Whether the script has ended the training.
-        has_exited_alone: Whether this script's exit with a code other than 0 has ended the training of others.
+        has_exit_left_loop: Whether `sys.exit`, with a code other than 0, has left `Run.epochs` or `Run.steps`.
     """
 
     awaits_first_loss: Callable[[], bool]
@@ -137,7 +137,7 @@ class Progress:
         self.final_buffers: Callable[[], None] | None = None
         self.has_prepared = False
         self.is_finished = False
-        self.has_exited_alone = False
+        self.has_exit_left_loop = False
 
     @property
     def is_halted(self) -> bool:
@@ -146,6 +146,15 @@ class Progress:
         is_cut_short = worker is not None and worker.rendezvous.is_cut_short
         is_over = self._handover.stage is Stage.DONE or self._handover.is_over
         return is_over or is_cut_short or self.state.passes.to_skip > 0
+
+    @property
+    def is_within_loop(self) -> bool:
+        """Whether an exit interrupts the loop. After a loop, other workers may rightly have long work to do."""
+        if self._handover.stage is Stage.DONE:
+            return False
+        if self._handover.stage is Stage.SETUP or self.has_exit_left_loop or self.state.has_pending_gradients:
+            return True
+        return self.state.passes.is_unfinished and not (self.phase_policy or self.policy).counts_steps
 
     def start(self, length: Length | None, iterator: LoaderIterator | None = None) -> None:
         """Set up the training on all ranks, and load any checkpoint. If `length` is None, end without training."""
@@ -345,7 +354,6 @@ class Progress:
         if FINISH in calls and call != FINISH:
             self.warnings.warn(f"worker {calls.index(FINISH)} has left its loop, so training ends", everywhere=True)
         is_exit = any(answer.exit_code for answer in answers)
-        self.has_exited_alone = self.rendezvous.exit_code != 0 and not all(answer.exit_code for answer in answers)
         if is_exit and self.warnings.has_checkpoints:
             is_resumable = self._save_at_exit(are_alike, [answer.value for answer in answers])
             if not self._handover.is_training:  # a callback has stopped it at that checkpoint

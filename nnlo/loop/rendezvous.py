@@ -52,20 +52,20 @@ class Rendezvous:
 
     Attributes:
         is_lockstep: Whether all workers make the same calls, as in `allreduce`.
-        stall_timeout: The seconds that a worker which exits alone waits for the others' scripts; 0 for no limit.
         step: Within `Run.steps`, the current step; else None.
         late_logs: The means of what all workers have logged after the training, as of the last call.
         exit_code: The code with which the script is exiting, if any.
+        may_exit_alone: Whether other scripts may be going on, although this one is exiting.
     """
 
     driver: RoleDriver
     state: LoopState
     warnings: BatchWarnings
     is_lockstep: bool
-    stall_timeout: float
     step: int | None = None
     late_logs: dict[str, float] = field(default_factory=dict)
     exit_code: int = 0
+    may_exit_alone: bool = False
 
     @property
     def has_drawn_part(self) -> bool:
@@ -133,14 +133,13 @@ class Rendezvous:
         """
         if call in (START, TRAIN, *_ENDINGS) and not self.is_lockstep:
             iterator = None  # nobody has to follow with a padding batch
-        exits_alone = False
         while True:
             self.rest(is_expected=call == PAUSE)
             if self.driver.handover.stage is Stage.DONE and call in (TRAIN, PAUSE, END_PASS, *_ENDINGS):
                 return []
-            with self.driver.limit_exit(self.exit_code if exits_alone else 0, self.stall_timeout):
-                answers = self._exchange(self._describe(call, value, is_resumable, iterator))
-            exits_alone = call == FINISH and not all(answer.exit_code for answer in answers)
+            answers = self._exchange(self._describe(call, value, is_resumable, iterator))
+            if self.exit_code and call in (START, FINISH):
+                self.may_exit_alone = not all(answer.exit_code for answer in answers)
             calls = {answer.call for answer in answers}
             if FOLLOW in calls:
                 first = {FOLLOW}
@@ -155,7 +154,7 @@ class Rendezvous:
                     return []
                 continue
             elif len(calls) > 1 and calls - {EXIT, *_ENDINGS} and any(answer.exit_code for answer in answers):
-                if call not in (EXIT, *_ENDINGS):  # which the worker that is exiting will never make
+                if not self.exit_code and call not in (EXIT, *_ENDINGS):  # which the exiting worker will never make
                     sys.exit(next(answer.exit_code for answer in answers if answer.exit_code))
                 continue
             else:

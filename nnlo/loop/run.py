@@ -6,7 +6,7 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Generator, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import cached_property, partial
 from pathlib import Path
 from types import TracebackType
@@ -36,7 +36,7 @@ from nnlo.loop.epochs import EpochLoop, LoopNumbers, PlainLoop, StepLoop
 from nnlo.loop.gather.all_gather import AllGather
 from nnlo.loop.gather.whole_batch import BatchGatherer
 from nnlo.loop.generators import Generators
-from nnlo.loop.handover import OPEN_END
+from nnlo.loop.handover import OPEN_END, Stage
 from nnlo.loop.job import build_loop_manager
 from nnlo.loop.loaders import Fetcher
 from nnlo.loop.options import check_options, choose_sharding
@@ -235,7 +235,7 @@ class Run:
             driver.ask(partial(share_random_states, driver.group.transport, driver.device, splits_batches))
         stepping = _choose_stepping(algo.algorithm, splits_batches)
         warnings = BatchWarnings(driver, state, "checkpoint" in options)
-        rendezvous = Rendezvous(driver, state, warnings, stepping.is_lockstep, timeout)
+        rendezvous = Rendezvous(driver, state, warnings, stepping.is_lockstep)
         seeding = Seeding(options.get("seed"), driver.stream, state)
         self._driver = driver
         self._progress = Progress(rendezvous, seeding, partial(PlainLoop, epochs=options.get("epochs")))
@@ -256,7 +256,7 @@ class Run:
         if self._world.outlives_errors:  # the function of a trial may join its results by trial.comm
             comm.call.on_join.append(self._collectives.note_join)
             driver.at_close.callback(comm.call.on_join.remove, self._collectives.note_join)
-        self._is_at_exit = False
+        self._exit_timeout = timeout / 2  # before the watchdogs of the others end the job with another code
         self.device = driver.device
         _open_runs.append(self)
         note_exit(None)  # the script has caught any earlier exit
@@ -687,10 +687,7 @@ class Run:
         if self in _open_runs:
             _open_runs.remove(self)
         if self._driver.is_open:
-            rendezvous = self._progress.rendezvous
-            exits_alone = self._is_at_exit and self._progress.has_exited_alone
-            with self._driver.limit_exit(rendezvous.exit_code if exits_alone else 0, rendezvous.stall_timeout):
-                rendezvous.meet(EXIT)
+            self._progress.rendezvous.meet(EXIT)
             self._progress.warnings.check_joined()
             with RngState():  # the world would go back to the state of `init`
                 self._driver.resume()
@@ -700,13 +697,28 @@ class Run:
         self._close_world()
         self._late_logs.publish(self._keywords["verbose"])
 
+    def _begin_exit(self, status: object, interrupts: bool) -> AbstractContextManager[None]:
+        """Note the script's `sys.exit(status)`, and return the context in which to end the run.
+
+        If the exit `interrupts` the script, other ranks may be waiting for this one in an MPI call of their own.
+        """
+        rendezvous = self._progress.rendezvous
+        rendezvous.exit_code = exit_code_of(status)
+        rendezvous.may_exit_alone |= interrupts
+        if not rendezvous.exit_code:
+            return nullcontext()
+        has_loop = self._progress.has_prepared and self._driver.group is not None
+        if self._driver.handover.stage is Stage.SETUP and not has_loop:  # so there is nothing to save
+            self._driver.abort(SystemExit(status))
+        return self._driver.limit_exit(status, self._exit_timeout, lambda: rendezvous.may_exit_alone)
+
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None) -> None:
         if isinstance(error, SystemExit):
-            self._progress.rendezvous.exit_code = exit_code_of(error.code)
-            self.finish()
+            with self._begin_exit(error.code, interrupts=True):
+                self.finish()
             note_exit(error.code)
         elif error is None:
             self.finish()
@@ -740,11 +752,13 @@ def separate_runs() -> Iterator[None]:
 
 def _disconnect_at_exit() -> None:
     code = find_exit_code()  # which the end of a transport would take for that of an exit that was caught
-    for run in _open_runs:
-        run._is_at_exit = True
-        run._progress.rendezvous.exit_code = code
-        run._world.leave_script()  # rank 0 may be waiting in a call of its own, and only then comes to its exit
-    _disconnect_all(getattr(sys, "last_value", None))
+    error = getattr(sys, "last_value", None)
+    with ExitStack() as limits:
+        for run in list(_open_runs):
+            run._world.leave_script()  # rank 0 may be waiting in a call of its own, and only then comes to its exit
+            if error is None:
+                limits.enter_context(run._begin_exit(code, run._progress.is_within_loop))
+        _disconnect_all(error)
     note_exit(code)
 
 

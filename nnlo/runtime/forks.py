@@ -96,6 +96,11 @@ def note_exit(status: object) -> None:
     _exit_code = exit_code_of(status)
 
 
+def is_exiting() -> bool:
+    """Whether the noted exit has a code other than 0."""
+    return _exit_code != 0
+
+
 def find_exit_code() -> int:
     """The exit code, which Python does not tell exit handlers: 1 after an exception, else that of the noted exit."""
     if hasattr(sys, "last_value"):

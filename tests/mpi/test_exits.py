@@ -10,6 +10,7 @@ from tests.mpi.launch import available, launch
 
 SCRIPT = Path(__file__).parent / "scripts" / "exiting.py"
 ALONE = SCRIPT.with_name("exiting_alone.py")
+GIVING_UP = SCRIPT.with_name("giving_up.py")
 #: The epoch of the last checkpoint, if it keeps the position after the fourth step, and if it ends the second epoch.
 WITHIN_PASS = pytest.approx(4 / 3)
 AFTER_EPOCH = 2
@@ -54,10 +55,47 @@ def test_a_job_keeps_the_code_of_a_worker_that_exits_alone_within_its_backward_p
 @pytest.mark.parametrize("mpi", available())
 @pytest.mark.parametrize(("way", "rank", "state"), [("within", 1, "done"), ("epoch", 1, "failed")])
 def test_a_worker_that_exits_alone_ends_the_barrier_of_the_others(tmp_path, mpi, way, rank, state):
-    result = launch(3, [str(ALONE), way, str(rank), "4"], mpi=mpi, cwd=tmp_path)
+    result = launch(3, [str(ALONE), way, str(rank), "8"], mpi=mpi, cwd=tmp_path)
     assert (result.code, read_status(tmp_path / "cp")["state"]) == (3, state), result
     assert result.stderr.count(f"rank {rank} exits with code 3, and waits for up to 4 s") == 1, result
     assert result.stderr.count(f"rank {rank} exits with code 3, and ends the job") == 1, result
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("block", "place", "mode"),
+    [
+        ("with", "epoch", "allreduce"),
+        ("with", "end", "allreduce"),
+        ("with", "step", "downpour"),
+        ("open", "prepared", "allreduce"),
+        ("open", "step", "allreduce"),
+        ("open", "epoch", "allreduce"),
+    ],
+)
+def test_an_exit_ends_the_job_if_the_others_never_come_back_to_nnlo(tmp_path, block, place, mode):
+    result = launch(3, [str(GIVING_UP), block, place, mode, "1", "barrier"], cwd=tmp_path)
+    assert result.code == 1, result
+    assert "the data are bad" in result.stderr, result
+    assert result.stderr.count("and ends the job") == 1, result
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("block", "place", "mode", "rank", "others"),
+    [
+        ("with", "init", "allreduce", 0, "train"),
+        ("with", "init", "downpour", 0, "train"),
+        ("with", "prepared", "allreduce", 1, "collective"),
+        ("with", "init", "allreduce", 1, "barrier"),
+        ("open", "init", "downpour", 0, "barrier"),
+    ],
+)
+def test_an_exit_before_the_training_keeps_its_message_and_needs_no_timeout(tmp_path, block, place, mode, rank, others):
+    result = launch(3, [str(GIVING_UP), block, place, mode, str(rank), others], cwd=tmp_path)
+    assert result.code == 1, result
+    assert "the data are bad" in result.stderr, result
+    assert "and ends the job" not in result.stderr, result
 
 
 @pytest.mark.slow
