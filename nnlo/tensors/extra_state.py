@@ -23,6 +23,8 @@ from nnlo.tensors.named import DTYPES, named_tensors, view_bytes
 
 #: In the metadata of a weights file: the encoded entries.
 EXTRA_KEY = "nnlo.extra"
+#: Ends the name of a tensor that was on a device, if the encoder marks these.
+DEVICE_MARK = ".device"
 _JSON_TYPES = (type(None), bool, int, float, str)
 _COLLECTIONS = {"list": list, "tuple": tuple, "set": set}
 
@@ -43,10 +45,12 @@ class Encoder:
     Attributes:
         tensors: The bytes of their tensors and arrays, by the names that the nodes have for them.
         omitted: The classes of the objects that cannot be encoded, apart from functions and classes.
+        marks_devices: Whether the names of tensors tell which were on a device.
     """
 
     tensors: dict[str, Tensor] = field(default_factory=dict)
     omitted: set[str] = field(default_factory=set)
+    marks_devices: bool = False
 
     def encode(self, value: Any, parents: tuple[int, ...] = ()) -> Any:
         """The node of a value; `parents` are the ids of the containers that it lies in."""
@@ -91,6 +95,8 @@ class Encoder:
 
     def _store(self, content: Tensor) -> str:
         name = f"{EXTRA_KEY}.{len(self.tensors)}"
+        if self.marks_devices and not content.is_cpu:
+            name += DEVICE_MARK
         self.tensors[name] = content.to("cpu", copy=True)
         return name
 

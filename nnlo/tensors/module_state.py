@@ -19,7 +19,7 @@ from torch.nn.parameter import is_lazy
 
 from nnlo.errors import OptionsError, describe_error
 from nnlo.logs import warn_once
-from nnlo.tensors.extra_state import Decoder, Encoder
+from nnlo.tensors.extra_state import DEVICE_MARK, Decoder, Encoder
 from nnlo.tensors.loading.pruning import refresh_pruned_weights
 from nnlo.tensors.loading.snapshot import ModelSnapshot
 from nnlo.tensors.named import compute_checksum, find_owner, memory_key, saved_name, uncompiled, with_data
@@ -183,13 +183,15 @@ def _warn_of_own(extra: Mapping[str, Any], error: Exception) -> None:
 
 def encode_extra(extra: Mapping[str, Any]) -> list[Any]:
     """Results of `read_extra` as plain values and tensors, for a checkpoint."""
-    encoder = Encoder()
+    encoder = Encoder(marks_devices=True)
     return [{name: encoder.encode(value) for name, value in extra.items()}, encoder.tensors]
 
 
 def write_encoded_extra(model: nn.Module, encoded: list[Any]) -> None:
-    """As `write_extra`, for a result of `encode_extra`."""
+    """As `write_extra`, for a result of `encode_extra`. Tensors that were on a device go to the model's."""
     nodes, tensors = encoded
+    if (weights := next(model.parameters(), None)) is not None:
+        tensors = {name: one.to(weights.device) if name.endswith(DEVICE_MARK) else one for name, one in tensors.items()}
     own = read_extra(model)
     try:
         extra = {name: Decoder(tensors).decode(node, own.get(name)) for name, node in nodes.items()}
