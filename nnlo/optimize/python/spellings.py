@@ -62,6 +62,13 @@ class SpelledDict(dict[str, Any]):
     def pop(self, name: str, *default: Any) -> Any:
         return super().pop(self._key(name), *default)
 
+    def setdefault(self, name: str, default: Any = None) -> Any:
+        return super().setdefault(self._key(name), default)
+
+    def update(self, *others: Any, **items: Any) -> None:
+        for name, value in dict(*others, **items).items():
+            self[name] = value
+
     def copy(self) -> Self:
         return type(self)(self.items(), self._keys)
 

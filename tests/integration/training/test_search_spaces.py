@@ -211,6 +211,9 @@ def test_a_name_with_a_dash_is_also_found_with_an_underscore():
         assert best == {"learning_rate": 1} and train(**best) == best["learning_rate"] == best["learning-rate"] == 1
         assert json.dumps(best) == '{"learning_rate": 1}' and list(best) == ["learning_rate"]
         assert yaml.safe_dump(best) == yaml.dump(best) == "learning_rate: 1\n"
+    changed = result.best_params.copy()
+    changed.update({"learning-rate": 5})
+    assert changed.setdefault("learning-rate", 7) == 5 and list(changed.items()) == [("learning_rate", 5)]
     torch.save(result.best_params, "best.pt")
     assert torch.load("best.pt") == pickle.loads(pickle.dumps(result)).best_params == {"learning_rate": 1}
     assert read_trial_journal(Path("out")).trials[0].parameters == {"learning_rate": 1}
