@@ -41,11 +41,15 @@ def write_point(module: nn.Module, point: Point) -> None:
 
 
 def mix_points(points: Sequence[Point], shares: Sequence[float]) -> Point:
-    """The sum of the points times their shares, which add up to 1. Integers are those of the largest share."""
+    """The sum of the points times their shares, which add up to 1.
+
+    Integers, and buffers that training has resized, are those of the largest share.
+    """
     mixed = dict(points[max(range(len(points)), key=shares.__getitem__)])
     for name, nearest in mixed.items():
         tensors = [point.get(name, nearest) for point in points]
-        if nearest.is_floating_point() and any(tensor is not nearest for tensor in tensors):
+        is_mixable = nearest.is_floating_point() and all(tensor.shape == nearest.shape for tensor in tensors)
+        if is_mixable and any(tensor is not nearest for tensor in tensors):
             mixed[name] = torch.zeros_like(nearest, dtype=torch.float64)
             for tensor, share in zip(tensors, shares, strict=True):
                 mixed[name].add_(tensor, alpha=share)

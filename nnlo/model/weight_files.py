@@ -26,14 +26,14 @@ from nnlo.adapter import KERAS_SUFFIXES, adapter_of
 from nnlo.errors import DataError, describe_error
 from nnlo.io_errors import is_file, raise_if_io_error, retry_io
 from nnlo.logs import LOG
+from nnlo.model.new_buffers import NEW_BUFFERS_KEY, adopt_buffers, list_new_buffers, note_built_buffers
 from nnlo.released.keras_names import list_twin_files
 from nnlo.runtime.launcher import launched_rank
 from nnlo.tensors.extra_state import EXTRA_KEY, Decoder
-from nnlo.tensors.module_state import list_tensors, load_state_dict, read_state_dict, write_tensors
+from nnlo.tensors.module_state import list_tensors, load_state_dict, read_state_dict
 from nnlo.tensors.named import (
     OMITTED_KEY,
     compute_checksum,
-    find_owner,
     join_elements,
     join_from_safetensors,
     list_persistent_buffers,
@@ -148,7 +148,27 @@ def _choose_entry(model: nn.Module, saved: Mapping[str, Any], path: Path) -> Map
 
 
 def load_stored_state(model: nn.Module, stored: Mapping[str, Any], path: Path) -> None:
-    """Load what has been read from the file of weights at `path`. Raises DataError if it does not fit the model."""
+    """Load what has been read from the file of weights at `path`. Raises DataError if it does not fit the model.
+
+    The model also gets the buffers that training has created or resized, unless its own load hooks see to these.
+    """
+    note_built_buffers(model)
+    try:
+        _load_fitting_state(model, stored, path)
+    except DataError:
+        earlier = list_new_buffers(model)  # from other weights, such as another snapshot
+        names = [*find_provenance(stored).get(NEW_BUFFERS_KEY, ()), *earlier]
+        if not names:
+            raise
+        buffers = list_persistent_buffers(model)
+        state = OrderedDict((name, buffers[name]) for name in earlier)
+        state.update((saved_name(name), value) for name, value in stored.items())
+        set_metadata(state, get_metadata(stored))
+        adopt_buffers(model, state, names)
+        _load_fitting_state(model, state, path)
+
+
+def _load_fitting_state(model: nn.Module, stored: Mapping[str, Any], path: Path) -> None:
     metadata = get_metadata(stored)
     adapter_of(model).build_from(metadata, path)
     state = OrderedDict((saved_name(name), value) for name, value in stored.items())
@@ -176,34 +196,6 @@ def load_stored_state(model: nn.Module, stored: Mapping[str, Any], path: Path) -
         reason = textwrap.shorten(str(error) or describe_error(error), width=400)
         raise DataError(f"weights file '{path}' does not fit the model: {reason}: {_MISMATCH_ADVICE}") from error
     _adopt_names(model, find_provenance(stored))
-
-
-def load_own_weights(model: nn.Module, path: Path) -> None:
-    """As `load_own_state`, from the file that the training has written."""
-    load_own_state(model, _read_state_dict(path), path)
-
-
-def load_own_state(model: nn.Module, stored: Mapping[str, Any], path: Path) -> None:
-    """As `load_stored_state`, for a model that is built as the trained one was.
-
-    The model also gets the buffers that training has created or resized, unless its own load hooks see to these.
-    """
-    try:
-        load_stored_state(model, stored, path)
-    except DataError:
-        _adopt_buffers(model, stored)
-        load_stored_state(model, stored, path)
-
-
-def _adopt_buffers(model: nn.Module, stored: Mapping[str, Any]) -> None:
-    """Give the model's buffers their stored shapes and values, and register the stored tensors that it lacks."""
-    tensors = {saved_name(name): value for name, value in stored.items() if isinstance(value, Tensor)}
-    for name in sorted(tensors.keys() - read_state_dict(model).keys()):
-        with suppress(AttributeError):  # loading reports a missing submodule
-            owner, leaf = find_owner(model, name)
-            if not hasattr(owner, leaf):
-                owner.register_buffer(leaf, None)
-    write_tensors(model, {name: tensors[name] for name in list_persistent_buffers(model) if name in tensors})
 
 
 def find_provenance(state: Mapping[str, Any]) -> dict[str, Any]:

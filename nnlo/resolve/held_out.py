@@ -32,7 +32,6 @@ from nnlo.options import flag_of
 from nnlo.resolve.data_lists import find_test_names, find_val_names
 from nnlo.resolve.option_set import OptionSet, Values
 from nnlo.resolve.readers import find_shared_datasets, name_files
-from nnlo.resolve.stored_model import StoredModel
 from nnlo.resolve.training import ResolvedConfig, build_manager
 from nnlo.runtime.rng import RngState
 from nnlo.training.config.core import DataArguments, ModelArguments, option_names
@@ -161,8 +160,6 @@ class HeldOutFiles:
             manager.job = replace(manager.job, tested_rank_batch=rank_batch, kept_val_batch=kept_batch)
         if not isinstance(weights, Path):
             manager.model = build_model(manager.job) if weights is None else weights
-        elif isinstance(builder := manager.job.builder, StoredModel):
-            builder.has_own_weights = True
         return manager
 
     def _select_options(self, *names: str) -> dict[str, Any]:

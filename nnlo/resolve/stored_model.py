@@ -19,7 +19,7 @@ from nnlo.manager.provenance import describe_params
 from nnlo.manager.result import load_result
 from nnlo.model import ModelPytorch
 from nnlo.model.spec import ModelSpec
-from nnlo.model.weight_files import load_own_weights, set_trained_names
+from nnlo.model.weight_files import set_trained_names
 from nnlo.options import build_options
 from nnlo.released.digests import had_digest
 from nnlo.resume.checkpoint import RestoredCheckpoint, catch_malformed_checkpoint
@@ -62,8 +62,6 @@ class StoredModel(ModelPytorch):
     unconfirmed_params = ""
     #: Whether the model is trained. A training may start from the weights of a model that it has changed on purpose.
     trains = True
-    #: Whether this job has trained `weights` with this very model, as a search has before its test.
-    has_own_weights = False
     _built_ahead: tuple[nn.Module, RngState] | None = None
 
     @property
@@ -103,10 +101,6 @@ class StoredModel(ModelPytorch):
         return model
 
     def _build_with_weights(self) -> nn.Module:
-        if self.weights and self.has_own_weights:
-            model = self.source.get_model(**self.params)
-            load_own_weights(model, self.weights)
-            return model
         saved = self.checkpoint
         if saved is None:
             return super().build_model()

@@ -26,6 +26,7 @@ from nnlo.model import user_code
 from nnlo.model.inspect.old_views import list_tensor_values
 from nnlo.model.inspect.state import has_lazy_tensors, initialize_lazy_modules
 from nnlo.model.local_state import LocalState
+from nnlo.model.new_buffers import note_built_buffers
 from nnlo.model.replica import place_model
 from nnlo.model.step import enter_training_mode
 from nnlo.storage.blob_channel import BlobChannel
@@ -70,6 +71,7 @@ async def borrow_model(transport: Transport, job: Job, loan: ExitStack, warns_of
         return await run_on_all(transport, lambda: built[0])
     module = await run_on_all(transport, build)  # `built` refers to it only weakly
     module = await run_on_all(transport, partial(_copy_if_taken, job, rank))
+    note_built_buffers(module)
     loan.callback(adapter_of(module).place_optimizer_state)  # which runs after `give_back`
     loan.callback(BorrowedModel(module).give_back)
     enter_training_mode(module, warns=rank == 0 and warns_of_modes)

@@ -22,7 +22,7 @@ from nnlo.logs import LOG
 from nnlo.manager import MPIManager
 from nnlo.model.losses import LOSSES
 from nnlo.model.spec import ModelSpec
-from nnlo.model.weight_files import find_provenance, get_trained_names, load_own_state, set_trained_names
+from nnlo.model.weight_files import find_provenance, get_trained_names, load_stored_state, set_trained_names
 from nnlo.optimize.arguments import SearchArguments
 from nnlo.optimize.config import SearchConfig, list_late_options
 from nnlo.optimize.files import SearchFiles, read_search_to_resume
@@ -325,7 +325,7 @@ class PythonSearchConfig(SearchConfig):
         module = self._build_model(parameters, options)
         shared = first_parts.find_shared(module)
         self._shared.save(shared)
-        load_own_state(module, weights, Path("best_weights.pt"))
+        load_stored_state(module, weights, Path("best_weights.pt"))
         remember_training(module, find_provenance(weights))
         if adapter_of(module).is_keras:
             algo = self.trial_options.resolve(options).algo()

@@ -29,6 +29,7 @@ from nnlo.combinations import WHOLE_WEIGHTS, refuse
 from nnlo.errors import describe_error
 from nnlo.io_errors import find_io_error
 from nnlo.logs import LOG, warn_once
+from nnlo.model.new_buffers import NEW_BUFFERS_KEY, list_new_buffers
 from nnlo.model.weight_files import KERAS_PROVENANCE, PROVENANCE_KEY, unwrap_model
 from nnlo.storage.io.atomic import atomic_write, is_disk_full, merge_write_errors, try_side_by_side, try_write
 from nnlo.storage.io.pickled_entries import pickle_needed_entries, unpickle_entries
@@ -260,6 +261,8 @@ def copy_state_dict(module: nn.Module, borrows: bool = False, keeps_shards: bool
     if converted := extra.get("converted"):
         state.update(pickle_needed_entries(module, {name: state[name] for name in converted}))
     if provenance := _PROVENANCE.get(unwrap_model(module)):
+        if new_buffers := list_new_buffers(module):
+            provenance = json.dumps(json.loads(provenance) | {NEW_BUFFERS_KEY: new_buffers})
         metadata[PROVENANCE_KEY] = {"json": provenance}
     set_metadata(state, metadata | ({OMITTED_KEY: omitted} if omitted else {}))
     return state

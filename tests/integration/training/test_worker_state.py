@@ -9,9 +9,11 @@ import torch
 from torch import nn
 
 import nnlo
+import nnlo.landscape
 from nnlo.callbacks import Callback
 from nnlo.comm.costs import Costs, Fault, FaultKind, Host
 from nnlo.comm.virtual import VirtualWorld
+from nnlo.errors import DataError
 from nnlo.model import load_weights
 from tests.support.stateful import (
     FLIPPED,
@@ -111,6 +113,39 @@ def test_the_best_model_of_a_search_has_the_state_of_its_score(layer, options):
     settings = {"trials": 1, "epochs": 2, "batch": 32, "seed": 1, "verbose": False, "comm": comm, **options}
     result = nnlo.search(lambda: build(layer), {"lr": (0.01, 0.05)}, (X, Y), (X, Y), **settings)
     assert score(result.best_model) == pytest.approx(result.best_value, rel=1e-5)
+
+
+@pytest.mark.parametrize("layer", [InGrowingBuffer, InCreatedBuffer])
+@pytest.mark.parametrize("ranks", [1, 3])
+def test_a_fresh_model_loads_the_files_with_new_buffers(layer, ranks, tmp_path):
+    comm = VirtualWorld(ranks) if ranks > 1 else None
+    history = fit(build(layer), FLIPPED, comm=comm, save_best="val_loss", snapshots_per_epoch=1, output=tmp_path)
+    losses = [epoch["val_loss"] for epoch in history["epochs"]]
+    for suffix in ("pt", "safetensors"):
+        model = build(layer)
+        load_weights(model, next(tmp_path.glob(f"*_best.{suffix}")))
+        assert score(model, FLIPPED) == pytest.approx(min(losses), rel=1e-5)
+    [snapshots] = tmp_path.glob("*_snapshots")
+    result = nnlo.landscape.analyze(
+        model, "cross_entropy", (X, FLIPPED), runs={"run": snapshots}, measure="plane", grid=3
+    )
+    [path] = result["plane"]["trajectories"]
+    assert path["loss"][-3:] == pytest.approx(losses, rel=1e-5)
+    assert score(model, FLIPPED) == pytest.approx(min(losses), rel=1e-5)
+
+
+def test_a_buffer_that_training_has_not_resized_has_to_fit(tmp_path):
+    def build_with(size):
+        model = build(InGrowingBuffer)
+        model.register_buffer("table", torch.ones(size))
+        return model
+
+    fit(build_with(3), epochs=1, save_best="val_loss", output=tmp_path)
+    path = next(tmp_path.glob("*_best.pt"))
+    with pytest.raises(DataError, match="size mismatch for table"):
+        load_weights(build_with(4), path)
+    with pytest.raises(DataError, match="the model has no table"):
+        load_weights(build(InGrowingBuffer), path)
 
 
 def test_a_snapshot_has_the_state_of_its_epoch(tmp_path):
