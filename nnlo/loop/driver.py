@@ -244,7 +244,7 @@ class RoleDriver:
 
     def limit_exit(self, status: object, seconds: float, is_alone: Callable[[], bool]) -> AbstractContextManager[None]:
         """Return a context that ends the job as by `sys.exit(status)` if this worker waits alone for `seconds`."""
-        if not self.is_open or self.group is None or len(self.group.peers) == 1 or self._world.outlives_errors:
+        if not self.is_open or self.group is None or len(self.group.peers) == 1:
             return nullcontext()
         from nnlo.comm.mpi.exit_limit import limit_exit  # a single process needs no MPI
 

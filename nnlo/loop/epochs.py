@@ -52,6 +52,10 @@ class PlainLoop(EpochPolicy):
         self._epochs = epochs
         self._before_pass: dict[int, tuple[Means, Callable[[], None]]] = {}  # the logs and buffers, by the epoch
 
+    @property
+    def has_epochs_left(self) -> bool:
+        return self._epochs is not None and self._state.epoch + 1 < self._epochs
+
     def begin_pass(self) -> None:
         progress = self._progress
         state = self._state
@@ -360,18 +364,20 @@ class LoopNumbers:
         self._left = left
 
     def __next__(self) -> int:
-        self._progress.has_exit_left_loop = False
+        self._progress.is_in_loop_body = False
         self._left.discard(self._numbers)
         while self._left:
             self._left.pop().close()
-        return next(self._numbers)
+        number = next(self._numbers)
+        self._progress.is_in_loop_body = True
+        return number
 
     def __iter__(self) -> Iterator[int]:
         try:
             while (number := next(self, None)) is not None:
                 yield number
         except GeneratorExit:
-            self._progress.has_exit_left_loop = is_exiting()
+            self._progress.is_in_loop_body = is_exiting()
             self._left.add(self._numbers)
             self._progress.note_trained_weights()
             self._progress.state.generators.release(STEPS)

@@ -75,6 +75,11 @@ class EpochPolicy(ABC):
         """Whether the script could resume between the batches of its current pass."""
         return True
 
+    @property
+    def has_epochs_left(self) -> bool:
+        """Whether a plain loop has not reached the last of the epochs that `init` was given."""
+        return False
+
     def stop_at_exit(self) -> bool:
         """React to an exit with a code other than 0. Return whether the next job has to go on within this epoch."""
         latest = self._state.iterators.latest
@@ -106,7 +111,7 @@ class Progress:
         final_buffers: Restores the final buffers, if the script runs further batches after the training has ended.
         has_prepared: Whether the script has called `Run.prepare`.
         is_finished: Whether the script has ended the training.
-        has_exit_left_loop: Whether `sys.exit`, with a code other than 0, has left `Run.epochs` or `Run.steps`.
+        is_in_loop_body: Whether the script is in the body of `Run.epochs` or `Run.steps`, or has left it by an exit.
     """
 
     awaits_first_loss: Callable[[], bool]
@@ -137,7 +142,7 @@ class Progress:
         self.final_buffers: Callable[[], None] | None = None
         self.has_prepared = False
         self.is_finished = False
-        self.has_exit_left_loop = False
+        self.is_in_loop_body = False
 
     @property
     def is_halted(self) -> bool:
@@ -149,12 +154,14 @@ class Progress:
 
     @property
     def is_within_loop(self) -> bool:
-        """Whether an exit interrupts the loop. After a loop, other workers may rightly have long work to do."""
+        """Whether the script has training ahead. After its loop, other workers may rightly have long work to do."""
         if self._handover.stage is Stage.DONE:
             return False
-        if self._handover.stage is Stage.SETUP or self.has_exit_left_loop or self.state.has_pending_gradients:
+        policy = self.phase_policy or self.policy
+        if self._handover.stage is Stage.SETUP or self.is_in_loop_body or policy.has_epochs_left:
             return True
-        return self.state.passes.is_unfinished and not (self.phase_policy or self.policy).counts_steps
+        is_within_step = self.state.has_pending_gradients and not self.ended_passes
+        return is_within_step or (self.state.passes.is_unfinished and not policy.counts_steps)
 
     def start(self, length: Length | None, iterator: LoaderIterator | None = None) -> None:
         """Set up the training on all ranks, and load any checkpoint. If `length` is None, end without training."""

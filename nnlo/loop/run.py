@@ -697,6 +697,12 @@ class Run:
         self._close_world()
         self._late_logs.publish(self._keywords["verbose"])
 
+    def _is_failed_by_exit(self, status: object) -> bool:
+        """Whether `sys.exit(status)` counts as an error: in a search's trial, and where there is no loop to save."""
+        has_loop = self._progress.has_prepared and self._driver.group is not None
+        is_before_loop = self._driver.handover.stage is Stage.SETUP and not has_loop
+        return exit_code_of(status) != 0 and (is_before_loop or self._world.outlives_errors)
+
     def _begin_exit(self, status: object, interrupts: bool) -> AbstractContextManager[None]:
         """Note the script's `sys.exit(status)`, and return the context in which to end the run.
 
@@ -707,24 +713,22 @@ class Run:
         rendezvous.may_exit_alone |= interrupts
         if not rendezvous.exit_code:
             return nullcontext()
-        has_loop = self._progress.has_prepared and self._driver.group is not None
-        if self._driver.handover.stage is Stage.SETUP and not has_loop:  # so there is nothing to save
-            self._driver.abort(SystemExit(status))
         return self._driver.limit_exit(status, self._exit_timeout, lambda: rendezvous.may_exit_alone)
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None) -> None:
-        if isinstance(error, SystemExit):
+        if error is None:
+            self.finish()
+        elif isinstance(error, SystemExit) and not self._is_failed_by_exit(error.code):
             with self._begin_exit(error.code, interrupts=True):
                 self.finish()
-            note_exit(error.code)
-        elif error is None:
-            self.finish()
         else:
             self._driver.abort(error)
             self._disconnect()
+        if isinstance(error, SystemExit):
+            note_exit(error.code)
 
 
 def _disconnect_all(error: BaseException | None) -> None:
@@ -756,7 +760,9 @@ def _disconnect_at_exit() -> None:
     with ExitStack() as limits:
         for run in list(_open_runs):
             run._world.leave_script()  # rank 0 may be waiting in a call of its own, and only then comes to its exit
-            if error is None:
+            if error is None and run._is_failed_by_exit(code):
+                run._driver.abort(SystemExit(code))
+            elif error is None:
                 limits.enter_context(run._begin_exit(code, run._progress.is_within_loop))
         _disconnect_all(error)
     note_exit(code)

@@ -71,6 +71,8 @@ def test_a_worker_that_exits_alone_ends_the_barrier_of_the_others(tmp_path, mpi,
         ("open", "prepared", "allreduce"),
         ("open", "step", "allreduce"),
         ("open", "epoch", "allreduce"),
+        ("held", "epoch", "allreduce"),
+        ("range", "epoch", "allreduce"),
     ],
 )
 def test_an_exit_ends_the_job_if_the_others_never_come_back_to_nnlo(tmp_path, block, place, mode):
@@ -101,12 +103,26 @@ def test_an_exit_before_the_training_keeps_its_message_and_needs_no_timeout(tmp_
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("way", "limit", "code"),
-    [("staggered", 60, 3), ("staggered", 0, 3), ("together", 2, 3), ("break", 2, 3), ("done", 2, 3), ("caught", 2, 0)],
+    [
+        ("staggered", 60, 3),
+        ("staggered", 0, 3),
+        ("together", 2, 3),
+        ("break", 2, 3),
+        ("pending", 2, 3),
+        ("done", 2, 3),
+        ("caught", 2, 0),
+    ],
 )
 def test_an_exit_lets_a_long_save_finish(tmp_path, way, limit, code):
     result = launch(2, [str(ALONE), way, "1", str(limit)], cwd=tmp_path)
     assert (result.code, (tmp_path / "weights.pt").exists()) == (code, True), result
     assert "ends the job" not in result.stderr
+
+
+@pytest.mark.slow
+def test_an_exit_in_a_loop_fails_only_its_trial(tmp_path):
+    result = launch(3, [str(SCRIPT.with_name("exiting_trial.py"))], cwd=tmp_path)
+    assert result.code == 0, result
 
 
 def test_a_status_has_a_number_as_its_exit_code():

@@ -29,10 +29,11 @@ def train():
                 return
             optimizer.zero_grad()
             run.backward(model(x).square().mean())
-            optimizer.step()
+            if not (WAY == "pending" and run.step == 2):  # the pass ends with gradients that get no step
+                optimizer.step()
         if WAY == "epoch":
             MPI.COMM_WORLD.Barrier()
-        if WAY == "break":
+        if WAY in ("break", "pending"):
             break
 
 
@@ -53,7 +54,7 @@ elif WAY == "caught":
         train()
     save()
     nnlo.init(verbose=False)
-elif WAY in ("staggered", "break", "done"):
+elif WAY in ("staggered", "break", "pending", "done"):
     train()
     save()
     sys.exit(3)

@@ -1,6 +1,7 @@
-"""One rank exits with a message: giving_up.py with|open PLACE MODE RANK barrier|collective|train.
+"""One rank exits with a message: giving_up.py with|open|held|range PLACE MODE RANK barrier|collective|train.
 
 The last argument says what the other ranks do at that place.
+`held` keeps the iterator of `run.epochs` alive, and `range` gives `init` the epochs of a plain loop.
 """
 
 import sys
@@ -27,12 +28,13 @@ def reach(place):
 
 model = torch.nn.Linear(2, 1)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
-run = nnlo.init(mode=MODE, stall_timeout=8 if OTHERS == "barrier" else 1800, verbose=False)
+run = nnlo.init(mode=MODE, epochs=2, stall_timeout=8 if OTHERS == "barrier" else 1800, verbose=False)
 with run if BLOCK == "with" else nullcontext():
     reach("init")
     _, _, loader = run.prepare(model, optimizer, torch.utils.data.DataLoader(torch.ones(18, 2), 2))
     reach("prepared")
-    for _ in run.epochs(2):
+    held = enumerate(run.epochs()) if BLOCK == "held" else None
+    for _ in held or (range(2) if BLOCK == "range" else run.epochs()):
         for x in loader:
             optimizer.zero_grad()
             run.backward(model(x).square().mean())
