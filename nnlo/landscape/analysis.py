@@ -32,6 +32,7 @@ from nnlo.manager.devices import assign_devices
 from nnlo.manager.setup.own_model import build_model
 from nnlo.manager.sharing import all_gather_tensors
 from nnlo.model import check_fit, load_weights, user_code
+from nnlo.model.new_buffers import list_new_buffers
 from nnlo.model.replica import batch_on_device, place_model, place_objective, try_on_device
 from nnlo.reporting.loggers.progress import QuietTqdm
 from nnlo.runtime.accelerator import use_device
@@ -180,7 +181,7 @@ class Analysis:
 
 def _load_point(module: nn.Module, weights: Weights, like: Point | None) -> Point:
     if isinstance(weights, str | os.PathLike):
-        load_weights(module, Path(weights))
+        load_weights(module, Path(weights), varying=list_new_buffers(module))
     elif isinstance(weights, Mapping):
         names = module_state.read_state_dict(module).keys()
         with user_code("the weights do not fit the model"):

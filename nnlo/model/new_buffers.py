@@ -15,8 +15,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
-from nnlo.tensors.module_state import write_tensors
+from nnlo.tensors.module_state import load_state_dict, write_tensors
 from nnlo.tensors.named import find_owner, list_persistent_buffers
+from nnlo.tensors.placement import device_of
 from nnlo.torch_compat import COMPILED_MODULE
 
 #: The entry of a provenance that names the new buffers.
@@ -54,9 +55,20 @@ def _list_shapes(model: nn.Module) -> dict[str, torch.Size | None]:
     return {name: None if is_lazy(one) else one.shape for name, one in buffers.items() if one is not None}
 
 
-def adopt_buffers(model: nn.Module, state: Mapping[str, Any], names: Collection[str]) -> None:
+def load_with_new_buffers(model: nn.Module, state: Mapping[str, Any], names: Collection[str]) -> None:
+    """As `load_state_dict`, where the buffers of these names may be new to the model or have another shape."""
+    try:
+        load_state_dict(model, state)  # first, since the model's own load hooks may see to these buffers
+    except RuntimeError:
+        if not names:
+            raise
+        _adopt_buffers(model, state, names)
+        load_state_dict(model, state)
+
+
+def _adopt_buffers(model: nn.Module, state: Mapping[str, Any], names: Collection[str]) -> None:
     """Give the model's buffers of these names the shapes and values in `state`, and register those that it lacks."""
-    tensors = {name: state[name] for name in names if isinstance(state.get(name), Tensor)}
+    tensors = {name: state[name].to(device_of(model)) for name in names if isinstance(state.get(name), Tensor)}
     for name in tensors:
         with suppress(AttributeError):  # loading reports a missing submodule
             owner, leaf = find_owner(model, name)

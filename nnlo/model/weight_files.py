@@ -7,7 +7,7 @@ import pickle
 import textwrap
 import zipfile
 from collections import OrderedDict
-from collections.abc import Mapping, MutableMapping
+from collections.abc import Collection, Mapping, MutableMapping
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -26,17 +26,16 @@ from nnlo.adapter import KERAS_SUFFIXES, adapter_of
 from nnlo.errors import DataError, describe_error
 from nnlo.io_errors import is_file, raise_if_io_error, retry_io
 from nnlo.logs import LOG
-from nnlo.model.new_buffers import NEW_BUFFERS_KEY, adopt_buffers, list_new_buffers, note_built_buffers
+from nnlo.model.new_buffers import NEW_BUFFERS_KEY, load_with_new_buffers, note_built_buffers
 from nnlo.released.keras_names import list_twin_files
 from nnlo.runtime.launcher import launched_rank
 from nnlo.tensors.extra_state import EXTRA_KEY, Decoder
-from nnlo.tensors.module_state import list_tensors, load_state_dict, read_state_dict
+from nnlo.tensors.module_state import list_tensors, read_state_dict
 from nnlo.tensors.named import (
     OMITTED_KEY,
     compute_checksum,
     join_elements,
     join_from_safetensors,
-    list_persistent_buffers,
     memory_key,
     parse_encoded_name,
     saved_name,
@@ -76,7 +75,7 @@ def unwrap_model(module: nn.Module) -> object:
     return getattr(model, COMPILED_MODULE, model)
 
 
-def load_weights(model: nn.Module, path: Path) -> None:
+def load_weights(model: nn.Module, path: Path, *, varying: Collection[str] = ()) -> None:
     """Load the model's weights from a .safetensors file, or from a state_dict that torch.save wrote.
 
     The state_dict may lie under a key of a script's checkpoint, and may have the prefix of DistributedDataParallel.
@@ -85,13 +84,15 @@ def load_weights(model: nn.Module, path: Path) -> None:
     --save-trainable-only has left out must be in the model as they were in that training. The file fits a model with
     and without torch.compile. A Keras model takes Keras' files too.
 
+    The buffers that are named in `varying` may have another shape in the file, or be missing.
+
     Raises:
         DataError: if the file cannot be read, or naming the tensors that do not fit.
     """
     if adapter_of(model).load_archive(path):
         adopt_archive_names(model, path)
     else:
-        load_stored_state(model, _choose_entry(model, _read_state_dict(path), path), path)
+        load_stored_state(model, _choose_entry(model, _read_state_dict(path), path), path, varying)
 
 
 def adopt_archive_names(model: nn.Module, path: Path) -> None:
@@ -147,28 +148,12 @@ def _choose_entry(model: nn.Module, saved: Mapping[str, Any], path: Path) -> Map
     raise DataError(f"weights file '{path}' has no entry that fits the model, among {listed}: {_MISMATCH_ADVICE}")
 
 
-def load_stored_state(model: nn.Module, stored: Mapping[str, Any], path: Path) -> None:
+def load_stored_state(model: nn.Module, stored: Mapping[str, Any], path: Path, varying: Collection[str] = ()) -> None:
     """Load what has been read from the file of weights at `path`. Raises DataError if it does not fit the model.
 
-    The model also gets the buffers that training has created or resized, unless its own load hooks see to these.
+    The model also gets the buffers that training has created or resized. `varying` is as for `load_weights`.
     """
     note_built_buffers(model)
-    try:
-        _load_fitting_state(model, stored, path)
-    except DataError:
-        earlier = list_new_buffers(model)  # from other weights, such as another snapshot
-        names = [*find_provenance(stored).get(NEW_BUFFERS_KEY, ()), *earlier]
-        if not names:
-            raise
-        buffers = list_persistent_buffers(model)
-        state = OrderedDict((name, buffers[name]) for name in earlier)
-        state.update((saved_name(name), value) for name, value in stored.items())
-        set_metadata(state, get_metadata(stored))
-        adopt_buffers(model, state, names)
-        _load_fitting_state(model, state, path)
-
-
-def _load_fitting_state(model: nn.Module, stored: Mapping[str, Any], path: Path) -> None:
     metadata = get_metadata(stored)
     adapter_of(model).build_from(metadata, path)
     state = OrderedDict((saved_name(name), value) for name, value in stored.items())
@@ -184,14 +169,17 @@ def _load_fitting_state(model: nn.Module, stored: Mapping[str, Any], path: Path)
     state.update(_restore_extra_state(model_state, state, metadata.get(EXTRA_KEY, {}), path))
     state.update(_omitted_tensors(model_state, metadata.get(OMITTED_KEY, {}), path))
     state.update(_missing_tied_tensors(model_state, state))
+    state.update({name: model_state[name] for name in varying if name in model_state and name not in state})
+    new_buffers = [*find_provenance(stored).get(NEW_BUFFERS_KEY, ()), *varying]
+    checked = {name: value for name, value in state.items() if name in model_state or name not in new_buffers}
     buffers = {saved_name(name) for name, _ in model.named_buffers(remove_duplicate=False)}
-    if mismatches := _list_mismatches(model_state, state, buffers):
+    if mismatches := _list_mismatches(model_state, checked, buffers):
         more = [f"and {len(mismatches) - _MAX_LISTED} more"] if len(mismatches) > _MAX_LISTED else []
         listed = "; ".join(mismatches[:_MAX_LISTED] + more)
         raise DataError(f"weights file '{path}' does not fit the model: {listed}: {_MISMATCH_ADVICE}")
     set_metadata(state, metadata)
     try:
-        load_state_dict(model, state)
+        load_with_new_buffers(model, state, new_buffers)
     except Exception as error:  # from the module's own load_state_dict hooks
         reason = textwrap.shorten(str(error) or describe_error(error), width=400)
         raise DataError(f"weights file '{path}' does not fit the model: {reason}: {_MISMATCH_ADVICE}") from error

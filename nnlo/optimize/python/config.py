@@ -55,6 +55,7 @@ from nnlo.runtime.scoped import collect_afterwards, collect_now
 from nnlo.runtime.watchdog import Hung
 from nnlo.storage.io.weights import remember_training
 from nnlo.storage.provenance import list_layers, spell_value
+from nnlo.tensors.named import list_persistent_buffers
 from nnlo.training.config.core import TrainingArguments
 from nnlo.training.seeds import JobSeeds, read_script_seed, seed_construction
 from nnlo.training.stopping import EarlyStopping
@@ -325,7 +326,8 @@ class PythonSearchConfig(SearchConfig):
         module = self._build_model(parameters, options)
         shared = first_parts.find_shared(module)
         self._shared.save(shared)
-        load_stored_state(module, weights, Path("best_weights.pt"))
+        buffers = list_persistent_buffers(module)  # files from before 0.14.0 do not name the resized ones
+        load_stored_state(module, weights, Path("best_weights.pt"), varying=buffers)
         remember_training(module, find_provenance(weights))
         if adapter_of(module).is_keras:
             algo = self.trial_options.resolve(options).algo()

@@ -148,6 +148,19 @@ def test_a_buffer_that_training_has_not_resized_has_to_fit(tmp_path):
         load_weights(build(InGrowingBuffer), path)
 
 
+def test_refused_weights_leave_the_model_as_it_was(tmp_path):
+    trained = build(InGrowingBuffer)
+    fit(trained, epochs=1, save_best="val_loss", output=tmp_path)
+    path = next(tmp_path.glob("*_best.pt"))
+    other = nn.Sequential(InGrowingBuffer(), nn.Linear(8, 3))
+    with pytest.raises(DataError, match=r"1.weight is \(2, 8\) there"):
+        load_weights(other, path)
+    assert other[0].means.tolist() == [0]
+    trained.append(nn.BatchNorm1d(2, affine=False))
+    with pytest.raises(DataError, match=r"it lacks 2.running_mean"):
+        load_weights(trained, path)
+
+
 def test_a_snapshot_has_the_state_of_its_epoch(tmp_path):
     history = fit(build(InExtraState), comm=VirtualWorld(4), snapshots_per_epoch=1, output=tmp_path)
     scores = []
