@@ -10,11 +10,13 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any, TypeVar
 
+from torch import Tensor
+
 from nnlo.comm.background import BackgroundExecutor, ThreadTask, run_now
 from nnlo.comm.base import Main, Task, Transport, World
 from nnlo.comm.costs import Costs, Host
 from nnlo.comm.virtual.rng import RandomStates, SharedRandomState
-from nnlo.comm.virtual.scheduler import VirtualGroup, VirtualProcess
+from nnlo.comm.virtual.scheduler import Action, VirtualGroup, VirtualProcess
 from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.runtime.clock import running_time
@@ -75,6 +77,13 @@ class LocalWorld(VirtualWorld):
 
     def _transport(self, process: VirtualProcess, group: VirtualGroup) -> Transport:
         return LocalTransport(self, process, group)
+
+    def deliver(
+        self, key: tuple[Any, ...], source: int, peer: int, message: Tensor, sent: Action, taken: Action
+    ) -> None:
+        """Hand a message over at once, so that it is there before what its sender writes to shared memory next."""
+        sent()
+        self._arrive(key, message, taken)
 
     def _next_event(self) -> Callable[[], None] | None:
         """Sleep until an event is due or a background task has ended, and return its action; None if none is left."""

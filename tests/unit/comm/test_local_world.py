@@ -8,6 +8,7 @@ import time
 import pytest
 
 from nnlo.comm.base import Transport
+from nnlo.comm.messages import Header, Kind
 from nnlo.comm.virtual.local import LocalWorld
 from nnlo.errors import ProtocolError
 from nnlo.runtime.clock import running_time
@@ -64,6 +65,22 @@ def test_an_exception_of_a_rank_ends_the_world_and_its_threads() -> None:
     while threading.active_count() > before and time.monotonic() < deadline:
         time.sleep(0.01)
     assert threading.active_count() <= before
+
+
+def test_a_message_is_there_before_its_sender_goes_on() -> None:
+    """The sender may next write to shared memory, which the receiver reads at once."""
+    channels = {}
+
+    async def main(transport: Transport) -> None:
+        channel = channels[transport.id] = transport.channel(1 - transport.id, 1, 64)
+        channel.post_recv()
+        await meet(transport)
+        if transport.id == 1:
+            channel.send_header(Header(Kind.REPORT))
+            assert channels[0].ready
+        await meet(transport)
+
+    LocalWorld(2).run(main)
 
 
 def test_ranks_that_wait_for_ever_are_named() -> None:
