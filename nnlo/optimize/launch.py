@@ -118,8 +118,9 @@ def launch_search(
         alarm_scope(),  # the trials share an alarm process
         log_as_coordinator() if is_block_head else nullcontext(),
     ):
-        world = search_world(comm)
-        return world.run(search)
+        result = search_world(comm).run(search)
+    runner.close()
+    return result
 
 
 async def _share_cores(transport: Transport) -> None:

@@ -61,6 +61,22 @@ def body_every_rank_gets_the_same_weights_of_a_cross_validation(comm):
     assert len(set(comm.allgather(result.best_model[0].weight.sum().item()))) == 1
 
 
+def body_a_search_frees_the_communicators_of_its_trials(comm):
+    from nnlo.comm.mpi.trial_world import TrialWorld  # which loads MPI
+
+    worlds = []
+    create = TrialWorld.__init__
+
+    def note(world, block):
+        create(world, block)
+        worlds.append(world)
+
+    with mock.patch.object(TrialWorld, "__init__", note):
+        nnlo.search(build, {"width": [4]}, TRAIN, VAL, epochs=1, comm=comm, **GRID)
+    assert comm.allreduce(len(worlds)) == 4
+    assert not any(world._control or world._setup_transport.comm for world in worlds)
+
+
 def body_a_batch_that_the_model_takes_sets_the_training_too(comm):
     taken = nnlo.search(lambda batch: build(), {"batch": [7]}, TRAIN, VAL, epochs=1, comm=comm, **GRID)
     given = nnlo.search(build, {"width": [32]}, TRAIN, VAL, batch=7, epochs=1, comm=comm, **GRID)

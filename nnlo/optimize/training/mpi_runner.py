@@ -23,6 +23,10 @@ class MpiTrainingRunner(TrainingRunner):
         self._world = TrialWorld(self.comm)
         self._hosting_world = HostingTrialWorld(self.comm)
 
+    def close(self) -> None:
+        self._world.free()
+        self._hosting_world.free()
+
     def _build_on_all(self, build: Callable[[], MPIManager]) -> MPIManager:
         manager = self._world.run_on_all(build, MPIManager.close)
         if isinstance(manager.world, MpiWorld):

@@ -74,6 +74,9 @@ class TrainingRunner:
         """Clean up after the last training, whose model is no longer needed."""
         self._cleanup.close()
 
+    def close(self) -> None:
+        """Free what the runner holds, once the search has ended on all ranks."""
+
     def _build_on_all(self, build: Callable[[], MPIManager]) -> MPIManager:
         with _fail_trial():
             return build()
