@@ -160,6 +160,8 @@ class Progress:
         policy = self.phase_policy or self.policy
         if self._handover.stage is Stage.SETUP or self.is_in_loop_body or policy.has_epochs_left:
             return True
+        if not (self.micro_steps or self.state.passes.current):  # the script has left its loop between two epochs
+            return False
         is_within_step = self.state.has_pending_gradients and not self.ended_passes
         return is_within_step or (self.state.passes.is_unfinished and not policy.counts_steps)
 

@@ -64,6 +64,9 @@ def load_with_new_buffers(model: nn.Module, state: Mapping[str, Any], names: Col
             raise
         _adopt_buffers(model, state, names)
         load_state_dict(model, state)
+    else:  # a model that loads with `strict=False` has passed over the buffers that it lacks
+        if lacking := set(names) - _list_shapes(model).keys():
+            _adopt_buffers(model, state, lacking)
 
 
 def _adopt_buffers(model: nn.Module, state: Mapping[str, Any], names: Collection[str]) -> None:

@@ -109,6 +109,7 @@ def test_an_exit_before_the_training_keeps_its_message_and_needs_no_timeout(tmp_
         ("together", 2, 3),
         ("break", 2, 3),
         ("pending", 2, 3),
+        ("top", 2, 3),
         ("done", 2, 3),
         ("caught", 2, 0),
     ],

@@ -62,9 +62,10 @@ class TrialWorld(MpiWorld):
 
     def free(self) -> None:
         """Free this world's own communicators after its last run, since a process can have only about 2,000."""
-        if not self._setup_transport.engine.liveness.failures:  # where a rank may have died, as in `MpiTransport.close`
-            self._control.Free()
-            self._setup_transport.comm.Free()
+        if self._setup_transport.engine.liveness.failures:  # a rank may have died, as in `MpiTransport.close`
+            return
+        self._control.Free()
+        self._setup_transport.comm.Free()
 
     def run(self, main: Main[T]) -> T | None:
         """Like `MpiWorld.run`, but raises TrialFailed on every rank if one raises an error that is not `agreed`.

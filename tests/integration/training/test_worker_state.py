@@ -148,6 +148,18 @@ def test_a_buffer_that_training_has_not_resized_has_to_fit(tmp_path):
         load_weights(build(InGrowingBuffer), path)
 
 
+def test_a_model_that_does_not_load_strictly_gets_its_new_buffers(tmp_path):
+    class Loose(nn.Sequential):
+        def load_state_dict(self, state):
+            return super().load_state_dict(state, strict=False)
+
+    trained = Loose(*build(InCreatedBuffer))
+    fit(trained, epochs=1, save_best="val_loss", output=tmp_path)
+    model = Loose(*build(InCreatedBuffer))
+    load_weights(model, next(tmp_path.glob("*_best.pt")))
+    assert model[0].mean == trained[0].mean
+
+
 def test_refused_weights_leave_the_model_as_it_was(tmp_path):
     trained = build(InGrowingBuffer)
     fit(trained, epochs=1, save_best="val_loss", output=tmp_path)

@@ -21,7 +21,9 @@ _, _, loader = run.prepare(model, optimizer, torch.utils.data.DataLoader(torch.o
 
 
 def train():
-    for _ in run.epochs(3):
+    for epoch in run.epochs(3):
+        if WAY == "top" and epoch == 2:
+            break
         for x in loader:
             if run.step == 4 and (WAY == "together" or (IS_CHOSEN and WAY in ("within", "epoch", "caught"))):
                 sys.exit(3)
@@ -54,7 +56,7 @@ elif WAY == "caught":
         train()
     save()
     nnlo.init(verbose=False)
-elif WAY in ("staggered", "break", "pending", "done"):
+elif WAY in ("staggered", "break", "pending", "top", "done"):
     train()
     save()
     sys.exit(3)
