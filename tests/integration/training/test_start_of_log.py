@@ -76,7 +76,7 @@ def test_only_a_run_with_checkpoints_has_a_part_for_them(fit, tmp_path):
 
 def manage(comm, algo, **options):
     data = torch.utils.data.DataLoader(DATA, batch_size=16)
-    return MPIManager(comm, data, algo, Net(), 1, None, None, verbose=True, **options).train()
+    return MPIManager(comm, data, algo, Net(), 1, None, None, verbose=True, output=None, **options).train()
 
 
 def test_a_manager_without_mpirun_says_so(capsys):
