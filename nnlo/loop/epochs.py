@@ -20,7 +20,7 @@ from nnlo.loop.progress import EpochPolicy, Progress
 from nnlo.loop.rendezvous import END_EPOCH, END_PHASE, FINISH, FOLLOW
 from nnlo.loop.roles.setup import Length
 from nnlo.loop.roles.step_rendezvous import RECORD, Call
-from nnlo.runtime.forks import is_exiting
+from nnlo.runtime.forks import is_exit_for_error, is_exiting
 from nnlo.runtime.rng import RngState
 
 
@@ -53,8 +53,9 @@ class PlainLoop(EpochPolicy):
         self._before_pass: dict[int, tuple[Means, Callable[[], None]]] = {}  # the logs and buffers, by the epoch
 
     @property
-    def has_epochs_left(self) -> bool:
-        return self._epochs is not None and self._state.epoch + 1 < self._epochs
+    def is_interrupted(self) -> bool:
+        has_epochs_left = self._epochs is not None and self._state.epoch + 1 < self._epochs
+        return has_epochs_left or super().is_interrupted
 
     def begin_pass(self) -> None:
         progress = self._progress
@@ -111,6 +112,7 @@ class CountedLoop(EpochPolicy):
     """The base of `Run.epochs` and `Run.steps`: counts from `start` to `stop`, then ends training if `finishes`."""
 
     call: str
+    _is_left_early = False  # by `break`, `return` or an exception
 
     def __init__(self, progress: Progress, start: int, stop: int, finishes: bool) -> None:
         super().__init__(progress)
@@ -122,6 +124,11 @@ class CountedLoop(EpochPolicy):
         self._finishes = finishes
         length = self._count if finishes else OPEN_END
         self._length = Length(steps=length) if self.counts_steps else Length(length)
+
+    @property
+    def is_interrupted(self) -> bool:
+        # An error that the script has caught may be this worker's alone.
+        return is_exit_for_error() or (self._is_left_early and super().is_interrupted)
 
     def begin_micro_step(self, iterator: LoaderIterator | None) -> None:
         self._start_if_postponed(iterator)
@@ -151,6 +158,7 @@ class CountedLoop(EpochPolicy):
             if self._finishes:
                 progress.finish()
         except GeneratorExit:
+            self._is_left_early = True
             if progress.trained_sums is None:
                 progress.note_trained_weights()
             self._state.step += self.counts_steps
@@ -280,11 +288,18 @@ class StepLoop(CountedLoop):
     def moment(self) -> str:
         return f"step {self._state.step}"
 
+    @property
+    def is_interrupted(self) -> bool:
+        return is_exit_for_error() or (self._open_step is not None and not self._is_step_done)
+
+    @property
+    def _is_step_done(self) -> bool:
+        return self._progress.micro_steps > self._earlier_micro_steps and not self._state.has_pending_gradients
+
     def stop_at_exit(self) -> bool:
         state = self._state
         if self._open_step is not None:
-            is_done = self._progress.micro_steps > self._earlier_micro_steps and not state.has_pending_gradients
-            state.step = self._open_step + 1 if is_done else self._first_pending
+            state.step = self._open_step + 1 if self._is_step_done else self._first_pending
         return state.has_pending_gradients or not state.has_validated
 
     def end_pass(self, lead: LoaderIterator) -> bool:

@@ -76,16 +76,29 @@ class EpochPolicy(ABC):
         return True
 
     @property
-    def has_epochs_left(self) -> bool:
-        """Whether a plain loop has not reached the last of the epochs that `init` was given."""
-        return False
+    def is_interrupted(self) -> bool:
+        """Whether an exiting script has left training undone, so that the other workers may not be exiting."""
+        progress = self._progress
+        state = self._state
+        if progress.ended_passes and state.iterators.lead is None:  # all workers have ended the latest pass
+            return False
+        if self._has_fetched_first_batch:
+            return True
+        if not (progress.micro_steps or state.passes.current):  # the script has left its loop between two epochs
+            return False
+        return state.passes.is_unfinished or (state.has_pending_gradients and not progress.ended_passes)
+
+    @property
+    def _has_fetched_first_batch(self) -> bool:
+        """Whether the script holds the first batch of a further pass, and has not trained on it."""
+        latest = self._state.iterators.latest
+        if latest is None or latest.is_trained or latest.evaluates or latest.spans_epochs:
+            return False
+        return bool(latest.queue.waiting)
 
     def stop_at_exit(self) -> bool:
         """React to an exit with a code other than 0. Return whether the next job has to go on within this epoch."""
-        latest = self._state.iterators.latest
-        if latest and latest.queue.waiting and not (latest.is_trained or latest.evaluates or latest.spans_epochs):
-            return True  # the script has fetched the first batch of a further pass
-        return self._state.passes.is_unfinished or not self._state.is_within_epoch
+        return self._has_fetched_first_batch or self._state.passes.is_unfinished or not self._state.is_within_epoch
 
 
 class Progress:
@@ -158,12 +171,7 @@ class Progress:
         if self._handover.stage is Stage.DONE:
             return False
         policy = self.phase_policy or self.policy
-        if self._handover.stage is Stage.SETUP or self.is_in_loop_body or policy.has_epochs_left:
-            return True
-        if not (self.micro_steps or self.state.passes.current):  # the script has left its loop between two epochs
-            return False
-        is_within_step = self.state.has_pending_gradients and not self.ended_passes
-        return is_within_step or (self.state.passes.is_unfinished and not policy.counts_steps)
+        return self._handover.stage is Stage.SETUP or self.is_in_loop_body or policy.is_interrupted
 
     def start(self, length: Length | None, iterator: LoaderIterator | None = None) -> None:
         """Set up the training on all ranks, and load any checkpoint. If `length` is None, end without training."""

@@ -34,6 +34,7 @@ _resets: list[Callable[[], object]] = []
 _forking_thread = threading.local()
 _sys_exit = sys.exit
 _exit_code = 0
+_is_exit_for_error = False
 
 
 class ParentOnly:
@@ -92,13 +93,19 @@ def record_exits() -> None:
 
 def note_exit(status: object) -> None:
     """Remember that the process is ending as by `sys.exit(status)`."""
-    global _exit_code
+    global _exit_code, _is_exit_for_error
     _exit_code = exit_code_of(status)
+    _is_exit_for_error = sys.exc_info()[1] is not None
 
 
 def is_exiting() -> bool:
     """Whether the noted exit has a code other than 0."""
     return _exit_code != 0
+
+
+def is_exit_for_error() -> bool:
+    """Whether the exit was noted while an exception was being handled, as in an `except` clause."""
+    return _is_exit_for_error
 
 
 def find_exit_code() -> int:

@@ -11,6 +11,7 @@ from tests.mpi.launch import available, launch
 SCRIPT = Path(__file__).parent / "scripts" / "exiting.py"
 ALONE = SCRIPT.with_name("exiting_alone.py")
 GIVING_UP = SCRIPT.with_name("giving_up.py")
+FROM_MAIN = SCRIPT.with_name("exiting_from_main.py")
 #: The epoch of the last checkpoint, if it keeps the position after the fourth step, and if it ends the second epoch.
 WITHIN_PASS = pytest.approx(4 / 3)
 AFTER_EPOCH = 2
@@ -117,6 +118,34 @@ def test_an_exit_before_the_training_keeps_its_message_and_needs_no_timeout(tmp_
 def test_an_exit_lets_a_long_save_finish(tmp_path, way, limit, code):
     result = launch(2, [str(ALONE), way, "1", str(limit)], cwd=tmp_path)
     assert (result.code, (tmp_path / "weights.pt").exists()) == (code, True), result
+    assert "ends the job" not in result.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("loop", "place", "way"),
+    [
+        ("epochs", "pass", "except"),
+        ("steps", "step", "except"),
+        ("epochs", "batch", "return"),
+        ("steps", "batch", "return"),
+    ],
+)
+def test_a_worker_that_fails_alone_in_main_ends_the_job(tmp_path, loop, place, way):
+    result = launch(2, [str(FROM_MAIN), loop, place, way], cwd=tmp_path)
+    assert result.code == 1, result
+    assert result.stderr.count("and ends the job") == 1, result
+    assert "rank 1 exits with code 1" in result.stderr, result
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("loop", "place", "way"),
+    [("epochs", "step", "budget"), ("range", "step", "budget"), ("epochs", "nowhere", "preview")],
+)
+def test_workers_that_leave_main_together_get_no_limit(tmp_path, loop, place, way):
+    result = launch(2, [str(FROM_MAIN), loop, place, way], cwd=tmp_path)
+    assert (result.code, (tmp_path / "weights.pt").exists()) == (3, True), result
     assert "ends the job" not in result.stderr
 
 
