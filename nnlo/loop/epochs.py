@@ -112,7 +112,7 @@ class CountedLoop(EpochPolicy):
     """The base of `Run.epochs` and `Run.steps`: counts from `start` to `stop`, then ends training if `finishes`."""
 
     call: str
-    _is_left_early = False  # by `break`, `return` or an exception
+    _is_exhausted = False
 
     def __init__(self, progress: Progress, start: int, stop: int, finishes: bool) -> None:
         super().__init__(progress)
@@ -128,7 +128,7 @@ class CountedLoop(EpochPolicy):
     @property
     def is_interrupted(self) -> bool:
         # An error that the script has caught may be this worker's alone.
-        return is_exit_for_error() or (self._is_left_early and super().is_interrupted)
+        return is_exit_for_error() or (not self._is_exhausted and super().is_interrupted)
 
     def begin_micro_step(self, iterator: LoaderIterator | None) -> None:
         self._start_if_postponed(iterator)
@@ -155,10 +155,10 @@ class CountedLoop(EpochPolicy):
                     yield number
                     self._start_if_postponed()
             progress.driver.repeat_swallowed_error()
+            self._is_exhausted = True
             if self._finishes:
                 progress.finish()
         except GeneratorExit:
-            self._is_left_early = True
             if progress.trained_sums is None:
                 progress.note_trained_weights()
             self._state.step += self.counts_steps

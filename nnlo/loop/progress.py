@@ -80,13 +80,16 @@ class EpochPolicy(ABC):
         """Whether an exiting script has left training undone, so that the other workers may not be exiting."""
         progress = self._progress
         state = self._state
-        if progress.ended_passes and state.iterators.lead is None:  # all workers have ended the latest pass
+        lead = state.iterators.lead
+        if progress.ended_passes and lead is None:  # all workers have ended the latest pass
             return False
         if self._has_fetched_first_batch:
             return True
         if not (progress.micro_steps or state.passes.current):  # the script has left its loop between two epochs
             return False
-        return state.passes.is_unfinished or (state.has_pending_gradients and not progress.ended_passes)
+        # A script that leaves after the last step has not ended the pass. Without a loader, any step may be the last.
+        is_within_pass = lead is not None and (state.passes.is_unfinished or not lead.has_steps_left)
+        return is_within_pass or (state.has_pending_gradients and not progress.ended_passes)
 
     @property
     def _has_fetched_first_batch(self) -> bool:

@@ -129,6 +129,8 @@ def test_an_exit_lets_a_long_save_finish(tmp_path, way, limit, code):
         ("steps", "step", "except"),
         ("epochs", "batch", "return"),
         ("steps", "batch", "return"),
+        ("held", "step", "return"),
+        ("epochs", "last step", "return"),
     ],
 )
 def test_a_worker_that_fails_alone_in_main_ends_the_job(tmp_path, loop, place, way):
@@ -141,7 +143,12 @@ def test_a_worker_that_fails_alone_in_main_ends_the_job(tmp_path, loop, place, w
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("loop", "place", "way"),
-    [("epochs", "step", "budget"), ("range", "step", "budget"), ("epochs", "nowhere", "preview")],
+    [
+        ("epochs", "step", "budget"),
+        ("range", "step", "budget"),
+        ("sampled", "step", "budget"),
+        ("epochs", "nowhere", "preview"),
+    ],
 )
 def test_workers_that_leave_main_together_get_no_limit(tmp_path, loop, place, way):
     result = launch(2, [str(FROM_MAIN), loop, place, way], cwd=tmp_path)

@@ -1,5 +1,6 @@
-"""The loop is left before the script exits: exiting_from_main.py epochs|steps|range PLACE WAY.
+"""The loop is left before the script exits: exiting_from_main.py epochs|steps|range|held|sampled PLACE WAY.
 
+`held` keeps the iterator of `run.epochs` alive, as a progress bar does. `sampled` trains without a loader.
 With the ways `except` and `return`, rank 1 fails at the place, while rank 0 waits in a barrier.
 With `budget`, all ranks break there and validate. With `preview`, they fetch a batch after the loop. Rank 0 then saves.
 """
@@ -22,6 +23,7 @@ run = nnlo.init(mode="allreduce", stall_timeout=10, verbose=False)
 _, _, loader, val_loader = run.prepare(
     model, optimizer, DataLoader(torch.ones(16, 2), 2), DataLoader(torch.ones(4, 2), 2)
 )
+held = run.epochs(2) if LOOP == "held" else None
 
 
 def fails(place, number):
@@ -52,11 +54,13 @@ def train_steps():
 
 
 def train_epochs():
-    for epoch in range(2) if LOOP == "range" else run.epochs(2, finish=False):
-        for x in loader:
+    for epoch in held or (range(2) if LOOP == "range" else run.epochs(2, finish=False)):
+        for number, x in enumerate(torch.ones(4, 2, 2) if LOOP == "sampled" else loader):
             if fails("batch", epoch):
                 return 1
             step(x)
+            if fails("last step" if number == len(loader) - 1 else "step", epoch):
+                return 1
             if WAY == "budget" and epoch == 1:
                 break
         with torch.no_grad():
