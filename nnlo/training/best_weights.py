@@ -146,9 +146,9 @@ def restore_best(state: Mapping[str, Any], model: nn.Module, history: History, k
     own = list_tensors(model)
     buffers = {saved_name(name) for name, _ in model.named_buffers(remove_duplicate=False)}
     saved = state["tensors"]
-    if later := sorted(list_persistent_buffers(model).keys() & own.keys() - saved.keys()):
+    if lacking := sorted(list_persistent_buffers(model).keys() & own.keys() - saved.keys()):
         warn_once(
-            f"{FLAG}: the best weights lack the buffer '{later[0]}', which training has created later, so it keeps its "
+            f"{FLAG}: the best weights lack the buffer '{lacking[0]}', which training has created, so it keeps its "
             "last values: create it before the training"
         )
     # A constant buffer may be read-only memory, such as a mapped file.

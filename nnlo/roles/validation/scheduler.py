@@ -166,6 +166,7 @@ class ValidationScheduler:
         self._pending: PendingValidation | None = None
         self._latest = _latest_validation(context.restored.history["validations"] if context.restored else [])
         self._warned = False
+        self._stops_between_epochs = False
         self.announced_epoch = context.restored.num_epochs if context.restored else 0
 
     @property
@@ -198,6 +199,7 @@ class ValidationScheduler:
             await self._advance(progress, False)
         await self._advance(progress, finished)
         stop = self._stop_request.stop_training
+        self._stops_between_epochs = stop and not self._recorder.has_steps
         awaits_result = self._controller.awaits_validation
         # The last sync point waits too: its checkpoint needs what the result changes, for a run that is extended.
         if self._pending and (awaits_result or (self.validates_centre and not finished)):
@@ -308,8 +310,9 @@ class ValidationScheduler:
         """Close the epoch within which training was stopped, if it has begun; its last validation is taken for it.
 
         Called at the very end: a checkpoint keeps the epoch open, for a run that resumes from there.
+        The Hogwild! updates that are under way at a stop do not begin an epoch by themselves.
         """
-        if not self._recorder.has_steps:
+        if self._stops_between_epochs or not self._recorder.has_steps:
             return
         entry = self._close_epoch(self.sync_points.epochs_closed + 1, progress)
         validated_at, results = self._latest

@@ -62,6 +62,8 @@ def describe_few_batches(batches: int) -> str:
 
 def advise_collective(job: Job) -> str:
     """How to get a validation that all workers wait for."""
+    if job.algorithm.pattern is Pattern.COLLECTIVE and job.shares_validation:  # so the ranks are virtual
+        return "run on real ranks, by mpirun"
     if job.algorithm.pattern is Pattern.COLLECTIVE:
         return "give --share-validation (share_validation=True)"
     if job.has_teams:

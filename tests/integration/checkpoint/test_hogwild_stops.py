@@ -89,3 +89,9 @@ def test_more_rounds_repeat_no_batch(first: int, tmp_path: Path) -> None:
 def test_the_statistics_follow_the_last_batches_without_a_checkpoint() -> None:
     model, _ = learn(epochs=EPOCHS, **STOPS["callback"]())
     check_statistics(model)
+
+
+def test_the_last_updates_open_no_epoch_after_a_stop_at_the_end_of_one() -> None:
+    model, history = learn(epochs=10, **STOPS["callback at the end of an epoch"]())
+    assert -model.w.sum() > history["epochs"][-1]["samples"] == 2 * SAMPLES
+    assert ["val_loss" in epoch for epoch in history["epochs"]] == [True, True]

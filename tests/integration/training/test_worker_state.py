@@ -106,6 +106,12 @@ def test_no_worker_validates_with_a_state_of_its_own(caplog):
     assert caplog.text.count("cannot share a model whose extra state") == 1
 
 
+def test_virtual_ranks_are_not_told_to_give_an_option_that_they_have(caplog):
+    fit(build(InExtraState), mode="local", share_validation=True, val_batch=8, comm=VirtualWorld(4))
+    [warning] = [text for text in caplog.messages if "validates alone" in text]
+    assert warning.endswith("run on real ranks, by mpirun")
+
+
 @pytest.mark.parametrize("layer", LAYERS)
 @pytest.mark.parametrize("options", [{}, {"mode": "downpour", "block_size": 3, "restore_best_weights": True}])
 def test_the_best_model_of_a_search_has_the_state_of_its_score(layer, options):
