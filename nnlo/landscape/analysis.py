@@ -32,7 +32,6 @@ from nnlo.manager.devices import assign_devices
 from nnlo.manager.setup.own_model import build_model
 from nnlo.manager.sharing import all_gather_tensors
 from nnlo.model import check_fit, load_weights, user_code
-from nnlo.model.new_buffers import list_new_buffers
 from nnlo.model.replica import batch_on_device, place_model, place_objective, try_on_device
 from nnlo.reporting.loggers.progress import QuietTqdm
 from nnlo.runtime.accelerator import use_device
@@ -41,6 +40,7 @@ from nnlo.runtime.scoped import deterministic_kernels
 from nnlo.runtime.threads import own_placement, set_threads, set_threads_alone
 from nnlo.tensors import module_state
 from nnlo.tensors.default_device import redirect_default_device
+from nnlo.tensors.loading.new_buffers import list_new_buffers
 from nnlo.tensors.named import compute_checksum, saved_name
 from nnlo.tensors.placement import HOST, on_host
 from nnlo.tensors.structure import list_arrays

@@ -19,8 +19,8 @@ from nnlo.manager import MPIManager
 from nnlo.manager.checks import choose_masterless_world
 from nnlo.manager.evaluation.ranks import choose_ranks
 from nnlo.model import ModelBuilder, user_code
-from nnlo.model.new_buffers import note_copy
 from nnlo.options import build_options
+from nnlo.tensors.loading.new_buffers import note_copy
 from nnlo.tensors.placement import HOST, copy_to
 from nnlo.training.algo import Algo
 from nnlo.training.config.core import option_names

@@ -542,7 +542,7 @@ class SearchConfig:
             with suppress(OptionsError):  # a pruner that fits the option `epochs` does no harm to shorter trials
                 pruner = self._build_pruner(fixed, trials)
                 if self.rank == 0:
-                    LOG.warning("%s", error)
+                    LOG.warning("the pruner assumes trials of %d epochs, since %s", fixed, error)
                 return pruner
             raise
 

@@ -26,10 +26,10 @@ from nnlo.model import user_code
 from nnlo.model.inspect.old_views import list_tensor_values
 from nnlo.model.inspect.state import has_lazy_tensors, initialize_lazy_modules
 from nnlo.model.local_state import LocalState
-from nnlo.model.new_buffers import note_built_buffers
 from nnlo.model.replica import place_model
 from nnlo.model.step import enter_training_mode
 from nnlo.storage.blob_channel import BlobChannel
+from nnlo.tensors.loading.new_buffers import note_built_buffers
 from nnlo.tensors.ownership import BorrowedModel
 from nnlo.tensors.placement import HOST, copy_to, device_of
 from nnlo.tensors.sharded import has_shards

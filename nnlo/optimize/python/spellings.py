@@ -9,11 +9,14 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Mapping
 from copy import deepcopy
-from typing import Any, Self
+from typing import Any, Self, SupportsIndex
 
 from yaml.representer import Representer, SafeRepresenter
 
 from nnlo.optimize.space import Space
+
+#: The protocol of pickle with which `torch.save` writes.
+_TORCH_PROTOCOL = 2
 
 
 class SpelledDict(dict[str, Any]):
@@ -46,9 +49,10 @@ class SpelledDict(dict[str, Any]):
     def __ne__(self, other: object) -> bool:
         return not self == other
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        # `torch.load` accepts this class with `weights_only`. A pickled copy thus has only the keys.
-        return OrderedDict, (), None, None, iter(self.items())
+    def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
+        # A pickled copy has only the keys. With `weights_only`, `torch.load` refuses a call of `dict`.
+        kind = OrderedDict if protocol == _TORCH_PROTOCOL else dict
+        return kind, (), None, None, iter(self.items())
 
     def __copy__(self) -> Self:
         return self.copy()

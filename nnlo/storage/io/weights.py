@@ -29,11 +29,11 @@ from nnlo.combinations import WHOLE_WEIGHTS, refuse
 from nnlo.errors import describe_error
 from nnlo.io_errors import find_io_error
 from nnlo.logs import LOG, warn_once
-from nnlo.model.new_buffers import NEW_BUFFERS_KEY, list_new_buffers
 from nnlo.model.weight_files import KERAS_PROVENANCE, PROVENANCE_KEY, unwrap_model
 from nnlo.storage.io.atomic import atomic_write, is_disk_full, merge_write_errors, try_side_by_side, try_write
 from nnlo.storage.io.pickled_entries import pickle_needed_entries, unpickle_entries
 from nnlo.tensors.extra_state import EXTRA_KEY, Decoder, Encoder, is_plain
+from nnlo.tensors.loading.new_buffers import NEW_BUFFERS_KEY, list_new_buffers
 from nnlo.tensors.module_state import read_state_dict
 from nnlo.tensors.named import (
     OMITTED_KEY,

@@ -1,1 +1,1 @@
-"""What a model needs after its tensors have been loaded: its load hooks, and current pruned weights."""
+"""What loading a model's tensors needs beyond a copy: its load hooks, current pruned weights, and new buffers."""

@@ -205,6 +205,18 @@ def test_an_own_iterator_does_not_cost_a_loader_what_nnlo_does_for_a_plain_loade
     assert caplog.text.count("without the _get_iterator() of Passing") == 1
 
 
+def test_a_single_virtual_worker_keeps_an_own_iterator_with_a_generator(caplog):
+    class Doubling(DataLoader):
+        def _get_iterator(self):
+            return ((2 * x, y) for x, y in super()._get_iterator())
+
+    expected, model = build_model(), build_model()
+    for one, comm in ((expected, None), (model, VirtualWorld(2))):
+        fit(one, Doubling(TensorDataset(X, Y), 8, shuffle=True, generator=torch.Generator().manual_seed(1)), comm=comm)
+    torch.testing.assert_close(model.weight, expected.weight)
+    assert "_get_iterator" not in caplog.text
+
+
 def test_evaluate_takes_a_batch_size_beside_an_own_iterator():
     model = build_model()
     scores = nnlo.evaluate(model, Passing(TensorDataset(X, Y), 8), step=step, batch=5)

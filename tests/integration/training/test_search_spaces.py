@@ -160,6 +160,12 @@ def test_a_short_trial_is_complete_after_its_own_last_epoch(pruner, name, length
 
 
 @pytest.mark.slow
+def test_a_pruner_that_does_not_fit_short_trials_names_the_length_that_it_assumes(caplog):
+    search(build, {"epochs": [1, 2]}, TRAIN, VAL, pruner="hyperband")
+    assert "the pruner assumes trials of 10 epochs, since" in caplog.text
+
+
+@pytest.mark.slow
 def test_a_resumed_search_keeps_the_length_with_which_it_began():
     run = functools.partial(search, build, {"epochs": (11, 14)}, TRAIN, VAL, pruner="asha", checkpoint="out")
     first = run(trials=2, hyper_opt="random")
@@ -216,4 +222,5 @@ def test_a_name_with_a_dash_is_also_found_with_an_underscore():
     assert changed.setdefault("learning-rate", 7) == 5 and list(changed.items()) == [("learning_rate", 5)]
     torch.save(result.best_params, "best.pt")
     assert torch.load("best.pt") == pickle.loads(pickle.dumps(result)).best_params == {"learning_rate": 1}
+    assert yaml.safe_dump(pickle.loads(pickle.dumps(result.best_params))) == "learning_rate: 1\n"
     assert read_trial_journal(Path("out")).trials[0].parameters == {"learning_rate": 1}
