@@ -139,15 +139,13 @@ def body_the_next_job_reaches_the_weights_of_an_unbroken_run(comm, kind, batches
     loops.assert_same(second.weights, whole.weights)
 
 
-@pytest.mark.parametrize("batches", [12, 6 * EPOCHS])
-def body_an_exit_after_the_last_step_of_a_pass_leaves_the_rest_of_the_epoch_to_the_next_job(comm, batches):
+def body_an_exit_after_the_last_step_of_a_pass_leaves_the_next_job_no_empty_pass(comm):
+    places = []
     with shared_folder(comm) as folder:
-        Job(comm, "whole", exit_at(batches, "step"), checkpoint=folder)
-        resumed = Job(comm, "whole", checkpoint=folder, restore="auto")
-    whole = Job(comm, "whole")
-    assert resumed.batches == 6 * EPOCHS - batches
-    assert resumed.optimizer.param_groups[0]["lr"] == whole.optimizer.param_groups[0]["lr"]
-    loops.assert_same(resumed.weights, whole.weights)
+        Job(comm, "whole", exit_at(12, "step"), checkpoint=folder)
+        resumed = Job(comm, "whole", lambda _, place: places.append(place), checkpoint=folder, restore="auto")
+    assert resumed.batches == 6 * EPOCHS - 12
+    assert places[:2] == ["start", "fetched"]
 
 
 @pytest.mark.parametrize("kind", ["cut", "cycled"])

@@ -87,11 +87,9 @@ class EpochPasses:
 
     @property
     def is_unfinished(self) -> bool:
-        """Whether the epoch has work left. The last epoch tells whether it ends by a count, or with its loader."""
+        """Whether the epoch has steps left. If the script ends its epochs by a count, the last epoch tells how many."""
         if self.last_steps and (self.are_cut or all(iterator.spans_epochs for iterator in self.current)):
             return self.steps < self.last_steps
-        if self.are_whole and self.current and not any(iterator.is_exhausted for iterator in self.current):
-            return True  # also after the last step: what follows the pass, such as a scheduler's step, is yet to come
         return bool(self.current) and all(iterator.has_steps_left for iterator in self.current)
 
     @property
