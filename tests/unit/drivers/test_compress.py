@@ -22,7 +22,7 @@ def test_codec_and_feedback_change_what_comes_out() -> None:
     entries = [run_driver(*SGD, *more)["epochs"][-1] for more in flags]
     parts = zip(entries, (256, 64, 64), strict=True)
     dense, *packed = [entry["bytes_up"] - 6 * (64 + 64 + part) for entry, part in parts]
-    assert len(set(packed)) == 1 and {dense, *packed} <= {0, 64, 128}  # who is ready
+    assert (dense, packed) == (3 * 64, [0, 0])  # in shared memory, the worker asks three times for batches
     assert len({entry["loss"] for entry in entries}) == 3
 
 
