@@ -134,7 +134,7 @@ def test_an_exit_lets_a_long_save_finish(tmp_path, way, limit, code):
     ],
 )
 def test_a_worker_that_fails_alone_in_main_ends_the_job(tmp_path, loop, place, way):
-    result = launch(2, [str(FROM_MAIN), loop, place, way], cwd=tmp_path)
+    result = launch(3, [str(FROM_MAIN), loop, place, way], cwd=tmp_path)
     assert result.code == 1, result
     assert result.stderr.count("and ends the job") == 1, result
     assert "rank 1 exits with code 1" in result.stderr, result
@@ -151,7 +151,7 @@ def test_a_worker_that_fails_alone_in_main_ends_the_job(tmp_path, loop, place, w
     ],
 )
 def test_workers_that_leave_main_together_get_no_limit(tmp_path, loop, place, way):
-    result = launch(2, [str(FROM_MAIN), loop, place, way], cwd=tmp_path)
+    result = launch(3, [str(FROM_MAIN), loop, place, way], cwd=tmp_path)
     assert (result.code, (tmp_path / "weights.pt").exists()) == (3, True), result
     assert "ends the job" not in result.stderr
 

@@ -1,7 +1,7 @@
 """The loop is left before the script exits: exiting_from_main.py epochs|steps|range|held|sampled PLACE WAY.
 
 `held` keeps the iterator of `run.epochs` alive, as a progress bar does. `sampled` trains without a loader.
-With the ways `except` and `return`, rank 1 fails at the place, while rank 0 waits in a barrier.
+With the ways `except` and `return`, rank 1 fails at the place, while the others wait in a barrier.
 With `budget`, all ranks break there and validate. With `preview`, they fetch a batch after the loop. Rank 0 then saves.
 """
 
@@ -21,7 +21,7 @@ model = torch.nn.Linear(2, 1)
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 run = nnlo.init(mode="allreduce", stall_timeout=10, verbose=False)
 _, _, loader, val_loader = run.prepare(
-    model, optimizer, DataLoader(torch.ones(16, 2), 2), DataLoader(torch.ones(4, 2), 2)
+    model, optimizer, DataLoader(torch.ones(24, 2), 2), DataLoader(torch.ones(6, 2), 2)
 )
 held = run.epochs(2) if LOOP == "held" else None
 
@@ -29,7 +29,7 @@ held = run.epochs(2) if LOOP == "held" else None
 def fails(place, number):
     if (place, number) != (PLACE, 1) or WAY == "budget":
         return False
-    if run.is_main:
+    if MPI.COMM_WORLD.rank != 1:
         MPI.COMM_WORLD.Barrier()
     if WAY == "except":
         raise OSError("the disk is full")
