@@ -30,7 +30,7 @@ def describe_global_batch(job: Job, data: TrainingDataPlan) -> str:
     if workers == 1 or not batch:
         return ""
     if job.splits_batches and batch // workers < LEAST_PART:
-        at_risk = "squeeze()" if job.config.ranks.sync_batchnorm else "BatchNorm and squeeze()"
+        at_risk = "squeeze()" if job.syncs_plain_norms else "BatchNorm and squeeze()"
         return f"global batch {batch}, with parts of one sample, on which {at_risk} may fail"
     if job.splits_batches:
         return f"global batch {batch}, in {workers} parts"

@@ -197,6 +197,12 @@ class Job:
         return self.config.ranks.split_batches or self.needs_all_samples
 
     @property
+    def syncs_plain_norms(self) -> bool:
+        """Whether all BatchNorm layers are to see the samples of all workers, and not only `SyncBatchNorm`."""
+        option = self.config.ranks.sync_batchnorm
+        return self.splits_batches if option is None else option
+
+    @property
     def has_teams(self) -> bool:
         """Whether each worker has several ranks, which divide its batches."""
         return self.topology.processes > 1

@@ -1,7 +1,7 @@
 """Synchronises the BatchNorm layers of prepared models, so that they use the statistics of the global batch.
 
-With `split_batches` and `sync_batchnorm=True`, BatchNorm takes its statistics over all workers wherever they hold parts
-of a global batch. Where each worker has a whole batch, as on an unprepared loader, it uses that batch alone.
+With `split_batches`, BatchNorm takes its statistics over all workers wherever they hold parts of a global batch.
+Where each worker has a whole batch, as on an unprepared loader, it uses that batch alone.
 """
 
 from __future__ import annotations
@@ -21,15 +21,17 @@ from nnlo.torch_compat import outside_compiler
 def synchronize_norms(collectives: Collectives, model: nn.Module) -> AbstractContextManager[None]:
     """Return a context in which the model's SyncBatchNorm layers use the statistics of all workers.
 
-    `sync_batchnorm=True` extends that to plain BatchNorm layers, and False turns it off.
+    `split_batches` or `sync_batchnorm=True` extends that to plain BatchNorm layers, and False turns it off.
     """
     option = collectives.options.get("sync_batchnorm")
-    is_local = collectives.driver.worker.world_size == 1 or option is False
+    has_micro_batches = bool(collectives.options.get("micro_batch"))
+    is_local = collectives.driver.worker.world_size == 1 or option is False or has_micro_batches
     if is_local and not count_group_ranks():
         return nullcontext()
     group = LoopStepGroup(collectives)
+    includes_plain = bool(option or collectives.options.get("split_batches")) and not is_local
     methods = {}
-    for number, layer in enumerate(list_norms(model, includes_plain=bool(option) and not is_local), 1):
+    for number, layer in enumerate(list_norms(model, includes_plain), 1):
         is_idle = collectives.progress.is_finished and not layer.training and layer.running_mean is not None
         if not (is_idle or isinstance(layer.forward, NormForward)):  # the latter in a layer that two models share
             methods[layer] = NormForward(model, layer, group, number, is_local).methods

@@ -26,28 +26,19 @@ def plan_norms(job: Job, plan: ExchangePlan, module: nn.Module, warns: bool) -> 
         OptionsError: If the option is given, and the run cannot synchronise the layers.
     """
     option = job.config.ranks.sync_batchnorm
-    layers = list_norms(module, includes_plain=True)
-    if warns and option and not layers:
-        LOG.warning("--sync-batchnorm has no effect on a model that trains no BatchNorm layer")
     if job.config.ranks.micro_batch and option is None:
         _check_micro_batches(job, module, warns)
         return plan
     if option is False or (job.topology.workers == 1 and job.topology.processes == 1):
         return plan
-    chosen = list_norms(module, includes_plain=bool(option))
-    is_left_out = any(not _is_frozen(job, layer) for layer in layers if layer not in chosen)
-    if warns and job.splits_batches and is_left_out:
-        LOG.warning(
-            "BatchNorm normalises each worker's part of a batch by itself: for the weights of one process, give "
-            "--sync-batchnorm (sync_batchnorm=True); to keep it so, --no-sync-batchnorm",
-        )
-    if not chosen:
+    chosen = list_norms(module, includes_plain=job.syncs_plain_norms)
+    if not chosen or (not option and all(_is_frozen(job, layer) for layer in chosen)):
         return plan
     if fixes := "; ".join(list_fixes_for_norms(job, plan, module)):
         if option:
             refuse(UNSYNCED_NORMS, fixes=fixes)
         if warns:
-            LOG.warning("SyncBatchNorm normalises each rank's batch by itself here: to synchronise it, %s", fixes)
+            LOG.warning("BatchNorm normalises each rank's batch by itself here: to synchronise it, %s", fixes)
         return plan
     if job.kind.is_loop:  # `Run.prepare` has already set the layers up
         return plan

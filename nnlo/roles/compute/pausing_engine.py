@@ -72,7 +72,7 @@ class PausingEngine(GradientEngine):
         self._warnings: set[str] = set()
         self._rule = job.loss_rule
         self._syncs_norms = context.plan.syncs_norms
-        includes_plain = bool(job.config.ranks.sync_batchnorm)
+        includes_plain = job.syncs_plain_norms
         self._counts = BatchCounts(list_norms(context.module, includes_plain) if self._syncs_norms else [])
         self._saved_counts = self._counts.read()
         self._release_model = adapter_of(context.module).release_model

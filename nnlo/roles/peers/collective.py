@@ -266,7 +266,7 @@ class CollectiveWorker(PeerWorker):
         if not self._plan.syncs_norms:
             return None
         assert isinstance(self._engine, PausingEngine)
-        return SyncNorms(self._context.module, self._engine, bool(self._job.config.ranks.sync_batchnorm))
+        return SyncNorms(self._context.module, self._engine, self._job.syncs_plain_norms)
 
     async def _run_round(self) -> None:
         self._job.collective.begin(self.progress.epoch, self.model.state)

@@ -46,7 +46,9 @@ class RanksArguments(SectionWithNewerOptions):
         "which also skips the trials of the loss",
     )
     sync_batchnorm: bool | None = option(
-        None, help="in --mode allreduce, let BatchNorm layers normalise over the samples of all workers"
+        None,
+        help="in --mode allreduce, let BatchNorm layers normalise over the samples of all workers; the default with "
+        "--split-batches",
     )
     collate_whole: bool = option(
         False,

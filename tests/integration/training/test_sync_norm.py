@@ -16,7 +16,7 @@ from tests.support.plain_steps import SGD, plain_entropy, train_plain
 
 
 def fit(model, loader=None, workers=3, **options):
-    defaults = {**SGD, "split_batches": True, "sync_batchnorm": True, "comm": VirtualWorld(workers + 1)}
+    defaults = {**SGD, "split_batches": True, "comm": VirtualWorld(workers + 1)}
     nnlo.fit(model, loader or batches(), **{**defaults, **options})
     return model
 
@@ -83,7 +83,7 @@ def test_a_layer_that_stays_in_eval_mode_gets_no_warning(caplog):
 
 
 def test_the_option_runs_in_one_process():
-    model = fit(network(), comm=None, split_batches=False)
+    model = fit(network(), comm=None, split_batches=False, sync_batchnorm=True)
     assert_exact(model.state_dict(), train_plain(network(), batches(), plain_entropy).state_dict())
 
 
@@ -109,13 +109,7 @@ def test_a_copy_within_a_step_is_plain():
 def test_the_option_is_refused_where_it_cannot_be_kept(options, fix):
     x, y = batches().dataset.tensors
     with pytest.raises(OptionsError, match=f"sync_batchnorm.*{fix}"):
-        fit(network().float(), (x.float(), y), batch=11, **options)
-
-
-@pytest.mark.parametrize(("option", "workers", "count"), [(None, 3, 1), (None, 1, 0), (True, 3, 0), (False, 3, 0)])
-def test_a_warning_names_the_option_unless_it_is_given(option, workers, count, caplog):
-    fit(network("subclass of SyncBatchNorm"), workers=workers, sync_batchnorm=option)
-    assert caplog.text.count("BatchNorm") == caplog.text.count("sync_batchnorm=True") == count
+        fit(network().float(), (x.float(), y), batch=11, sync_batchnorm=True, **options)
 
 
 def test_false_keeps_each_part_by_itself():
@@ -123,9 +117,10 @@ def test_false_keeps_each_part_by_itself():
     assert_exact(*(model.state_dict() for model in models))
 
 
-def test_a_model_without_such_a_layer_trains_with_a_warning(caplog):
-    fit(nn.Linear(6, 3).double(), split_batches=False)
-    assert caplog.text.count("no BatchNorm layer") == 1
+@pytest.mark.parametrize("option", [None, True])
+def test_a_model_without_such_a_layer_gets_no_warning(option, caplog):
+    fit(nn.Linear(6, 3).double(), sync_batchnorm=option)
+    assert "BatchNorm" not in caplog.text
 
 
 def test_a_layer_with_statistics_of_its_own_is_warned_of(caplog):
