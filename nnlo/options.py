@@ -143,9 +143,6 @@ _HINTS: dict[type, dict[str, Any]] = {}
 class Options:
     """Base class of all options: an instance checks its fields when it is created."""
 
-    #: Whether a custom mode's declaration of one of the `NEWER_OPTIONS` takes precedence over that of this class.
-    _yields_to_modes = False
-
     def __post_init__(self) -> None:
         hints = hints_of(type(self))
         for field in dataclasses.fields(self):
@@ -168,11 +165,6 @@ class Options:
         """Create the options from Python keywords; overridden where a keyword does not mean the same as its flag."""
         return cls(**keywords)
 
-    @classmethod
-    def _select_own_values(cls, values: Mapping[str, Any]) -> dict[str, Any]:
-        """Of all the options of a call, those that are meant for this class."""
-        return {field.name: values[field.name] for field in fields_of(cls) if field.name in values}
-
     def recorded(self) -> dict[str, Any]:
         """The options as plain values, as the history records them."""
         return {f.name: to_plain_value(getattr(self, f.name)) for f in fields_of(type(self))}
@@ -186,7 +178,7 @@ def build_options(section: type[T], *layers: Mapping[str, Any]) -> T:
     values: dict[str, Any] = {}
     for layer in reversed(layers):
         values.update(layer)
-    return section(**section._select_own_values(values))
+    return section(**{field.name: values[field.name] for field in fields_of(section) if field.name in values})
 
 
 def to_plain_value(value: Any) -> Any:

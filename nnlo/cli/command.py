@@ -32,7 +32,6 @@ from nnlo.options import (
     unique_dict,
     unwrap_optional,
 )
-from nnlo.released.option_names import NEWER_OPTIONS
 from nnlo.resolve.option_set import OptionSet
 from nnlo.runtime.launcher import is_size_unknown, is_started_by_srun, launched_rank, launched_size
 from nnlo.runtime.status import report_error, report_success
@@ -153,8 +152,6 @@ class Command(OptionSet):
         group = self._groups[title]
         hints = hints_of(section)
         for field in fields_of(section):
-            if field.name in NEWER_OPTIONS and field is not self.field(field.name):
-                continue  # a custom mode declares this flag, perhaps with another type
             if field.name not in self._flagged:
                 self._flagged.add(field.name)  # several modes share some options: the help shows those once
                 _add_option(group, field, hints[field.name])

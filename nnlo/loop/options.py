@@ -26,7 +26,6 @@ from nnlo.training.config.core import (
     option_names,
 )
 from nnlo.training.config.monitoring import MonitoringArguments
-from nnlo.training.config.newer_options import without_names_of_mode
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.tracking import TrackingArguments
 
@@ -63,7 +62,7 @@ _INSTEAD = {
 
 def check_options(options: dict[str, Any]) -> None:
     """Raise OptionsError for an option of `fit` that does not apply to a custom loop."""
-    for name in without_names_of_mode(options):
+    for name in options:
         if name == "batch" and options.get("split_batches") and isinstance(options[name], int):
             continue
         if name in _INSTEAD or not (name in _TAKEN or modes_with_option(name)):

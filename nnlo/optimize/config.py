@@ -57,7 +57,6 @@ from nnlo.optimize.training.trial_checks import TrialChecks, build_algo
 from nnlo.optimize.trial import Parameters, Trial
 from nnlo.options import build_options, flag_of, to_plain_value
 from nnlo.released.earlier_run import GROWING_BUFFER, EarlierRun
-from nnlo.released.option_names import NEWER_OPTIONS
 from nnlo.released.search_sizes import keep_stored_sizes
 from nnlo.resolve.compiled import select_compiled_optimizer
 from nnlo.resolve.fit import plain_options
@@ -76,7 +75,6 @@ from nnlo.training.config.core import (
     ModelArguments,
     OutputArguments,
     model_option_names,
-    modes_with_option,
     option_names,
 )
 from nnlo.training.config.devices import DeviceArguments
@@ -88,19 +86,22 @@ from nnlo.training.metric_monitor import MeasuredNames, find_metric_name
 #: Options of TrainingDriver that a search refuses.
 SINGLE_TRAINING_OPTIONS = ("check_data", "report", "save_model", "restore", "keep_best")
 #: Options that are newer than programs which may have parameters of these names for the model.
-_LATE_OPTIONS = (
+LATE_OPTIONS = (
     "sample_sizes",
     "output_kind",
     "class_axis",
     "restore_best_weights",
-    *NEWER_OPTIONS,
+    "share_validation",
+    "val_batch",
+    "warmup_steps",
+    "validation_freq",
+    "min_delta",
+    "shuffle_shards",
+    "drop_last",
+    "cycle_data",
+    "read_threads",
     *option_names(ScoreArguments),
 )
-
-
-def list_late_options() -> list[str]:
-    """The `_LATE_OPTIONS` that no custom mode declares: a mode's options could always be searched."""
-    return [name for name in _LATE_OPTIONS if not (name in NEWER_OPTIONS and modes_with_option(name))]
 
 
 def _override_outputs(given: Mapping[str, Any]) -> dict[str, Any]:
@@ -350,7 +351,7 @@ class SearchConfig:
 
     def _searchable_options(self) -> set[str]:
         """The options that a search space may set."""
-        return model_option_names() - set(list_late_options())
+        return model_option_names() - set(LATE_OPTIONS)
 
     @property
     def _names(self) -> SearchedNames:

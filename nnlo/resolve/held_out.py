@@ -35,7 +35,6 @@ from nnlo.resolve.readers import find_shared_datasets, name_files
 from nnlo.resolve.training import ResolvedConfig, build_manager
 from nnlo.runtime.rng import RngState
 from nnlo.training.config.core import DataArguments, ModelArguments, option_names
-from nnlo.training.config.newer_options import without_names_of_mode
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.scored_set import TEST_SET
 from nnlo.training.job import Job
@@ -80,8 +79,7 @@ class HeldOutFiles:
     def _build_manager(self, comm: Any, resolved: ResolvedConfig | None = None, **further: Any) -> MPIManager:
         """A manager that scores the test files, by the names in `resolved`; by default, by their own."""
         resolved = resolved or self.resolved.with_test_names(self.options)
-        given = without_names_of_mode(self.options)
-        options = {name: value for name, value in given.items() if name in _EVALUATION_OPTIONS} | further
+        options = {name: value for name, value in self.options.items() if name in _EVALUATION_OPTIONS} | further
         val_reader = None if resolved.val_list is None else resolved.val_set
         reader = resolved.train_set if val_reader is None and resolved.has_training_files else val_reader
         files = self.options["test_data"] if reader is None else name_files(reader, self.options["test_data"])
@@ -140,7 +138,7 @@ class HeldOutFiles:
 
     def is_shared(self) -> bool:
         """Whether a training with these options shares its validation."""
-        return bool(without_names_of_mode(self.options).get("share_validation"))
+        return bool(self.options.get("share_validation"))
 
     def build_scoring(
         self, weights: nn.Module | Path | None, signals: SignalCatcher, comm: Any, kept_batch: int | None = None

@@ -10,7 +10,6 @@ from typing import Any
 from nnlo.errors import OptionsError
 from nnlo.observer import Observer
 from nnlo.options import Options, fields_of, hints_of, validate_option
-from nnlo.released.option_names import NEWER_OPTIONS
 from nnlo.resolve.foreign_flags import FALSE_FRIENDS, OTHER_WORDS, translate_foreign_options
 from nnlo.text.yaml_reader import convert_option
 
@@ -34,8 +33,6 @@ class OptionSet:
             for field in fields_of(section):
                 if field.name in self._fields and self._fields[field.name][0].metadata == field.metadata:
                     continue  # shared by several modes: the first declaration counts
-                if field.name in self._fields and field.name in NEWER_OPTIONS and section._yields_to_modes:
-                    continue
                 self._fields[field.name] = field, hints[field.name]
                 if field.metadata["also"]:
                     self._aliases[field.metadata["also"]] = field.name

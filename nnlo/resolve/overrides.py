@@ -14,7 +14,6 @@ from nnlo.resolve.training import ResolvedConfig
 from nnlo.runtime.launcher import launched_rank
 from nnlo.storage.provenance import spell_value
 from nnlo.text.redaction import mask
-from nnlo.training.config.newer_options import without_names_of_mode
 
 #: The name of an option, and what it replaces.
 Override = tuple[str, str]
@@ -89,7 +88,7 @@ def _find_validation_data(resolved: ResolvedConfig) -> Iterator[Override]:
 def _find_reader_settings(resolved: ResolvedConfig) -> Iterator[Override]:
     """The settings of a `Data` that reads the training files."""
     reader = resolved.train_set
-    options = without_names_of_mode(resolved.layers[0])
+    options = resolved.layers[0]
     if not isinstance(reader, Data) or resolved.train_list is None:
         return
     own: dict[str, object] = {"batch": reader.requested_batch, "preload_data": reader.preloading}

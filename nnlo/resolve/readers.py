@@ -38,7 +38,6 @@ from nnlo.options import flag_of, split_paths
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.rng import isolated_rng
 from nnlo.training.config.core import DataArguments
-from nnlo.training.config.newer_options import without_names_of_mode
 from nnlo.training.seeds import SeedPurpose, seed_construction
 
 #: The options that name a dataset.
@@ -237,7 +236,6 @@ def configure_reader(reader: Data, options: Mapping[str, Any], warns: bool) -> D
         options: The checked options.
         warns: Whether this rank logs the options that have no effect.
     """
-    options = without_names_of_mode(options)
     if isinstance(reader, H5Data):
         reader = reader.with_hdf5_options(options)
     else:

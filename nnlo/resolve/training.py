@@ -67,6 +67,8 @@ from nnlo.training.config.core import (
     TrainingArguments,
     check_mode_options,
     optimizer_settings,
+    option_aliases,
+    option_names,
 )
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
@@ -101,10 +103,23 @@ def training_sections() -> list[type[Options]]:
     """The classes that declare the options of a training, in the order of the help."""
     modes = [MODES[name].options for name in MODES]
     inputs = [ModelArguments, WeightsArguments, DataArguments, ScoreArguments, DataLoadingArguments]
-    method = [TrainingArguments, OptimizerArguments, ScheduleArguments, *SHARED, *modes]
+    method = [TrainingArguments, OptimizerArguments, ScheduleArguments]
     runtime = [RanksArguments, DeviceArguments, FaultToleranceArguments, CheckpointArguments, ReplayArguments]
     outputs = [OutputArguments, MonitoringArguments, TrackingArguments, CallbackArguments]
-    return [*inputs, *method, *runtime, *outputs, LegacyArguments, ForeignArguments]
+    other_programs = [LegacyArguments, ForeignArguments]
+    _check_names_of_modes([*inputs, *method, *runtime, *outputs, *other_programs])
+    return [*inputs, *method, *SHARED, *modes, *runtime, *outputs, *other_programs]
+
+
+def _check_names_of_modes(sections: Sequence[type[Options]]) -> None:
+    """Raise OptionsError if a custom mode declares an option of `sections`, since one value would set both."""
+    taken = set(option_aliases()).union(*map(option_names, sections))
+    for mode in MODES:
+        options = MODES[mode].options
+        if clashes := sorted(taken & option_names(options)):
+            raise OptionsError(
+                f"mode '{mode}' declares {clashes[0]}, which is an option of nnlo: rename it in {options.__name__}"
+            )
 
 
 def training_options() -> OptionSet:

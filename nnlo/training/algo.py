@@ -31,7 +31,6 @@ from nnlo.training.config.core import (
     check_mode_options,
 )
 from nnlo.training.config.legacy_algo import read_legacy_arguments
-from nnlo.training.config.newer_options import describe_mode_options
 from nnlo.training.metric_monitor import custom_modes
 from nnlo.training.scale import AutoScale, has_rate
 
@@ -232,7 +231,7 @@ class Algo:
         conflict = None
         if isinstance(self.algorithm, ServerAlgorithm):
             conflict = self.algorithm.slicing_conflict(clips_norm=self._clip.norm is not None)
-        mode_facts = describe_mode_options(self.mode_options)
+        mode_facts = self.mode_options.facts()
         return {
             **mode_facts,
             **describe_option("mode", self.mode, None),

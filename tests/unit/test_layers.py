@@ -54,7 +54,6 @@ STRANGERS = {"comm", "data", "model"}
 ALIASES = {
     "nnlo.training.loggers": "reporting",
     "nnlo.released.__init__": "errors",
-    "nnlo.released.option_names": "errors",
     "nnlo.released.digests": "tensors",
     "nnlo.released.keras_names": "tensors",
     "nnlo.released.pickled_data": "tensors",

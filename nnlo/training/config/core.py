@@ -16,7 +16,6 @@ from nnlo.model.scores.threshold import THRESHOLDS
 from nnlo.optim import OPTIMIZERS, SCHEDULES
 from nnlo.optim.spec import GivenOptimizer
 from nnlo.options import Options, fields_of, flag_of, option
-from nnlo.training.config.newer_options import SectionWithNewerOptions
 
 _LOG_LEVELS = ("debug", "info", "warning", "warn", "error")
 
@@ -66,7 +65,7 @@ class ModelArguments(Options):
 
 
 @dataclass(frozen=True, kw_only=True)
-class DataArguments(SectionWithNewerOptions):
+class DataArguments(Options):
     """Data"""
 
     data: str | None = option(
@@ -170,7 +169,7 @@ class DataArguments(SectionWithNewerOptions):
 
 
 @dataclass(frozen=True, kw_only=True)
-class TrainingArguments(SectionWithNewerOptions):
+class TrainingArguments(Options):
     """Training"""
 
     epochs: int = option(10, help="passes over the training data", metavar="N", at_least=1)
@@ -292,7 +291,7 @@ class OptimizerArguments(Options):
 
 
 @dataclass(frozen=True, kw_only=True)
-class ScheduleArguments(SectionWithNewerOptions):
+class ScheduleArguments(Options):
     """Learning rate"""
 
     schedule: str = option(

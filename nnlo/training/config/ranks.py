@@ -7,8 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from nnlo.errors import OptionsError
-from nnlo.options import option, split_words
-from nnlo.training.config.newer_options import SectionWithNewerOptions
+from nnlo.options import Options, option, split_words
 
 #: The mode of --split-batches.
 SPLIT_MODE = "allreduce"
@@ -17,7 +16,7 @@ _COLLECTIVE_BACKENDS = ("auto", "mpi", "mpi-native", "torch")
 
 
 @dataclass(frozen=True, kw_only=True)
-class RanksArguments(SectionWithNewerOptions):
+class RanksArguments(Options):
     """Ranks"""
 
     split_batches: bool = option(

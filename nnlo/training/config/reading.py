@@ -7,12 +7,11 @@ from pathlib import Path
 from typing import Any
 
 from nnlo.data.h5 import SAMPLE_AXES
-from nnlo.options import option
-from nnlo.training.config.newer_options import SectionWithNewerOptions
+from nnlo.options import Options, option
 
 
 @dataclass(frozen=True, kw_only=True)
-class DataLoadingArguments(SectionWithNewerOptions):
+class DataLoadingArguments(Options):
     """Data loading"""
 
     feature_columns: tuple[str, ...] | None = option(
