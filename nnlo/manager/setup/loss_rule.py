@@ -253,8 +253,7 @@ def _decide(
     lacks_batch = needs_batch and not sees_batch
     sees_batch &= job.step_batches == 1 or job.data.is_full_batch
     if not sees_batch:
-        # Releases have accepted a sum that is given as module:callable.
-        is_sum = job.loss.reduction is LossReduction.SUM and ":" not in job.loss.name
+        is_sum = job.loss.reduction is LossReduction.SUM
         check_facts(job, {SUMMED_LOSS: is_sum, AVERAGING: _averages(job), "loss": job.loss.name})
     fault = "is not a mean over samples, so nnlo trains the mean of the batches' losses, not that of the global batch"
     cure = _name_cure(job, steps[0], findings, is_optional=rule.decision == "part")

@@ -37,11 +37,11 @@ _KERAS_BATCH_LOSSES = ("circle", "dice", "tversky")
 def find_reduction(function: Callable[..., Any]) -> LossReduction:
     """Return how a torch or Keras loss reduces over samples: MEAN, SUM or UNKNOWN. A custom loss is never MEAN."""
     keywords: dict[str, Any] = {}
-    if is_partial := isinstance(function, partial):
+    if isinstance(function, partial):
         keywords = function.keywords
         function = function.func
     reduction = keywords.get("reduction", getattr(function, "reduction", "mean"))
-    if reduction == "sum" and not is_partial:  # a SUM is refused, but released programs train with such a partial
+    if reduction == "sum":
         return LossReduction.SUM
     if keywords.keys() - {"reduction", "beta", "delta", "pos_weight"}:
         return LossReduction.UNKNOWN

@@ -449,6 +449,7 @@ def local_step(model, batch):
         ),
         (build, {"loss": LOSSES["sum"], "gather_loss": False}, "is a sum"),
         (build, {"loss": LOSSES["sum"], "sync_every": 2}, "is a sum"),
+        (build, {"loss": partial(F.multi_margin_loss, reduction="sum"), "gather_loss": False}, "is a sum"),
         (lambda: build(Centred), {"optimizer": "lbfgs"}, "choose an optimizer that needs no closure"),
         (lambda: build(Centred), {"split_batches": False, "n_processes": 3}, "cannot join the parts of `n_processes`"),
     ],
@@ -456,20 +457,6 @@ def local_step(model, batch):
 def test_what_cannot_be_kept_is_refused(model, options, text):
     with pytest.raises(OptionsError, match=text):
         fit(3, model(), **options)
-
-
-def test_a_partial_that_sums_is_averaged_on_request():
-    """Each of three equal parts has a third of the batch's sum, for which the learning rate makes up."""
-    loss = partial(F.multi_margin_loss, reduction="sum")
-    model, plain = build(), build()
-    fit(3, model, DataLoader(SAMPLES[:24], 12), loss=loss, gather_loss=False, lr=0.15)
-    train_plainly(plain, loss, DataLoader(SAMPLES[:24], 12))
-    assert_same_model(model, plain)
-
-
-def test_a_partial_that_sums_gets_a_warning_where_it_is_averaged(log):
-    fit(3, build(), loss=partial(F.multi_margin_loss, reduction="sum"), split_batches=False, mode="allreduce")
-    assert log.text.count(NO_MEAN) == 1
 
 
 def test_the_option_needs_a_batch_that_is_cut():
