@@ -288,6 +288,8 @@ class BatchCut:
 
     #: The sizes by which loaders sort each batch before they take their rows; None if they do not sort.
     sizes: SampleSizes | None = None
+    #: Whether the first worker takes all rows, whatever the shares are.
+    is_whole = False
 
     def __init__(self, batch_size: int, worker: int, shares: Shares, fixed_size: int | None = None) -> None:
         self._batch_size = batch_size
@@ -310,8 +312,12 @@ class BatchCut:
 
     def rows(self, epoch: int, k: int, samples: int, keys: Any = None) -> slice:
         """This worker's rows of batch k of an epoch, which has `samples` samples; `sizes` needs their indices."""
-        sizes = self.sizes.of_batch(keys) if self.sizes else None
-        rows = cut_global_batch(samples, self.shares(epoch, k), self._batch_size, self._fixed_size, sizes)[self._worker]
+        if self.is_whole:
+            rows = slice(samples if self._worker else 0, samples)
+        else:
+            sizes = self.sizes.of_batch(keys) if self.sizes else None
+            parts = cut_global_batch(samples, self.shares(epoch, k), self._batch_size, self._fixed_size, sizes)
+            rows = parts[self._worker]
         if Observer.current:
             Observer.current.see_cut((epoch, k), rows, samples)
         return rows

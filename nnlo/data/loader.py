@@ -224,6 +224,8 @@ class RowsLoader(BatchLoader):
         rows = self._own_rows(epoch, k, samples)
         if rows.start == rows.stop:
             return EMPTY_PART
+        if self.cut and self.cut.is_whole:
+            return replace(batch, samples=samples)
         part = take_samples(replace(batch, samples=samples), rows, self._layout)
         return replace(part, missing=batch.missing) if batch.missing and not rows.start else part
 

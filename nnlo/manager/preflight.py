@@ -62,6 +62,7 @@ from nnlo.manager.setup.probe import (
 from nnlo.manager.setup.scale import fit_scale, warn_of_few_batches
 from nnlo.manager.setup.schedulers import adopt_schedulers
 from nnlo.manager.setup.step_kinds import plan_shared_weights, plan_steps
+from nnlo.manager.setup.whole import apply_whole
 from nnlo.manager.validation_data import plan_validation_data
 from nnlo.manager.weighting import resolve_weights
 from nnlo.model import user_code
@@ -306,6 +307,7 @@ async def build_rank(
     if Observer.current:
         show_obstacles(Observer.current, job, plan, module)
     plan = await run_on_all(transport, partial(plan_norms, job, plan, module, warns=transport.rank == 0))
+    job = apply_whole(job, train_data, warns=transport.rank == 0)
     plan = await run_on_all(transport, partial(plan_gathers, job, plan, module))
     plan = await run_on_all(transport, partial(plan_shared_weights, job, plan, module))
     plan = replace(plan, may_pace=_may_pace(job, train_data) and not transport.is_one_process)

@@ -19,6 +19,8 @@ def describe_global_batch(job: Job, data: TrainingDataPlan) -> str:
     """The global batch, for the first line of the log; empty if it is unknown, or needs no attention."""
     workers = job.topology.workers
     batch = (data.generated_size or job.data.batch_size) if job.kind.has_dataset else job.kind.batch_size
+    if job.whole_reason:
+        return "one worker computes each batch whole"
     if data.size_gain and workers == 1 and not job.config.ranks.micro_batch:
         return "each batch is sorted by size"
     if data.size_gain:

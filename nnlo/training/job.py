@@ -74,6 +74,7 @@ class Job:
         kind: Answers what differs between `fit` and a custom loop.
         generator_state: The first state of the user's generator that orders split batches, in base64.
         loss_rule: Which samples the loss sees.
+        whole_reason: Why one worker computes each split batch whole, and the cure; empty while batches are divided.
         earlier: What it keeps of the run that it continues or repeats, which may have begun with an earlier release.
         takes_val_batch: Whether the user can give --val-batch. An experiment's `val_batch` is an older setting.
         tested_rank_batch: In the test after a training, a rank's part of that training's split batches.
@@ -112,6 +113,7 @@ class Job:
     kind: TrainingKind = field(default_factory=TrainingKind, compare=False)
     generator_state: str | None = None
     loss_rule: LossRule = field(default_factory=LossRule)
+    whole_reason: str = ""
     earlier: EarlierRun = field(default_factory=EarlierRun)
     takes_val_batch: bool = True
     tested_rank_batch: int | None = None
@@ -423,6 +425,8 @@ class Job:
     @property
     def batch_parts(self) -> int:
         """The number of ranks that each compute a part of a batch."""
+        if self.whole_reason:
+            return 1
         return self.topology.workers if self.splits_batches else self.topology.processes
 
     def find_rank_batch(self, workers: int, batch: int = 0) -> int | None:

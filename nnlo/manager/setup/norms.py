@@ -29,7 +29,7 @@ def plan_norms(job: Job, plan: ExchangePlan, module: nn.Module, warns: bool) -> 
     if job.config.ranks.micro_batch and option is None:
         _check_micro_batches(job, module, warns)
         return plan
-    if option is False or (job.topology.workers == 1 and job.topology.processes == 1):
+    if option is False or job.whole_reason or (job.topology.workers == 1 and job.topology.processes == 1):
         return plan
     chosen = list_norms(module, includes_plain=job.syncs_plain_norms)
     if not chosen or (not option and all(_is_frozen(job, layer) for layer in chosen)):

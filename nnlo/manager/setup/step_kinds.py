@@ -77,7 +77,7 @@ def plan_shared_weights(job: Job, plan: ExchangePlan, module: nn.Module) -> Exch
     A weighted mean of gradients would drop it, so each worker needs the weight of the global batch for its loss.
     """
     is_one_batch = job.splits_batches or (isinstance(job.algorithm, Allreduce) and job.algorithm.sync_every == 1)
-    is_needed = job.loss.has_weightless_terms and job.topology.workers > 1 and is_one_batch
+    is_needed = job.loss.has_weightless_terms and job.topology.workers > 1 and is_one_batch and not job.whole_reason
     can_pause = job.topology.processes == 1 and not list_fixes_for_pausing(job, plan, module)
     return replace(plan, shares_weights=is_needed and can_pause and plan.step is StepKind.GRADIENT)
 
