@@ -23,7 +23,6 @@ from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.logs import LOG, configure_logging
 from nnlo.model import load_model
 from nnlo.options import Options, build_options, fields_of, option, unwrap_optional
-from nnlo.released.earlier_run import EarlierRun
 from nnlo.resolve.data_lists import with_test_files
 from nnlo.resolve.defaults import resolve_layers
 from nnlo.resolve.held_out import HeldOutFiles
@@ -160,10 +159,10 @@ def _load_planner_once(arguments: ExperimentArguments) -> ExperimentPlanner:
     return load_planner(arguments, warns=False)
 
 
-def train_run_by_name(arguments: ExperimentArguments, earlier: EarlierRun, name: str) -> RunOutput:
+def train_run_by_name(arguments: ExperimentArguments, name: str) -> RunOutput:
     """Train the run of that name in a process of its own, on the virtual clock."""
     planner = _load_planner_once(arguments)
     run = next(run for run in planner.runs if run.name == name)
-    output = train_run(planner, run, earlier)
+    output = train_run(planner, run)
     assert output is not None
     return output

@@ -24,7 +24,7 @@ from nnlo.data.schema import FileLayout, Schema, guard_file
 from nnlo.errors import DataError, OptionsError, name_loaded_file
 from nnlo.io_errors import report_io_error
 from nnlo.logs import LOG
-from nnlo.released.pickled_data import list_pickled_names
+from nnlo.migrations.pickled_data import list_pickled_names
 from nnlo.tensors.structure import Inputs, count_samples, list_arrays
 
 Array: TypeAlias = "np.ndarray[Any, Any]"

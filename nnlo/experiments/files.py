@@ -34,11 +34,9 @@ from nnlo.experiments.reuse.run_data import RunData
 from nnlo.experiments.reuse.stored_folder import (
     DATA_STAMPS,
     DESCRIPTION,
-    FIRST_VERSION,
     INPUTS,
     LATER_SCRIPTS,
     MODULES,
-    UNHASHED_RUNS,
     VERSIONS,
     StoredFolder,
 )
@@ -55,8 +53,6 @@ from nnlo.experiments.summary import format_csv, format_means_csv
 from nnlo.lidar import LidarOptions, Survey
 from nnlo.model import load_model
 from nnlo.model.user_code import FILE_MODULE_PREFIX
-from nnlo.released.earlier_run import GROWING_BUFFER
-from nnlo.released.experiment_folders import is_any_newer
 from nnlo.reporting.plots.style import try_drawing
 from nnlo.storage.io.atomic import atomic_write
 from nnlo.text.encoding import as_file_name
@@ -116,8 +112,9 @@ def name_node_results(run: RunSpec, run_name: str, is_solo: bool) -> str:
 class ExperimentFiles:
     """The output folder of an experiment: `path` is `<folder>/<date>_<name>`, perhaps with the time after the date.
 
-    If the experiment was begun before with the same model, data and code, perhaps with fewer runs, its latest folder is
-    used again, whatever the date. A number is appended if a different experiment of that name was begun today.
+    If the experiment was begun before with the same model, data, code and version of nnlo, perhaps with fewer runs, its
+    latest folder is used again, whatever the date. A number is appended if a different experiment of that name was
+    begun today.
 
     Args:
         experiment: The experiment.
@@ -128,8 +125,6 @@ class ExperimentFiles:
         stamps: The state of each run's data when the command began, by name.
         earlier: Compares the experiment with the earlier folders of its name.
         copied: The results that `create` copies from other folders, by the names of the runs.
-        first_version: The version of nnlo that began the folder; empty if that was 0.9.0 or earlier.
-        grows_buffer: The `EarlierRun.grows_buffer` of the folder's runs.
         is_repeated: Whether the folder was there with this very description.
         unverified_code: The user's files of which the folder kept no hash when its runs were trained.
     """
@@ -157,34 +152,19 @@ class ExperimentFiles:
         )
 
         same = self.earlier.find_same_folder()
-        if same and not same.data_stamps and is_any_newer(self._list_files_of_models(), same.results):
-            same = None
         continued = same or self.earlier.find_smaller_folder(self._find_result_path)
         self.path = continued.path if continued else self._choose_new_path(name, today)
         self.copied = {} if same else self.earlier.find_reusable(self._list_new_runs(continued), continued)
 
         self.is_repeated = same is not None
-        self.first_version = continued.first_version if continued else __version__
-        self.grows_buffer = continued.grows_buffer if continued else True
         self.unverified_code = continued.list_unverified(imported) if continued else []
-        self._has_unhashed_runs = continued is not None and not continued.has_hashed_all_runs
 
         sources = [continued] if continued else []
         sources += dict.fromkeys(earlier.folder for earlier in self.copied.values())
-        self._modules = {name: module for source in sources for name, module in (source.modules or {}).items()}
+        self._modules = {name: module for source in sources for name, module in source.modules.items()}
         self._modules |= imported
         # The hash of a script that came later does not vouch for the runs that were there already.
         self._first_scripts = continued.first_scripts if continued else select_scripts(imported)
-
-    def _list_files_of_models(self) -> set[str]:
-        """The data files that only model files name, and no options."""
-        files: set[str] = set()
-        for run in self._experiment.all_runs:
-            if run.name in self._data and _ready_made_data_set(run.options) is None:
-                data = self._data[run.name]
-                hashed = [option for option in FILE_LIST_OPTIONS if run.options.get(option) is not None]
-                files |= set(data.list_files(FILE_LIST_OPTIONS)).difference(data.list_files(hashed))
-        return files
 
     def list_runs_with_changed_data(self) -> list[str]:
         """The names of the runs whose data files have changed since the command began."""
@@ -228,12 +208,10 @@ class ExperimentFiles:
 
     def _write_inputs(self) -> None:
         # Another command may train other runs of this folder at the same time.
-        self._modules |= StoredFolder(self.path).modules or {}
+        self._modules |= StoredFolder(self.path).modules
         inputs: dict[str, Any] = {**self._inputs, MODULES: self._modules}
         inputs[DATA_STAMPS] = {name: stamp.digest for name, stamp in self.stamps.items()}
-        if self._has_unhashed_runs:
-            inputs[UNHASHED_RUNS] = True
-        elif later_scripts := select_scripts(self._modules) - self._first_scripts:
+        if later_scripts := select_scripts(self._modules) - self._first_scripts:
             inputs[LATER_SCRIPTS] = sorted(later_scripts)
         self._write(INPUTS, json.dumps(inputs, indent=1) + "\n")
 
@@ -253,14 +231,10 @@ class ExperimentFiles:
 
     def create(self, versions: Mapping[str, object], graphs: Mapping[str, Mixing]) -> None:
         """Create the folder, and write the description, versions, copied results and graphs. Raises OptionsError."""
-        if self.first_version:
-            versions = {**versions, FIRST_VERSION: self.first_version}
-        if self.grows_buffer:
-            versions = {**versions, GROWING_BUFFER: True}
         try:
             (self.path / "runs").mkdir(parents=True, exist_ok=True)
             self._write(DESCRIPTION, format_yaml(self._description))
-            self._write(VERSIONS, json.dumps(dict(versions), indent=1) + "\n")
+            self._write(VERSIONS, json.dumps({**versions, "nnlo": __version__}, indent=1) + "\n")
             self._write_inputs()
             for run in self._experiment.all_runs:
                 if run.name in self.copied:
@@ -284,12 +258,6 @@ class ExperimentFiles:
         if path != unhashed and os.path.exists(unhashed) and read_result(unhashed).name == run.name:
             return unhashed
         return path
-
-    def list_missing_outputs(self, run: RunSpec, result: RunResult) -> list[str]:
-        """The options of a complete run whose output is not in the folder, as releases up to 0.11.0 left none."""
-        weights = self.path / f"{WEIGHTS_FILE.format(self._result_path(run).stem)}.safetensors"
-        is_there = {"save_model": weights.exists(), "worker_accuracy": "workers" in result.scores}
-        return [name for name in is_there if run.options.get(name) and not is_there[name]]
 
     def load_result(self, run: RunSpec) -> RunResult | None:
         """The result of the run; None if it is not complete."""

@@ -264,7 +264,6 @@ class ExperimentPlanner:
         manager = self._build(
             run.training_options | self._graph_option(run), comm, verbose=options.verbose, delay=delay
         )
-        manager.job = replace(manager.job, takes_val_batch=False)
         if self.survey is not None:
             manager.job = self.survey.assign(manager.job)
         if options.evaluate_on == "train":

@@ -9,7 +9,6 @@ import threading
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from typing import Any
 
 from nnlo.comm.agreement import all_gather_object
@@ -31,7 +30,6 @@ from nnlo.experiments.trained import add_weights_and_test
 from nnlo.lidar.maps import MapRecorder
 from nnlo.logs import LOG
 from nnlo.manager import MPIManager
-from nnlo.released.earlier_run import EarlierRun
 from nnlo.resolve.held_out import may_lose_ranks
 from nnlo.runtime.threads import allowed_cores
 from nnlo.storage.checkpoint.serialize import save_to_bytes
@@ -72,7 +70,7 @@ class _ResultRecorder:
         return list(complete)
 
     def _report_reuse(self, files: ExperimentFiles, complete: Mapping[str, RunResult]) -> None:
-        """Say where results come from, what they lack, and why runs with an earlier result are trained again."""
+        """Say where results come from, and why runs with an earlier result are trained again."""
         for folder, count in Counter(earlier.folder.path for earlier in files.copied.values()).items():
             print(f"{count} unchanged run{'s' * (count != 1)} copied from {folder}", flush=True)
         advice = "give the experiment another name to train all runs again"
@@ -83,28 +81,11 @@ class _ResultRecorder:
         if has_unseen_data or (complete and not files.is_repeated):
             print(f"if a file that your code opens by itself has changed, {advice}", flush=True)
         repeated = defaultdict(list)
-        lacking = defaultdict(list)
         for run in self._planner.runs:
-            if run.name in complete:
-                for option in files.list_missing_outputs(run, complete[run.name]):
-                    lacking[option].append(run.name)
-            elif reason := files.earlier.explain(run):
+            if run.name not in complete and (reason := files.earlier.explain(run)):
                 repeated[reason].append(run.name)
         for reason, names in repeated.items():
             print(f"training {_abridge(names)} again: {reason}", flush=True)
-        for option, names in lacking.items():
-            LOG.warning(
-                "%s has left nothing for %s: to train a run again, delete its file in %s",
-                option,
-                _abridge(names),
-                files.path / "runs",
-            )
-
-    def read_earlier(self) -> EarlierRun:
-        """What the runs keep of the release with which the folder was begun, so that they stay comparable."""
-        if self.files is None:
-            return EarlierRun()
-        return EarlierRun(enlarges_val_batches=not self.files.first_version, grows_buffer=self.files.grows_buffer)
 
     def _load_result(self, run: RunSpec) -> RunResult | None:
         return self.files.load_result(run) if self.files else None
@@ -139,7 +120,7 @@ class _ResultRecorder:
 def train_all_runs(
     planner: ExperimentPlanner,
     on_rank_zero: RankZeroCall,
-    train_by_name: Callable[..., RunOutput],
+    train_by_name: Callable[[str], RunOutput],
     processes: int | None,
 ) -> None:
     """Train the selected runs that are not complete yet.
@@ -147,7 +128,7 @@ def train_all_runs(
     Args:
         planner: The checked experiment.
         on_rank_zero: Calls a function on rank 0 for all ranks.
-        train_by_name: Trains the run of that name in another process, given the last argument of `train_run`.
+        train_by_name: Trains the run of that name in another process.
         processes: How many runs train at the same time on the virtual clock; None for one per core.
 
     Raises:
@@ -156,25 +137,22 @@ def train_all_runs(
     """
     recorder = _ResultRecorder(planner)
     complete = set(on_rank_zero(recorder.begin))
-    earlier = EarlierRun(*on_rank_zero(recorder.read_earlier))  # which other ranks get as a list
-    train_elsewhere = partial(train_by_name, earlier)
     pending = deque(run for run in planner.runs if run.name not in complete)
     parallel = (processes or len(allowed_cores())) if planner.virtual else 1
-    with RunPool(max(0, min(parallel, len(pending)) - 1), pending, train_elsewhere, recorder.add_result):
+    with RunPool(max(0, min(parallel, len(pending)) - 1), pending, train_by_name, recorder.add_result):
         for run in take_runs(pending):
-            if (outcome := train_run(planner, run, earlier)) is not None:
+            if (outcome := train_run(planner, run)) is not None:
                 recorder.add_result(run, *outcome)
     # All ranks wait here: one that left early would keep a core busy in MPI_Finalize until the others arrive.
     on_rank_zero(recorder.end)
 
 
-def train_run(planner: ExperimentPlanner, run: RunSpec, earlier: EarlierRun | None = None) -> RunOutput | None:
+def train_run(planner: ExperimentPlanner, run: RunSpec) -> RunOutput | None:
     """Train one run on its ranks; None on all but rank 0. A failure, such as divergence, is a result too."""
     world = planner.create_world(run)
     if world is None:
         return None
     manager = planner.build_manager(run, world)
-    manager.job = replace(manager.job, earlier=earlier or EarlierRun())
     update_log = UpdateLog() if planner.experiment.options.keep_batches else None
     manager.callbacks += [update_log] if update_log else []
     survey = planner.survey

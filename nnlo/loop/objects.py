@@ -17,10 +17,10 @@ from nnlo.combinations import OTHER_GROUPS, OTHER_OBJECTS, PLAIN_TENSOR, refuse
 from nnlo.logs import LOG
 from nnlo.loop.distributed.models import DistributedModels
 from nnlo.loop.optimizer_state import OptimizerState
+from nnlo.migrations.compiled_names import rename_late_modules
 from nnlo.model.local_state import refuse_parameters
 from nnlo.optim.use import OptimizerUse
 from nnlo.optim.wrappers import drives_any, list_states
-from nnlo.released.compiled_names import rename_late_modules
 from nnlo.resume.schedule_changes import Change, compare_torch_settings, describe_settings, describe_start
 from nnlo.storage.checkpoint.serialize import Tree, load_object_state
 from nnlo.storage.provenance import find_changed_params, format_params, read_literals, spell_value

@@ -62,7 +62,6 @@ from nnlo.manager.setup.measured import record_measured
 from nnlo.manager.setup.own_model import collect_local_state
 from nnlo.manager.start_lines import describe_steps
 from nnlo.optim.scheduler_length import SchedulerLength, find_length
-from nnlo.released.earlier_run import FOLLOWS_BATCHES, WHOLE_PIPELINE
 from nnlo.reporting.advice import describe_default_mode, describe_global_batch
 from nnlo.reporting.devices import describe_carrier, describe_computing
 from nnlo.resume.fingerprint import fingerprint
@@ -94,7 +93,7 @@ from nnlo.topology import Role
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.history import History, begin_history, describe_file_list
 from nnlo.training.job import Job
-from nnlo.training.replay import flatten_settings
+from nnlo.training.replay import FOLLOWS_BATCHES, WHOLE_PIPELINE, flatten_settings
 from nnlo.training.seeds import seeds_by_purpose
 from nnlo.training.signals import SignalCatcher
 from nnlo.version import __version__
@@ -341,7 +340,7 @@ class Session:
         device_options = self.job.config.devices.recorded()
         header = flatten_settings({name: value for name, value in self.settings.items() if name not in device_options})
         header |= {"ranks": ranks, "threads": threads, "checkpoints": str(context.checkpointing)}
-        if job.is_pipelined and job.earlier.keeps_pipeline:
+        if job.is_pipelined and job.keeps_pipeline:
             header[WHOLE_PIPELINE] = True
         if context.layout.norms:
             header[FOLLOWS_BATCHES] = True

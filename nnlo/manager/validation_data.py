@@ -37,7 +37,6 @@ from nnlo.manager.data_setup import (
 )
 from nnlo.manager.order.file_samples import select_classes_on_all
 from nnlo.manager.setup.generator_setup import plan_generator_validation
-from nnlo.released.val_batches import choose_val_batch
 from nnlo.runtime.rng import has_random_draws
 from nnlo.training.job import Job
 from nnlo.training.seeds import SeedPurpose, derive_seed
@@ -162,7 +161,6 @@ async def _plan_validation_files(
     sample = await run_on_all(transport, partial(_read_validation_sample, data, index, flag))
     form = sample.without_rows()
     sample_bytes = sample.bytes_per_sample
-    batch = choose_val_batch(job, data.batch_size, index.samples, sample_bytes, warns=transport.rank == 0)
     least = await run_on_all(transport, partial(count_least_window, data, index, sample))
     capacity = max(least, count_buffer_capacity(data, index, sample))
     piece_capacity = capacity if data.whole_files else max(least, _PIECE_BYTES // max(1, sample_bytes))
@@ -175,7 +173,7 @@ async def _plan_validation_files(
         source = ValidationSource(data, index, size, sample_bytes)
         return ValidationDataPlan(index.samples, make_loader, form, order.batches, make_piece_loader, source)
 
-    return replace(in_batches_of(batch), sample=sample, in_batches_of=in_batches_of)
+    return replace(in_batches_of(data.batch_size), sample=sample, in_batches_of=in_batches_of)
 
 
 def _read_validation_sample(data: Data, index: SampleIndex, flag: str) -> ProbeBatch:

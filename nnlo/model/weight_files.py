@@ -26,7 +26,7 @@ from nnlo.adapter import KERAS_SUFFIXES, adapter_of
 from nnlo.errors import DataError, describe_error
 from nnlo.io_errors import is_file, raise_if_io_error, retry_io
 from nnlo.logs import LOG
-from nnlo.released.keras_names import list_twin_files
+from nnlo.migrations.keras_names import list_twin_files
 from nnlo.runtime.launcher import launched_rank
 from nnlo.tensors.extra_state import EXTRA_KEY, Decoder
 from nnlo.tensors.loading.new_buffers import NEW_BUFFERS_KEY, load_with_new_buffers, note_built_buffers

@@ -3,19 +3,11 @@
 With several objectives, the first line of `trials.jsonl` has `"format": 4`, and the list `objectives` in place of
 `figure_of_merit`. A search with one objective has no such number, and other numbers are not supported.
 
-The first line of `trials.jsonl` may have these entries. They record the rules with which the search began, and a
-resumed search keeps to those rules:
+The first line of `trials.jsonl` may also have these entries:
 
-- `synchronous_recipes` (in a search that trains a model): without `--mode`, a trial with your own learning rate takes
-  synchronous steps.
-- `keeps_options` (if the model takes a searched `batch`, `epochs`, `rounds` or `seed`): the searched value also sets
-  the training's option of that name.
-- `compiled_optimizer` (if a Keras model file compiles an optimizer, and no option names another): trials train with the
-  compiled optimizer.
-- `seeded_batches` (if the training data are a Keras `PyDataset`): a trial's seed shuffles the batches.
-- `seed_of_build` (in `nnlo.search`, if trials take the seed that `build` sets): a trial trains with that seed, and not
-  with the seed of the search.
-- `nnlo` (in the search of a function): the version of nnlo that began the search.
+- `nnlo`: the version of nnlo that began the search.
+- `seed_of_build` (in `nnlo.search`, unless it has begun with a `seed`): a trial trains with the seed that `build` sets.
+- `pruner_epochs`: the length of the longest trial, from which the pruner has its rungs, unless that is `epochs`.
 
 `optimize/config.py` turns the options into a search, for the command line and `nnlo.search` alike. Its parts are in
 `optimize/training/`: `SearchedNames` finds what each name of the space sets, `TrialOptions` builds the options of a

@@ -9,7 +9,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
-from nnlo.adapter import adapter_of, is_keras
+from nnlo.adapter import adapter_of
 from nnlo.comm.base import World
 from nnlo.comm.virtual.local import LocalWorld
 from nnlo.data.cut import SampleSizes
@@ -26,7 +26,7 @@ from nnlo.optimize.files import SearchFiles, read_search_to_resume
 from nnlo.optimize.journal import read_trial_journal
 from nnlo.optimize.launch import divide_ranks
 from nnlo.optimize.objective import BEST, DEFAULT_OBJECTIVE, LAST, RESOURCES, FigureOfMerit, choose_objectives
-from nnlo.optimize.plan import SYNCHRONOUS_RECIPES, SearchPlan
+from nnlo.optimize.plan import SearchPlan
 from nnlo.optimize.pruners import Pruner, pruner_of
 from nnlo.optimize.pruners.validated import ValidatedEpochsPruner
 from nnlo.optimize.searchers import SEARCHERS
@@ -45,9 +45,7 @@ from nnlo.optimize.training.options import SELECTOR_OPTIONS, TrialOptions
 from nnlo.optimize.training.shared_objects import SharedObjects
 from nnlo.optimize.training.space_checks import SpaceChecks
 from nnlo.optimize.training.stored import (
-    COMPILED_OPTIMIZER,
     JOB_OPTIONS,
-    KEEPS_OPTIONS,
     PRUNER_EPOCHS,
     SEED_OF_BUILD,
     describe_provenance,
@@ -56,8 +54,6 @@ from nnlo.optimize.training.stored import (
 from nnlo.optimize.training.trial_checks import TrialChecks, build_algo
 from nnlo.optimize.trial import Parameters, Trial
 from nnlo.options import build_options, flag_of, to_plain_value
-from nnlo.released.earlier_run import GROWING_BUFFER, EarlierRun
-from nnlo.released.search_sizes import keep_stored_sizes
 from nnlo.resolve.compiled import select_compiled_optimizer
 from nnlo.resolve.fit import plain_options
 from nnlo.resolve.option_set import OptionSet
@@ -137,7 +133,6 @@ class SearchConfig:
     """
 
     space: Space
-    _keeps_mode = False
 
     def __init__(
         self,
@@ -285,8 +280,6 @@ class SearchConfig:
         """Whether the model file compiles an optimizer of Keras that trials are to use, since no other is named."""
         if not may_compile_optimizer(self._option_set, self._options, self.source):
             return False
-        if self._resumed_settings is not None and COMPILED_OPTIMIZER not in self._resumed_settings:
-            return False
         with suppress(OptionsError):  # which the check of the space reports
             self.space = self._rename_aliases(self._read_space())
             options = TrialOptions(self._option_set, self.resolved, self._names)
@@ -366,28 +359,7 @@ class SearchConfig:
     @property
     def trial_options(self) -> TrialOptions:
         """Builds the options of each trial, once the search has its space."""
-        return TrialOptions(
-            self._option_set,
-            self.resolved,
-            self._names,
-            keeps_options=self._keeps_options,
-            selects_compiled=self._selects_compiled,
-        )
-
-    @property
-    def _keeps_options(self) -> bool:
-        """Whether the model takes searched names such as batch that stay options of the training."""
-        if not self._names.find_kept_options():
-            return False
-        return self._resumed_settings is None or KEEPS_OPTIONS in self._resumed_settings
-
-    @property
-    def _earlier(self) -> EarlierRun:
-        """What the trials keep of the release with which the search began."""
-        if self._resumed_settings is None:
-            return EarlierRun()
-        earlier = EarlierRun(grows_buffer=GROWING_BUFFER in self._resumed_settings)
-        return earlier.follow(self._resumed_settings, is_keras(self.resolved.train_set, "PyDataset"))
+        return TrialOptions(self._option_set, self.resolved, self._names, selects_compiled=self._selects_compiled)
 
     def _takes_seed_of_build(self) -> bool:
         """Whether a trial trains with the seed that the user's function has given torch while it built the model."""
@@ -398,7 +370,6 @@ class SearchConfig:
         self._shared.begin_trial()
         manager = self._create_manager(comm, parameters, self._manager_arguments(options))
         manager.after_trial.callback(self._shared.restore)
-        manager.job = replace(manager.job, earlier=self._earlier)
         if costs := self._choose_costs():
             manager.callbacks.append(CostMeter(costs))
         return manager
@@ -428,7 +399,6 @@ class SearchConfig:
             *self.space.names,
             *self.trial_options.list_kept_options().values(),
         )
-        overrides["keeps_mode"] = self._keeps_mode
         if self.search.n_fold > 1:
             sizes = self._options.get("sample_sizes")
             overrides |= choose_fold_data(self.search, self.resolved, given["train_split"], sizes)
@@ -442,8 +412,6 @@ class SearchConfig:
             sizes = dict(enumerate(map(len, self.blocks), 1))
             size = sizes.get(trial.block or 0, self.blocks.size)  # an earlier job may have had more blocks
             ranks = len(fold_groups(range(size), self.search.n_fold, self.roles.topology)[0].ranks)
-            if self._keeps_mode:
-                overrides["mode"] = self.resolved.training.mode
         if "output" in self._options:
             overrides["output"] = to_plain_value(self._options["output"])
         return build_trial_command(trial, self.trial_options, self._stored_options(), overrides, ranks)
@@ -465,14 +433,9 @@ class SearchConfig:
         return None
 
     def follow_rank_zero(self, comm: Any) -> None:
-        """Adopt the rules that a resumed search began with, which rank 0 reads. All ranks of `comm` call this."""
+        """Adopt the settings of a resumed search, which rank 0 reads. All ranks of `comm` call this."""
         if self.blocks is not None:
             self._resumed_settings = comm.bcast(self._resumed_settings if self.rank == 0 else None)
-        self._keeps_mode = self._began_without_recipes
-
-    @property
-    def _began_without_recipes(self) -> bool:
-        return self._resumed_settings is not None and SYNCHRONOUS_RECIPES not in self._resumed_settings
 
     def build_plan(self, space: Space, verbose: bool = True) -> SearchPlan:
         """Describe the search over `space`. Raises OptionsError."""
@@ -502,12 +465,7 @@ class SearchConfig:
             overwrite=self.output.overwrite,
             settings={  # the keys are stored in the journal
                 **{name: to_plain_value(getattr(search, name)) for name in names},
-                "training": keep_stored_sizes(self._stored_options(), self._resumed_settings),
-                **({} if self._began_without_recipes else {SYNCHRONOUS_RECIPES: True}),
-                **({KEEPS_OPTIONS: True} if self._keeps_options else {}),
-                **({COMPILED_OPTIMIZER: True} if self._selects_compiled else {}),
-                **self._earlier.mark(is_keras(self.resolved.train_set, "PyDataset")),
-                **({GROWING_BUFFER: True} if self._earlier.grows_buffer else {}),
+                "training": self._stored_options(),
                 **({SEED_OF_BUILD: True} if self._takes_seed_of_build() else {}),
                 **({PRUNER_EPOCHS: pruner.epochs} if pruner.epochs != self.resolved.training.epochs else {}),
                 "of the model": to_plain_value(self.source.defaults),

@@ -25,6 +25,7 @@ from nnlo.errors import (
 )
 from nnlo.io_errors import find_io_error
 from nnlo.logs import LOG
+from nnlo.migrations.search_settings import upgrade_settings
 from nnlo.optimize.dispatcher import SearchObserver, TrialDispatcher
 from nnlo.optimize.files import SearchFiles, holds_work, trial_folder
 from nnlo.optimize.journal import FORMAT, JournalContents, TrialJournal, read_trial_journal
@@ -47,11 +48,10 @@ from nnlo.text.formatting import pluralize
 from nnlo.text.redaction import equal_but_for_secrets, redact
 from nnlo.topology import Blocks, Topology
 from nnlo.training.signals import SignalCatcher
+from nnlo.version import __version__
 
-#: The setting of a journal whose trials take synchronous steps for a recipe; see `nnlo.training.scale`.
-SYNCHRONOUS_RECIPES = "synchronous_recipes"
-#: The setting with the version of nnlo that has begun the search of a function.
-RELEASE = "nnlo"
+#: The setting with the version of nnlo that has begun a search.
+VERSION = "nnlo"
 
 SearchFactory = Callable[[Callable[[], float]], tuple[Search, SearchObserver]]
 
@@ -245,6 +245,12 @@ class SearchPlan:
                 for trial in resumed.trials
             ]
             newly_ended = search.go_on(list(map(self._mark_if_stalled, trials)), resumed.busy_intervals)
+            if trials and resumed.settings.get(VERSION) != __version__:
+                LOG.warning(
+                    "%s was begun by another version of nnlo: its trials are kept, but their scores may not compare "
+                    "with those of new trials",
+                    resumed.path,
+                )
         if newly_ended:
             report_status(has_saved=True)  # for a supervisor, this is progress too
         if self.searcher.warning:
@@ -300,11 +306,12 @@ class SearchPlan:
         else:
             clear = self.files.keep_function_files
         ranking = {"rank_by": BEST} if self.objective.rank_by == BEST else {}
-        return TrialJournal.create(self.folder, self._settings | ranking, clear)
+        return TrialJournal.create(self.folder, self._settings | ranking | {VERSION: __version__}, clear)
 
     def _list_differences(self, stored: JournalContents) -> list[str]:
         """How the settings of this search differ from those in the journal, in words."""
-        previous = dict(stored.settings)
+        previous = upgrade_settings(stored.settings, self._settings)
+        previous.pop(VERSION, None)
         differences = self.searcher.space.differences(previous.pop("space", []))
         current = {name: value for name, value in self._settings.items() if name != "space"}
         if "objectives" in current or "objectives" in previous:
@@ -313,8 +320,6 @@ class SearchPlan:
                 settings.setdefault("objectives", [settings.pop("figure_of_merit", None)])
         current["rank_by"] = self.rank_by or previous.get("rank_by", LAST)
         previous.setdefault("rank_by", LAST)
-        for name in (SYNCHRONOUS_RECIPES, RELEASE):
-            current[name] = previous.get(name)
         differences += _compare_provenance(current.pop("provenance", {}), previous.pop("provenance", {}))
         _drop_free_options(current, previous)
         return differences + _describe_changes(current, previous)

@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader
 from nnlo.adapter import adapter_of
 from nnlo.combinations import FILES, TRAINING_FILES
 from nnlo.data import Data
+from nnlo.data.batches.own_iterators import choose_reading
 from nnlo.data.sources import add_sample_weights, check_val_batch, open_data
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
@@ -21,7 +22,6 @@ from nnlo.model import ModelPytorch
 from nnlo.model.losses import DEFAULT_LOSS, get_loss
 from nnlo.model.spec import ModelSpec
 from nnlo.observer import Observer
-from nnlo.released.own_iterators import read_as_released
 from nnlo.resolve.fit import check_keywords, plain_options, with_objects
 from nnlo.resolve.in_trial import adapt_to_trial
 from nnlo.resolve.option_set import Values
@@ -83,7 +83,7 @@ def _open_reader(resolved: ResolvedConfig, config: RunConfig, warns: bool) -> Da
     else:
         if resolved.val_list is not None:
             given = configure_reader(given, options, warns)
-        given = read_as_released(given, GIVEN_SET.argument, [{"val_batch": config.data.val_batch}, options])
+        given = choose_reading(given, GIVEN_SET.argument, {**options, "val_batch": config.data.val_batch})
         keys = resolved.sample_keys(warns)
         if val_batch := config.data.val_batch:
             check_val_batch(given, val_batch, GIVEN_SET.argument)

@@ -13,6 +13,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from nnlo.adapter import adapter_of, as_optimizer_function, as_torch_module
 from nnlo.combinations import SHARDED_FIT, refuse
 from nnlo.comm.virtual import VirtualWorld
+from nnlo.data.batches.own_iterators import read_on_virtual_ranks
 from nnlo.data.sample_weights import SampleWeights
 from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
@@ -23,7 +24,6 @@ from nnlo.model.spec import ModelSpec
 from nnlo.optim.instances import OptimizerInstances
 from nnlo.optim.optimizer_set import as_list
 from nnlo.optim.spec import check_optimizer
-from nnlo.released.own_iterators import read_on_virtual_ranks
 from nnlo.resolve.compiled import optimizes_on_workers, select_compiled_optimizer
 from nnlo.resolve.defaults import give_optimizer_to_workers
 from nnlo.resolve.option_set import OptionSet, Values

@@ -17,11 +17,11 @@ from nnlo.io_errors import suppress_bad_file
 from nnlo.logs import LOG, warn_once
 from nnlo.manager.provenance import describe_params
 from nnlo.manager.result import load_result
+from nnlo.migrations.digests import had_digest
 from nnlo.model import ModelPytorch
 from nnlo.model.spec import ModelSpec
 from nnlo.model.weight_files import set_trained_names
 from nnlo.options import build_options
-from nnlo.released.digests import had_digest
 from nnlo.resume.checkpoint import RestoredCheckpoint, catch_malformed_checkpoint
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.rng import RngState

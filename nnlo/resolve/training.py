@@ -18,6 +18,7 @@ from nnlo.compress import CODECS
 from nnlo.compress.base import Scope
 from nnlo.data import Data, H5Data
 from nnlo.data.base import BatchSize
+from nnlo.data.batches.own_iterators import choose_reading
 from nnlo.data.datasets.keys import SampleKeys
 from nnlo.data.h5 import adopt_own_names
 from nnlo.data.sample_weights import SampleWeights
@@ -32,11 +33,12 @@ from nnlo.data.sources import (
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG, announce, announce_if_slow, warn_once
 from nnlo.manager import MPIManager
+from nnlo.manager.data_setup import DATASET_ORDER
 from nnlo.manager.manager import keep_warnings
+from nnlo.manager.resume.take_over import earlier_fingerprint
 from nnlo.model import load_model
 from nnlo.model.spec import ModelSpec
 from nnlo.options import Options, build_options, flag_of
-from nnlo.released.own_iterators import read_as_released
 from nnlo.reporting.callback_options import CallbackArguments
 from nnlo.resolve.compiled import OPTIMIZER_OPTIONS, select_compiled_optimizer
 from nnlo.resolve.data_lists import (
@@ -206,8 +208,15 @@ class ResolvedConfig:
         return replace(self, layers=layers)._with_released_reading()
 
     def _with_released_reading(self) -> ResolvedConfig:
-        train_set = read_as_released(self.train_set, "train_data", self.layers)
-        return replace(self, train_set=train_set, val_set=read_as_released(self.val_set, "val_data", self.layers))
+        options = ChainMap(*map(dict, self.layers))
+        train_set = choose_reading(self.train_set, "train_data", options, self._has_indexed_run)
+        return replace(self, train_set=train_set, val_set=choose_reading(self.val_set, "val_data", options))
+
+    def _has_indexed_run(self) -> bool:
+        """Whether the run to resume or to replay has read its dataset by indices."""
+        source = build_options(CheckpointArguments, *self.layers).source
+        stored = earlier_fingerprint(source, build_options(ReplayArguments, *self.layers).replay) or {}
+        return str(stored.get("order")).startswith(DATASET_ORDER)
 
     @property
     def training(self) -> TrainingArguments:

@@ -2,7 +2,7 @@
 
 The job may differ from the saved run, so rules say what must agree, what may change, and what is converted. This
 package has the rules that the roles need too. `manager/resume/` has those that need the set-up, and `loop/resume/`
-those of a custom loop. `storage/` reads the files, and `released/` gives what an earlier release stored today's form.
+those of a custom loop. `storage/` reads the files, and `migrations/` gives what an earlier release stored today's form.
 
 `fit` takes these steps, of which `Session.train` (`manager/session.py`) calls the first five:
 

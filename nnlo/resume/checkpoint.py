@@ -11,7 +11,7 @@ from typing import Any
 
 from nnlo.data.order.replay_check import Orders
 from nnlo.errors import DataError
-from nnlo.released.master_state import add_score_rules, upgrade_master
+from nnlo.migrations.master_state import add_score_rules, upgrade_master
 from nnlo.resume.state import MasterState, RunRecord, WorkerState
 from nnlo.storage.checkpoint.serialize import Tree, read_outline
 from nnlo.storage.checkpoint.store import MASTER_FILE, RECORD_FILE, SavedCheckpoint, worker_file

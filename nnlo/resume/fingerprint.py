@@ -12,15 +12,15 @@ import numpy as np
 from torch import nn
 
 from nnlo.algos import Algorithm, Pattern
+from nnlo.algos.easgd import Easgd
+from nnlo.algos.gem import Gem
 from nnlo.combinations import OWN_ORDER
 from nnlo.compress import CodecSpec
 from nnlo.data.arrays.names import find_difference
-from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.plan import TrainingDataPlan
 from nnlo.data.share_scheduler import EPOCH_SHARES
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
-from nnlo.released.earlier_run import OPTIONS_OF_ALL_MODES
 from nnlo.storage.provenance import (
     TOLERANCE,
     Provenance,
@@ -36,6 +36,8 @@ from nnlo.training.job import Job
 ANY = "any"
 #: In a fingerprint, the key of the settings of the sample order (see `nnlo.manager.resume.stored_order`).
 ORDER_SETTINGS = "order_settings"
+#: A fingerprint has these options for every mode, also for a custom mode that declares nothing.
+OPTIONS_OF_ALL_MODES = (*Easgd.must_agree, *Gem.must_agree)
 
 #: The parts of the fingerprint, which must be the same when a job resumes, and what error messages call them.
 _FINGERPRINT_LABELS = {
@@ -71,7 +73,6 @@ def fingerprint(
     classes = job.config.data_loading.classes or "all"
     # The steps of a single worker are not stale, so its recipe may go on with synchronous steps of several.
     is_undecided = job.auto_scale and job.auto_scale.is_for_recipe and job.topology.workers == 1 and not job.scale
-    has_own_order = job.config.facts[OWN_ORDER] or not job.earlier.seeds_batches
     may_gather_loss = not job.kind.own_loss and (job.splits_batches or job.data.is_full_batch)
     return {
         **_codec_fingerprint(algorithm.codec, "compress"),
@@ -86,7 +87,7 @@ def fingerprint(
         "digest": layout.earlier_digest if as_earlier and layout.earlier_digest else layout.digest,
         **({"sharded": True} if layout.sharded else {}),
         **({"split_batches": True} if job.config.ranks.split_batches else {}),
-        **({"may_gather_loss": True, "loss_gets": job.loss_rule.decision} if may_gather_loss else {}),
+        **({"loss_gets": job.loss_rule.decision} if may_gather_loss else {}),
         "mode": type(job.algorithm).__name__.lower(),
         "optimizer": job.optimizer and job.optimizer.name,
         **({"drop_last": True} if job.config.data.drop_last else {}),
@@ -95,8 +96,7 @@ def fingerprint(
         "split": f"data_split: {job.data_split or 'as the mode says'}, classes: {classes}",
         # A stream that makes its own batches has no setting to agree with, and its first batch may vary.
         "batch": 1 if job.data.awaits_batch_size and not job.data.is_full_batch else job.data.requested_batch,
-        **({"in_order": True} if job.config.keeps_order and not has_own_order else {}),
-        **job.earlier.mark(isinstance(job.data, PyDatasetData)),
+        **({"in_order": True} if job.config.keeps_order and not job.config.facts[OWN_ORDER] else {}),
         # A full-batch step is a whole epoch, whose micro-batches may get another size.
         "grain": ANY if job.data.is_full_batch else data.batches_per_assignment,
         **job.seeds.recorded(),

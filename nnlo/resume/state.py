@@ -11,7 +11,7 @@ A `Tree` in it is the `state_dict` of one owner, which loads it. Before you chan
 - `WorkerState.local`: `manager.result`, `manager.resume.load_hooks` and `roles.validation.worker_state`.
 - `WorkerState.generator`: `manager.order.generator_state`.
 
-The classes below pick their fields from within the trees, and the modules of `released` upgrade those of old releases.
+The classes below pick their fields from within the trees, and `migrations` upgrades those of old releases.
 """
 
 from __future__ import annotations

@@ -33,7 +33,6 @@ from nnlo.optim import OptimizerSpec
 from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.instances import OptimizerInstances
 from nnlo.optim.schedules import SchedulerFunction, choose_scheduler, factor_by_steps
-from nnlo.released.earlier_run import EarlierRun
 from nnlo.tensors.flat import Layout
 from nnlo.topology import Topology
 from nnlo.training.algo import Algo
@@ -75,8 +74,9 @@ class Job:
         generator_state: The first state of the user's generator that orders split batches, in base64.
         loss_rule: Which samples the loss sees.
         whole_reason: Why one worker computes each split batch whole, and the cure; empty while batches are divided.
-        earlier: What it keeps of the run that it continues or repeats, which may have begun with an earlier release.
-        takes_val_batch: Whether the user can give --val-batch. An experiment's `val_batch` is an older setting.
+        stored_digest: The `Layout.digest` of the run that it resumes or replays.
+        keeps_pipeline: Whether a pipelined worker keeps its last update at a stop, and a single one its own buffers.
+            False only in the replay of a record without the key `WHOLE_PIPELINE`.
         tested_rank_batch: In the test after a training, a rank's part of that training's split batches.
         kept_val_batch: In such a test, the size on which the validations of that training have fallen back.
         built_modules: What the builder has returned for each rank of this process.
@@ -114,8 +114,8 @@ class Job:
     generator_state: str | None = None
     loss_rule: LossRule = field(default_factory=LossRule)
     whole_reason: str = ""
-    earlier: EarlierRun = field(default_factory=EarlierRun)
-    takes_val_batch: bool = True
+    stored_digest: str | None = None
+    keeps_pipeline: bool = True
     tested_rank_batch: int | None = None
     kept_val_batch: int | None = None
     built_modules: WeakValueDictionary[int, nn.Module] = field(default_factory=WeakValueDictionary, compare=False)

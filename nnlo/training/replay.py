@@ -32,6 +32,8 @@ from nnlo.text.redaction import redact
 _FORMAT_KEY = "nnlo record"
 #: The format that is written. Format 1, which is read too, does not name the order of the samples.
 FORMAT = 2
+WHOLE_PIPELINE = "whole_pipeline"
+FOLLOWS_BATCHES = "follows_batches"
 CHECKPOINT_CODE = 0
 LOST_WORKER_CODE = 65535
 _END_CODE = 65534

@@ -53,27 +53,22 @@ STRANGERS = {"comm", "data", "model"}
 
 ALIASES = {
     "nnlo.training.loggers": "reporting",
-    "nnlo.released.__init__": "errors",
-    "nnlo.released.digests": "tensors",
-    "nnlo.released.keras_names": "tensors",
-    "nnlo.released.pickled_data": "tensors",
-    "nnlo.released.earlier_run": "training",
-    "nnlo.released.master_state": "resume",
-    "nnlo.released.schedules": "roles",
-    "nnlo.released.unsent_updates": "roles",
-    "nnlo.released.val_batches": "manager",
-    "nnlo.released.own_iterators": "resolve",
-    "nnlo.released.added_parameters": "loop",
+    "nnlo.migrations.__init__": "errors",
+    "nnlo.migrations.search_settings": "errors",
+    "nnlo.migrations.digests": "tensors",
+    "nnlo.migrations.keras_names": "tensors",
+    "nnlo.migrations.pickled_data": "tensors",
+    "nnlo.migrations.master_state": "resume",
+    "nnlo.migrations.schedules": "roles",
+    "nnlo.migrations.unsent_updates": "roles",
+    "nnlo.migrations.added_parameters": "loop",
     "nnlo.released.batch_groups": "loop",
-    "nnlo.released.compiled_names": "loop",
-    "nnlo.released.loop_state": "loop",
-    "nnlo.released.passes": "loop",
+    "nnlo.migrations.compiled_names": "loop",
+    "nnlo.migrations.loop_state": "loop",
+    "nnlo.migrations.passes": "loop",
     "nnlo.released.prefetching": "loop",
-    "nnlo.released.run_gather": "loop",
-    "nnlo.released.experiment_folders": "experiments",
-    "nnlo.released.search_sizes": "optimize",
 }
-"""What counts as another part: an import path that passes on its names, and its code for earlier releases."""
+"""What counts as another part: an import path that passes on its names, and the migrations of its files."""
 
 LEVEL = {part: level for level, parts in enumerate(LAYERS) for part in parts}
 ADAPTER_MODULE = "nnlo.adapter"

@@ -19,7 +19,7 @@ from nnlo.resume.fingerprint import _mode_fingerprint, check_fingerprint
 from nnlo.storage.checkpoint.store import RECORD_FILE, SavedCheckpoint
 
 ROOT = Path(__file__).parents[2]
-KEEPERS = ("nnlo/storage/", "nnlo/resume/", "nnlo/released/")
+KEEPERS = ("nnlo/storage/", "nnlo/resume/", "nnlo/migrations/")
 #: A manifest, or a key within a `Tree` of the typed state.
 RAW_ACCESS = re.compile(r"""\.manifest\b|(\.master|\.record|read_worker\(\w*\))(\.(?!weights)\w+)?(\[|\.get\()["']""")
 

@@ -1,7 +1,7 @@
 """Decides which earlier results an experiment can use, and says why the others are out of date.
 
-The rule: a result is reused if its folder shows that its options, code and data are the same. In doubt, the run is
-trained again, unless the experiment is identical, since an interrupted one has to go on.
+The rule: a result is reused if its folder shows that its options, code, data and version of nnlo are the same. In
+doubt, the run is trained again, unless the experiment is identical, since an interrupted one has to go on.
 
 A folder is continued as long as all that it holds still belongs to the experiment. Any other change leads to a new
 folder, which gets copies of the results that the change does not concern. So no result is ever replaced.
@@ -24,7 +24,6 @@ from nnlo.experiments.reuse.stored_folder import StoredFolder
 from nnlo.experiments.reuse.user_modules import ModuleHashes, select_scripts
 from nnlo.experiments.runs import RunSpec
 from nnlo.model import load_model
-from nnlo.released.experiment_folders import describe_as_released
 from nnlo.storage.io.strict_json import to_json_value
 from nnlo.text.redaction import equal_but_for_secrets, redact
 from nnlo.training.config.core import ModelArguments, TrainingArguments
@@ -76,9 +75,8 @@ class EarlierRuns:
 
     def find_same_folder(self) -> StoredFolder | None:
         """The latest folder of this very experiment, with the same models, data and code."""
-        descriptions = (self._description, describe_as_released(self._description))
         for folder in filter(self._has_same_inputs, self._folders):
-            if any(equal_but_for_secrets(folder.description, description) for description in descriptions):
+            if equal_but_for_secrets(folder.description, self._description):
                 return folder
         return None
 
@@ -101,7 +99,7 @@ class EarlierRuns:
     def _has_same_inputs(self, folder: StoredFolder) -> bool:
         digests = {name: stamp.digest for name, stamp in self._stamps.items()}
         has_same_files = folder.inputs.items() <= self._inputs.items() and folder.data_stamps.items() <= digests.items()
-        return has_same_files and not self._find_changed_code(folder)
+        return folder.has_this_version and has_same_files and not folder.changed_code
 
     def _knows_data(self, folder: StoredFolder, stored_name: str, name: str) -> bool:
         """Whether the folder shows that its run `stored_name` had the data that the run `name` has now."""
@@ -110,12 +108,7 @@ class EarlierRuns:
 
     def _knows_code(self, folder: StoredFolder) -> bool:
         """Whether the folder's hashes would show a change of the code that runs now."""
-        return folder.has_hashed_all_runs and folder.first_scripts == select_scripts(self._imported)
-
-    def _find_changed_code(self, folder: StoredFolder) -> list[str]:
-        """The user's files that have changed. A folder without hashes is older than the hashes of any other."""
-        witnesses = self._folders if folder.modules is None else [folder]
-        return [name for witness in witnesses for name in witness.changed_code]
+        return folder.first_scripts == select_scripts(self._imported)
 
     def _has_run(self, options: Mapping[str, Any]) -> bool:
         """Whether the experiment has a run with these recorded options, among which is the name."""
@@ -135,9 +128,11 @@ class EarlierRuns:
 
     def _list_changes(self, folder: StoredFolder) -> list[str]:
         """The changes that concern all runs of the folder."""
+        if not folder.has_this_version:
+            return ["the version of nnlo"]
         stored = _without(folder.description["experiment"], *_PRESENTATION)
         settings = _find_differences(stored, _without(self._description["experiment"], *_PRESENTATION))
-        return [*settings, *self._find_changed_code(folder)]
+        return [*settings, *folder.changed_code]
 
     def _match(self, runs: Sequence[RunSpec], folder: StoredFolder) -> dict[str, EarlierResult]:
         """Give the runs the folder's complete results with their options and names, apart from what sweeps add."""
@@ -188,8 +183,6 @@ class EarlierRuns:
             return f"{folder.path} has no hashes to show that your code is the same"
         if not self._stamps[run.name].is_complete:
             return "nnlo cannot tell whether the data that your code supplies are the same"
-        if not folder.data_stamps:
-            return f"{folder.path} does not show that the data files are the same"
         if not self._knows_data(folder, result.name, run.name):
             return f"the path, size or time of a data file has changed since {folder.path}"
         return None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
@@ -22,17 +22,13 @@ class RunData(NamedTuple):
     lists: Mapping[str, FileList]
     is_in_files: bool
 
-    def list_files(self, options: Iterable[str]) -> list[str]:
-        """The files that these options stand for."""
-        files = []
-        for option in options:
-            try:
-                files += resolve_files(self.lists.get(option), option)
-            except DataError:  # which the run reports, unless the user's reader takes this name
-                files.append(str(self.lists[option]))
-        return files
+    def _list_files(self, option: str) -> list[str]:
+        try:
+            return resolve_files(self.lists[option], option)
+        except DataError:  # which the run reports, unless the user's reader takes this name
+            return [str(self.lists[option])]
 
     def stamp(self, origin: Path) -> DataStamp:
         """The present state of the data; see `stamp_files`."""
-        digest, has_only_files = stamp_files([self.list_files([option]) for option in self.lists], origin)
+        digest, has_only_files = stamp_files([self._list_files(option) for option in self.lists], origin)
         return DataStamp(digest, has_only_files and self.is_in_files)

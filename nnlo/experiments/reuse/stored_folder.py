@@ -13,21 +13,17 @@ import yaml
 from nnlo.errors import DataError
 from nnlo.experiments.results import RunResult, read_result
 from nnlo.experiments.reuse.user_modules import ModuleHashes, find_changed_files, select_scripts
-from nnlo.released.earlier_run import GROWING_BUFFER
+from nnlo.version import __version__
 
 DESCRIPTION = "experiment.yaml"
 INPUTS = "inputs.json"
-#: Its optional key for the user's modules. Releases up to 0.11.0 did not write it.
+#: Its key for the user's modules.
 MODULES = "python modules"
-#: Its optional key in the folder of such a release, once a later one has added `MODULES`.
-UNHASHED_RUNS = "unhashed runs"
 #: Its optional key for those scripts in `MODULES` that started the experiment only when the folder was there.
 LATER_SCRIPTS = "later scripts"
-#: Its optional key for the `DataStamp.digest` of each run, by name. Releases up to 0.12.0 did not write it.
+#: Its key for the `DataStamp.digest` of each run, by name.
 DATA_STAMPS = "data files"
 VERSIONS = "versions.json"
-#: Its optional key for the version of nnlo that began the folder. Releases up to 0.9.0 did not write it.
-FIRST_VERSION = "first_nnlo"
 
 
 class StoredFolder:
@@ -36,24 +32,19 @@ class StoredFolder:
     Attributes:
         description: The resolved experiment; None if there is none.
         inputs: The hashes of the model and data.
-        data_stamps: The state of each run's data files; empty if the folder has no record of that.
-        modules: The hashes of the user's code; None if the folder has no record of that.
-        has_hashed_all_runs: Whether `modules` is as old as the folder's runs.
+        data_stamps: The state of each run's data files.
+        modules: The hashes of the user's code.
         first_scripts: The key in `modules` of the script that began the folder; empty if no script of the user did.
-        first_version: The version of nnlo that began the folder; empty if that was 0.9.0 or earlier.
-        grows_buffer: The `EarlierRun.grows_buffer` of the folder's runs.
+        has_this_version: Whether this version of nnlo has written the folder.
     """
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.inputs = _read_mapping(path / INPUTS)
         self.data_stamps: dict[str, str] = self.inputs.pop(DATA_STAMPS, {})
-        self.modules: ModuleHashes | None = self.inputs.pop(MODULES, None)
-        self.has_hashed_all_runs = not self.inputs.pop(UNHASHED_RUNS, self.modules is None)
-        self.first_scripts = select_scripts(self.modules or {}).difference(self.inputs.pop(LATER_SCRIPTS, ()))
-        versions = _read_mapping(path / VERSIONS)
-        self.first_version = str(versions.get(FIRST_VERSION, ""))
-        self.grows_buffer = GROWING_BUFFER in versions
+        self.modules: ModuleHashes = self.inputs.pop(MODULES, {})
+        self.first_scripts = select_scripts(self.modules).difference(self.inputs.pop(LATER_SCRIPTS, ()))
+        self.has_this_version = _read_mapping(path / VERSIONS).get("nnlo") == __version__
 
     @cached_property
     def description(self) -> Any:
@@ -82,11 +73,11 @@ class StoredFolder:
     @cached_property
     def changed_code(self) -> list[str]:
         """The names of the user's files that have changed since the folder's runs imported them."""
-        return [] if self.modules is None else find_changed_files(self.modules, self.path.parent)
+        return find_changed_files(self.modules, self.path.parent)
 
     def list_unverified(self, imported: ModuleHashes) -> list[str]:
         """The names of the imported files of which the folder cannot tell whether its runs were trained with them."""
-        names = select_scripts(imported) - self.first_scripts if self.has_hashed_all_runs else imported
+        names = select_scripts(imported) - self.first_scripts
         return list(dict.fromkeys(Path(imported[name]["file"]).name for name in names))
 
 

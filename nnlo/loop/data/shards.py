@@ -16,7 +16,7 @@ from nnlo.data.datasets.samplers import digest_batches
 from nnlo.data.loader import mix_seed
 from nnlo.loop.data.orders import PassOrder, count_keys
 from nnlo.loop.data.reading import BatchMetadata, BatchReader
-from nnlo.released.passes import upgrade_node_position, upgrade_pool
+from nnlo.migrations.passes import upgrade_node_position, upgrade_pool
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.structure import count_samples
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import math
 from collections.abc import Mapping
-from itertools import compress
 from typing import Any
 
 import torch
@@ -16,7 +15,6 @@ from nnlo.loop.collectives import Collectives
 from nnlo.loop.data.iterators import Use
 from nnlo.loop.gather.held_part import HeldPart
 from nnlo.loop.gather.whole_batch import BatchGatherer
-from nnlo.released.run_gather import is_shared_scalar, is_whole_batch
 from nnlo.tensors.gather.parts import ListMemory, Part, Piece
 from nnlo.tensors.structure import map_leaves
 
@@ -36,22 +34,17 @@ class AllGather:
     def __call__(self, value: Any) -> Any:
         if self._collectives.is_accumulating:
             raise OptionsError("run.gather() cannot join the micro-batches of run.accumulate(): write nnlo.gather()")
-        leaves = _list_tensors(value)
-        are_joined = [not is_shared_scalar(leaf, value) for leaf in leaves]
-        own = [leaf if leaf.dim() else leaf[None] for leaf in compress(leaves, are_joined)]
+        own = [leaf if leaf.dim() else leaf[None] for leaf in _list_tensors(value)]
         is_padding = self._held.is_padding(own)
         exchanged = self._gatherer.exchange(Part([Piece(tuple(own), [], ListMemory())]), is_padding)
         is_in_batch = self._held.evaluation or (torch.is_grad_enabled() and self._held.has_training_batch)
         if not is_in_batch and exchanged.are_copies:
-            if is_whole_batch(own):
-                return value
             self._collectives.progress.warnings.warn(
                 "run.gather() has joined tensors that are the same on all workers, so each row counts several times: "
                 "write nnlo.gather(), which leaves whole batches as they are"
             )
         joined = iter(self._gatherer.join(exchanged, self._keeps_padding(own) and is_padding))
-        results = (next(joined) if is_joined else leaf for leaf, is_joined in zip(leaves, are_joined, strict=True))
-        return map_leaves(value, _is_leaf, lambda _: next(results))
+        return map_leaves(value, _is_leaf, lambda _: next(joined))
 
     def _keeps_padding(self, own: list[Tensor]) -> bool:
         """Return whether a worker with a padding (dummy) batch needs its dummy rows in the result of the all-gather.

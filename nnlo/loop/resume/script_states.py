@@ -21,8 +21,8 @@ from nnlo.loop.resume.saved_script import SavedScript
 from nnlo.loop.resume.schedule import follow_script
 from nnlo.loop.state import LoopState
 from nnlo.loop.values import digest_tree, has_changed_values
-from nnlo.released.added_parameters import check_optimized_names
-from nnlo.released.loop_state import WorkerReader, upgrade_script_state
+from nnlo.migrations.added_parameters import check_optimized_names
+from nnlo.migrations.loop_state import WorkerReader, upgrade_script_state
 from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.resume.state import WorkerState
 from nnlo.roles.context import RankContext

@@ -77,10 +77,8 @@ class SplitStepping(AveragedStepping):
 
         Dropout's number of draws depends on the size of this worker's slice, and so on the number of workers.
         """
-        # Without the purpose, as in a run from before version 0.5.0, a seed can be that of some worker's first step.
-        purpose = [SeedPurpose.DRAWN_BATCHES] if self.state.generators.follows_parts else []
         job_seed = self._progress.seeding.seeds.training
-        seed = mix_seed(job_seed, *purpose, self._driver.stream, self.state.backward_passes)
+        seed = mix_seed(job_seed, SeedPurpose.DRAWN_BATCHES, self._driver.stream, self.state.backward_passes)
         with self.state.generators.use_workers():
             RngState.seed_torch(seed)
 

@@ -199,7 +199,7 @@ def _list_longer_stretches(
     if not _has_batch_statistics(context):
         fewer = lengthen_stretches(choices, usual, has_simple_labels(choices.source.sample.y))
     ways = [fewer]
-    if job.earlier.grows_buffer and job.config.data.shuffle_buffer is None:
+    if job.config.data.shuffle_buffer is None:
         ways = [fewer and enlarge_windows(choices, fewer), fewer, enlarge_windows(choices, usual)]
     return [way for way in ways if way is not None]
 

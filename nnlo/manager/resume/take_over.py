@@ -15,14 +15,13 @@ from torch.utils.data import DataLoader
 
 from nnlo.comm.agreement import all_gather_object, run_and_broadcast, run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport
-from nnlo.data.datasets.batches import PyDatasetData, find_batch_source
+from nnlo.data.datasets.batches import find_batch_source
 from nnlo.data.datasets.seeded_order import find_sampler_generator
 from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.io_errors import suppress_bad_file
-from nnlo.released.earlier_run import WHOLE_PIPELINE
 from nnlo.storage.checkpoint.store import SavedCheckpoint, list_checkpoints
 from nnlo.training.job import Job
-from nnlo.training.replay import read_recorded_run
+from nnlo.training.replay import WHOLE_PIPELINE, read_recorded_run
 from nnlo.training.seeds import JobSeeds
 
 
@@ -50,11 +49,11 @@ async def follow_earlier_run(transport: Transport, job: Job, cleanup: ExitStack)
     seeds = JobSeeds(**first_seeds) if job.seeds.is_from_script else job.seeds
     job = replace(job, seeds=seeds.continuing(earlier) if earlier else seeds)
     if earlier:
-        has_global_batch = job.splits_batches or job.data.is_full_batch
-        job = replace(job, earlier=job.earlier.follow(earlier, isinstance(job.data, PyDatasetData), has_global_batch))
+        loss_rule = replace(job.loss_rule, decision=earlier.get("loss_gets", "none"))
+        job = replace(job, stored_digest=earlier.get("digest"), loss_rule=loss_rule)
     if job.config.replay.replay and job.is_pipelined:
         keeps_pipeline = await run_and_broadcast(transport, partial(_has_whole_pipeline, job.config.replay.replay))
-        job = replace(job, earlier=job.earlier._replace(keeps_pipeline=keeps_pipeline))
+        job = replace(job, keeps_pipeline=keeps_pipeline)
     job = await _align_generators(transport, job, earlier, cleanup)
     return await run_on_all(transport, partial(job.scaled, earlier))
 

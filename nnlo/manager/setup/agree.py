@@ -16,16 +16,15 @@ from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.facts import check_facts
 from nnlo.manager.setup.probe import ModelFacts, StepFacts, adapt_to_facts
+from nnlo.migrations.digests import adopt_earlier_layout
 from nnlo.model.batch_step import IGNORED_LABEL, BatchWeight
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.running_statistics.layers import find_norms
-from nnlo.released.digests import adopt_earlier_layout
-from nnlo.released.earlier_run import FOLLOWS_BATCHES
 from nnlo.roles.plan import ExchangePlan, ReplyContent
 from nnlo.tensors.flat import Layout, StateChanges
 from nnlo.tensors.named import compute_checksum
 from nnlo.training.job import Job
-from nnlo.training.replay import read_recorded_run
+from nnlo.training.replay import FOLLOWS_BATCHES, read_recorded_run
 
 
 @dataclass(frozen=True)
@@ -162,11 +161,11 @@ async def _agree_on_layout(
     """
     changes = await _merge_changes(transport, job, plan, module, facts.changes)
     layout = await run_on_all(transport, partial(Layout.of, module, changes))
-    if job.earlier.digest and job.earlier.digest != layout.digest:
-        layout = adopt_earlier_layout(module, changes, layout, job.earlier.digest, warns=transport.rank == 0)
-    if job.earlier.digest:
+    if job.stored_digest and job.stored_digest != layout.digest:
+        layout = adopt_earlier_layout(module, changes, layout, job.stored_digest, warns=transport.rank == 0)
+    if job.stored_digest:
         earlier = await _merge_changes(transport, job, plan, module, facts.earlier_changes or facts.changes)
-        if earlier != changes and (spoiled := Layout.of(module, earlier)).digest == job.earlier.digest:
+        if earlier != changes and (spoiled := Layout.of(module, earlier)).digest == job.stored_digest:
             layout = spoiled
     digests = await all_gather_object(transport, [layout.digest, len(job.sum_names)])
     differing = [rank for rank, other in zip(transport.job_ranks, digests, strict=True) if other != digests[0]]

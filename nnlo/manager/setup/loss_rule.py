@@ -323,9 +323,9 @@ def _find_reason_to_stay_local(job: Job, samples: int, facts: StepFacts, finding
     outputs = samples * max(found.output_bytes for found in findings)
     # One batch holds all inputs, which need not fit into memory otherwise. A loss that is evidently no mean gets it.
     total = outputs + job.data.is_full_batch * samples * max(found.input_bytes for found in findings)
-    if job.earlier.loss_gets == "part":
+    if job.loss_rule.decision == "part":
         return "as in the run that this one continues"
-    if obstacle or job.earlier.loss_gets == "batch":
+    if obstacle or job.loss_rule.decision == "batch":
         return obstacle
     nbytes = outputs if any(found.is_no_mean for found in findings) else total
     if nbytes > _MOST_BYTES:

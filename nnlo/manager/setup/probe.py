@@ -182,7 +182,7 @@ def _probe_training(job: Job, state: SavedState, sample: ProbeBatch, finds_unuse
     changes = facts.changes
     if not facts.training.has_finite_loss:  # training undoes what such a batch leaves in the buffers
         facts = replace(facts, changes=replace(changes, exact=changes.exact - changes.spoiled), earlier_changes=changes)
-    if usable is not sample and job.earlier.digest:
+    if usable is not sample and job.stored_digest:
         with suppress(OptionsError):  # the earlier run cannot have begun with samples that are refused
             facts = replace(facts, earlier_changes=_probe_samples(job, state, sample, loss, finds_unused).changes)
     return facts

@@ -18,7 +18,7 @@ from nnlo.optimize.arguments import SearchArguments, check_searcher_options
 from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.journal import read_trial_journal
 from nnlo.optimize.objective import FLAG, RESOURCES, UNNAMED, FigureOfMerit, choose_objectives
-from nnlo.optimize.plan import RELEASE, SearchPlan
+from nnlo.optimize.plan import SearchPlan
 from nnlo.optimize.pruners import pruner_of
 from nnlo.optimize.python.keywords import check_space, translate_keywords
 from nnlo.optimize.searchers import SEARCHERS
@@ -29,14 +29,12 @@ from nnlo.resolve.fit import OBJECT_KEYWORDS
 from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.training import training_sections
 from nnlo.runtime.launcher import launched_rank
-from nnlo.runtime.rng import derive_numpy_seed
 from nnlo.runtime.status import supervised_status
 from nnlo.runtime.supervision import find_supervisor
 from nnlo.topology import Blocks
 from nnlo.training.config.core import OutputArguments, option_names
 from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.metric_monitor import known_mode
-from nnlo.version import __version__
 
 #: The options that a search of a function takes. All others are for the trainings, which are up to the function.
 FUNCTION_OPTIONS = {
@@ -95,13 +93,6 @@ class FunctionSearchConfig:
         """The seed of all trials: the given one, else that of the search to resume, else the script's, else 0."""
         stored = read_trial_journal(self.folder) if self.folder and self._search.opt_restore else None
         seed: int = self.options.get("seed", stored.settings.get("seed", 0) if stored else script_seed or 0)
-        if stored and RELEASE not in stored.settings:  # the journals of 0.6.0 look like those of the releases before
-            LOG.warning(
-                "%s is of an earlier release: if that was 0.6.0, and the function draws from NumPy without a seed, "
-                "begin it with np.random.seed(%d) to get the numbers of the earlier trials",
-                stored.path,
-                derive_numpy_seed(seed),
-            )
         return seed
 
     def build_plan(self, seed: int, verbose: bool) -> SearchPlan:
@@ -111,7 +102,7 @@ class FunctionSearchConfig:
         epochs = self.options.get("epochs")
         names = ("hyper_opt", "pruner", "random_state", *SEARCHERS[search.hyper_opt].settings)
         settings = {name: to_plain_value(getattr(search, name)) for name in names}  # the journal stores the keys
-        settings |= {"function": self._function_name, "seed": seed, "epochs": epochs, RELEASE: __version__}
+        settings |= {"function": self._function_name, "seed": seed, "epochs": epochs}
         allocation = None
         if self.blocks is not None:
             callers = range(1, self.blocks.ranks)

@@ -217,9 +217,7 @@ class PythonSearchConfig(SearchConfig):
 
     @property
     def trial_options(self) -> TrialOptions:
-        return PythonTrialOptions(
-            self._option_set, self.resolved, self._names, self._is_compiled, keeps_options=self._keeps_options
-        )
+        return PythonTrialOptions(self._option_set, self.resolved, self._names, self._is_compiled)
 
     def _resolve_shared(self, source: ModelSpec | None) -> ResolvedConfig:
         assert source is not None

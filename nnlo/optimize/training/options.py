@@ -42,7 +42,6 @@ class TrialOptions:
         option_set: Declares the options.
         shared: The model, the data and the training options that all trials share.
         names: What the names of the space set.
-        keeps_options: Whether a searched name such as batch stays an option if the model takes it.
         selects_compiled: Whether options that name no optimizer get that of a Keras model's `compile()`.
     """
 
@@ -50,12 +49,11 @@ class TrialOptions:
     shared: ResolvedConfig
     names: SearchedNames
     _: KW_ONLY
-    keeps_options: bool = True
     selects_compiled: bool = False
 
     def list_kept_options(self) -> dict[str, str]:
         """The searched parameters of the model that also set an option of the training, each with that option."""
-        kept = self.names.find_kept_options() if self.keeps_options else {}
+        kept = self.names.find_kept_options()
         return {name: option for name, option in kept.items() if not self.find_refusal(name, option)}
 
     def find_refusal(self, name: str, option: str) -> str | None:

@@ -21,9 +21,7 @@ from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.weights import ScoreArguments
 
-#: Settings that a journal has only where they apply. A search that began without one goes on without it.
-KEEPS_OPTIONS = "keeps_options"
-COMPILED_OPTIMIZER = "compiled_optimizer"
+#: Settings that a journal has only where they apply, and that a resumed search takes from there.
 SEED_OF_BUILD = "seed_of_build"
 PRUNER_EPOCHS = "pruner_epochs"
 #: Options that no trial's result depends on. They are not stored, and may differ when a search is resumed.

@@ -16,10 +16,10 @@ from typing import Any
 from nnlo.adapter import adapter_of
 from nnlo.errors import OptionsError, TrainingError, describe_error
 from nnlo.logs import LOG
+from nnlo.migrations.schedules import upgrade_fit_schedule
 from nnlo.model.inspect.fingerprint import ModelFingerprint
 from nnlo.optim.scheduler_config import SchedulerConfig
 from nnlo.optim.schedules import Plateau
-from nnlo.released.schedules import upgrade_fit_schedule
 from nnlo.resume import fit_schedule
 from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.resume.schedule_changes import Change, describe_changes, describe_start, list_scheduled_keys

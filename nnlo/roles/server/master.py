@@ -14,7 +14,6 @@ from nnlo.data.scheduler import BatchSpan
 from nnlo.data.share_scheduler import ShareScheduler
 from nnlo.errors import PeerLost, ProtocolError, RanksLost, TrainingError
 from nnlo.logs import LOG
-from nnlo.released.master_state import began_without_pacer
 from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import ControlSender
@@ -145,8 +144,6 @@ class Master(Coordinator):
         if not self.plan.may_pace:
             return None
         assert self.job.scale is not None
-        if self._restored and began_without_pacer(self._restored.master, self.job.scale):
-            return None
         pacer = Pacer(self.transport, self.job.scale, self._scheduler, self.job.config.verbose)
         if self._restored:
             pacer.resume(bool(self._restored.master.has_unequal_speeds))

@@ -10,7 +10,7 @@ import torch
 from nnlo.comm.base import SendRequest, Transport
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.data.scheduler import BatchSpan
-from nnlo.released.unsent_updates import add_effect
+from nnlo.migrations.unsent_updates import add_effect
 from nnlo.roles.context import RankContext
 from nnlo.roles.server.worker import PendingRequest, Worker
 from nnlo.tensors.flat import Arena
@@ -40,7 +40,7 @@ class PipelinedWorker(Worker):
         self._unsent: Header | None = None  # that of the update which a stop has kept in `_message`
         self._is_alone = job.topology.workers == 1 and not self._plan.is_synchronous  # so its pipeline never empties
         self._has_finished = False
-        self._keeps_pipeline = job.earlier.keeps_pipeline
+        self._keeps_pipeline = job.keeps_pipeline
         self._keeps_buffers = self._keeps_pipeline and job.topology.workers == 1
 
     async def _train_step(self) -> Header:

@@ -23,12 +23,10 @@ These are the formats:
 - 2 is written for checkpoints and `--record` files.
 - 3 is written for the checkpoints of a sharded model. It has the files `shard-N.safetensors`.
 
-A checkpoint opens without any of these keys; docs/upgrading.md says how it then resumes.
+A checkpoint opens without any of these keys; docs/reference/files.md says how it then resumes.
 
-- `loss_gets`, `may_gather_loss` (`job` in `manifest.json`, with split batches or `--batch all`): what the loss of `fit`
-  gets: `batch`, `part`, or `none` if there was nothing to decide. A resumed run keeps that decision, unless you give
-  `gather_loss`. `may_gather_loss` is always `true`.
-- `seeded_batches` (`job`, with a Keras `PyDataset`): marks that the run's seed shuffles the batches.
+- `loss_gets` (`job` in `manifest.json`, with split batches or `--batch all`): what the loss of `fit` gets: `batch`,
+  `part`, or `none` if there was nothing to decide. A resumed run keeps that decision, unless you give `gather_loss`.
 - `order_settings` (`job`, with files that pass through the shuffle buffer): the settings from which a resumed run
   builds the order of the samples. Without this key, it looks them up among the defaults, by the hash in `order`.
 - `lazy_shapes` (`job`, in a custom loop): the shapes of the tensors of lazy layers.

@@ -12,8 +12,8 @@ from torch.utils.data import DataLoader, TensorDataset
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
+from nnlo.migrations.digests import had_digest
 from nnlo.model import load_weights
-from nnlo.released.digests import had_digest
 from nnlo.tensors import flat
 from tests.integration.models.workloads import Adapter, prepare_qat
 from tests.support.loops import Alone, assert_close, assert_same, classify, dataset, momentum_sgd, network, running

@@ -19,7 +19,6 @@ from nnlo.experiments import pool
 from nnlo.experiments.pool import RunOutput, RunPool
 from nnlo.experiments.results import RunResult
 from nnlo.experiments.runs import RunSpec
-from nnlo.released.earlier_run import EarlierRun
 
 LONG = 60.0
 
@@ -120,7 +119,7 @@ def test_a_run_by_itself_is_that_of_the_experiment(tmp_path: Path) -> None:
         "runs: [{name: a, mode: downpour, momentum: [0.0, 0.5]}]"
     )
     asked = ExperimentArguments(file=path, virtual=True, folder=tmp_path)
-    result, batches = pickle.loads(pickle.dumps(train_run_by_name(asked, EarlierRun(), "a momentum=0.5")))
+    result, batches = pickle.loads(pickle.dumps(train_run_by_name(asked, "a momentum=0.5")))
     ExperimentDriver.experiment([str(path), "--virtual", "--folder", str(tmp_path), "--processes", "1"])
     (folder,) = tmp_path.glob("*_small")
     written = folder / "runs" / "a_momentum=0.5.json"

@@ -13,13 +13,12 @@ from nnlo.loop.objects import LoopObjects
 from nnlo.loop.resume.saved_script import SavedScript
 from nnlo.loop.state import LoopState
 from nnlo.manager.data_setup import DATASET_ORDER
-from nnlo.released.compiled_names import rename_modules
-from nnlo.released.passes import upgrade_pool
-from nnlo.released.schedules import infer_start, name_start
+from nnlo.migrations.compiled_names import rename_modules
+from nnlo.migrations.passes import upgrade_pool
+from nnlo.migrations.schedules import infer_start, name_start
 from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.resume.schedule_changes import find_other_rate, read_position
 from nnlo.storage.checkpoint.serialize import Tree
-from nnlo.torch_compat import BATCH_NORMS
 
 _LATER_COUNTS = ("phase", "first_epoch", "first_step", "start", "backward_passes")
 
@@ -95,8 +94,6 @@ def upgrade_script_state(saved: SavedScript, state: LoopState) -> None:
     """Upgrade what needs the script's objects and loaders in a result of `ScriptStates.read`, before it is loaded."""
     if "optimizer_uses" not in saved.objects:  # up to version 0.7.0
         _upgrade_objects(saved, state.objects)
-    if saved.position.get("draws") is None:
-        _keep_old_cut(state)
     for entry in saved.position["passes"]:
         if "index" not in entry:
             entry["index"] = _count_done_steps(entry, state.iterators.sources.get(FIRST), len(saved.all_passes))
@@ -146,10 +143,3 @@ def _count_done_steps(saved: Tree, source: LoaderSource | None, workers: int) ->
         return 0
     batches = source.count_batches(WorkerRank(0, 1), length)
     return max(0, batches - len(upgrade_pool(saved, batches)["pool"])) // workers
-
-
-def _keep_old_cut(state: LoopState) -> None:
-    """Allow batch slices of one sample in a run from before version 0.3.0, unless it has BatchNorm."""
-    if not any(isinstance(layer, BATCH_NORMS) for model in state.objects.modules for layer in model.modules()):
-        for source in state.iterators.sources.values():
-            source.least_part = source.least_part if source.loader.drop_last else 1

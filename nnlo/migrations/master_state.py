@@ -4,25 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from nnlo.resume.state import MasterState
 from nnlo.storage.checkpoint.serialize import Tree
-from nnlo.training.scale import Scale
 from nnlo.training.score_rules import KERAS_CALLBACKS, ScoreRule, find_scored_metrics
 
 
 def upgrade_master(master: Tree, history: Tree) -> None:
-    """Add the keys that `master` lacks. See `nnlo.released.schedules` for the controller's "schedule"."""
+    """Add the keys that `master` lacks. See `nnlo.migrations.schedules` for the controller's "schedule"."""
     if "rate" not in master:  # up to version 0.7.0
         groups = master["control"]["groups"] if "control" in master else ()
         master["rate"] = next((entry.get("lr") for entry in [*groups, *history["epochs"][-1:]]), None)
     if "control" in master:
         defaults: Tree = {"further_schedulers": [], "schedulers_waited": [], "attributes": {}}
         master["control"] = {**defaults, "optimizer_use": None, **master["control"]}
-
-
-def began_without_pacer(master: MasterState, scale: Scale) -> bool:
-    """Whether the saved run began in a release without paced steps, and so goes on without them."""
-    return master.has_unequal_speeds is None and not scale.is_for_recipe
 
 
 def add_score_rules(record: Tree) -> None:
