@@ -145,7 +145,7 @@ class Rule(NamedTuple):
     Attributes:
         subjects: Terms, separated by " | "; so are `beside` and `without`.
         message: What is wrong, and the fix. It may name the {subject}, the {other} term and the value of any {option}.
-        warns: Whether the run goes on. That is for what a release has accepted, if the result is right without it.
+        warns: Whether the run goes on. That is for an option without which the result is right.
     """
 
     subjects: str

@@ -64,7 +64,6 @@ def option(
     or_list: bool = False,
     or_numbers: bool = False,
     as_switch: float | Path | None = None,
-    off_only: bool = False,
 ) -> Any:
     """Declare one field of an `Options` class.
 
@@ -86,7 +85,6 @@ def option(
         or_list: Whether a list of names may stand for a text with commas between them.
         or_numbers: The same for a list of numbers.
         as_switch: The value that the flag alone, or True, stands for; False then stands for the default.
-        off_only: Whether a switch has only the flag `--no-NAME`.
 
     Returns:
         The field of the dataclass.
@@ -107,7 +105,6 @@ def option(
         "or_list": or_list,
         "or_numbers": or_numbers,
         "as_switch": as_switch,
-        "off_only": off_only,
     }
     if isinstance(default, (dict, list)):
         return dataclasses.field(default_factory=lambda: type(default)(default), metadata=metadata)

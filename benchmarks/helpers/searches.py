@@ -29,7 +29,7 @@ from nnlo.optimize.plan import run_search
 from nnlo.optimize.protocol import TrialAssignment, TrialOutcome
 from nnlo.optimize.pruners import pruner_of
 from nnlo.optimize.search import Limits, Search
-from nnlo.optimize.searchers import SEARCHERS, Asked, Searcher, Told
+from nnlo.optimize.searchers import SEARCHERS, Candidate, Observation, Searcher
 from nnlo.optimize.space import Space
 from nnlo.optimize.training.block import DispatcherLink, TrialTrainer, WeightsSerializer
 from nnlo.optimize.trial import BusyInterval, Parameters, Status
@@ -95,7 +95,7 @@ class TimedSearcher(Searcher):
     def trials(self) -> int:
         return self._inner.trials
 
-    def ask(self, number: int, ended: Sequence[Told], running: Sequence[Asked]) -> Parameters:
+    def ask(self, number: int, ended: Sequence[Observation], running: Sequence[Candidate]) -> Parameters:
         began = time.process_time()
         point = self._inner.ask(number, ended, running)
         self.asks.append(time.process_time() - began)

@@ -305,11 +305,6 @@ class ServerAlgorithm(Algorithm):
         """Whether a worker's weights are the weights of the last reply, whatever it had before."""
         return self.reply_is_weights and not self.pull_first
 
-    @property
-    def catches_up(self) -> bool:
-        """Whether a worker that had to wait for batches is answered with the centre weights as they are by then."""
-        return not self.pull_first and (self.reply_is_weights or self.reply_is_move or self.pipelined)
-
     def reply_wire(self, layout: Layout) -> Codec[Any] | None:
         """The codec of replies, which are the result of `step` or, with `reply_is_move`, differences.
 

@@ -19,7 +19,6 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from nnlo.cli.console import protect_streams
-from nnlo.cli.released_flags import RELEASED_FLAGS
 from nnlo.cli.short_help import SHORT_HELP
 from nnlo.errors import MpiFault, NnloError, OptionsError
 from nnlo.logs import LOG, log_fatal_error
@@ -33,16 +32,13 @@ from nnlo.options import (
     unwrap_optional,
 )
 from nnlo.resolve.option_set import OptionSet
-from nnlo.runtime.launcher import is_size_unknown, is_started_by_srun, launched_rank, launched_size
+from nnlo.runtime.launcher import is_size_unknown, is_started_by_srun, launched_rank
 from nnlo.runtime.status import report_error, report_success
 from nnlo.text.decoding import TextError, expand_path
-from nnlo.text.encoding import as_file_name, as_readable
 from nnlo.text.yaml_reader import read_yaml
 
 #: Seconds for unconnected ranks to exit before the first. srun would kill them, and report 143 as the exit code.
 _LATE_RANKS_SECONDS = 3.0
-#: How much of a text an error quotes on each side of a character that cannot be encoded.
-_QUOTED_CHARACTERS = 40
 _EPILOG = (
     "Names can be written with - or _, and shortened if they remain unambiguous. --no-NAME turns a switch off. If an "
     "option is given twice, the last one counts."
@@ -190,19 +186,13 @@ class Command(OptionSet):
         return [flag for action in self.parser._actions for flag in action.option_strings if flag.startswith("--")]
 
     def _complete_flag(self, word: str) -> str:
-        """Complete a shortened flag: `--train_d=a_b` becomes `--train-data=a_b`. Other words are unchanged.
-
-        A prefix of exactly one released flag means that flag, whichever flags were added since.
-        """
+        """Complete a shortened flag: `--train_d=a_b` becomes `--train-data=a_b`. Other words are unchanged."""
         if not word.startswith("--") or word == "--":
             return word
         name, sign, value = word.partition("=")
         name = name.replace("_", "-")
         flags = self._flags()
         matches = [name] if name in flags else [flag for flag in flags if flag.startswith(name)]
-        for release in RELEASED_FLAGS.get(self.parser.prog, ()):
-            if len(released := release.intersection(matches)) == 1:
-                matches = list(released)
         if len(matches) > 1:
             raise OptionsError(f"{name} is short for several options: choose one of {', '.join(matches)}")
         if not matches:
@@ -273,9 +263,7 @@ def _add_switch(group: Any, field: dataclasses.Field[Any], default: Any) -> None
     yes = flag_of(field.name)
     no = flag_of("no_" + field.name)
     text = _escape_percent(field.metadata["help"])
-    if field.metadata["off_only"]:
-        group.add_argument(no, dest=field.name, action="store_false", help=text)
-    elif default:
+    if default:
         group.add_argument(yes, dest=field.name, action=argparse.BooleanOptionalAction, help=f"{text} (default {yes})")
     else:
         group.add_argument(yes, dest=field.name, action="store_true", help=text)
@@ -294,19 +282,6 @@ def format_default(default: Any) -> str:
     return f"{default:g}" if isinstance(default, float) else str(default)
 
 
-def _call_with_encoding_errors(main: Callable[[], int | None]) -> int | None:
-    """Call `main`. Raises OptionsError for a name that a library cannot encode, whichever option has brought it."""
-    try:
-        return main()
-    except UnicodeEncodeError as error:
-        is_locales_fault = as_file_name(error.object) != as_readable(error.object)
-        if not is_locales_fault or launched_size() > 1:  # the other ranks would wait for a rank that merely exits
-            raise
-        text = as_readable(error.object[max(0, error.start - _QUOTED_CHARACTERS) : error.end + _QUOTED_CHARACTERS])
-        fix = "set PYTHONUTF8=1, or use a name of ASCII characters"
-        raise OptionsError(f"{text!r} cannot be encoded in {error.encoding}: {fix}") from error
-
-
 def run(prog: str, main: Callable[[], int | None]) -> NoReturn:
     """Run a command and exit with the code that it returns, or with that of an NnloError, which rank 0 prints.
 
@@ -317,7 +292,7 @@ def run(prog: str, main: Callable[[], int | None]) -> NoReturn:
     protect_streams()
     atexit.unregister(gc.unfreeze)  # which `nnlo.runtime.fast_import` has registered for scripts
     try:
-        code = _call_with_encoding_errors(main)
+        code = main()
     except NnloError as error:
         reports = launched_rank() == 0 or (launched_rank() == 1 and isinstance(error, MpiFault) and is_size_unknown())
         if reports:

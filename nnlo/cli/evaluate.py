@@ -97,15 +97,9 @@ def evaluate(manager: MPIManager, user_options: Values, test_files: HeldOutFiles
     metrics |= {f"test_{name}": value for name, value in (tested or {}).items()}
     if "output" in user_options:
         paths += _write_metrics(files, {"model": builder.name, "weights": str(builder.origin), **metrics})
-    lines = [f"{builder.name}: {format_metrics(metrics)} ({builder.origin})"]
-    # Scripts for 0.8.0 read the metrics from the last line. Only those for 0.9.0 have these flags, and read the paths.
-    lists_paths = bool(files.exports) or test_files is not None
     for path in paths:
-        if lists_paths:
-            lines.append(f"  {path}")
-        else:
-            announce(f"wrote {path}", verbose=True)
-    print(*lines, sep="\n", flush=True)
+        announce(f"wrote {path}", verbose=True)
+    print(f"{builder.name}: {format_metrics(metrics)} ({builder.origin})", flush=True)
 
 
 def _write_metrics(files: OutputFiles, document: Mapping[str, Any]) -> list[Path]:

@@ -1,12 +1,11 @@
 """Models: building them, their losses and metrics, gradients and evaluation."""
 
 from nnlo.model.builder import ModelBuilder, ModelFromJson, ModelPytorch
-from nnlo.model.checks import check_fit, check_gradient, output_of
-from nnlo.model.gradient import BatchGradient, DeviceGradient
+from nnlo.model.checks import check_fit
+from nnlo.model.gradient import BatchGradient
 from nnlo.model.losses import LOSSES, Loss, get_loss
 from nnlo.model.metrics import METRICS, Metric, get_metric, get_metrics
 from nnlo.model.precision import AMP, ScaledStep, check_amp, get_amp
-from nnlo.model.replica import Replica, replica_of
 from nnlo.model.scores.whole_set import WholeSetMetric
 from nnlo.model.source import ModelSource, load_model, ready_made
 from nnlo.model.step import GradientStep, evaluate
@@ -18,7 +17,6 @@ __all__ = [
     "LOSSES",
     "METRICS",
     "BatchGradient",
-    "DeviceGradient",
     "GradientStep",
     "Loss",
     "Metric",
@@ -26,13 +24,10 @@ __all__ = [
     "ModelFromJson",
     "ModelPytorch",
     "ModelSource",
-    "RemoteGradient",
-    "Replica",
     "ScaledStep",
     "WholeSetMetric",
     "check_amp",
     "check_fit",
-    "check_gradient",
     "evaluate",
     "get_amp",
     "get_loss",
@@ -40,10 +35,6 @@ __all__ = [
     "get_metrics",
     "load_model",
     "load_weights",
-    "output_of",
     "ready_made",
-    "replica_of",
     "user_code",
 ]
-
-RemoteGradient = DeviceGradient  # the name in release 0.1.0

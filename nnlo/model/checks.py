@@ -12,9 +12,8 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.errors import NnloError, OptionsError, describe_with_location
-from nnlo.model.backward.derivatives import call_with_derivatives
 from nnlo.model.batch_step import StepResult
-from nnlo.model.inputs import forward, match_input_names, split_labels
+from nnlo.model.inputs import match_input_names, split_labels
 from nnlo.model.inspect.state import preserve_state
 from nnlo.model.labels import (
     LABELS_ADVICE,
@@ -31,7 +30,7 @@ from nnlo.model.labels import (
 from nnlo.model.losses import LOSSES, Loss
 from nnlo.model.metrics import CustomMetric, Metric, batch_metrics
 from nnlo.model.scores.dataset_metrics import MetricAccumulators
-from nnlo.model.step import eval_mode, eval_without_grad, training_mode
+from nnlo.model.step import eval_mode, training_mode
 from nnlo.model.weighted_loss import WeightedLoss
 from nnlo.tensors.structure import clone_batch, list_arrays, map_tensors
 
@@ -165,15 +164,6 @@ def run_step(
         raise ModelError(f"{name} fails on a first batch ({describe_with_location(error)}): {fix}") from error
 
 
-def output_of(module: nn.Module, x: Any) -> Any:
-    """The model's output for a small batch, in eval mode. Raises OptionsError if the model cannot take the input."""
-    try:
-        with eval_without_grad(module):
-            return call_with_derivatives(forward, module, x)
-    except Exception as error:
-        raise _input_error(x, error) from error
-
-
 def _input_error(x: Any, error: Exception) -> OptionsError:
     cause = describe_with_location(error)
     if isinstance(x, Tensor) or (type(x) is list and x and all(isinstance(item, Tensor) for item in x)):
@@ -247,18 +237,6 @@ def _check_call(subject: str, function: Loss | Metric, output: Tensors, y: Tenso
     if not isinstance(value, Tensor) or value.dim() != 0:
         description = format_shapes(value) if isinstance(value, Tensor) else type(value).__name__
         raise OptionsError(f"{where} gives {description}: expected a scalar tensor with the mean over the samples")
-
-
-def check_gradient(module: nn.Module, x: Any, y: Any, loss: Loss) -> None:
-    """Raises OptionsError if a small batch, which has passed `check_fit`, gives no gradient to train with.
-
-    A model may do without a gradient in eval mode, so it is tried again in training mode.
-    """
-    with trial_mode(module, loss):
-        if loss.of(loss.step.run_in_micro_batches(module, x, y)).requires_grad:
-            return
-    with training_mode(module):
-        require_gradient(loss.step.run_in_micro_batches(module, x, y), loss)
 
 
 def trial_mode(module: nn.Module, loss: Loss) -> AbstractContextManager[None]:

@@ -13,10 +13,8 @@ from nnlo.model.batch_step import StepResult
 from nnlo.model.losses import Loss
 from nnlo.model.metrics import Metric
 from nnlo.model.precision import ScaledStep
-from nnlo.model.replica import Replica, place_objective
 from nnlo.model.step import GradientStep
-from nnlo.tensors.flat import FlatModel, Layout, count_elements
-from nnlo.tensors.placement import sum_dtype
+from nnlo.tensors.flat import Layout
 
 if TYPE_CHECKING:
     from nnlo.model.micro_batches.step import AccumulationPlan
@@ -91,44 +89,3 @@ class BatchGradient:
     def close(self) -> None:
         """Detach the module's gradients from the flat vector."""
         self.gradients.close()
-
-
-class DeviceGradient(BatchGradient):
-    """A BatchGradient for a program that keeps `flat` on the host, and computes with `replica`.
-
-    Each call copies the weights and buffers there, and the results back; workers keep theirs on the device instead.
-    `stream` is not used.
-    """
-
-    def __init__(
-        self,
-        replica: Replica,
-        flat: FlatModel,
-        gradient: Tensor,
-        loss: Loss,
-        metrics: Sequence[Metric] = (),
-        amp: torch.dtype | None = None,
-        stream: object = None,
-    ) -> None:
-        device = replica.device
-        weights, buffers = (tensor.to(device, copy=True) for tensor in (flat.vector, flat.buffers))
-        self._replica = replica
-        self._flat = flat
-        self._device_flat = FlatModel(replica.module, flat.layout, weights, buffers)
-        self._gradient = gradient
-        loss, metrics = place_objective(loss, metrics, device)
-        super().__init__(replica.module, flat.layout, torch.zeros_like(weights), loss, metrics, amp)
-
-    def __call__(self, x: Any, y: Any, sums: Tensor, samples: int | None = None) -> Tensor:
-        device = self._replica.device
-        counters = torch.zeros(count_elements(self._flat.layout.counters), dtype=torch.int64, device="cpu")
-        self._flat.gather(counters)
-        self._device_flat.load(self._flat.vector, self._flat.buffers, counters.to(device))
-        device_sums = torch.zeros(len(sums), dtype=sum_dtype(device), device=device)
-        x, y = self._replica.moved((x, y))
-        loss = super().__call__(x, y, device_sums, samples)
-        self._gradient.copy_(self.gradients.vector)
-        sums.add_(device_sums.to(sums.device))
-        self._device_flat.gather(counters)
-        self._flat.load(self._flat.vector, self._device_flat.buffers, counters)
-        return loss

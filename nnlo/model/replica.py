@@ -4,24 +4,21 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import Any, TypeVar
 
 import torch
 from torch import nn
 
 from nnlo.errors import OptionsError, describe_error
-from nnlo.model.checks import check_fit
 from nnlo.model.losses import Loss
 from nnlo.model.metrics import DatasetMetric, Metric
 from nnlo.model.step import evaluate
 from nnlo.observer import Observer
 from nnlo.runtime.accelerator import use_device
 from nnlo.runtime.watchdog import watched_batches
-from nnlo.tensors.named import list_parts, named_tensors
+from nnlo.tensors.named import list_parts
 from nnlo.tensors.placement import (
     HOST,
-    copy_to,
     device_of,
     list_attribute_tensors,
     move_attributes,
@@ -99,42 +96,3 @@ def place_objective(
         shared.extend(list_parts(module))
     placed = (placed_on(metric, HOST if isinstance(metric, DatasetMetric) else device, shared) for metric in metrics)
     return placed_on(loss, device, shared), tuple(placed)
-
-
-class Replica:
-    """A copy of `module` on `device`. To evaluate another module of the same kind, it loads that module's weights."""
-
-    def __init__(self, module: nn.Module, device: torch.device) -> None:
-        self.module = copy_to(module, HOST)
-        self.device = device
-        place_model(self.module, device)
-
-    def moved(self, value: Any) -> Any:
-        """The tensors of a batch, copied to the device."""
-        return move_batch(Staging(self.device), value)
-
-    def evaluate(
-        self, module: nn.Module, batches: Iterable[tuple[Any, ...]], loss: Loss, metrics: Sequence[Metric] = ()
-    ) -> dict[str, float]:
-        """Like `nnlo.model.evaluate` for `module`, but computed on the device."""
-        for target, source in zip(named_tensors(self.module).values(), named_tensors(module).values(), strict=True):
-            if target.shape == source.shape:  # else a cache that has grown on one of them
-                target.detach().copy_(source.detach())
-        return evaluate_on_device(self.module, batches, *place_objective(loss, metrics, self.device))
-
-
-def replica_of(
-    module: nn.Module, device: str, batch: tuple[Any, Any] | None, loss: Loss, metrics: Sequence[Metric]
-) -> Replica | None:
-    """A copy of the model on a GPU, tested with a small batch if one is given; None if `device` is the CPU.
-
-    Raises OptionsError if the model does not work there.
-    """
-    if device == "cpu":
-        return None
-    replica = Replica(module, torch.device(device))
-    if batch is not None:
-        x, y = replica.moved(batch)
-        loss, metrics = place_objective(loss, metrics, replica.device)
-        try_on_device(replica.module, partial(check_fit, replica.module, x, y, loss, metrics))
-    return replica

@@ -4,7 +4,7 @@ from nnlo.optim.clip import NO_CLIP, Clip
 from nnlo.optim.flat_optimizer import FlatOptimizer
 from nnlo.optim.groups import ParameterGroup, groups_of
 from nnlo.optim.schedules import SCHEDULES, Schedule
-from nnlo.optim.spec import OPTIMIZERS, OptimizerSpec, check_optimizer
+from nnlo.optim.spec import OPTIMIZERS, OptimizerSpec
 
 __all__ = [
     "NO_CLIP",
@@ -12,13 +12,8 @@ __all__ = [
     "SCHEDULES",
     "Clip",
     "FlatOptimizer",
-    "Group",
     "OptimizerSpec",
     "ParameterGroup",
     "Schedule",
     "groups_of",
-    "name_optimizer",
 ]
-
-Group = ParameterGroup  # the name in release 0.1.0
-name_optimizer = check_optimizer  # a released name; its result is accepted wherever names are

@@ -90,11 +90,6 @@ class Space:
             raise OptionsError(f"{name}: in its condition, {error}") from None
 
     @property
-    def is_conditional(self) -> bool:
-        """Whether a dimension has a condition."""
-        return any(self.conditions.values())
-
-    @property
     def is_plain(self) -> bool:
         """Whether `recorded` has all of it: no choice is a tuple, a class or another object that JSON lacks."""
         return all(repr(one.choices) == repr(one.values) for one in self.dimensions if isinstance(one, Categorical))

@@ -16,7 +16,6 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.data.batches.own_iterators import read_on_virtual_ranks
 from nnlo.data.sample_weights import SampleWeights
 from nnlo.errors import OptionsError
-from nnlo.logs import warn_once
 from nnlo.manager import MPIManager
 from nnlo.manager.manager import keep_warnings
 from nnlo.model.label_weights import spell_class_weights
@@ -28,7 +27,6 @@ from nnlo.resolve.compiled import optimizes_on_workers, select_compiled_optimize
 from nnlo.resolve.defaults import give_optimizer_to_workers
 from nnlo.resolve.option_set import OptionSet, Values
 from nnlo.resolve.training import ResolvedConfig, build_manager
-from nnlo.runtime.launcher import launched_rank
 from nnlo.tensors.sharded import has_shards
 from nnlo.training.config.core import TrainingArguments, option_names
 from nnlo.training.config.weights import ScoreArguments
@@ -36,7 +34,7 @@ from nnlo.training.config.weights import ScoreArguments
 _NO_MODEL = ": if it is the model of an MPIManager, which only rank 0 has, pass comm.bcast(manager.model)"
 _TEST_OPTIONS = sorted(option_names(ScoreArguments))
 #: Options of TrainingDriver that name a model or data, or that make it do something other than train.
-DRIVER_OPTIONS = ("model_params", "data", "evaluate", "predict", "dry_run", "check_data", *_TEST_OPTIONS)
+DRIVER_OPTIONS = ("model_params", "data", "dataset", "evaluate", "predict", "dry_run", "check_data", *_TEST_OPTIONS)
 #: Options for which `Algo` and `MPIManager` take objects too.
 _ALGO_OBJECTS = ("loss", "metrics")
 _MANAGER_OBJECTS = ("schedule", "early_stopping", "target_metric", "train_split", "sample_sizes")
@@ -82,8 +80,6 @@ def check_keywords(option_set: OptionSet, keywords: Values, function: str, is_of
         fix = "call nnlo.evaluate() afterwards" if refused[0] in _TEST_OPTIONS else "drop it"
         raise OptionsError(f"{refused[0]} is an option of TrainingDriver that {function} does not have: {fix}")
     options = {name: value for name, value in keywords.items() if value is not None}
-    if "dataset" in options and not launched_rank():  # another name of `data`, which released programs give
-        warn_once(f"{function} trains on the data that dataset= names, instead of train_data: drop it to use those")
     if is_of_keras:
         for word, name in (("sample_weight", "sample_weights"), ("class_weight", "class_weights")):
             if word in options and name not in options:

@@ -28,8 +28,7 @@ class Role(Enum):
     """What a rank does."""
 
     HEAD = "head"  # rank 0: the master, or the root above the aggregators
-    MASTER = "master"  # the released name of AGGREGATOR
-    AGGREGATOR = MASTER  # merges the updates of its own workers for the root
+    AGGREGATOR = "master"  # merges the updates of its own workers for the root
     SERVER = "server"  # holds a slice of the centre weights, as rank 0 does
     WORKER = "worker"  # trains; the leader of a team where workers are teams
     MEMBER = "member"  # computes for the leader of its team
@@ -130,11 +129,6 @@ class Topology:
     def rank_with_one_server(self, rank: int) -> int:
         """The number that this rank would have with one server; seeds and checkpoints go by it."""
         return max(0, rank - self.servers + 1)
-
-    @property
-    def crew(self) -> Topology:
-        """The name of `exchange_group` in release 0.1.0."""
-        return self.exchange_group
 
 
 def _assign_roles(size: int, masters: int, processes: int) -> list[Node]:

@@ -1,4 +1,4 @@
-"""The ready-made loggers, under a released import path."""
+"""The ready-made loggers, beside `Callback` and `SaveBest`, where the manual lists them too."""
 
 from nnlo.reporting.loggers import CSVLogger, JSONLinesLogger, LearningRateMonitor, TensorBoard
 

@@ -19,8 +19,6 @@ import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import NnloError, OptionsError
 from nnlo.keras.backend import import_keras
-from nnlo.model import BatchGradient, DeviceGradient, Replica, get_loss
-from nnlo.tensors.flat import FlatModel, Layout
 from nnlo.tensors.placement import move_module
 from tests.support.jobs import labelled
 
@@ -304,19 +302,6 @@ def test_labels_that_the_cpu_refuses_are_refused(loss: str, labels: Tensor, valu
             nnlo.fit(plain(), (X, labels), batch=6, epochs=1, loss=loss, device=str(on), verbose=False)
         errors.append(repr(refused.value))
     assert errors[0] == errors[1]
-
-
-def test_the_released_device_gradient_gives_that_of_the_cpu(device: torch.device) -> None:
-    module = nn.Sequential(*plain(), nn.BatchNorm1d(4))
-    layout = Layout.of(module)
-    flat = FlatModel(module, layout, torch.zeros(layout.numel), torch.zeros(8))
-    loss = get_loss("categorical_crossentropy")
-    there, here = torch.zeros(2, layout.numel).unbind()
-    sums = torch.zeros(2, 1, dtype=torch.float64)
-    DeviceGradient(Replica(module, device), flat, there, loss)(X, Y, sums[0])
-    assert module[-1].num_batches_tracked == 1
-    BatchGradient(module, layout, here, loss)(X, Y, sums[1])
-    torch.testing.assert_close((there, sums[0].float()), (here, sums[1].float()))
 
 
 def test_a_loss_that_cannot_be_moved_is_refused(device: torch.device) -> None:

@@ -14,7 +14,7 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.manager import session
 from nnlo.model import evaluate, get_loss, get_metrics
-from nnlo.model.replica import Replica, evaluate_on_device
+from nnlo.model.replica import evaluate_on_device
 from nnlo.roles.server.store import MasterStore
 from nnlo.roles.validation.assistant import PieceScorer
 from tests.support.jobs import labelled
@@ -135,11 +135,10 @@ def test_validation_waits_for_the_device_only_at_its_end(device, count):
     loss = get_loss("categorical_crossentropy")
     metrics = get_metrics(["acc", "auc", "f1"], loss)
     batches = list(zip(X.split(4), Y.split(4), strict=True))
-    replica = Replica(model, device)
+    placed = copy.deepcopy(model).to(device)
     count.clear()
-    results = evaluate_on_device(replica.module, batches, loss, metrics)
+    results = evaluate_on_device(placed, batches, loss, metrics)
     assert count["blocking"] <= 2
-    assert replica.evaluate(model, batches, loss, metrics) == results
     assert results == pytest.approx(evaluate(model, batches, loss, metrics), rel=1e-12)
 
 

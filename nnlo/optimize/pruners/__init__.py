@@ -6,8 +6,6 @@ from nnlo.optimize.pruners.hyperband import HyperbandPruner
 from nnlo.optimize.pruners.median import MedianPruner
 from nnlo.optimize.pruners.stopping import StoppingAshaPruner, StoppingHyperbandPruner
 
-Leg = TrainingSegment  # an older name, kept for programs that import it
-
 PRUNERS.register("none", Pruner)
 PRUNERS.register("median", MedianPruner)
 PRUNERS.register("asha", AshaPruner)
@@ -16,4 +14,4 @@ PRUNERS.register("hyperband", HyperbandPruner)
 STOPPING_FORMS[AshaPruner] = StoppingAshaPruner
 STOPPING_FORMS[HyperbandPruner] = StoppingHyperbandPruner
 
-__all__ = ["PRUNERS", "Curves", "Leg", "Pruner", "TrainingSegment", "check_folds", "pruner_of"]
+__all__ = ["PRUNERS", "Curves", "Pruner", "TrainingSegment", "check_folds", "pruner_of"]

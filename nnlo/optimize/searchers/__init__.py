@@ -6,14 +6,10 @@ from nnlo.optimize.searchers.genetic import GeneticSearcher
 from nnlo.optimize.searchers.optuna import OptunaSearcher
 from nnlo.optimize.searchers.simple import GridSearcher, RandomSearcher
 
-# Older names, kept for programs that import them.
-Asked = Candidate
-Told = Observation
-
 SEARCHERS.register("bayesian", BayesianSearcher)
 SEARCHERS.register("random", RandomSearcher)
 SEARCHERS.register("grid", GridSearcher)
 SEARCHERS.register("genetic", GeneticSearcher)
 SEARCHERS.register("optuna", OptunaSearcher)
 
-__all__ = ["SEARCHERS", "Asked", "Candidate", "Observation", "Searcher", "Told"]
+__all__ = ["SEARCHERS", "Candidate", "Observation", "Searcher"]

@@ -26,8 +26,6 @@ from nnlo.training.config.core import (
 PROG = "TrainingDriver"
 MODEL_PARAMS = "model_params"
 
-_OFF_ONLY = {field.name for field in fields_of(DataArguments) if field.metadata["off_only"]}
-
 
 def build_trial_command(
     trial: Trial,
@@ -97,8 +95,6 @@ def _mark_variable(name: str, secret: str) -> str:
 
 def _option_words(name: str, value: Any) -> list[str]:
     """The command-line words of an option. None is left out, unless the option accepts the word "none"."""
-    if name in _OFF_ONLY and value is not False:
-        return []
     if isinstance(value, bool):
         return [flag_of(name if value else f"no_{name}")]
     if value is None and not _accepts_none(name):

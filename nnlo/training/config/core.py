@@ -123,8 +123,7 @@ class DataArguments(Options):
     )
     shuffle: bool | None = option(
         None,
-        help="train on arrays, datasets and files in their order, instead of a new random order in each epoch",
-        off_only=True,  # --shuffle is a released abbreviation of --shuffle-buffer
+        help="give arrays, datasets and files a new order in each epoch (the default); --no-shuffle keeps their order",
     )
     shuffle_buffer: int | None = option(
         None,

@@ -114,19 +114,12 @@ def test_an_experiment_takes_the_data_of_a_model_file(tmp_path, capsys):
     assert "a: val_loss " in capsys.readouterr().out
 
 
-@pytest.mark.slow
-def test_a_named_dataset_takes_the_place_of_the_data_with_a_warning(caplog):
-    model = nn.Sequential(nn.Flatten(), nn.Linear(28 * 28, 10))
-    history = nnlo.fit(model, (X, Y), dataset="digits", **QUIET | {"epochs": 1})
-    assert history["epochs"][0]["samples"] > len(X)
-    assert "instead of train_data" in caplog.text
-
-
 @pytest.mark.parametrize(
     ("data", "options", "message"),
     [
         ([(X, Y)], {"epoch": 3}, "did you mean epochs"),
         ([(X, Y)], {"dry_run": True}, "dry_run is an option of TrainingDriver"),
+        ([(X, Y)], {"dataset": "digits"}, "dataset is an option of TrainingDriver"),
         ([(X, Y)], {"elastic_force": 0.5}, "not read by mode='downpour'"),
         ([X, Y], {}, r"give \(x, y\)"),
     ],

@@ -7,7 +7,6 @@ import torch
 from torch import nn
 
 import nnlo
-from nnlo.cli.training import command
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.optim import Schedule
@@ -80,10 +79,6 @@ def test_only_given_settings_are_recorded():
 def test_two_warmups_are_refused(options):
     with pytest.raises(OptionsError, match="both set the warm-up"):
         fit(warmup_steps=3, **options)
-
-
-def test_abbreviations_of_warmup_keep_their_meaning():
-    assert command().parse(["--warm", "1", "--warmup-s", "3"]) == {"warmup": 1, "warmup_steps": 3}
 
 
 def test_a_search_sets_the_option_if_no_function_takes_the_name():

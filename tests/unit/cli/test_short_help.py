@@ -25,7 +25,7 @@ def listed_options(text):
 
 @pytest.mark.parametrize("prog", SHORT_HELP)
 def test_help_lists_the_common_options_and_help_all_lists_all(prog, capsys):
-    for flag in ("-h", "--help", "--hel", "--he"):
+    for flag in ("-h", "--help"):
         assert listed_options(print_help(prog, flag, capsys)) == SHORT_HELP[prog].options
     assert listed_options(print_help(prog, "--help-all", capsys)) >= {*SHORT_HELP[prog].options, "elastic_force"}
 

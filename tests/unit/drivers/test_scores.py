@@ -165,30 +165,22 @@ def test_another_metric_of_keras_early_stopping_gets_a_warning():
         assert ("pass save_best='val_acc'" in str(history.get("warnings"))) == (not options)
 
 
-def test_the_metrics_are_the_only_line_of_an_evaluation_that_writes_files(capsys):
+@pytest.mark.parametrize("kind", ["val", "test"])
+def test_the_metrics_are_the_only_line_of_an_evaluation_that_writes_files(capsys, kind):
     run_driver("--epochs", "1")
     capsys.readouterr()
-    evaluate("mlp_t_weights.pt", "--val-data", "val.list")
+    evaluate("mlp_t_weights.pt", f"--{kind}-data", "val.list")
     printed = capsys.readouterr()
     (line,) = printed.out.splitlines()
-    assert line.startswith("mlp: val_loss ")
+    assert line.startswith(f"mlp: {kind}_loss ")
     assert "scores/mlp_t_evaluation.json" in printed.err
-
-
-def test_the_path_of_a_test_score_follows_its_metrics(capsys):
-    run_driver("--epochs", "1")
-    capsys.readouterr()
-    evaluate("mlp_t_weights.pt", "--test-data", "val.list")
-    metrics, path = capsys.readouterr().out.splitlines()
-    assert metrics.startswith("mlp: test_loss ")
-    assert path == "  scores/mlp_t_evaluation.json"
 
 
 def test_saved_weights_are_exported(capsys):
     run_driver("--epochs", "1")
     evaluate("mlp_t_weights.pt", "--val-data", "val.list", "--export", "torch-export")
     (path,) = Path("scores").glob("*.pt2")
-    assert f"  {path}" in capsys.readouterr().out.splitlines()
+    assert f"wrote {path}" in capsys.readouterr().err
     x = torch.from_numpy(X)
     torch.testing.assert_close(torch.export.load(path).module()(x), load_model("mlp_t_weights.pt")(x))
 

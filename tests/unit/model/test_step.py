@@ -10,7 +10,7 @@ from torch import nn
 
 from nnlo import Algo, MPIManager
 from nnlo.errors import DataError, OptionsError
-from nnlo.model.checks import check_fit, check_gradient
+from nnlo.model.checks import check_fit
 from nnlo.model.inspect.state import SavedState, find_state_changes
 from nnlo.model.losses import Loss, get_loss
 from nnlo.model.metrics import get_metric, get_metrics
@@ -297,24 +297,26 @@ class Cut(nn.Linear):
         return output.detach() if self.training in self.modes else output
 
 
-def test_a_model_without_gradient_is_refused_before_training():
+def train_one_epoch(build, loss):
     rows = Rows(X.numpy(), torch.zeros(2).numpy(), 1)
+    return MPIManager(None, rows, Algo(loss=loss), Built(build), 1, ["all"], None, output=None).train()
+
+
+def test_a_model_without_gradient_is_refused_before_training():
     with pytest.raises(OptionsError, match=r"^the model's output has no gradient to train with: drop argmax, "):
-        MPIManager(None, rows, Algo(loss="mse"), Built(lambda: Cut(True, False)), 1, ["all"], None, output=None).train()
+        train_one_epoch(lambda: Cut(True, False), "mse")
 
 
 def test_a_loss_without_gradient_is_named():
-    cut = Loss("own.py:cut", lambda output, labels: output.detach().mean(), None)
-    with pytest.raises(OptionsError, match=r"^loss 'own\.py:cut' has no gradient"):
-        check_gradient(nn.Linear(6, 1), X, torch.zeros(2), cut)
+    def cut(output, labels):
+        return output.detach().mean()
+
+    with pytest.raises(OptionsError, match=r"^loss '.*cut' has no gradient"):
+        train_one_epoch(lambda: nn.Linear(6, 1), cut)
 
 
-def test_a_gradient_in_training_mode_is_enough(module, batch):
-    check_gradient(Cut(False), X, torch.zeros(2), get_loss("mse"))
-    state = {name: tensor.clone() for name, tensor in module.state_dict().items()}
-    check_gradient(module, *batch, CE)
-    assert module.training
-    assert all(torch.equal(tensor, state[name]) for name, tensor in module.state_dict().items())
+def test_a_gradient_in_training_mode_is_enough():
+    assert len(train_one_epoch(lambda: Cut(False), "mse")["epochs"]) == 1
 
 
 class Constrained(nn.Linear):

@@ -68,7 +68,7 @@ def test_no_rank_is_left_over(masters: int) -> None:
         assert [node.rank for node in topology.nodes] == list(range(topology.size))
         roles = Counter(node.role for node in topology.nodes)
         assert roles[Role.HEAD] == 1 and topology.nodes[0].role is Role.HEAD
-        assert roles[Role.MASTER] == masters - 1
+        assert roles[Role.AGGREGATOR] == masters - 1
         assert roles[Role.WORKER] == topology.workers == (topology.size - masters) // topology.processes
         assert roles[Role.MEMBER] == topology.workers * (topology.processes - 1)
 
@@ -77,8 +77,8 @@ def test_no_rank_is_left_over(masters: int) -> None:
 def test_parents_and_children_are_one_tree(masters: int) -> None:
     above = {
         Role.MEMBER: {Role.WORKER},
-        Role.WORKER: {Role.MASTER if masters > 1 else Role.HEAD},
-        Role.MASTER: {Role.HEAD},
+        Role.WORKER: {Role.AGGREGATOR if masters > 1 else Role.HEAD},
+        Role.AGGREGATOR: {Role.HEAD},
     }
     for topology in accepted(masters):
         for node in topology.nodes:
@@ -86,7 +86,7 @@ def test_parents_and_children_are_one_tree(masters: int) -> None:
             assert (node.parent is None) == (node.role is Role.HEAD)
             assert node.parent is None or topology.nodes[node.parent].role in above[node.role]
             assert node.parent is None or node.parent < node.rank
-        bosses = [node for node in topology.nodes if node.role is Role.MASTER] or [topology.nodes[0]]
+        bosses = [node for node in topology.nodes if node.role is Role.AGGREGATOR] or [topology.nodes[0]]
         assert len({len(boss.children) for boss in bosses}) == 1
 
 
@@ -120,7 +120,7 @@ def test_a_master_and_those_below_it_are_consecutive(masters: int) -> None:
 
 
 def test_eleven_ranks_as_the_module_draws_them() -> None:
-    letters = {Role.HEAD: "H", Role.MASTER: "M", Role.WORKER: "w", Role.MEMBER: "."}
+    letters = {Role.HEAD: "H", Role.AGGREGATOR: "M", Role.WORKER: "w", Role.MEMBER: "."}
     nodes = Topology.of(11, masters=3, processes=2).nodes
     assert "".join(letters[node.role] for node in nodes) == "HMw.w.Mw.w."
     assert [node.parent for node in nodes] == [None, 0, 1, 2, 1, 4, 0, 6, 7, 6, 9]

@@ -8,7 +8,6 @@ import torch
 from nnlo import Algo
 from nnlo.errors import OptionsError
 from nnlo.model.spec import ModelSpec
-from nnlo.optim import name_optimizer
 from nnlo.resolve.defaults import model_defaults
 from nnlo.resolve.training import training_options
 
@@ -24,10 +23,6 @@ def test_the_object_is_kept_and_its_name_recorded(given, name):
     algo = Algo(given, mode="local")
     assert algo.mode_options.worker_optimizer is given
     assert algo.recorded()["worker_optimizer"] == name
-
-
-def test_the_result_of_name_optimizer_stands_for_the_function():
-    assert Algo(name_optimizer(make_adam)).optimizer.source is make_adam
 
 
 def test_the_class_of_sgd_takes_the_elastic_rate():
