@@ -28,7 +28,6 @@ from typing import Any
 from tqdm import tqdm
 
 from nnlo.errors import OptionsError
-from nnlo.text.encoding import ESCAPE
 from nnlo.text.redaction import redact_message
 
 LOG = logging.getLogger("nnlo")
@@ -419,7 +418,7 @@ class _AppendingHandler(_OwnHandler):
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            os.write(self._file, f"{self.format(record)}\n".encode(errors=ESCAPE))
+            os.write(self._file, f"{self.format(record)}\n".encode(errors="backslashreplace"))
         except OSError as error:
             if not self._failed:
                 self._failed = True

@@ -12,7 +12,6 @@ from io import BufferedWriter, FileIO, TextIOWrapper
 from typing import Any, TextIO
 
 from nnlo.logs import LOG
-from nnlo.text.encoding import ESCAPE
 
 
 class SafeStream(FileIO):
@@ -33,7 +32,7 @@ class SafeStream(FileIO):
 def _safe_stream(stream: TextIO) -> TextIO:
     """The same stream, whose writes do not fail."""
     buffer = BufferedWriter(SafeStream(stream.fileno(), "w", closefd=False))
-    return TextIOWrapper(buffer, stream.encoding, ESCAPE, line_buffering=bool(stream.line_buffering))
+    return TextIOWrapper(buffer, stream.encoding, "backslashreplace", line_buffering=bool(stream.line_buffering))
 
 
 def protect_streams() -> None:

@@ -19,7 +19,6 @@ from nnlo.experiments.settings import normalized_entries
 from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.lidar import LidarOptions
 from nnlo.options import Options, fields_of, hints_of, option, to_plain_value
-from nnlo.text.encoding import as_readable
 from nnlo.text.yaml_reader import convert_option, is_null
 
 EVALUATE_ON = ("validation", "train")
@@ -103,7 +102,7 @@ class Experiment:
         own, common, others = _split_settings(document, settings, factory)
         options = _build_options(document, own)
         if options.name is None:
-            options = replace(options, name=as_readable(document.path.stem))
+            options = replace(options, name=document.path.stem)
         lidar = parse_lidar(document, others.get("lidar", False), common.get("workers"))
         if lidar:
             common = {"model": "density", "workers": lidar.robots, **common}

@@ -8,8 +8,6 @@ from collections import Counter
 from collections.abc import Iterable
 from hashlib import blake2b
 
-from nnlo.text.encoding import as_file_name
-
 #: File systems allow 255 bytes, and prefixes and extensions need some of them.
 MAX_BYTES = 200
 #: Further characters that the file name of a metric keeps: the colon of `file.py:function`.
@@ -18,10 +16,6 @@ METRIC_CHARACTERS = ":"
 
 def slug(name: str, keep: str = "") -> str:
     """The name with _ for all but letters, digits, `.=+-` and the characters in `keep`, as a file name."""
-    return as_file_name(_slug(name, keep))
-
-
-def _slug(name: str, keep: str) -> str:
     return re.sub(rf"[^\w.=+\-{re.escape(keep)}]+", "_", name).strip("_.") or "run"
 
 
@@ -43,13 +37,12 @@ def file_stems(names: Iterable[str], keep: str = "") -> dict[str, str]:
     Returns:
         The file name of each name, whatever their order.
     """
-    slugs = {name: _slug(name, keep) for name in names}
+    slugs = {name: slug(name, keep) for name in names}
     uses = Counter(map(_fold, slugs.values()))
-    stems = {
+    return {
         name: stem if uses[_fold(stem)] == 1 and stem == truncate(stem) else f"{truncate(stem)}-{_hash(name)}"
         for name, stem in slugs.items()
     }
-    return {name: as_file_name(stem) for name, stem in stems.items()}
 
 
 def _fold(stem: str) -> str:

@@ -55,7 +55,6 @@ from nnlo.model import load_model
 from nnlo.model.user_code import FILE_MODULE_PREFIX
 from nnlo.reporting.plots.style import try_drawing
 from nnlo.storage.io.atomic import atomic_write
-from nnlo.text.encoding import as_file_name
 from nnlo.text.redaction import redact
 from nnlo.text.yaml_reader import format_yaml
 from nnlo.topology.mixing import Mixing
@@ -142,7 +141,7 @@ class ExperimentFiles:
         self._stems = file_stems(run.name for run in experiment.all_runs)
         self._inputs = fingerprint_inputs(experiment.all_runs, experiment.lidar)
         self.stamps = {name: own.stamp(experiment.options.folder) for name, own in data.items()}
-        name = as_file_name(truncate(re.sub(r"[^\w.=+-]+", "_", self.title)))
+        name = truncate(re.sub(r"[^\w.=+-]+", "_", self.title))
         paths = sorted(experiment.options.folder.glob(f"{DATE_GLOB}_*{name}*"), key=_order_of_age, reverse=True)
         recorded_name = self._description["experiment"].get("name")
         folders = [folder for folder in map(StoredFolder, paths) if folder.belongs_to(recorded_name)]

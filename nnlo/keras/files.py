@@ -22,6 +22,7 @@ from nnlo.keras.old_models import OldModelReader, code_error, unknown_class_erro
 from nnlo.logs import LOG
 from nnlo.model.weight_files import adopt_archive_names, read_provenance
 from nnlo.storage.io.weights import remember_training
+from nnlo.text.decoding import MAX_LIST_BYTES, read_text
 
 
 def as_local_path(path: Path) -> Path:
@@ -82,7 +83,7 @@ def _read_document(source: Path | str) -> dict[str, Any]:
         with zipfile.ZipFile(source) as archive:
             document = json.loads(archive.read("config.json"))
     elif source.suffix == ".json":
-        document = json.loads(source.read_bytes())
+        document = json.loads(read_text(source, MAX_LIST_BYTES))
     else:
         with h5py.File(source) as file:
             if "model_config" not in file.attrs:

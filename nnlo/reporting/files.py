@@ -28,7 +28,6 @@ from nnlo.storage.io.files import check_writable, file_stem, time_stamp, write_h
 from nnlo.storage.io.temporary import remove_stale_files
 from nnlo.storage.io.weights import WeightFiles, write_keras, write_weights
 from nnlo.tensors.sharded import has_shards
-from nnlo.text.encoding import as_readable
 
 
 @dataclass(frozen=True)
@@ -77,7 +76,7 @@ class OutputFiles:
         self.overwrite = overwrite
         self.selection = wanted or OutputSelection()
         self.is_unnamed = trial_name is None
-        self.trial_name = time_stamp() if trial_name is None else as_readable(str(trial_name))
+        self.trial_name = time_stamp() if trial_name is None else str(trial_name)
         _check_trial_name(self.trial_name)
         self.stem = file_stem(model_name, self.trial_name)
         self.history = self.path_for("history.json")

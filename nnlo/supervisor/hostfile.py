@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from nnlo.errors import OptionsError
+from nnlo.text.decoding import MAX_LIST_BYTES, TextError, read_text
 
 PLACEHOLDERS = ("{hostfile}", "{hosts}", "{nodes}", "{ranks}")
 _COMMENT = re.compile(r"(?:#|//)[^\n]*|/\*.*?\*/", re.DOTALL)
@@ -67,9 +68,9 @@ class HostList(NamedTuple):
 def read_hosts(path: Path) -> HostList:
     """Read lines such as "node1 4", or a host file of MPICH or Open MPI. Raises OptionsError."""
     try:
-        content = path.read_text(encoding="utf-8-sig", errors="replace")
-    except OSError as error:
-        raise OptionsError(f"--hosts {path}: cannot read ({error.strerror}): name a file of hosts") from None
+        content = read_text(path, MAX_LIST_BYTES)
+    except TextError as error:
+        raise OptionsError(f"--hosts {path}: cannot read: {error.describe('name a file of hosts')}") from None
     content = _COMMENT.sub(lambda comment: "\n" * comment[0].count("\n"), content)
     lines = []
     separator = None

@@ -1,4 +1,4 @@
-"""Text as people save and type it: the encodings of files, and `~` and variables in paths."""
+"""Text as people save and type it: files in UTF-8, and `~` and variables in paths."""
 
 from __future__ import annotations
 
@@ -8,21 +8,12 @@ from pathlib import Path
 
 from nnlo.errors import OptionsError
 from nnlo.io_errors import retry_io
-from nnlo.text.encoding import as_file_name
 
 MIB = 1 << 20
-#: The size limit of file lists and graph files, in bytes.
+#: The size limit of lists of files or hosts, graph files and Keras' JSON files, in bytes.
 MAX_LIST_BYTES = 64 * MIB
 
-# UTF-32 comes first, because its little-endian mark begins with that of UTF-16.
-_ENCODINGS = (
-    (re.compile(rb"\xff\xfe\0\0|\0\0\xfe\xff"), "utf-32"),
-    (re.compile(rb"\xff\xfe|\xfe\xff"), "utf-16"),
-    (re.compile(rb"([\t-~]\0){2}"), "utf-16-le"),
-    (re.compile(rb"(\0[\t-~]){2}"), "utf-16-be"),
-)
-#: From the code points that "surrogateescape" gives to bytes that are not UTF-8, to their Windows-1252 characters.
-_WINDOWS_1252 = {0xDC00 + byte: bytes([byte]).decode("cp1252", "replace") for byte in range(128, 256)}
+_NOT_UTF8 = "not UTF-8 text (if it is a text file, save it as UTF-8)"
 _VARIABLE = re.compile(r"\$(?:([A-Za-z_]\w*)|\{([^}$]*)\})", re.ASCII)
 
 
@@ -49,7 +40,7 @@ class TextError(OptionsError):
 
 
 def read_text(path: str | Path, max_bytes: int) -> str:
-    """Read a text file in UTF-8, UTF-16 or UTF-32. Bytes that are not valid UTF-8 are read as Windows-1252.
+    """Read a text file in UTF-8, with or without a byte-order mark.
 
     Args:
         path: The file, or a pipe.
@@ -59,7 +50,7 @@ def read_text(path: str | Path, max_bytes: int) -> str:
         The text without byte-order marks, with a line feed for every kind of line ending.
 
     Raises:
-        TextError: If the file cannot be read, is too large or is not text.
+        TextError: If the file cannot be read, is too large or is not text in UTF-8.
         FileSystemError: After lasting I/O errors.
     """
 
@@ -74,24 +65,14 @@ def read_text(path: str | Path, max_bytes: int) -> str:
     if len(data) > max_bytes:
         raise TextError(f"larger than the limit of {max_bytes // MIB} MiB")
     try:
-        text = _decode(data)
+        text = data.decode("utf-8-sig")
     except UnicodeDecodeError:
-        raise TextError("not a text file") from None
-    if "\0" in text:
-        raise TextError("not a text file")
+        raise TextError(_NOT_UTF8) from None
+    if "\0" in text:  # UTF-16 without a mark can be valid UTF-8
+        raise TextError(_NOT_UTF8)
     text = text.replace("\r\n", "\n").replace("\r", "\n")
     # Concatenated files have a mark at the start of each part, and `copy` on Windows appends Ctrl-Z.
     return text.replace("\n\ufeff", "\n").lstrip("\ufeff").removesuffix("\x1a")
-
-
-def _decode(data: bytes) -> str:
-    for start, encoding in _ENCODINGS:
-        if start.match(data):
-            return data.decode(encoding)
-    try:
-        return data.decode("utf-8")
-    except UnicodeDecodeError:
-        return data.decode("utf-8", "surrogateescape").translate(_WINDOWS_1252)
 
 
 def expand_path(path: str) -> str:
@@ -101,14 +82,14 @@ def expand_path(path: str) -> str:
         path: A path or glob as it was typed.
 
     Returns:
-        The expanded path, in a form that the file system accepts.
+        The expanded path.
 
     Raises:
         OptionsError: If a variable is unset or empty, and is not part of the name of an existing folder.
     """
     if "\0" in path:
         raise OptionsError(f"{path!r} is not a path: remove the null character")
-    path = os.path.expanduser(as_file_name(path))
+    path = os.path.expanduser(path)
     if "$" not in path or os.path.lexists(path):
         return path
 

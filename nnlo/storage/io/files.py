@@ -17,7 +17,6 @@ from nnlo.storage.io.atomic import (
 )
 from nnlo.storage.io.strict_json import dumps
 from nnlo.storage.io.temporary import remove_stale_files, temporary_path
-from nnlo.text.encoding import as_file_name
 
 
 def time_stamp(seconds: float | None = None) -> str:
@@ -31,7 +30,7 @@ def time_stamp(seconds: float | None = None) -> str:
 
 def file_stem(model_name: str, trial_name: str | None) -> str:
     """The common beginning of the names of a run's files; the default trial name is a time stamp."""
-    return as_file_name(f"{model_name.replace('/', '_')}_{time_stamp() if trial_name is None else trial_name}")
+    return f"{model_name.replace('/', '_')}_{time_stamp() if trial_name is None else trial_name}"
 
 
 def check_writable(folder: Path, paths: Iterable[Path], overwrite: bool, subject: str, advice: str) -> None:

@@ -63,7 +63,9 @@ def test_an_empty_list(folder, content):
 
 @pytest.mark.parametrize("content", [b"\x89PNG\r\n\x1a\n\0\0", b"a\0b.h5\n", b"\xff\xfe\n"])
 def test_a_list_that_is_no_text(folder, content):
-    with pytest.raises(DataError, match=r"^--train-data .*: not a text file: give an HDF5 file, .* one path per line$"):
+    with pytest.raises(
+        DataError, match=r"^--train-data .*: not UTF-8 text .*: give an HDF5 file, .* one path per line$"
+    ):
         listed(folder, content)
 
 

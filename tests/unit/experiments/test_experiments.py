@@ -262,7 +262,7 @@ def test_a_file_that_cannot_be_read(tmp_path: Path) -> None:
     with pytest.raises(OptionsError, match=r"nowhere\.yaml: cannot be read"):
         YamlDocument(tmp_path / "nowhere.yaml")
     (tmp_path / "bytes.yaml").write_bytes(b"\xff\xfe\x00")
-    with pytest.raises(OptionsError, match="not a text file"):
+    with pytest.raises(OptionsError, match="save it as UTF-8"):
         YamlDocument(tmp_path / "bytes.yaml")
 
 

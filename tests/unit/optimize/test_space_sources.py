@@ -114,7 +114,7 @@ def test_files_that_cannot_be_read(tmp_path: Path) -> None:
     with pytest.raises(OptionsError, match=r"none\.yaml: No such file or directory: give a YAML or JSON file"):
         read_space(tmp_path / "none.yaml")
     (tmp_path / "bytes.yaml").write_bytes(b"\xff\xfe\x00")
-    with pytest.raises(OptionsError, match=r"bytes\.yaml: not a text file: give a YAML or JSON file"):
+    with pytest.raises(OptionsError, match=r"bytes\.yaml: not UTF-8 text .*: give a YAML or JSON file"):
         read_space(tmp_path / "bytes.yaml")
 
 

@@ -13,12 +13,13 @@ from hypothesis import strategies as st
 from nnlo.cli.experiment import TrainingRunFactory
 from nnlo.data.lists import read_list
 from nnlo.drivers import ExperimentDriver, TrainingDriver
-from nnlo.errors import DataError, OptionsError
+from nnlo.errors import DataError, NnloError, OptionsError
 from nnlo.experiments.experiment import Experiment
 from nnlo.experiments.files import fingerprint_inputs
 from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.optimize.space_file import read_space
 from nnlo.options import parse_literal, parse_params
+from nnlo.supervisor.hostfile import read_hosts
 from nnlo.text.decoding import MAX_LIST_BYTES
 from nnlo.text.yaml_reader import convert_untyped, format_yaml, read_yaml
 from nnlo.topology.graphs import GraphOptions
@@ -56,22 +57,28 @@ SAMPLES = {
     "space": (lambda path: read_space(path).dimensions[0].choices, "k:\n- é\n- 3\n", ("é", 3)),
     "experiment": (lambda path: read_experiment(path).runs[0].name, "runs:\n- name: é\n", "é"),
     "list": (lambda path: read_list(path, "--train-data"), "é.h5\nb.h5\n", ["é.h5", "b.h5"]),
+    "hosts": (lambda path: [line.name for line in read_hosts(path).lines], "a 2\nb 1\n", ["a", "b"]),
     "graph": (read_graph, "0 1\n1 2\n", [[1], [0, 2], [1]]),
 }
 YAML_READERS = [read_config, read_space, read_experiment]
 
 
 @pytest.mark.parametrize("kind", SAMPLES)
-def test_encodings_and_line_endings(path, kind):
+def test_marks_and_line_endings(path, kind):
     read, text, expected = SAMPLES[kind]
     for ending in ("\n", "\r\n", "\r"):
         saved = f"# Größe\n{text}".replace("\n", ending)
-        for encoding in ("utf-8", "utf-16-le", "utf-16-be"):
-            assert read(write(path, saved.encode(encoding))) == expected
-            assert read(write(path, f"\ufeff{saved}".encode(encoding))) == expected
-        assert read(write(path, saved.encode("utf-32"))) == expected
-        assert read(write(path, saved.encode("latin-1"))) == expected
-    assert read(write(path, "# Größe\n".encode("latin-1") + text.encode())) == expected
+        assert read(write(path, saved)) == expected
+        assert read(write(path, f"\ufeff{saved}")) == expected
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32", "cp1252"])
+@pytest.mark.parametrize("kind", SAMPLES)
+def test_other_encodings_are_refused(path, kind, encoding):
+    read, text, _ = SAMPLES[kind]
+    comment = "# Größe\n" if encoding == "cp1252" else ""  # without it, UTF-16 of ASCII letters is valid UTF-8
+    with pytest.raises(NnloError, match=r"file\.yaml.*save it as UTF-8"):
+        read(write(path, (comment + text).encode(encoding)))
 
 
 @pytest.mark.parametrize("text", ['"0";"1"\n"1";"2"\n;\n', "sep=;\nfrom;to\n0;1\n1;2", "0.0\t1.0e+00\n1,2,\n"])
