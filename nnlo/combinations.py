@@ -61,7 +61,7 @@ WHOLE_REPLIES = "synchronous steps with --compress-down topk or qsgd"
 WHOLE_STATE = "an optimizer whose class is not in torch.optim, or one with step hooks"
 KERAS_OPTIMIZER = "a Keras optimizer, in a mode that has --optimizer"
 SAMPLES = "'samples' in the result of the step, with several workers"
-UNSYNCED_NORMS = "--sync-batchnorm outside allreduce, or with --n-processes, --compile, fp16 or a closure"
+UNSYNCED_NORMS = "--sync-batchnorm on whole batches: outside allreduce, with teams, --micro-batch or a closure"
 
 # What --split-batches cannot cut.
 SMALL_BATCH = "more workers than a full batch has samples"
@@ -228,9 +228,6 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
     "Micro-batches": (
         Rule("--fixed-micro-batches", _FOR_PARTS, without="--split-batches"),
         Rule("--fixed-micro-batches", "{subject} needs their size: give --micro-batch too", without="--micro-batch"),
-        Rule("--micro-batch", beside="--sync-batchnorm",
-             message="--sync-batchnorm needs the whole batch at each layer, which --micro-batch does not hold: drop "
-             "one, or give --fixed-micro-batches instead of --sync-batchnorm for the same weights on any ranks"),
         Rule("--micro-batch", beside=MANUAL,
              message=_MANUAL + " with --micro-batch, since it would step for each micro-batch: let the step return "
              "its loss, or use run.accumulate() in a custom loop"),

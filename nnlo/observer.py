@@ -18,7 +18,6 @@ class Feature(StrEnum):
     GATHER = "nnlo.gather"
     GATHER_LOSS = "gather_loss"
     MICRO_BATCH = "micro_batch"
-    SYNC_BATCHNORM = "sync_batchnorm"
 
 
 class ReadingWatcher(ABC):

@@ -34,7 +34,6 @@ def fit_to_script(finding: Finding, ranks: Sequence[Record]) -> Finding:
     cure = finding.cure
     if cure == GATHER_LOSS:
         cure = ", and ".join(obstacles.get(Feature.GATHER_LOSS, [cure]))
-    for feature in (Feature.SYNC_BATCHNORM, Feature.GATHER):
-        if feature in cure and feature in obstacles:
-            cure += f"; for {feature}, also {', and '.join(obstacles[feature])}"
+    if Feature.GATHER in cure and Feature.GATHER in obstacles:
+        cure += f"; for {Feature.GATHER}, also {', and '.join(obstacles[Feature.GATHER])}"
     return finding._replace(cure=cure)

@@ -60,7 +60,7 @@ _DROPPED = {
     *("export", "cache_data", "copy_command", "amp", "compile", "batch_shares"),
 }
 #: The options on which the diagnosis depends.
-_RECORDED = ("collate_whole", "compress", "fixed_micro_batches", "micro_batch", "sync_batchnorm")
+_RECORDED = ("collate_whole", "compress", "fixed_micro_batches", "micro_batch")
 #: Recording ends after this many times the wanted steps, even if an optimizer, as of a GAN's generator, lags behind.
 _PATIENCE = 10
 _MIXED_PRECISION = "mixed precision"
@@ -139,11 +139,6 @@ class Recorder(Observer):
     def adapt_options(self, options: dict[str, Any]) -> dict[str, Any]:
         if options.get("amp"):
             self.record.taken_out.add(_MIXED_PRECISION)
-        if options.get("amp") == "fp16":  # the job learns of neither this option nor the next
-            for feature in (Feature.GATHER, Feature.SYNC_BATCHNORM):
-                self.see_obstacles(feature, ["give --amp bf16 instead of fp16"])
-        if options.get("compile"):
-            self.see_obstacles(Feature.SYNC_BATCHNORM, ["drop --compile"])
         self._draws.leaves_all |= bool(options.get("fixed_micro_batches"))
         options = {name: value for name, value in options.items() if name not in _DROPPED}
         if self._ranks == 1:  # which exchanges nothing
@@ -163,6 +158,8 @@ class Recorder(Observer):
             fix = "give split_batches=True or --split-batches"
             self.end(f"trains without split batches, so more ranks take other steps: {fix}", is_wrong_use=True)
         self.record.options = {name for name in _RECORDED if options.get(name)}
+        if options.get("sync_batchnorm") is not False:
+            self.record.options.add("sync_batchnorm")
         self.record.fixed_size = options.get("micro_batch") if options.get("fixed_micro_batches") else None
         self._micro_batch = options.get("micro_batch") or 1
         generators.find_own()

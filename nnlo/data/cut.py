@@ -293,14 +293,14 @@ class BatchCut:
 
     def __init__(self, batch_size: int, worker: int, shares: Shares, fixed_size: int | None = None) -> None:
         self._batch_size = batch_size
-        self._fixed_size = fixed_size
+        self.fixed_size = fixed_size
         self.resize(worker, shares)
 
     def resize(self, worker: int, shares: Shares) -> None:
         """Cut for another group of workers. Parts that were read ahead have to be read again."""
         self._worker = worker
         self._changes = [((0, 0), shares)]
-        cut_global_batch(self._batch_size, shares, self._batch_size, self._fixed_size)  # refuses too small a batch
+        cut_global_batch(self._batch_size, shares, self._batch_size, self.fixed_size)  # refuses too small a batch
 
     def change(self, epoch: int, k: int, shares: Shares) -> None:
         """Cut by other shares from batch k of an epoch on. No worker may have begun to read these batches."""
@@ -316,7 +316,7 @@ class BatchCut:
             rows = slice(samples if self._worker else 0, samples)
         else:
             sizes = self.sizes.of_batch(keys) if self.sizes else None
-            parts = cut_global_batch(samples, self.shares(epoch, k), self._batch_size, self._fixed_size, sizes)
+            parts = cut_global_batch(samples, self.shares(epoch, k), self._batch_size, self.fixed_size, sizes)
             rows = parts[self._worker]
         if Observer.current:
             Observer.current.see_cut((epoch, k), rows, samples)

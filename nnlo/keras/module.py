@@ -208,6 +208,8 @@ class KerasModule(WrappedModel):
         """Let another thread use the Keras model while this one waits, also in the middle of a call of the model."""
         shared = self._shared
         losses = [list(layer._losses) for layer in shared.layers]  # which each call of the model clears
+        # A synchronised BatchNormalization has this worker's `PooledMoments`, and other virtual ranks bring theirs.
+        moments = [(vars(layer), vars(layer).pop("_moments")) for layer in shared.layers if "_moments" in vars(layer)]
         with suspend_swaps(), ExitStack() as locks:
             with suppress(RuntimeError):  # which says that this thread holds the lock no more
                 while True:
@@ -216,6 +218,8 @@ class KerasModule(WrappedModel):
             yield
         for layer, own in zip(shared.layers, losses, strict=True):
             layer._losses[:] = own
+        for attributes, method in moments:
+            attributes["_moments"] = method
 
     def forward(self, *inputs: Any, **named: Any) -> Any:
         """The Keras model's output; several inputs are given in its order, or by their names."""

@@ -41,6 +41,8 @@ class Collectives:
         self.warnings = StepWarnings(progress, options, verbose)
         self._handover = self.driver.handover
         self.micro_batch_logs: dict[str, Any] | None = None
+        #: Whether `Run.accumulate` is running with micro-batches; unlike `is_accumulating`, also in backward passes.
+        self.is_in_accumulation = False
 
     @property
     def is_accumulating(self) -> bool:

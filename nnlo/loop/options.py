@@ -80,9 +80,9 @@ def choose_sharding(options: dict[str, Any], algorithm: Algorithm, worker: Worke
     ranks = build_options(RanksArguments, options)
     schedule = ShareSchedule(ranks.first_shares(worker.world_size), ranks.has_automatic_shares)
     fixed_size = ranks.micro_batch if ranks.fixed_micro_batches else None
-    splitter = (
-        Splitter(options.get("batch"), schedule, ranks.collate_whole, fixed_size) if ranks.split_batches else None
-    )
+    splitter = None
+    if ranks.split_batches:
+        splitter = Splitter(options.get("batch"), schedule, ranks.collate_whole, fixed_size, ranks.fixed_micro_batches)
     partition = split if has_parts else None
     return ShardingOptions(partition, worker, graph_batches, splitter, ranks.micro_batch, ranks.collate_whole)
 

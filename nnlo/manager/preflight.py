@@ -305,11 +305,13 @@ async def build_rank(
     release_freed_memory(layout.numel * layout.dtype.itemsize)  # that of the trials
     job, plan = await run_on_all(transport, partial(plan_steps, job, agreement.plan, model, module, train_data, node))
     if Observer.current:
-        show_obstacles(Observer.current, job, plan, module)
-    plan = await run_on_all(transport, partial(plan_norms, job, plan, module, warns=transport.rank == 0))
+        show_obstacles(Observer.current, job, plan)
+    job, plan = await run_on_all(
+        transport, partial(plan_norms, job, plan, module, train_data, warns=transport.rank == 0)
+    )
     job = apply_whole(job, train_data, warns=transport.rank == 0)
-    plan = await run_on_all(transport, partial(plan_gathers, job, plan, module))
-    plan = await run_on_all(transport, partial(plan_shared_weights, job, plan, module))
+    plan = await run_on_all(transport, partial(plan_gathers, job, plan))
+    plan = await run_on_all(transport, partial(plan_shared_weights, job, plan))
     plan = replace(plan, may_pace=_may_pace(job, train_data) and not transport.is_one_process)
     leader = transport.peers[node.team[0]] if node.team else transport.id
     numbers = map(job.topology.rank_with_one_server, (transport.id, leader))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -72,6 +72,11 @@ class BatchGradient:
         loss = self._step(x, y, sums, samples=samples)
         self.gradients.end()
         return loss
+
+    def share_loss_scale(self, add_up: Callable[[Tensor], Tensor]) -> None:
+        """If the loss is scaled, scale it like the other workers, over which `add_up` sums a vector."""
+        if isinstance(self._step, ScaledStep):
+            self._step.add_up = add_up
 
     @property
     def missing(self) -> list[int]:

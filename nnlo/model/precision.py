@@ -6,11 +6,13 @@ so the loss is scaled up before the backward pass and the gradient scaled down a
 
 from __future__ import annotations
 
-from contextlib import suppress
+import math
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
 from nnlo.model.step import GradientStep, eval_mode, training_mode
@@ -37,6 +39,10 @@ class ScaledStep:
     A batch whose gradient overflows is computed again with half the scale, so that no sample is lost. If the
     loss itself is not finite, no scale would help: the gradient is left as it is, for the caller to check.
     `gradient`, shape (n,), is the memory that holds the gradients of all parameters. `scale` is the initial scale.
+
+    Attributes:
+        add_up: Sums a vector over the workers, if their backward passes exchange gradients. They then need the same
+            scale, and repeat a batch together.
     """
 
     def __init__(self, step: GradientStep, gradient: Tensor, scale: float | None = None) -> None:
@@ -44,16 +50,19 @@ class ScaledStep:
         self._gradient = gradient
         self.scale = scale or INITIAL_SCALE
         self.good = 0
+        self.add_up: Callable[[Tensor], Tensor] | None = None
 
     def __call__(self, x: Any, y: Any, sums: Tensor, samples: int | None = None) -> Tensor:
         before = sums.clone()
-        while True:
-            loss = self._step(x, y, sums, self.scale, samples)
-            self._gradient.div_(self.scale)
-            if self._update_scale(loss):
-                return loss
-            sums.copy_(before)
-            self._gradient.zero_()
+        loss, is_final = self._attempt(x, y, sums, samples)
+        if is_final:
+            return loss
+        with _keep_buffers(self._step.module):  # the batch has entered BatchNorm's statistics already
+            while not is_final:
+                sums.copy_(before)
+                self._gradient.zero_()
+                loss, is_final = self._attempt(x, y, sums, samples)
+        return loss
 
     def state_dict(self) -> dict[str, float]:
         return {"scale": self.scale, "good": self.good}
@@ -62,18 +71,45 @@ class ScaledStep:
         self.scale = state["scale"]
         self.good = int(state["good"])
 
-    def _update_scale(self, loss: Tensor) -> bool:
+    def _attempt(self, x: Any, y: Any, sums: Tensor, samples: int | None) -> tuple[Tensor, bool]:
+        """Compute the gradient, and adjust the scale; returns the loss, and whether to use this gradient."""
+        loss = self._step(x, y, sums, self.scale, samples)
+        self._gradient.div_(self.scale)
+        overflows = not flag_finite(self._gradient)
+        is_hopeless = overflows and not bool(torch.isfinite(loss))
+        if self.add_up is None:
+            return loss, self._update_scale(overflows, is_hopeless)
+        power = math.floor(math.log2(self.scale))
+        own = torch.tensor([1, overflows, is_hopeless, self.good, power, power**2], dtype=torch.float64, device="cpu")
+        workers, overflown, hopeless, good, powers, squares = self.add_up(own).tolist()
+        self.good = math.ceil(good / workers)
+        if workers * squares != powers**2:  # a worker without samples has missed a change of the scale
+            self.scale *= 2.0 ** (powers // workers - power)
+            return loss, False
+        return loss, self._update_scale(overflown > 0, hopeless > 0)
+
+    def _update_scale(self, overflows: bool, is_hopeless: bool) -> bool:
         """Adjust the scale for the next attempt or batch; returns whether to use this gradient."""
-        if flag_finite(self._gradient):
+        if not overflows:
             self.good += 1
             if self.good % GROWTH_INTERVAL == 0:
                 self.scale *= 2.0
             return True
         self.good = 0
-        if self.scale <= 1.0 or not bool(torch.isfinite(loss)):
+        if self.scale <= 1.0 or is_hopeless:
             return True
         self.scale /= 2.0
         return False
+
+
+@contextmanager
+def _keep_buffers(module: nn.Module) -> Iterator[None]:
+    """A context after which the buffers have their values again, unless they have got another shape."""
+    kept = {name: buffer.clone() for name, buffer in module.named_buffers() if buffer.layout is torch.strided}
+    yield
+    for name, buffer in module.named_buffers():
+        if name in kept and kept[name].shape == buffer.shape and not torch.equal(kept[name], buffer):
+            buffer.detach().copy_(kept[name])
 
 
 def check_amp(step: GradientStep, x: Any, y: Any) -> None:

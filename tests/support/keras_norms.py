@@ -40,7 +40,7 @@ def build(make):
 def fit(model, comm, **options):
     """The last batch leaves all workers but one without a part."""
     loader = DataLoader(list(zip(X, Y, strict=True)), 11)
-    options = {"epochs": 2, "split_batches": True, "sync_batchnorm": True, "verbose": False, **options}
+    options = {"epochs": 2, "split_batches": True, "verbose": False, **options}
     return nnlo.fit(model, loader, (X, Y), comm=comm, **options)
 
 

@@ -426,7 +426,7 @@ class LoaderSource:
         if not (options.splitter or (options.micro_batch and is_own)) or find_arrays(loader) is not None:
             return None
         is_seeded = bool(options.splitter and (may_seed or loader.num_workers))
-        is_fixed = bool(options.splitter and options.splitter.fixed_size and not self._collates_whole)
+        is_fixed = bool(options.splitter and options.splitter.has_fixed_reading and not self._collates_whole)
         if is_fixed and self.trains and not options.worker.rank:
             self._warn_of_fixed_reading(is_seeded, has_own_collation)
         may_train = torch.is_grad_enabled() if self.trains is None else self.trains

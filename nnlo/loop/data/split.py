@@ -38,13 +38,15 @@ class Splitter:
         ready_size: The option `batch`: the global (effective) batch size, where no loader's `batch_size` states it.
         schedule: The workers' relative shares of a batch.
         collates_whole: The option `collate_whole`.
-        fixed_size: The size of fixed micro-batches; None without them.
+        fixed_size: The size of micro-batches, if each worker gets whole ones; else None.
+        has_fixed_reading: The option `fixed_micro_batches`. Without it, only BatchNorm leads to a `fixed_size`.
     """
 
     ready_size: int | None
     schedule: ShareSchedule
     collates_whole: bool = False
     fixed_size: int | None = None
+    has_fixed_reading: bool = False
 
     def with_shares(self, shares: Shares) -> Splitter:
         """Return a copy of this splitter that always divides batches in the proportions `shares`."""
@@ -53,7 +55,7 @@ class Splitter:
     def for_evaluation(self, full: int, workers: int) -> Splitter:
         """Return this splitter, or a copy without fixed micro-batches if `full` samples make fewer than `workers`."""
         if self.fixed_size and len(cut_micro_batches(full, self.fixed_size)) < workers:
-            return replace(self, fixed_size=None)
+            return replace(self, fixed_size=None, has_fixed_reading=False)
         return self
 
     def warn_of_uneven_parts(self, full: int, worker: WorkerRank) -> None:

@@ -22,16 +22,19 @@ def synchronize_norms(collectives: Collectives, model: nn.Module) -> AbstractCon
     """Return a context in which the model's SyncBatchNorm layers use the statistics of all workers.
 
     `split_batches` or `sync_batchnorm=True` extends that to plain BatchNorm layers, and False turns it off.
+    With `micro_batch`, the workers get whole micro-batches from now on, and a layer normalises each by itself.
     """
     option = collectives.options.get("sync_batchnorm")
-    has_micro_batches = bool(collectives.options.get("micro_batch"))
-    is_local = collectives.driver.worker.world_size == 1 or option is False or has_micro_batches
+    is_local = collectives.driver.worker.world_size == 1 or option is False
     if is_local and not count_group_ranks():
         return nullcontext()
     group = LoopStepGroup(collectives)
     includes_plain = bool(option or collectives.options.get("split_batches")) and not is_local
+    layers = list_norms(model, includes_plain)
+    if layers and not is_local and (splitter := collectives.fetcher.splitter):
+        splitter.fixed_size = collectives.options.get("micro_batch")
     methods = {}
-    for number, layer in enumerate(list_norms(model, includes_plain), 1):
+    for number, layer in enumerate(layers, 1):
         is_idle = collectives.progress.is_finished and not layer.training and layer.running_mean is not None
         if not (is_idle or isinstance(layer.forward, NormForward)):  # the latter in a layer that two models share
             methods[layer] = NormForward(model, layer, group, number, is_local).methods
@@ -55,11 +58,12 @@ class NormForward(SyncForward):
 
     @outside_compiler
     def _run_with_statistics(self, *arguments: Any, **keywords: Any) -> Any:
-        if not self._is_local and self._is_in_step:
+        is_local = self._is_local or self._loop_group.has_micro_batches
+        if not is_local and self._is_in_step:
             return super()._run_with_statistics(*arguments, **keywords)
         # Outside a step, a `SyncBatchNorm` on a GPU is left to the script's process group. On a CPU, torch refuses.
         is_on_cpu = any(getattr(value, "is_cpu", False) for value in (*arguments, *keywords.values()))
-        if not (self._is_local or is_on_cpu):
+        if not (is_local or is_on_cpu):
             return self.__wrapped__(*arguments, **keywords)
         with without_process_group(self._layer):
             return self.__wrapped__(*arguments, **keywords)

@@ -34,6 +34,11 @@ class LoopStepGroup:
         return (evaluation.shard.is_split if evaluation else bool(self._fetcher.splitter)) and self._held.is_held
 
     @property
+    def has_micro_batches(self) -> bool:
+        """Whether `Run.accumulate` is working through micro-batches, of which the workers may have unequal numbers."""
+        return self._collectives.is_in_accumulation
+
+    @property
     def is_in_step(self) -> bool:
         if not self._collectives.rendezvous.is_lockstep or self._collectives.progress.is_finished:
             return False

@@ -79,7 +79,11 @@ class Accumulator:
         step = partial(self._call, function, return_dict)
         self._gathered = Gathered.NOTHING
         if self._most:
-            loss, scores = self._accumulate(step, batch, named)
+            self._collectives.is_in_accumulation = True
+            try:
+                loss, scores = self._accumulate(step, batch, named)
+            finally:
+                self._collectives.is_in_accumulation = False
         else:
             result = step(batch)
             samples = (fetched.samples if fetched else self._count_samples(batch)) if return_dict else 1

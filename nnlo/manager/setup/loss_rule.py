@@ -368,10 +368,10 @@ def with_one_batch(job: Job, samples: int) -> Job:
     return replace(job, data=data, val_data=enlarge(job.val_data) if is_cut else job.val_data)
 
 
-def plan_gathers(job: Job, plan: ExchangePlan, module: nn.Module) -> ExchangePlan:
+def plan_gathers(job: Job, plan: ExchangePlan) -> ExchangePlan:
     """Return the exchange plan, adapted if the step calls `nnlo.gather`; raise OptionsError if it cannot block."""
     if not job.loss_rule.calls_gather or job.batch_parts == 1:
         return plan
-    if fixes := list_fixes_for_pausing(job, plan, module):
+    if fixes := list_fixes_for_pausing(plan):
         raise OptionsError(f"nnlo.gather() cannot wait for the other workers in this step: {'; '.join(fixes)}")
     return replace(plan, calls_gather=True)

@@ -1,75 +1,94 @@
-"""Decides whether BatchNorm layers normalise over the samples of all workers."""
+"""Decides how BatchNorm layers get the statistics that they have in one process."""
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import replace
-from typing import Any
 
 from torch import nn
 
 from nnlo.algos.allreduce import Allreduce
 from nnlo.combinations import UNSYNCED_NORMS, refuse
-from nnlo.errors import OptionsError
+from nnlo.data.cut import warn_of_uneven_parts
+from nnlo.data.plan import TrainingDataPlan
 from nnlo.logs import LOG
 from nnlo.manager.setup.step_kinds import list_fixes_for_pausing
+from nnlo.manager.setup.whole import compute_whole
+from nnlo.model.step import in_mode
 from nnlo.model.sync_norm import list_norms
+from nnlo.model.sync_norm.layers import is_frozen
 from nnlo.roles.plan import ExchangePlan
 from nnlo.training.job import Job
 
 
-def plan_norms(job: Job, plan: ExchangePlan, module: nn.Module, warns: bool) -> ExchangePlan:
-    """Return the exchange plan, set to synchronise BatchNorm if `--sync-batchnorm` or `SyncBatchNorm` asks for it.
+def plan_norms(
+    job: Job, plan: ExchangePlan, module: nn.Module, data: TrainingDataPlan, warns: bool
+) -> tuple[Job, ExchangePlan]:
+    """Return the job and the plan, set up for BatchNorm layers that need the samples of all workers.
 
-    With `warns`, it warns if layers normalise each worker's samples separately, and the user has not chosen that.
+    The workers add up their statistics at each layer. With micro-batches, each worker takes whole ones instead. If the
+    step cannot wait for other workers, a split batch is computed whole.
 
     Raises:
-        OptionsError: If the option is given, and the run cannot synchronise the layers.
+        OptionsError: If `--sync-batchnorm` is given without split batches, and the run cannot synchronise the layers.
     """
-    option = job.config.ranks.sync_batchnorm
-    if job.config.ranks.micro_batch and option is None:
-        _check_micro_batches(job, module, warns)
-        return plan
-    if option is False or job.whole_reason or (job.topology.workers == 1 and job.topology.processes == 1):
-        return plan
-    chosen = list_norms(module, includes_plain=job.syncs_plain_norms)
-    if not chosen or (not option and all(_is_frozen(job, layer) for layer in chosen)):
-        return plan
-    if fixes := "; ".join(list_fixes_for_norms(job, plan, module)):
-        if option:
-            refuse(UNSYNCED_NORMS, fixes=fixes)
-        if warns:
-            LOG.warning("BatchNorm normalises each rank's batch by itself here: to synchronise it, %s", fixes)
-        return plan
-    if job.kind.is_loop:  # `Run.prepare` has already set the layers up
-        return plan
-    return replace(plan, syncs_norms=True)
+    if not _list_shared_norms(job, module):
+        return job, plan
+    if _has_only_frozen_norms(job, module):
+        return job, replace(plan, has_frozen_norms=job.splits_batches)
+    if size := find_whole_micro_batch(job, module):
+        _keep_micro_batches_whole(job, data, size, warns)
+        return job, plan
+    fixes = "; ".join(_list_fixes(job, plan))
+    if not fixes:
+        return job, replace(plan, syncs_norms=not job.kind.is_loop)  # `Run.prepare` sets a loop's layers up
+    if job.splits_batches:
+        return compute_whole(job, f"BatchNorm cannot wait for the other workers in this step: {fixes}"), plan
+    if job.config.ranks.sync_batchnorm:
+        refuse(UNSYNCED_NORMS, fixes=fixes)
+    if warns:
+        LOG.warning("SyncBatchNorm normalises each rank's batch by itself here: to synchronise it, %s", fixes)
+    return job, plan
 
 
-def _check_micro_batches(job: Job, module: nn.Module, warns: bool) -> None:
-    """With `--micro-batch`, raise OptionsError for SyncBatchNorm, and warn that BatchNorm sees only micro-batches."""
-    if list_norms(module, includes_plain=False):
-        raise OptionsError(
-            "SyncBatchNorm needs the whole batch at each layer, which --micro-batch does not hold: drop that option, "
-            "or give --no-sync-batchnorm to normalise each micro-batch by itself"
-        )
-    layers = list_norms(module, includes_plain=True)
-    if warns and not job.config.ranks.fixed_micro_batches and not all(_is_frozen(job, layer) for layer in layers):
-        LOG.warning(
-            "BatchNorm normalises each micro-batch by itself: for the same weights on any number of ranks, give "
-            "--fixed-micro-batches (fixed_micro_batches=True); to keep it so, --no-sync-batchnorm",
-        )
+def find_whole_micro_batch(job: Job, module: nn.Module) -> int | None:
+    """Return the size of the micro-batches, if BatchNorm needs each of them whole on one worker; else None."""
+    cutter = job.loss.step.micro_batching
+    size = cutter.most if cutter else job.config.ranks.micro_batch
+    is_needed = size and job.splits_batches and _list_shared_norms(job, module)
+    return size if is_needed and not _has_only_frozen_norms(job, module) else None
 
 
-def _is_frozen(job: Job, layer: Any) -> bool:
-    """Return whether a BatchNorm layer stays in eval mode, on running statistics; always False in a custom loop."""
-    return not job.kind.is_loop and not layer.training and getattr(layer, "running_mean", None) is not None
+def _list_shared_norms(job: Job, module: nn.Module) -> list[nn.Module]:
+    """Return the layers that are to normalise over samples which several ranks hold."""
+    is_alone = job.whole_reason or (job.topology.workers == 1 and not job.has_teams)
+    if is_alone or job.config.ranks.sync_batchnorm is False:
+        return []
+    return list_norms(module, job.syncs_plain_norms)
 
 
-def list_fixes_for_norms(job: Job, plan: ExchangePlan, module: nn.Module) -> list[str]:
-    """Return what the user has to change before BatchNorm can be synchronised across workers; [] if nothing."""
+def _has_only_frozen_norms(job: Job, module: nn.Module) -> bool:
+    """Return whether no layer takes statistics in training. A script may unfreeze layers, and the option says so."""
+    if job.kind.is_loop or job.config.ranks.sync_batchnorm:
+        return False
+    with nullcontext() if module.training else in_mode(module, training=True):  # as the step does
+        return all(map(is_frozen, _list_shared_norms(job, module)))
+
+
+def _keep_micro_batches_whole(job: Job, data: TrainingDataPlan, size: int, warns: bool) -> None:
+    if job.kind.is_loop or job.config.ranks.fixed_micro_batches:  # their cuts do so already
+        return
+    assert data.cut is not None
+    data.cut.fixed_size = size
+    if warns:
+        warn_of_uneven_parts(min(job.data.batch_size, data.samples), data.cut.shares(0, 0), size)
+
+
+def _list_fixes(job: Job, plan: ExchangePlan) -> list[str]:
+    """Return what the user has to change before the workers can meet at each layer; [] if nothing."""
     obstacles = {
         "give --mode allreduce": not isinstance(job.algorithm, Allreduce),
-        "drop --n-processes, and start more workers": job.topology.processes > 1,
-        "drop --compile": job.config.devices.compile,
+        "drop --n-processes, and start more workers": job.has_teams,
+        "drop --micro-batch": job.config.ranks.micro_batch,
     }
-    return [fix for fix, applies in obstacles.items() if applies] + list_fixes_for_pausing(job, plan, module)
+    return [fix for fix, applies in obstacles.items() if applies] + list_fixes_for_pausing(plan)

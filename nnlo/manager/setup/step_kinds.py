@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-import torch
 from torch import nn
 
 from nnlo.adapter import adapter_of
@@ -56,30 +55,19 @@ def plan_steps(
     return job, replace(ExchangePlan.of(job.algorithm, job.topology.workers), weight_index=plan.weight_index, step=kind)
 
 
-def list_fixes_for_pausing(job: Job, plan: ExchangePlan, module: nn.Module) -> list[str]:
-    """Return what the user has to change before the step can block in a collective, such as `nnlo.gather`.
-
-    Loss scaling is an obstacle, for example, because it may repeat the step on one worker alone.
-    """
-    is_shared = any(map(adapter_of(module).shares_model, job.built_modules.values()))
-    obstacles = {
-        "give --amp bf16 instead of fp16": job.amp is torch.float16,
-        "compute in bfloat16, which needs no loss scale": job.loss.step.loss_scale is not None,
-        "choose an optimizer that needs no closure": plan.step is StepKind.CLOSURE,
-        "use mpirun, or give a function that builds a Keras model for each virtual rank": is_shared,
-    }
-    return [fix for fix, applies in obstacles.items() if applies]
+def list_fixes_for_pausing(plan: ExchangePlan) -> list[str]:
+    """Return what the user has to change before the step can block in a collective, such as `nnlo.gather`."""
+    return ["choose an optimizer that needs no closure"] if plan.step is StepKind.CLOSURE else []
 
 
-def plan_shared_weights(job: Job, plan: ExchangePlan, module: nn.Module) -> ExchangePlan:
+def plan_shared_weights(job: Job, plan: ExchangePlan) -> ExchangePlan:
     """Return the plan, adapted if the gradient of a worker has to count even though its labels have no weight.
 
     A weighted mean of gradients would drop it, so each worker needs the weight of the global batch for its loss.
     """
     is_one_batch = job.splits_batches or (isinstance(job.algorithm, Allreduce) and job.algorithm.sync_every == 1)
     is_needed = job.loss.has_weightless_terms and job.topology.workers > 1 and is_one_batch and not job.whole_reason
-    can_pause = job.topology.processes == 1 and not list_fixes_for_pausing(job, plan, module)
-    return replace(plan, shares_weights=is_needed and can_pause and plan.step is StepKind.GRADIENT)
+    return replace(plan, shares_weights=is_needed and not job.has_teams and plan.step is StepKind.GRADIENT)
 
 
 def _prepare_manual_step(job: Job, step: TrialStep, model: OptimizedModel, lacks_samples: bool) -> Job:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+import weakref
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from functools import cached_property, partial
 from typing import Any, TypeVar
 
@@ -15,14 +17,15 @@ from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.data.loader import Batch
 from nnlo.errors import TrainingError
 from nnlo.logs import LOG
+from nnlo.model import BatchGradient
 from nnlo.model.global_batch.backflow import Backflow, join_with_gradients, stop_nan
 from nnlo.model.global_batch.step_group import list_warnings, read_part
 from nnlo.model.manual.step import ManualStep
-from nnlo.model.sync_norm import list_norms
+from nnlo.model.sync_norm import SyncNorms, list_norms
 from nnlo.model.sync_norm.counts import BatchCounts
 from nnlo.roles.compute.engine import BatchHook, GradientEngine
 from nnlo.roles.compute.loss_joiner import describe_unequal_parts
-from nnlo.roles.compute.step_calls import COUNTS, WEIGHTS, NormCalls, StepCalls
+from nnlo.roles.compute.step_calls import COUNTS, LOSS_SCALE, WEIGHTS, NormCalls, StepCalls
 from nnlo.roles.compute.step_thread import StepThread
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import StepKind
@@ -76,6 +79,10 @@ class PausingEngine(GradientEngine):
         self._counts = BatchCounts(list_norms(context.module, includes_plain) if self._syncs_norms else [])
         self._saved_counts = self._counts.read()
         self._release_model = adapter_of(context.module).release_model
+        group = weakref.proxy(self)  # a cycle would hold the engine's memory
+        self._norms = SyncNorms(context.module, group, includes_plain) if self._syncs_norms else None
+        if isinstance(self._step, BatchGradient):
+            self._step.share_loss_scale(lambda vector: group.add_up(LOSS_SCALE, vector))
 
     @cached_property
     def _thread(self) -> StepThread:
@@ -116,15 +123,18 @@ class PausingEngine(GradientEngine):
     async def _run(self, work: Callable[[], T], samples: int) -> T:
         if samples:
             await self._transport.compute(lambda: None, samples)  # the time of the step on a virtual clock
-        return await self._thread.run(work)
+        return await self._thread.run(partial(self._run_with_norms, work))
+
+    def _run_with_norms(self, work: Callable[[], T]) -> T:
+        with self._norms.synchronize() if self._norms else nullcontext():
+            return work()
 
     async def accompany(self, batch: Batch) -> None:
         """Run the step on a batch that does not count, in order to make the same calls as the other workers."""
         self.step_samples = 0
         self.flat.cast_parameters()
-        await self._thread.run(
-            partial(self._run_step, *self._inputs(batch), torch.zeros_like(self._metric_sums), batch.samples)
-        )
+        sums = torch.zeros_like(self._metric_sums)
+        await self._run(partial(self._run_step, *self._inputs(batch), sums, batch.samples), 0)
         self._watchdog.end()
         self._waited_seconds = 0.0
 
@@ -175,7 +185,7 @@ class PausingEngine(GradientEngine):
     def counts(self, x: Tensor) -> bool:
         return bool(self.step_samples)
 
-    def add_up(self, layer: int, vector: Tensor) -> Tensor:
+    def add_up(self, layer: float, vector: Tensor) -> Tensor:
         return self._call(layer, vector)
 
     def add_up_gradients(self, layer: int, vector: Tensor) -> Tensor:

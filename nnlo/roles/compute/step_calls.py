@@ -35,6 +35,7 @@ GATHER = 0.25
 GATHER_BACKWARD = 0.375
 COUNTS = 0.5
 WEIGHTS = 0.75
+LOSS_SCALE = 0.875
 #: What a worker says in the place of a call: that it only follows the others, or that it is done with its round.
 _FOLLOW = 0.0
 _END = 0.125

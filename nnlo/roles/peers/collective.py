@@ -7,6 +7,7 @@ worker gets only the gradients of its own rows. With one gather and a short grad
 
 - rows of more than 64 KiB for all workers together, between hosts: one more in each direction;
 - a loss whose divisor depends on the labels: one for that divisor;
+- a loss scale, as for float16: one, by which the workers decide together whether to repeat the step;
 - GPUs, or several hosts with a model that has buffers or without buckets: one, by which the workers learn that all
   have ended their step;
 - synchronised BatchNorm: that last one, and one before each collective of the gather.
@@ -31,7 +32,7 @@ from nnlo.data.datasets.order_digest import OrderComparison
 from nnlo.data.scheduler import BatchSpan
 from nnlo.model.backward.gradient_tracker import split_into_runs
 from nnlo.model.metric_sums import update_weight
-from nnlo.model.sync_norm import SyncNorms
+from nnlo.model.sync_norm.layers import FrozenNorms
 from nnlo.observer import Observer
 from nnlo.roles.compute.bucket_queue import find_bucket_obstacle
 from nnlo.roles.compute.engine import ComputeResult
@@ -262,19 +263,12 @@ class CollectiveWorker(PeerWorker):
     # One round.
 
     @cached_property
-    def _norms(self) -> SyncNorms | None:
-        if not self._plan.syncs_norms:
-            return None
-        assert isinstance(self._engine, PausingEngine)
-        return SyncNorms(self._context.module, self._engine, self._job.syncs_plain_norms)
+    def _frozen_norms(self) -> FrozenNorms | None:
+        return FrozenNorms(self._context.module) if self._plan.has_frozen_norms else None
 
     async def _run_round(self) -> None:
         self._job.collective.begin(self.progress.epoch, self.model.state)
-        if not self._norms:
-            await super()._run_round()
-            return
-        with self._norms.synchronize():
-            await super()._run_round()
+        await super()._run_round()
 
     async def _compute(self) -> ComputeResult:
         engine = self._engine
@@ -304,7 +298,10 @@ class CollectiveWorker(PeerWorker):
             whole = BatchSpan(spans[0].epoch, spans[0].first, sum(span.count for span in spans))
             await self._engine.reassign([whole, *later])
         batches = self._job.algorithm.batches(self.progress.epoch)
-        return await self._engine.compute(batches, self._before_batch, self._after_batch)
+        result = await self._engine.compute(batches, self._before_batch, self._after_batch)
+        if self._frozen_norms and result.samples:
+            self._frozen_norms.check()
+        return result
 
     def _finalize_update(self, result: ComputeResult) -> RoundStats:
         stats = super()._finalize_update(result)

@@ -2,25 +2,48 @@
 
 import threading
 
+import numpy as np
 import pytest
 import torch
 
+import nnlo
 from nnlo.adapter import as_torch_module
 from nnlo.comm.virtual.world import VirtualWorld
-from nnlo.errors import OptionsError
-from tests.support.keras_norms import X, build, fit, masked, nested
+from tests.support.keras_norms import X, build, check_batch_normalization, fit, masked, nested
 
 pytestmark = pytest.mark.slow
 
 
-def test_virtual_ranks_that_share_a_model_are_refused():
-    with pytest.raises(OptionsError, match=r"sync_batchnorm.*use mpirun"):
-        fit(build(masked), VirtualWorld(3))
+@pytest.mark.parametrize("make", [nested, masked])
+def test_virtual_ranks_that_share_a_model_get_the_weights_of_keras(make, caplog):
+    check_batch_normalization(make, VirtualWorld(4))
+    assert "each batch whole" not in caplog.text
 
 
-def test_without_the_option_one_warning_names_it(caplog):
-    fit(build(nested), VirtualWorld(3), sync_batchnorm=None, epochs=1)
-    assert caplog.text.count("sync_batchnorm=True") == 1
+def test_mixed_float16_gets_the_weights_of_one_process(caplog):
+    keras = pytest.importorskip("keras")
+    keras.config.set_dtype_policy("mixed_float16")
+    try:
+        models = [build(nested), build(nested)]
+        for model, comm in zip(models, [None, VirtualWorld(4)], strict=True):
+            fit(model, comm, epochs=1)
+    finally:
+        keras.config.set_dtype_policy("float32")
+    for expected, weights in zip(*(model.get_weights() for model in models), strict=True):
+        np.testing.assert_allclose(weights, expected, atol=5e-3)
+    assert "each batch whole" not in caplog.text
+
+
+def test_virtual_ranks_that_share_a_model_may_gather():
+    def step(model, batch):
+        output, y = nnlo.gather((model(batch[0]), batch[1]))
+        return (output - y).square().mean().sqrt()
+
+    models = [build(masked), build(masked)]
+    for model, comm in zip(models, [None, VirtualWorld(4)], strict=True):
+        fit(model, comm, step=step, epochs=1)
+    for expected, weights in zip(*(model.get_weights() for model in models), strict=True):
+        np.testing.assert_allclose(weights, expected, atol=1e-5)
 
 
 def test_another_thread_may_use_a_model_that_is_released_within_a_call():

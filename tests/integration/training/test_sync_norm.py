@@ -1,17 +1,19 @@
 """`fit` with `sync_batchnorm`, against plain torch."""
 
 import copy
+import threading
 
 import pytest
 import torch
 import torch.nn.functional as F
 from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
 
 import nnlo
 from nnlo.comm.virtual.world import VirtualWorld
-from nnlo.errors import OptionsError
+from nnlo.errors import OptionsError, TrainingError
 from nnlo.logs import WARNED_ONCE, warn_once
-from tests.support.norms import LAYERS, assert_exact, assert_plain, batches, network, penalize_gradient
+from tests.support.norms import LAYERS, Frozen, assert_exact, assert_plain, batches, network, penalize_gradient
 from tests.support.plain_steps import SGD, plain_entropy, train_plain
 
 
@@ -73,13 +75,35 @@ def test_a_gradient_penalty_is_exact_with_unequal_parts():
     assert_exact(model.state_dict(), expected.state_dict())
 
 
-def test_a_layer_that_stays_in_eval_mode_gets_no_warning(caplog):
-    class Frozen(nn.BatchNorm1d):
-        def train(self, mode=True):
-            return super().train(False)
+@pytest.mark.parametrize("kind", [Frozen, nn.BatchNorm1d])
+def test_frozen_layers_cost_nothing_and_get_no_warning(kind, caplog):
+    threads = set()
+    model = nn.Sequential(nn.Linear(6, 3), kind(3).eval()).double()
+    model.register_forward_hook(lambda *_: threads.add(threading.current_thread().name))
+    fit(model)
+    assert "nnlo step" not in threads and "batchnorm" not in caplog.text
 
-    fit(nn.Sequential(nn.Linear(6, 3), Frozen(3)).double(), sync_batchnorm=None)
-    assert "sync_batchnorm" not in caplog.text
+
+def test_a_model_that_arrives_in_eval_mode_is_not_taken_for_frozen():
+    assert_exact(fit(network().eval()).state_dict(), train_plain(network(), batches(), plain_entropy).state_dict())
+
+
+def test_a_layer_that_is_unfrozen_later_needs_the_option():
+    def make():
+        torch.manual_seed(0)
+        model = nn.Sequential(nn.Linear(6, 3), nn.BatchNorm1d(3).eval()).double()
+        model.register_buffer("steps", torch.tensor(0))
+        return model
+
+    def step(model, batch):
+        model[1].training = bool(model.steps.add_(1) > 1)
+        return plain_entropy(model, batch)
+
+    with pytest.raises(TrainingError, match=r"layer '1' was frozen.*sync.batchnorm"):
+        fit(make(), step=step)
+    assert_exact(
+        fit(make(), step=step, sync_batchnorm=True).state_dict(), train_plain(make(), batches(), step).state_dict()
+    )
 
 
 def test_the_option_runs_in_one_process():
@@ -99,17 +123,48 @@ def test_a_copy_within_a_step_is_plain():
 
 
 @pytest.mark.parametrize(
-    ("options", "fix"),
-    [
-        ({"split_batches": False}, "give mode='allreduce'"),
-        ({"amp": "fp16"}, "give amp='bf16'"),
-        ({"optimizer": lambda model: torch.optim.LBFGS(model.parameters()), "lr": None}, "needs no closure"),
-    ],
+    ("options", "fix"), [({}, "give mode='allreduce'"), ({"micro_batch": 4}, "drop `micro_batch`")]
 )
-def test_the_option_is_refused_where_it_cannot_be_kept(options, fix):
-    x, y = batches().dataset.tensors
+def test_without_split_batches_the_option_is_refused_where_it_cannot_be_kept(options, fix):
     with pytest.raises(OptionsError, match=f"sync_batchnorm.*{fix}"):
-        fit(network().float(), (x.float(), y), batch=11, sync_batchnorm=True, **options)
+        fit(network(), split_batches=False, mode="downpour", sync_batchnorm=True, **options)
+
+
+@pytest.mark.parametrize("name", ["plain", "subclass of SyncBatchNorm", "no momentum"])
+@pytest.mark.parametrize(("size", "option"), [(3, None), (4, True), (16, None)])
+def test_workers_get_whole_micro_batches(name, size, option):
+    expected = fit(network(name), comm=None, split_batches=False, micro_batch=size)
+    assert_exact(fit(network(name), micro_batch=size, sync_batchnorm=option).state_dict(), expected.state_dict())
+
+
+def test_a_closure_gets_the_batch_whole(caplog):
+    options = {"optimizer": lambda model: torch.optim.LBFGS(model.parameters(), 0.1, max_iter=3), "lr": None}
+    expected = fit(network(), comm=None, split_batches=False, **options)
+    assert_exact(fit(network(), **options).state_dict(), expected.state_dict())
+    assert caplog.text.count("BatchNorm cannot wait for the other workers") == 1
+
+
+@pytest.mark.parametrize("gathers", [False, True])
+def test_workers_repeat_a_step_in_float16_together(gathers, caplog):
+    """The loss overflows at the first scales. It does so again in the last batch, which only one worker has."""
+
+    def step(model, batch):
+        factor = 64 if batch[2][0] > 21 else 4
+        output, labels = (nnlo.gather if gathers else tuple)((model(batch[0]), batch[1]))
+        return factor * F.cross_entropy(output, labels)
+
+    x, y = batches().dataset.tensors
+    loader = DataLoader(TensorDataset(x.float(), y, torch.arange(len(x))), 11)
+    plain = network().float()
+    optimizer = torch.optim.SGD(plain.parameters(), 0.002)
+    for batch in [*loader, *loader]:
+        optimizer.zero_grad()
+        factor = 64 if batch[2][0] > 21 else 4
+        (factor * F.cross_entropy(plain(batch[0]), batch[1])).backward()
+        optimizer.step()
+    model = fit(network().float(), loader, step=step, amp="fp16", lr=0.002, epochs=2)
+    torch.testing.assert_close(model.state_dict(), plain.state_dict(), atol=2e-3, rtol=0)
+    assert "each batch whole" not in caplog.text
 
 
 def test_false_keeps_each_part_by_itself():
