@@ -29,6 +29,7 @@ SEARCH = (
 )
 EXPERIMENT = "experiment.yaml --virtual --processes 1"
 HISTORY = Path("run/linear_stored_history.json")
+PNG = b"\x89PNG"
 
 
 def call(command, arguments):
@@ -71,3 +72,19 @@ def experiment_result():
         curves = learning_curves(json.loads(path.read_text()))
         result |= {f"{path.stem} {key}": values for key, values in curves.items()}
     return result
+
+
+def read_run_files():
+    return {path: path.read_bytes() for path in Path("experiments").glob("*/runs/*.json")}
+
+
+def assert_completes_experiment(runs):
+    """The stored folders in `experiments` can be plotted. A new job leaves a folder with all `runs`, and loses none."""
+    stored = read_run_files()
+    for number, folder in enumerate(Path("experiments").iterdir()):
+        call("PlotResults", f"{folder} --metric val_loss --x epochs --output results{number}.png")
+        assert Path(f"results{number}.png").read_bytes().startswith(PNG)
+    call("ExperimentDriver", EXPERIMENT)
+    assert read_run_files().items() >= stored.items()
+    summaries = Path("experiments").glob("*/summary.csv")
+    assert runs in [summary.read_text().count(",done,") for summary in summaries]

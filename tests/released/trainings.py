@@ -14,6 +14,7 @@ from pathlib import Path
 
 import h5py
 import numpy as np
+import pytest
 
 from nnlo import Algo, Callback, H5Data, ModelPytorch, MPIManager
 from nnlo.comm.costs import Costs, Host
@@ -164,3 +165,25 @@ def assert_close(result, expected):
         found, wanted = np.asarray(result[key]), np.asarray(values)
         assert (found.shape, found.dtype) == (wanted.shape, wanted.dtype), key
         np.testing.assert_allclose(found, wanted, err_msg=key, **TOLERANCE)
+
+
+def unpack_run(folder, kind, name, target="stored"):
+    """Copy a stored run of a release to `target`; returns the result that the release has reached from there."""
+    unpack(kind, name, target, folder)
+    return json.loads((folder / f"{kind}.json").read_text())[name]
+
+
+def assert_trains_on(result, released):
+    """Check a resumed run whose numbers may differ from those that the release has reached from the same checkpoint.
+
+    The run must begin where the release stopped, keep the history until there, and count the release's samples in each
+    further epoch. It may learn faster than the release, but not much slower.
+    """
+    assert result["restored_at"] == released["restored_at"]
+    assert result["samples"] == released["samples"]
+    stored_epochs = sum(samples <= released["restored_at"][0] for samples in released["samples"])
+    assert stored_epochs < len(released["samples"])
+    for key in ("updates", "loss", "val_loss"):
+        assert result[key][:stored_epochs] == pytest.approx(released[key][:stored_epochs], rel=1e-4), key
+    np.testing.assert_array_less(result["loss"], 1.2 * np.array(released["loss"]))
+    assert np.isfinite([*result["weights"], *result["val_loss"]]).all()

@@ -1,0 +1,82 @@
+"""Checkpoints, records, searches and experiments of version 0.14.0 open whole, and train on."""
+
+import numpy as np
+import pytest
+
+from tests.mpi.launch import available
+from tests.released import commands, v0_14_0
+from tests.released.trainings import assert_close, assert_trains_on, unpack_run
+from tests.released.v0_14_0 import FOLDER
+
+pytestmark = pytest.mark.usefixtures("inputs")
+
+#: Version 0.14.0 normalised each part of a batch by itself unless it was told otherwise. A resume names its choice.
+RELEASED_DEFAULTS = {"split": {"sync_batchnorm": False}, "train_split_of_files": {"sync_batchnorm": False}}
+
+
+def assert_goes_on(found, expected):
+    """The job began with the stored model, and trained on each sample as often as the release did from there."""
+    assert found["opened"] == expected["opened"]
+    assert_trains_on(found["result"], expected["result"])
+    counts, released = (np.array(list(run["trained"]), dtype=int) for run in (found, expected))
+    was_timed = released > 3  # version 0.14.0 repeated some batches to measure a slow worker
+    assert counts[~was_timed].tolist() == released[~was_timed].tolist()
+    assert counts[was_timed].all()
+
+
+@pytest.mark.parametrize("name", v0_14_0.FITS)
+def test_preempted_run_opens_whole_and_trains_on_the_samples_that_were_left(name):
+    expected = unpack_run(FOLDER, "fits", name)
+    assert expected["result"]["restored_at"][0] not in expected["result"]["samples"]
+    assert_goes_on(v0_14_0.fit(name), expected)
+
+
+@pytest.mark.parametrize("name", v0_14_0.FITS)
+def test_preempted_run_has_the_state_of_its_optimizer_its_schedule_and_its_rules(name):
+    """The weights and rates after the resume depend on that state."""
+    expected = unpack_run(FOLDER, "fits", name)
+    assert_close(v0_14_0.fit(name, **RELEASED_DEFAULTS.get(name, {}))["result"], expected["result"])
+
+
+@pytest.mark.parametrize("name", v0_14_0.FITS)
+def test_finished_run_gives_its_result_again_and_trains_a_further_epoch(name):
+    expected = unpack_run(FOLDER, "finished", name)
+    assert v0_14_0.fit(name)["result"] == expected["reopened"]
+    assert_goes_on(v0_14_0.extend(name), expected["extended"])
+
+
+@pytest.mark.parametrize("name", v0_14_0.RECORDS)
+def test_record_replays_to_the_weights_and_the_running_statistics_that_it_ended_with(name):
+    expected = unpack_run(FOLDER, "records", name)
+    result = v0_14_0.train_exactly(name, replay="stored/run.record")
+    assert (result["weights"], result["buffers"]) == (expected["weights"], expected["buffers"])
+    assert_close(result, expected)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif("mpich" not in available(), reason="MPICH is not installed here")
+@pytest.mark.parametrize("name", v0_14_0.LOOPS)
+def test_loop_goes_on_after_its_last_step_with_its_optimizer_and_its_scheduler(name):
+    expected = unpack_run(FOLDER, "loops", name)
+    assert expected["steps"] == [0, 2 if name.startswith("within_pass") else 0, 6]
+    job = v0_14_0.launch_loop(name)
+    assert job.code == 0, job
+    assert_close(v0_14_0.read_loop_result(), expected)
+
+
+@pytest.mark.parametrize("name", v0_14_0.SEARCHES)
+def test_search_keeps_its_trials_and_trains_only_the_epochs_that_were_left(name):
+    expected = unpack_run(FOLDER, "searches", name)
+    complete = 2 if name == "preempted" else v0_14_0.TRIALS
+    result = v0_14_0.search()
+    assert result["trials"][:complete] == expected["trials"][:complete]
+    assert [(trial["status"], trial["epochs"]) for trial in result["trials"]] == [("done", 3)] * v0_14_0.TRIALS
+    assert result["epochs_begun"] == expected["epochs_begun"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", v0_14_0.EXPERIMENTS)
+def test_experiment_is_plotted_and_completed_and_loses_no_result(name):
+    expected = unpack_run(FOLDER, "experiments", name, "experiments")
+    assert_close(commands.experiment_result(), expected)
+    commands.assert_completes_experiment(runs=4)
