@@ -49,7 +49,7 @@ from nnlo.data.order.first_pass import PassWatcher
 from nnlo.data.order.replay_check import ReplayCheck
 from nnlo.data.scheduler import BatchLocator, BatchSpan
 from nnlo.runtime.rng import RNG_LOCK, RngState, derive_numpy_seed, isolated_rng
-from nnlo.tensors.structure import count_samples, is_array, isolate_batch, map_leaves
+from nnlo.tensors.structure import clone_batch, count_samples, is_array, isolate_batch, map_leaves
 
 __all__ = [
     "EMPTY_PART",
@@ -221,13 +221,20 @@ class RowsLoader(BatchLoader):
         samples = batch.samples
         if not self._whole.count_samples(epoch, k):
             samples = self._layout.count(join_sides(batch.x, batch.y), samples)
-        rows = self._own_rows(epoch, k, samples)
+        whole = replace(batch, samples=samples)
+        part = self._take_rows(whole, self._own_rows(epoch, k, samples))
+        if not self.keeps_whole:
+            return part
+        x, y = clone_batch((part.x, part.y))  # they are views, and a step may write to them
+        return replace(part, x=x, y=y, make_whole=lambda: whole)
+
+    def _take_rows(self, whole: Batch, rows: slice) -> Batch:
         if rows.start == rows.stop:
             return EMPTY_PART
         if self.cut and self.cut.is_whole:
-            return replace(batch, samples=samples)
-        part = take_samples(replace(batch, samples=samples), rows, self._layout)
-        return replace(part, missing=batch.missing) if batch.missing and not rows.start else part
+            return whole
+        part = take_samples(whole, rows, self._layout)
+        return replace(part, missing=whole.missing) if whole.missing and not rows.start else part
 
     def cancel_read_ahead(self) -> None:
         self._whole.cancel_read_ahead()

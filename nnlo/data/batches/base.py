@@ -29,6 +29,7 @@ class Batch:
     If the samples could not be read, `x` and `y` are empty, `samples` still counts them, and `fault` says why.
     With split batches, `first_row` is the place of the first sample in the global batch.
     `missing` counts the samples that a `collate_fn` has left out, which are not among the `samples`.
+    `make_whole` returns the global batch, for a loader that `keeps_whole`.
     """
 
     x: Any
@@ -37,6 +38,7 @@ class Batch:
     fault: str | None = None
     first_row: int = 0
     missing: int = 0
+    make_whole: Callable[[], Batch] | None = None
 
 
 #: The part of a worker for which a short batch has no sample left.
@@ -72,6 +74,8 @@ class BatchLoader(ABC):
     locator: BatchLocator | None = None
     #: Chooses the rows of each batch to read; None for all.
     cut: BatchCut | None = None
+    #: Whether `read_whole` may be called. A loader that cannot read a batch twice then gives its parts `make_whole`.
+    keeps_whole = False
 
     def _own_rows(self, epoch: int, k: int, samples: int, keys: Any = None) -> slice:
         return self.cut.rows(epoch, k, samples, keys) if self.cut else ALL_ROWS
@@ -100,6 +104,11 @@ class BatchLoader(ABC):
             batch = self.read(epoch, k)
         self.preload(upcoming)
         return batch
+
+    def read_whole(self, epoch: int, k: int, part: Batch, submit: Submit) -> PendingBatch:
+        """All rows of batch k, after a step has got this worker's `part` of it, and perhaps changed that in place."""
+        assert part.make_whole is not None
+        return PendingBatch([], part.make_whole)
 
     def batch_size(self, k: int) -> int | None:
         """The number of samples in batch k of every epoch; None if only reading it tells."""

@@ -113,9 +113,21 @@ class IndexedLoader(BatchLoader):
         pieces = self._order.batch_pieces(epoch, k)
         return np.concatenate([self._span_table(piece.window).rows_at(piece.rows) for piece in pieces])
 
+    @property
+    def _has_long_batches(self) -> bool:
+        """Whether a batch may span more windows than there is room for. The reading thread then owns the buffer."""
+        return self._order.shortest_window * self._order.streams < self._order.batch
+
+    def read_whole(self, epoch: int, k: int, part: Batch, submit: Submit) -> PendingBatch:
+        self._buffer.reserve_streams(self._order.streams)
+        assemble = partial(self._assemble, self._order.batch_pieces(epoch, k), 0)
+        if not self._has_long_batches:
+            return PendingBatch([], assemble)
+        task = submit(assemble)
+        return PendingBatch([task], task.result)
+
     def read_ahead(self, epoch: int, k: int, upcoming: Sequence[BatchSpan], submit: Submit) -> PendingBatch | None:
-        # A batch may span more windows than there is room for.
-        if self._order.shortest_window * self._order.streams < self._order.batch:
+        if self._has_long_batches:
             return super().read_ahead(epoch, k, upcoming, submit)
         self._buffer.submit = submit
         pieces, first_row = self._locate(epoch, k)

@@ -201,6 +201,10 @@ class DatasetLoader(BatchLoader):
             collated = self.data.read_batch(keys, seed, epoch if self.locator else None)
             return self._make_batch(collated, len(keys), self._first_row(epoch, k))
 
+    def read_whole(self, epoch: int, k: int, part: Batch, submit: Submit) -> PendingBatch:
+        uncut = replace(self)  # the cut is no field
+        return uncut.read_ahead(epoch, k, (), submit)
+
     def count_samples(self, epoch: int, k: int) -> int:
         return len(self._own_keys(epoch, k))
 

@@ -71,12 +71,20 @@ class Prefetcher:
     async def peek(self) -> Batch | None:
         """The next batch, without taking it."""
         span = self.spans[0]
-        pending = self._pending[span.epoch, span.first]
+        return await self._await_batch(span.epoch, span.first, self._pending[span.epoch, span.first])
+
+    async def read_whole(self, part: Batch) -> Batch:
+        """The global batch of `part`, which was taken last."""
+        whole = await self._await_batch(*self.taken, self.loader.read_whole(*self.taken, part, self._offload))
+        assert whole is not None
+        return whole
+
+    async def _await_batch(self, epoch: int, index: int, pending: PendingBatch) -> Batch | None:
         for source in pending.sources:
             if not source.ready:
                 with self._transport.trace.span("batch wait"):
                     await self._transport.wait([source])
-        return self._assemble(span.epoch, span.first, pending)
+        return self._assemble(epoch, index, pending)
 
     def assemble_next(self) -> Batch | None:
         """Assemble and return the next batch if its data have been read, else return None. This never waits."""
