@@ -64,7 +64,6 @@ SAMPLES = "'samples' in the result of the step, with several workers"
 UNSYNCED_NORMS = "--sync-batchnorm on whole batches: outside allreduce, with teams, --micro-batch or a closure"
 
 # What --split-batches cannot cut.
-SMALL_BATCH = "more workers than a full batch has samples"
 OWN_SHARDS = "data that shard themselves"
 NO_ROWS = "ready batches whose first axis is not the batch size"
 TWO_READINGS = "a list in a batch that may hold samples, or arrays with a row for each"
@@ -182,9 +181,6 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              message="--split-batches: --mode {mode} does not take the steps of one process: drop one of them"),
         Rule("--split-batches", _CLASH, beside="--data-split", without="--data-split shared"),
         Rule("--split-batches", _CLASH, beside="--scale auto | --n-processes | --on-bad-file skip"),
-        Rule(SMALL_BATCH,
-             "--split-batches: a batch of {samples} is too small for {workers} workers: raise the batch size, or "
-             "start fewer ranks"),
         Rule(OWN_SHARDS,
              "--split-batches cuts each batch itself, and {fault}: let every rank yield the same batches, or drop "
              "--split-batches"),

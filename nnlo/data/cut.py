@@ -13,7 +13,6 @@ import numpy as np
 from numpy.typing import NDArray
 from torch import Tensor
 
-from nnlo.combinations import SMALL_BATCH, refuse
 from nnlo.data.arrays.rows import Rows
 from nnlo.data.datasets.micro_batches import cut_micro_batches
 from nnlo.data.sample_weights import as_numbers
@@ -184,9 +183,6 @@ def cut_global_batch(
         full: The size of a full batch.
         fixed_size: The size of fixed micro-batches, of which each worker takes whole ones, or none; else None.
         sizes: The sizes of the samples, if the batch is sorted by them.
-
-    Raises:
-        OptionsError: Without fixed micro-batches, if a full batch has fewer samples than there are workers.
     """
     if fixed_size is None:
         least = min(choose_least_part(full, len(shares)), sizes.least_part if sizes else LEAST_PART)
@@ -263,14 +259,8 @@ def choose_probe_rows(samples: int, shares: Shares) -> slice:
 
 
 def choose_least_part(batch_size: int, workers: int) -> int:
-    """The fewest samples in a part, for `divide_rows`: 1 if full batches have parts of one sample.
-
-    Raises:
-        OptionsError: If a full batch has fewer samples than there are workers.
-    """
-    if batch_size < workers:
-        refuse(SMALL_BATCH, samples=batch_size, workers=workers)
-    return min(LEAST_PART, batch_size // workers)
+    """The fewest samples in a part, for `divide_rows`: 1 only if that gives every worker a part of a full batch."""
+    return 1 if workers <= batch_size < LEAST_PART * workers else LEAST_PART
 
 
 class BatchCut:
@@ -281,9 +271,6 @@ class BatchCut:
         worker: The worker, from 0.
         shares: The shares of all workers.
         fixed_size: The size of fixed micro-batches; None without them.
-
-    Raises:
-        OptionsError: As `cut_global_batch` does.
     """
 
     #: The sizes by which loaders sort each batch before they take their rows; None if they do not sort.
@@ -300,7 +287,13 @@ class BatchCut:
         """Cut for another group of workers. Parts that were read ahead have to be read again."""
         self._worker = worker
         self._changes = [((0, 0), shares)]
-        cut_global_batch(self._batch_size, shares, self._batch_size, self.fixed_size)  # refuses too small a batch
+
+    @property
+    def has_resting_workers(self) -> bool:
+        """Whether some workers get no samples even of a full batch."""
+        _, shares = self._changes[-1]
+        parts = cut_global_batch(self._batch_size, shares, self._batch_size, self.fixed_size)
+        return len(shares) > 1 and (self.is_whole or any(rows.start == rows.stop for rows in parts))
 
     def change(self, epoch: int, k: int, shares: Shares) -> None:
         """Cut by other shares from batch k of an epoch on. No worker may have begun to read these batches."""

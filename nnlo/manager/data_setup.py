@@ -88,7 +88,7 @@ async def plan_training_data(transport: Transport, job: Job) -> TrainingDataPlan
         return plan
     shares = job.config.ranks.first_shares(data.num_workers)
     fixed_size = job.config.ranks.micro_batch if job.config.ranks.fixed_micro_batches else None
-    cut = await run_on_all(transport, partial(BatchCut, job.data.batch_size, data.worker, shares, fixed_size))
+    cut = BatchCut(job.data.batch_size, data.worker, shares, fixed_size)
     if fixed_size and transport.rank == 0:
         warn_of_uneven_parts(min(job.data.batch_size, plan.samples), shares, fixed_size)
     return replace(plan, cut=cut)
@@ -175,7 +175,7 @@ async def _plan_dataset(transport: Transport, job: Job, data: DatasetData) -> Tr
     sample = await read_on_all(transport, partial(read_first_rows, data, index, read_shares, reading))
     if collates_whole:
         sample = await run_on_all(transport, partial(cut_first_batch, data, index, sample, shares, layout))
-    await run_on_all(transport, partial(require_samples, index, data.num_workers, "--train-data"))
+    await run_on_all(transport, partial(require_samples, index, _count_readers(job), "--train-data"))
     if data.sampler:
         plan = await run_on_all(transport, partial(_plan_sampler, job, data, index, sample, reading, transport.rank))
     else:
@@ -289,7 +289,7 @@ async def _plan_files(transport: Transport, job: Job, data: Data) -> TrainingDat
     data.label_observer = counted.add
     index, held_out = await index_training_data(transport, job, data)
     data.label_observer = None
-    await run_on_all(transport, partial(require_samples, index, data.num_workers, "--train-data"))
+    await run_on_all(transport, partial(require_samples, index, _count_readers(job), "--train-data"))
     labels = await share_labels(transport, counted, index) if data.whole_files else None
     sample = await share_first_rows(transport, data, index)
     if held_out and transport.rank == 0 and is_classification(job) and has_simple_labels(sample.y):
@@ -432,6 +432,11 @@ def count_buffer_capacity(data: Data, index: SampleIndex, sample: ProbeBatch) ->
 def count_least_window(data: Data, index: SampleIndex, sample: ProbeBatch) -> int:
     """The smallest window for reading files in order without decoding a chunk many times, as far as memory allows."""
     return min(read_first_unit(data, index), count_most_samples(sample.bytes_per_sample))
+
+
+def _count_readers(job: Job) -> int:
+    """The workers that need samples of their own. Those that share each batch may rest instead."""
+    return 1 if job.splits_batches else job.topology.workers
 
 
 def require_samples(index: SampleIndex, workers: int, flag: str) -> SampleIndex:

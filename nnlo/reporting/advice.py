@@ -21,6 +21,9 @@ def describe_global_batch(job: Job, data: TrainingDataPlan) -> str:
     batch = (data.generated_size or job.data.batch_size) if job.kind.has_dataset else job.kind.batch_size
     if job.whole_reason:
         return "one worker computes each batch whole"
+    samples = min(batch, data.samples) if job.kind.has_dataset else batch
+    if job.splits_batches and 0 < samples < workers:
+        return f"global batch {samples} for {workers} workers, so some workers rest"
     if data.size_gain and workers == 1 and not job.config.ranks.micro_batch:
         return "each batch is sorted by size"
     if data.size_gain:

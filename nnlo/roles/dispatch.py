@@ -15,7 +15,7 @@ from nnlo.roles.peers.coordinator import PeerCoordinator
 from nnlo.roles.peers.cycling import CyclingCollectiveWorker, CyclingManualWorker
 from nnlo.roles.peers.gossip import GossipWorker
 from nnlo.roles.peers.gossip_coordinator import GossipCoordinator
-from nnlo.roles.peers.in_step import ClosureWorker, ManualWorker
+from nnlo.roles.peers.in_step import ClosureWorker, ManualWorker, WholeManualWorker
 from nnlo.roles.peers.worker import PeerWorker, run_peer
 from nnlo.roles.plan import Backend, ExchangePlan, Order, StepKind
 from nnlo.roles.server.aggregator import Aggregator
@@ -95,6 +95,8 @@ async def _run_training(transport: Transport, job: Job, context: RankContext) ->
 def _peer_worker_class(job: Job, plan: ExchangePlan) -> type[PeerWorker]:
     if job.config.data.cycle_data:
         return CyclingManualWorker if plan.averages_in_step else CyclingCollectiveWorker
+    if job.whole_reason and plan.step is StepKind.MANUAL:
+        return WholeManualWorker
     if plan.averages_in_step:
         return ManualWorker if plan.step is StepKind.MANUAL else ClosureWorker
     return GossipWorker if plan.pattern is Pattern.GOSSIP else CollectiveWorker

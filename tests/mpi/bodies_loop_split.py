@@ -159,11 +159,19 @@ def body_a_short_batch_may_be_drawn_first(comm, short):
     assert_close(model.state_dict(), train(Alone(), network(), data, epochs=1))
 
 
+@pytest.mark.parametrize("size", [1, 4])
+def body_workers_rest_if_a_batch_has_fewer_samples(comm, size):
+    loader = DataLoader(loops.dataset(12), size)
+    with running(comm, split_batches=True) as run:
+        state = train(run, network(), loader)
+    assert_close(state, train(Alone(), network(), loader))
+
+
 def body_drawn_batches_that_stay_too_small_are_named(comm):
     with loops.warnings_of_nnlo() as texts, running(comm, split_batches=True) as run:
         for _ in range(16):
             run.split([0, 1])
-    assert any("too small for 5 workers" in text for text in texts) == (comm.rank == 0)
+    assert any("too small for 5 workers, so some workers rest" in text for text in texts) == (comm.rank == 0)
 
 
 class RotatingStream(Stream):
@@ -216,7 +224,6 @@ def body_the_state_of_a_dropped_worker_is_named(comm, case):
 
 
 REFUSED = {
-    "too small for 5 workers": lambda run: run.prepare(batches(4)),
     "from a prepared loader or from run.split": lambda run: batches(10),
     "other batches on each worker": lambda run: run.prepare(
         DataLoader(Stream(list(loops.dataset())[run.worker :]), 10)

@@ -75,10 +75,7 @@ class Splitter:
         return max(samples, largest if is_known else LEAST_PART * workers)
 
     def cut(self, samples: int, full: int, worker: WorkerRank, sizes: BatchSizes | None = None) -> list[slice]:
-        """Return each worker's slice of a batch of `samples` rows; `full` is the size of a full batch.
-
-        Raises OptionsError if a full batch is too small for the workers.
-        """
+        """Return each worker's slice of a batch of `samples` rows; `full` is the size of a full batch."""
         shares = self.schedule.current
         if len(shares) != worker.world_size:  # a pass and the training may learn of a lost worker at different times
             shares = (1,) * worker.world_size

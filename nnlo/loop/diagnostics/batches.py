@@ -144,7 +144,7 @@ class BatchWarnings:
         # A single short batch proves nothing, so wait until a full one has to have been among them.
         if size < workers and self._iterators.drawn.fetched == FIRST_BATCHES:
             self.warn(
-                f"run.split(): a batch of {size} is too small for {workers} workers, so some have nothing to do: raise "
+                f"run.split(): a batch of {size} is too small for {workers} workers, so some workers rest: raise "
                 "the batch size, or start fewer ranks"
             )
 

@@ -27,6 +27,7 @@ from nnlo.roles.compute.step_thread import StepThread
 from nnlo.roles.peers.collective import CollectiveWorker
 from nnlo.roles.peers.reducers import Exchange, Sum, wait_for
 from nnlo.roles.peers.stats import RoundStats
+from nnlo.storage.checkpoint.serialize import load_algorithm_state
 from nnlo.tensors.flat import is_all_finite
 from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
 from nnlo.tensors.placement import sum_dtype
@@ -210,6 +211,24 @@ class ManualWorker(InStepWorker):
         mean = engine.wait_for(partial(self._mean.average, request, gradient, samples))
         assert mean is not None
         return mean
+
+
+class WholeManualWorker(InStepWorker):
+    """A worker of a manual step whose batches are computed whole.
+
+    The first worker runs the step as one process does. The others take its weights and its optimizers' state.
+    """
+
+    async def _take_step(self) -> ComputeResult:
+        result = await self._compute_batches()
+        model = self.model
+        is_first = self._workers.rank == 0
+        own = [model.x, model.split_state()[1]] if is_first else None
+        weights, state = await self._broadcast_tree(own, root=0)
+        if not is_first:
+            model.x.copy_(weights)
+            load_algorithm_state(model.state, state)
+        return result
 
 
 class ClosureWorker(InStepWorker):

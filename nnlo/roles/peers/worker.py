@@ -39,7 +39,7 @@ from nnlo.roles.sync_points import schedule_sync_points
 from nnlo.roles.validation.collective import ValidationHelper
 from nnlo.roles.validation.sharing import list_helpers
 from nnlo.storage.blob_channel import BlobChannel
-from nnlo.storage.checkpoint.serialize import load_algorithm_state
+from nnlo.storage.checkpoint.serialize import Tree, deserialize, load_algorithm_state, serialize
 from nnlo.tensors.flat import Arena
 from nnlo.training.job import Job
 from nnlo.training.kind import Groups
@@ -172,10 +172,7 @@ class PeerWorker(ABC):
             message[-1] = bool(self._control.number)
             for name, values in parts.items():
                 getattr(arena, name).copy_(values)
-        for index, piece in enumerate(torch.split(message, PIECE_BYTES)):
-            if index:  # shared memory can then reuse the room of the piece before
-                await self._barrier()
-            await wait_for(self._workers, self._workers.broadcast(piece, 0))
+        await self._broadcast(message, root=0)
         model.staging.upload(model.arena.body, arena.body)
         if message[-1]:
             self._adopt_control(await self._control_receiver.broadcast(self._workers, self._control))
@@ -183,6 +180,22 @@ class PeerWorker(ABC):
             await self._barrier()
         model.start()
         self.progress.rounds = 0
+
+    async def _broadcast(self, message: Tensor, root: int) -> None:
+        for index, piece in enumerate(torch.split(message, PIECE_BYTES)):
+            if index:  # shared memory can then reuse the room of the piece before
+                await self._barrier()
+            await wait_for(self._workers, self._workers.broadcast(piece, root))
+
+    async def _broadcast_tree(self, tree: Tree, root: int) -> Tree:
+        """Return the `tree` of the worker `root` on all workers."""
+        is_root = self._workers.rank == root
+        own = bytearray(serialize(tree) if is_root else b"")
+        size = torch.tensor([len(own)], device="cpu")
+        await self._broadcast(size, root)
+        message = own if is_root else bytearray(int(size))
+        await self._broadcast(torch.frombuffer(message, dtype=torch.uint8), root)
+        return tree if is_root else deserialize(bytes(message), "a worker")
 
     async def _barrier(self) -> None:
         table = torch.zeros(self._workers.size, 1, device="cpu")
@@ -343,6 +356,8 @@ class PeerWorker(ABC):
             return True
         epoch_ended = due and progress.sync_points.advance_all(*counters)
         progress.report = self._job.algorithm.report(self.model.state) if epoch_ended else {}
+        if due and self._cut and self._cut.has_resting_workers:
+            await self._update_resting_models()
         # Rank 0 counts the round of a full report at once, so all workers must have completed it.
         await self._barrier()
         received = None
@@ -363,6 +378,15 @@ class PeerWorker(ABC):
                 await wait_for(self.transport, self._context.common_weights)
             await self._let_coordinator_finish()
         return decision.keep_training and not finished
+
+    async def _update_resting_models(self) -> None:
+        """Give the workers that do not run the model what no round carries of it, such as its extra state."""
+        samples = [worker.samples for worker in self.progress.stats]
+        root = samples.index(max(samples))
+        local_state = self._context.local_state
+        changes = await self._broadcast_tree(local_state.state_dict() if self._workers.rank == root else None, root)
+        if changes and not samples[self._workers.rank]:
+            local_state.load_state_dict(changes)
 
     # Checkpoints.
 

@@ -171,6 +171,7 @@ def test_a_step_between_hosts_has_one_collective_besides_that_of_the_gradient(mo
     [
         (3, {}, "global batch 10, in 3 parts; 4 steps an epoch"),
         (6, {}, "parts of one sample"),
+        (4, {"data": SAMPLES, "batch": 3}, "some workers rest"),
         (6, {"layer": nn.BatchNorm1d, "sync_batchnorm": True}, "on which squeeze() may fail"),
         (2, {"batch": "all"}, "each step takes all samples, in 2 parts"),
         (2, {"layer": nn.BatchNorm1d}, "sync_batchnorm=True"),
@@ -216,7 +217,6 @@ class Unseeded(Stream):
 @pytest.mark.parametrize(
     ("data", "batch", "text"),
     [
-        (SAMPLES, 2, "a batch of 2 is too small for 3 workers"),
         (Sharded(SAMPLES), 10, "shards_itself"),
         (Unseeded(SAMPLES), 10, "other batches on each worker"),
         (DataLoader(Stream([(torch.zeros(5, 8, 4), torch.zeros(5, 8))] * 3), None), 8, r"8 has .* shape \(5, 8, 4\)"),

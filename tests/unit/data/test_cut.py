@@ -7,7 +7,6 @@ from itertools import combinations, pairwise
 import pytest
 
 from nnlo.data.cut import SampleSizes, choose_least_part, cut_global_batch, divide_rows
-from nnlo.errors import OptionsError
 
 
 def sizes_of(parts):
@@ -48,8 +47,11 @@ def test_without_a_least_part_rounding_decides():
 
 def test_the_least_part_is_one_only_if_full_batches_need_it():
     assert [choose_least_part(size, 3) for size in (3, 5, 6, 100)] == [1, 1, 2, 2]
-    with pytest.raises(OptionsError, match="a batch of 2 is too small for 3 workers"):
-        choose_least_part(2, 3)
+
+
+@pytest.mark.parametrize(("batch", "sizes"), [(1, [1, 0, 0, 0, 0, 0]), (5, [3, 2, 0, 0, 0, 0])])
+def test_a_batch_that_is_too_small_for_all_workers_has_parts_of_two(batch, sizes):
+    assert sizes_of(cut_global_batch(batch, (1,) * 6, batch, None)) == sizes
 
 
 def cost_of(bounds, sizes, shares):
