@@ -1,21 +1,11 @@
-"""The search of a function that draws from NumPy. Versions 0.5.0 and 0.6.0 each have written a journal with it:
+"""The search of a function that draws from NumPy. Versions 0.5.0 and 0.6.0 each have written a journal of one trial."""
 
-python -m tests.released.numpy_search v0_5_0    # with commit 5d267e45
-python -m tests.released.numpy_search v0_6_0    # with commit 950c759b
-"""
-
-import shutil
-import sys
-from pathlib import Path
 from unittest.mock import patch
 
 import numpy as np
 
 import nnlo
-from tests.released.make_format1 import check_release, scratch_folder
 from tests.released.trainings import FORMAT1
-
-RELEASES = {"v0_5_0": "5d267e45", "v0_6_0": "950c759b"}
 
 
 def find_journal(release):
@@ -34,11 +24,3 @@ def search(trials, numpy_seed=None):
     with patch("nnlo.optimize.files.draw", return_value=[]):
         result = nnlo.search(draw, {"x": (0.0, 1.0)}, trials=trials, **options)
     return [row["value"] for row in result.trials]
-
-
-if __name__ == "__main__":
-    (release,) = sys.argv[1:]
-    check_release(RELEASES[release])
-    with scratch_folder():
-        search(trials=1)
-        shutil.copy(Path("stored", "trials.jsonl"), find_journal(release))

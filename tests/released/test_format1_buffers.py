@@ -4,7 +4,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
-from tests.released.make_format1_buffers import ARCHIVE, MODES, train
+from tests.released.format1_buffers import ARCHIVE, MODES, train
 from tests.released.trainings import unpack
 
 

@@ -5,9 +5,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.released.make_format2 import EPOCHS, FORMAT2
-from tests.released.trainings import CHECKPOINTS, assert_close, train, unpack
+from tests.released.trainings import CHECKPOINTS, FORMAT2, assert_close, train, unpack
 
+EPOCHS = 4
+#: Of each run, the first checkpoint, to whose history the third has appended, and the third, from within an epoch.
 EXPECTED = json.loads((FORMAT2 / "expected.json").read_text())
 
 

@@ -9,18 +9,30 @@ import pytest
 
 from nnlo.errors import Preempted
 from nnlo.storage.checkpoint.store import find_latest_checkpoint
-from tests.released.make_format2_order import CHECKPOINTED, FORMAT2, RECORDED
-from tests.released.trainings import TRAIN_FILES, assert_close, read_expected, train, unpack
+from tests.released.trainings import (
+    CHECKPOINTS,
+    FORMAT2,
+    RECORDS,
+    TRAIN_FILES,
+    assert_close,
+    read_expected,
+    train,
+    unpack,
+)
 
 pytestmark = pytest.mark.usefixtures("inputs")
 
+FOLDER = FORMAT2 / "order"
+CHECKPOINTED = CHECKPOINTS["synchronous"]
+RECORDED = RECORDS["asynchronous"]
+
 
 def expected(name):
-    return json.loads((FORMAT2 / "expected.json").read_text())[name]
+    return json.loads((FOLDER / "expected.json").read_text())[name]
 
 
 def unpack_checkpoint():
-    unpack("checkpoint", "checkpoint", "checkpoint", FORMAT2)
+    unpack("checkpoint", "checkpoint", "checkpoint", FOLDER)
 
 
 def test_checkpoint_resumes_in_the_stratified_order(caplog):
@@ -55,5 +67,5 @@ def test_resuming_on_files_with_other_chunks_warns(caplog):
 
 
 def test_record_replays_bit_for_bit_with_other_worker_speeds():
-    shutil.copy(FORMAT2 / "run.record", "run.record")
+    shutil.copy(FOLDER / "run.record", "run.record")
     assert train(RECORDED, replay="run.record", slow_worker=1) == expected("record")

@@ -4,7 +4,7 @@ import pytest
 from torch import nn
 
 from nnlo.optimize.journal import read_trial_journal
-from tests.released.make_format4 import FORMAT4, X, Y, search
+from tests.released.format4_search import FORMAT4, X, Y, search
 from tests.released.trainings import unpack
 
 

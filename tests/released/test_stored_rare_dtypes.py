@@ -4,8 +4,7 @@ import pytest
 import torch
 
 from nnlo.model.weight_files import load_weights
-from tests.released.make_rare_dtypes import FORMAT2
-from tests.released.trainings import unpack
+from tests.released.trainings import FORMAT2, unpack
 from tests.support.rare_dtypes import Spectral, fit, loop, make, train_plainly
 
 pytestmark = pytest.mark.filterwarnings("ignore:ComplexHalf", "ignore:Casting complex")

@@ -3,8 +3,8 @@
 import pytest
 import torch
 
-from tests.released.make_v0_5_0_compiled import ARCHIVE, PLACES, fit, loop
 from tests.released.trainings import unpack
+from tests.released.v0_5_0_compiled import ARCHIVE, PLACES, fit, loop
 
 
 @pytest.mark.parametrize("train", [fit, loop])

@@ -21,6 +21,7 @@ from nnlo.comm.costs import Costs, Host
 from nnlo.comm.virtual import VirtualWorld
 
 FORMAT1 = Path(__file__).parent / "format1"
+FORMAT2 = FORMAT1.with_name("format2")
 TOLERANCE = {"rtol": 1e-4, "atol": 1e-5}
 TRAIN_FILES = {"a.h5": 70, "b.h5": 50, "c.h5": 72}
 SAMPLES = sum(TRAIN_FILES.values())

@@ -1,8 +1,6 @@
-"""Makes v0_5_0/compiled.tar.xz: checkpoints of models in torch.compile. Only commit 5d267e45 may write it."""
+"""The calls behind v0_5_0/compiled.tar.xz: checkpoints after one epoch of models in torch.compile."""
 
 import copy
-import tarfile
-import tempfile
 from pathlib import Path
 
 import torch
@@ -11,7 +9,6 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import nnlo
-from tests.released.make_format1 import check_release
 
 ARCHIVE = Path(__file__).parent / "v0_5_0" / "compiled.tar.xz"
 PLACES = {"whole": [""], "parts": ["0", "2"]}
@@ -60,16 +57,3 @@ def loop(places, epochs, **options):
                     for mean, parameter in zip(average.parameters(), model.parameters(), strict=True):
                         mean.detach().lerp_(parameter.detach(), 0.3)
     return [tensor for module in (model, *averages) for tensor in (*module.parameters(), *module.buffers())]
-
-
-def main():
-    check_release("5d267e45")
-    with tempfile.TemporaryDirectory() as scratch, tarfile.open(ARCHIVE, "w:xz") as archive:
-        for train in (fit, loop):
-            for name, places in PLACES.items():
-                train(places, 1, checkpoint=Path(scratch, f"{train.__name__}-{name}"))
-        archive.add(scratch, ".")
-
-
-if __name__ == "__main__":
-    main()

@@ -1,14 +1,11 @@
-"""Makes format1_buffers.tar.xz: checkpoints of a model with constant buffers, and the weights two epochs later.
+"""The training behind format1_buffers.tar.xz, which commit e32334c wrote. Its model has constant buffers.
 
-Run it with the Python of an environment in which commit e32334c is installed.
+The archive has a checkpoint after one epoch in each mode, and the weights two epochs later.
 """
 
-import tarfile
-import tempfile
 from pathlib import Path
 
 import torch
-from safetensors.torch import save_file
 from torch import nn
 
 from nnlo import Algo, Data, ModelBuilder, MPIManager
@@ -47,16 +44,3 @@ def train(mode, epochs, **keywords):
     manager = MPIManager(VirtualWorld(3), Waves(8), algo, Builder(), epochs, [], [], output=None, **keywords)
     manager.train()
     return manager
-
-
-def main():
-    with tempfile.TemporaryDirectory() as scratch, tarfile.open(ARCHIVE, "w:xz") as archive:
-        for mode in MODES:
-            train(mode, 1, checkpoint=Path(scratch, mode))
-            state = {name: value.clone() for name, value in train(mode, 3).model.state_dict().items()}
-            save_file(state, Path(scratch, f"{mode}.safetensors"))
-        archive.add(scratch, ".")
-
-
-if __name__ == "__main__":
-    main()
