@@ -145,6 +145,28 @@ def is_packed(node: object, name: str) -> bool:
     return bool(getattr(getattr(node, f"_raw_saved_{name}", None), "unpack_hook", True))
 
 
+def is_mean_nll(node: object) -> bool:
+    """Whether the autograd node of `nll_loss` is that of the reduction "mean"."""
+    return bool(saved_argument(node, "reduction") == 1)
+
+
+def read_nll_divisor(node: object) -> tuple[Tensor, Tensor]:
+    """The divisor that such a node has kept, and the number of labels that it counts.
+
+    For a node within an activation checkpoint, torch runs the checkpoint's code again.
+    """
+    divisor = saved_argument(node, "total_weight")
+    if not has_nll_weights(node):
+        return divisor, divisor
+    ignore_index = (saved_argument(node, "ignore_index") + 2**63) % 2**64 - 2**63  # torch gives it without a sign
+    return divisor, (saved_argument(node, "target") != ignore_index).sum()
+
+
+def has_nll_weights(node: object) -> bool:
+    """Whether such a node has class weights."""
+    return saved_argument(node, "weight") is not None
+
+
 def pruned_name(method: Any) -> str:
     """The name of the attribute that a method of `torch.nn.utils.prune` computes, such as "weight"."""
     return str(_read(method, "_tensor_name"))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import operator
 from collections.abc import Callable, Mapping
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import partial
@@ -15,6 +16,7 @@ from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
 from nnlo.model.backward.derivatives import call_with_derivatives
+from nnlo.model.global_batch.divisors import Divisor, DivisorRecorder, read_divisor
 from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.inputs import forward, split_labels
 from nnlo.model.tracker import MetricTracker
@@ -36,6 +38,7 @@ class BatchWeight(StrEnum):
 
     SAMPLES = "samples"
     GIVEN = "given"  # by the step, as in the entry "samples" of a user's
+    DIVISOR = "divisor"  # of the cross entropy in the loss; see `BatchStep.reads_divisor`
     LABEL_ROWS = "label rows"  # such as the nodes of a batch of graphs
     LABEL_STEPS = "label steps"  # the time steps of all sequences, for labels with the time first
     TOKENS = "tokens"
@@ -74,6 +77,8 @@ class StepResult(NamedTuple):
         criterion: Gives the loss, if the step has deferred a loss of its own.
         terms: What the loss is the mean over, if micro-batches count by that although the batch has no `weight`.
         has_several_means: The step's own loss is of the kind `LossReduction.SEVERAL_MEANS`.
+        counted: If `weight` is the divisor of a cross entropy, the number of its labels. Metrics and `numbers` count
+            by that number, since they have no class weights.
     """
 
     output: Any
@@ -87,6 +92,7 @@ class StepResult(NamedTuple):
     criterion: Criterion | None = None
     terms: float | None = None
     has_several_means: bool = False
+    counted: float | None = None
 
     @property
     def loss_input(self) -> Any:
@@ -143,6 +149,8 @@ class BatchStep:
         defers_loss: In training, such a loss is returned as a `Criterion`.
         counts_terms: The weight of a batch holds only among the batches or parts behind one optimizer step. In the
             means of an epoch, each optimizer step counts by its samples, as in Keras.
+        reads_divisor: In training, a result has the divisor of its loss's cross entropy as its weight.
+        hides_graph: The step is compiled, so that this divisor has to be recorded while the step runs.
         micro_batching: With `micro_batch`, what cuts the batches for `run_in_micro_batches`, and for training.
     """
 
@@ -163,6 +171,8 @@ class BatchStep:
     reduction: LossReduction | None = None
     defers_loss: bool = False
     counts_terms: bool = False
+    reads_divisor: bool = False
+    hides_graph: bool = False
     micro_batching: MicroBatching | None = None
 
     def __post_init__(self) -> None:
@@ -177,7 +187,10 @@ class BatchStep:
             OptionsError: if it gives nothing to compute a loss from.
         """
         with EndForks():
-            result = self._run(module, x, y, validates)
+            if self.reads_divisor and not validates:
+                result = self._run_with_divisor(module, x, y)
+            else:
+                result = self._run(module, x, y, validates)
         if type(result.labels) in (list, tuple) and 1 < len(result.labels) == count_samples(x):
             return result  # several samples, whose labels may have one row each, such as their boxes
         output = _restore_sample_axis(result.output, result.labels)
@@ -206,6 +219,17 @@ class BatchStep:
         if not (self.micro_batching and (fallback := self.micro_batching.cut_fallback(x, samples))):
             return None
         return self.micro_batching.run_merged(partial(self, module, validates=validates), module, fallback)
+
+    def _run_with_divisor(self, module: nn.Module, x: Any, y: Any) -> StepResult:
+        recorder = DivisorRecorder() if self.hides_graph or not torch.is_grad_enabled() else None
+        with recorder or nullcontext():
+            result = self._run(module, x, y, False)
+        if result.loss is None or (self.training and result.weight is not None):
+            return result
+        divisor = recorder.read() if recorder else read_divisor(result.loss)
+        if divisor is None and result.weight is None and result.loss == 0:  # as a step returns for lack of labels
+            divisor = Divisor(0.0, 0.0)
+        return result if divisor is None else result._replace(weight=divisor.weight, counted=divisor.labels)
 
     def _run(self, module: nn.Module, x: Any, y: Any, validates: bool) -> StepResult:
         if self.input_names:
@@ -290,9 +314,10 @@ def _restore_sample_axis(output: Any, labels: Any) -> Any:
 
 def check_same_entries(result: StepResult, names: tuple[str, ...], has_weight: bool) -> None:
     """Raises OptionsError unless a step has returned the numbers `names`, and "samples" just if `has_weight`."""
-    if result.numbers.keys() != set(names) or (result.weight is not None) != has_weight:
+    has_samples = result.weight is not None and result.counted is None
+    if result.numbers.keys() != set(names) or has_samples != has_weight:
         first = ", ".join(["loss", *names, *["samples"] * has_weight])
-        later = ", ".join(["loss", *result.numbers, *["samples"] * (result.weight is not None)])
+        later = ", ".join(["loss", *result.numbers, *["samples"] * has_samples])
         raise OptionsError(f"the step returns {later} for one batch and {first} for another: return the same for all")
 
 

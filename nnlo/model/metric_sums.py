@@ -69,7 +69,7 @@ def compute_means(names: Sequence[str], sums: Sequence[float], samples: float) -
 
 
 def count_step_by_samples(names: Sequence[str], updates: Sequence[Sequence[float]], samples: int) -> list[list[float]]:
-    """The weighted sums of one step's `updates`, scaled so that the total weight of their loss is the step's `samples`.
+    """The weighted sums of one step's `updates`, scaled so that the total weight of each mean is the step's `samples`.
 
     The means of the step stay as they are. A step without weight counts with the loss 0, as in Keras.
     """
@@ -78,7 +78,8 @@ def count_step_by_samples(names: Sequence[str], updates: Sequence[Sequence[float
     if not weight:
         return [[*sums[:index], samples / len(updates), *sums[index + 1 :]] for sums in updates]
     end = 2 * index
-    return [[total * samples / weight for total in sums[:end]] + list(sums[end:]) for sums in updates]
+    weights = [sum(sums[place] for sums in updates) or weight for place in range(index, end)] * 2
+    return [[sums[place] * samples / weights[place] for place in range(end)] + list(sums[end:]) for sums in updates]
 
 
 def with_unit_weights(names: Sequence[str], sums: Sequence[float], samples: int) -> list[float]:

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from nnlo.errors import DataError
 from nnlo.logs import LOG
 from nnlo.model.batch_step import BatchWeight, StepResult, check_same_entries
+from nnlo.model.global_batch.divisors import DivisorRecorder
 from nnlo.model.global_batch.same_random import restart_step
 from nnlo.model.inspect.state import preserve_state
 from nnlo.model.labels import ClassLabels, first_tensor, pair_outputs
@@ -40,7 +41,6 @@ class GradientStep:
     Attributes:
         complete: makes the final result of a forward pass, as with the rows of other workers.
         weigh: gets the loss of a batch, once `batch_weight` is known, and returns what is to be differentiated.
-        check_loss: gets the loss that a step or a model has computed, before its backward pass, and its weight.
     """
 
     def __init__(
@@ -62,7 +62,6 @@ class GradientStep:
         self._started: StepResult | None = None
         self.complete: Callable[[StepResult], StepResult] | None = None
         self.weigh: Callable[[Tensor], Tensor] | None = None
-        self.check_loss: Callable[[Tensor, float], None] | None = None
         self.is_in_forward = False
 
     @property
@@ -127,9 +126,10 @@ class GradientStep:
                 self._differentiate((self.weigh(value) if self.weigh else value) * scale)
             sums.add_(totals)
             return value
+        if result.weight is None and self.loss.step.weight is BatchWeight.DIVISOR:  # this batch has another loss
+            count = _weight_of(result, x, y, samples)
+            result = result._replace(weight=count, counted=count)
         self._weight = result.weight
-        if self.check_loss and result.loss is not None:
-            self.check_loss(result.loss, _weight_of(result, x, y, samples))
         value = self._backward(result, scale)
         if sums is not None:
             step = self.loss.step
@@ -138,7 +138,7 @@ class GradientStep:
             weight = _weight_of(result, x, y, samples)
             _add_sums(sums, value, result, self.metrics, step.names, weight)
             if result.weight is not None:
-                sums[len(sums) // 2 :].add_(weight)
+                _add_weights(sums[len(sums) // 2 :], weight, result.counted)
         return value
 
     def backward(self, x: Any, y: Any, scale: float = 1.0) -> tuple[Any, Tensor]:
@@ -239,8 +239,28 @@ class Evaluation:
         if micro_batching is None or samples is None or micro_batching.needs_whole:
             yield self.score(module, x, y, samples)
             return
-        for part in micro_batching.cut(x, y, samples):
+        parts = micro_batching.cut(x, y, samples)
+        if self._loss.step.reads_divisor and self._loss.step.counts_terms and len(parts) > 1:
+            yield from self._score_by_divisors(module, parts)
+            return
+        for part in parts:
             yield self.score(module, *part)
+
+    def _score_by_divisors(self, module: nn.Module, parts: Sequence[tuple[Any, Any, int]]) -> Iterator[BatchScore]:
+        """Yield the scores of a batch's micro-batches. The last has the batch's loss, from their cross entropies."""
+        total: Tensor | float = 0.0
+        divisors = weights = 0.0
+        for part in parts:
+            with DivisorRecorder() as recorder:
+                score = self.score(module, *part)
+            is_given = self._loss.step.function(True) and score.result.weight is not None
+            found = None if is_given else recorder.read()
+            if score.weight and (divisor := found.weight if found else score.weight):
+                total = total + score.sums[0] * (divisor / score.weight)
+                divisors += divisor
+            weights += score.weight
+            score.sums[0] = total * (weights / divisors) if part is parts[-1] and divisors else 0.0
+            yield score
 
     def add(self, score: BatchScore) -> None:
         """Add the next batch. Raises OptionsError if a user's step has returned other entries than for the first."""
@@ -381,10 +401,11 @@ def _add_sums(
         return
     output = result.output
     labels = result.labels
+    counted = weight if result.counted is None else result.counted
     factor = 1.0
     if metrics:
         output = output.detach() if isinstance(output, Tensor) else map_tensors(output, Tensor.detach)
-        factor = weight / first_tensor(labels).shape[0]
+        factor = counted / first_tensor(labels).shape[0]
     if sums.is_cpu:
         totals = sums.numpy().data.cast("B").cast("d")
         totals[0] += value.item() * weight
@@ -395,7 +416,16 @@ def _add_sums(
         for index, metric in enumerate(metrics, 1):
             sums[index].add_(metric(output, labels), alpha=factor)
     if names:
-        _add_numbers(sums.narrow(0, 1 + len(metrics), len(names)), [result.numbers[name] for name in names], weight)
+        _add_numbers(sums.narrow(0, 1 + len(metrics), len(names)), [result.numbers[name] for name in names], counted)
+
+
+def _add_weights(totals: Tensor, weight: float, counted: float | None) -> None:
+    """Add a batch to the total weights of the loss, which is the first, and of the metrics and numbers."""
+    if counted is None or counted == weight or not weight:
+        totals.add_(weight)
+    else:
+        totals[0].add_(weight)
+        totals[1:].add_(counted)
 
 
 def _add_numbers(sums: Tensor, numbers: Sequence[Any], weight: float) -> None:

@@ -1,6 +1,7 @@
-"""On a device, the check of a model's own loss leaves its warning to the end of the run."""
+"""On a device too, the cross entropy in a model's own loss counts by its divisor."""
 
-import pytest
+import copy
+
 import torch
 import torch.nn.functional as F
 from torch import nn
@@ -17,11 +18,17 @@ class Positions(nn.Linear):
         return {"loss": F.cross_entropy(super().forward(x), position, ignore_index=3)}
 
 
-@pytest.mark.parametrize(("last", "is_warned"), [(2, False), (3, True)])
-def test_an_ignored_label_in_the_last_batch_is_noticed(device, last, is_warned):
+def test_a_label_is_first_ignored_in_the_last_batch(device):
     positions = [0, 1, 2] * 13 + [0]
-    positions[-3] = last
-    samples = [{"x": torch.randn(4), "position": position} for position in positions]
-    options = {"mode": "allreduce", "split_batches": True, "epochs": 1, "verbose": False}
-    history = nnlo.fit(Positions(4, 3), DataLoader(samples, 8), device=device.type, comm=VirtualWorld(4), **options)
-    assert any("a divisor of its own" in warning for warning in history.get("warnings", [])) == is_warned
+    positions[-3] = 3
+    loader = DataLoader([{"x": torch.randn(4), "position": position} for position in positions], 8)
+    model = Positions(4, 3)
+    plain = copy.deepcopy(model)
+    optimizer = torch.optim.SGD(plain.parameters(), 0.1)
+    for batch in loader:
+        optimizer.zero_grad()
+        plain(**batch)["loss"].backward()
+        optimizer.step()
+    options = {"mode": "allreduce", "split_batches": True, "optimizer": "sgd", "lr": 0.1, "epochs": 1, "verbose": False}
+    nnlo.fit(model, loader, device=device.type, comm=VirtualWorld(4), **options)
+    torch.testing.assert_close(model.cpu().state_dict(), plain.state_dict())

@@ -221,6 +221,7 @@ class LossBatches(NamedTuple):
         weight: The weight of the loss in means over the workers.
         is_known: Whether the batches are from a prepared loader or from `Run.split`.
         is_summed: Whether the workers' losses are added, instead of averaged by `weight`.
+        divisor: With split batches, that of the loss's cross entropy. It replaces `weight` among a batch's parts.
     """
 
     new: dict[LoaderIterator, FetchedBatch]
@@ -229,6 +230,7 @@ class LossBatches(NamedTuple):
     weight: float
     is_known: bool = True
     is_summed: bool = False
+    divisor: float | None = None
 
 
 def _count_samples(iterator: LoaderIterator, new: dict[LoaderIterator, FetchedBatch]) -> int:

@@ -51,6 +51,8 @@ class GradientMean(Exchange):
         parameters: The parameters whose gradients are averaged.
         is_needed: Whether averaging changes anything: there are several workers, or a codec.
         total_weight: The sum of the weights of the workers' losses, as of the last `weigh` or `begin`.
+        recorded_weight: The weight of this worker's loss in the history, which these calls tell the others.
+        total_recorded_weight: Its sum over the workers.
     """
 
     def __init__(
@@ -81,7 +83,7 @@ class GradientMean(Exchange):
         self._extra_scale: Tensor | float | None = None
         self.parameters: dict[nn.Parameter, None] = {}
         self.is_needed = transport.size > 1 or codec is not None
-        self.total_weight = 0.0
+        self.total_weight = self.recorded_weight = self.total_recorded_weight = 0.0
         self.bytes_up = self.bytes_down = 0
 
     def add_parameters(self, added: Sequence[nn.Parameter]) -> None:
@@ -174,13 +176,14 @@ class GradientMean(Exchange):
         Return None if all weights are 0.
         """
         samples = self._rendezvous.gathered_samples
-        rows = await self._rendezvous.call(Call.WEIGH, record=[weight])
+        rows = await self._rendezvous.call(Call.WEIGH, record=[weight, self.recorded_weight])
         if rows is None:
             return 1.0
         are_foreseen = rows[:, UNWEIGHED] > 0
         weights = rows[:, RECORD].tolist()
         if not are_foreseen.any():
             total = self.total_weight = float(sum(weights))
+            self.total_recorded_weight = sum(rows[:, RECORD + 1].tolist())
             return weight * len(rows) / total if total else None
         self.total_weight = float(sum(compress(samples, are_foreseen)) + sum(compress(weights, ~are_foreseen)))
         self._assumed_total = sum(samples)
@@ -208,8 +211,9 @@ class GradientMean(Exchange):
         if self._short_bytes is not None:  # then nothing overlaps, and the backward pass is over
             self._buckets[0].pack()
             message = [self._short_bytes]
-        rows = await self._rendezvous.call(Call.AVERAGE, share, [weight], message)
+        rows = await self._rendezvous.call(Call.AVERAGE, share, [weight, self.recorded_weight], message)
         self.total_weight = weight if rows is None else sum(rows[:, RECORD].tolist())
+        self.total_recorded_weight = self.recorded_weight if rows is None else sum(rows[:, RECORD + 1].tolist())
         self._weights = [] if rows is None else rows[:, WEIGHT].tolist()
         self._queue.started = 0
         if isinstance(self._codec, BucketedCast):

@@ -20,6 +20,7 @@ from nnlo.loop.group import GATHER
 from nnlo.loop.stepping.base import Stepping
 from nnlo.loop.stepping.meters import Entries, Gathered, has_rows, merge_entries, read_entries
 from nnlo.model.batch_step import StepResult, read_result
+from nnlo.model.global_batch.divisors import read_divisor
 from nnlo.model.global_batch.step_group import GatherContext, find_gather
 from nnlo.model.micro_batches.accumulation import Accumulation, average
 from nnlo.model.micro_batches.attempts import run_uncut
@@ -44,7 +45,8 @@ class _Score(NamedTuple):
 
     @classmethod
     def of(cls, result: StepResult, samples: int) -> _Score:
-        weight = samples if result.weight is None or not samples else result.weight
+        stated = result.terms if result.weight is None else result.weight
+        weight = samples if stated is None or not samples else stated
         return cls(result.numbers, Entries(result.output, samples, weight))
 
 
@@ -116,13 +118,23 @@ class Accumulator:
         if any(map(has_rows, entries.values())):
             returned = {name: value for name, value in returned.items() if not has_rows(entries[name])}
         result = read_result(returned, "the function of run.accumulate()")
+        result = result._replace(terms=self._find_divisor(result))
         return result._replace(output=entries, labels=None, numbers={**logged, **result.numbers})
+
+    def _find_divisor(self, result: StepResult) -> float | None:
+        """The divisor of a cross entropy in the loss, unless the function has given "samples" or gathered outputs."""
+        assert result.loss is not None
+        if result.weight is not None or self._gathered is Gathered.OUTPUTS:
+            return None
+        has_own_parts = self._most and not self._objects.distributed.roots  # DDP and FSDP mix those of all workers
+        divisor = read_divisor(result.loss) if has_own_parts or self._stepping.divides_batches else None
+        return None if divisor is None else divisor.weight
 
     def _backward(self, result: StepResult, weight: float | None, named: Any) -> Tensor:
         assert result.loss is not None
         if Observer.current:
-            Observer.current.see_loss(result.loss, result.weight)
-        self._stepping.backward(result.loss, weight, named, "mean", {})
+            Observer.current.see_loss(result.loss, result.terms if result.weight is None else result.weight)
+        self._stepping.backward(result.loss, weight, named, "mean", {}, divisor=result.terms)
         return result.loss.detach()
 
     def _accumulate(self, step: Callable[[Any], StepResult], batch: Any, named: Any) -> tuple[Tensor, list[_Score]]:
@@ -270,6 +282,7 @@ class _LoopLearner:
         self._held: dict[Tensor, Tensor | None] = {}
         self._unsynced = ExitStack()
         self._has_weights = False
+        self._has_divisors = False
         self._is_last = False
         self.scores: list[_Score] = []
 
@@ -309,9 +322,10 @@ class _LoopLearner:
                 if not (accumulation.weight or distributed.roots):  # then nothing is differentiated
                     self.rescale(1.0)
                 is_stated = self._has_weights or (current.needs_row_gradients and accumulation.weight is not None)
-                is_own = is_stated or (is_mixed and not current.needs_row_gradients)
+                divisor = accumulation.weight if self._has_divisors and not is_stated else None
+                is_own = is_stated or (is_mixed and not current.needs_row_gradients and divisor is None)
                 weight = accumulation.weight if is_own and self._samples != 0 else self._samples
-                self._stepping.backward(loss, weight, named, "mean", {}, differentiate)
+                self._stepping.backward(loss, weight, named, "mean", {}, differentiate, divisor)
             finally:
                 self.rescale(1.0)
             if not self.scores:  # no backward pass was due
@@ -341,6 +355,7 @@ class _LoopLearner:
 
     def score(self, micro_batch: MicroBatch, result: StepResult) -> tuple[Tensor, float]:
         self._has_weights |= result.weight is not None
+        self._has_divisors |= result.terms is not None
         self.scores.append(_Score.of(result, 0 if self._samples == 0 else micro_batch.samples))
         return self.read_loss(result), self.scores[-1].entries.weight
 

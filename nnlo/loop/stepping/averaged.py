@@ -24,6 +24,7 @@ from nnlo.loop.state import Gradients
 from nnlo.loop.stepping.base import Differentiate, Stepping, Within
 from nnlo.manager.sharing import broadcast_optimizer
 from nnlo.model.global_batch.backflow import stop_nan
+from nnlo.model.metric_sums import LEAST_PART_WEIGHT
 from nnlo.observer import Observer
 from nnlo.optim.use import OptimizerUse
 from nnlo.tensors.sharded import is_sharded
@@ -32,7 +33,7 @@ from nnlo.tensors.sharded import is_sharded
 class AveragedStepping(Stepping):
     roles = AllreduceRoles
     is_lockstep = True
-    _is_summed = False  # the last loss
+    _loss_share: float | None = None  # the last loss's factor in the sum of all workers, unless it counts by its weight
     _has_own_weight = False  # the last loss, by the script's `samples`
     _accumulated_samples: int | None = None
     _stepped_in_backward: tuple[Optimizer, ...] = ()
@@ -98,15 +99,19 @@ class AveragedStepping(Stepping):
         reduction: str,
         keywords: dict[str, Any],
         differentiate: Differentiate | None = None,
+        divisor: float | None = None,
     ) -> None:
         """Run the backward pass and average the gradients. Also end the step if no `optimizer.step()` will follow.
 
         That is the case if hooks have stepped within the backward pass, or if no optimizer is prepared.
         """
         self._stepped_in_backward = ()
-        self._is_summed = reduction == "sum"
+        self._loss_share = 1.0 if reduction == "sum" else None
         self._has_own_weight = samples is not None
-        super().backward(loss, samples, batch, reduction, keywords, differentiate)
+        if divisor == 0:  # the loss is NaN, but other workers may need its backward pass, and the optimizer a gradient
+            stop_nan(loss)
+            loss = loss.nan_to_num() * 0.0
+        super().backward(loss, samples, batch, reduction, keywords, differentiate, divisor)
         if self.handover.micro_step is None or self._progress.is_halted:
             return
         if self._stepped_in_backward:
@@ -134,12 +139,15 @@ class AveragedStepping(Stepping):
         if worker.mean.is_needed:
             worker.rendezvous.loader = name_loader(next(iter(self.state.iterators.of_last_loss), None))
             self._follow_script(worker.mean)
+            worker.mean.recorded_weight = batches.weight
             try:
                 self._average_backward(worker.mean, loss, batches, keywords, differentiate, held_gradients)
             finally:
                 worker.mean.forget_weights()
             if micro_step.loss is None:
-                micro_step.total_weight = worker.mean.total_weight
+                micro_step.total_weight = worker.mean.total_recorded_weight
+            if batches.divisor is not None and worker.mean.total_weight:
+                self._loss_share = batches.divisor / worker.mean.total_weight
         elif batches.weight:
             self.call_backward(differentiate, **keywords)
         if worker.has_buffers and not worker.rendezvous.is_aborted:
@@ -182,7 +190,7 @@ class AveragedStepping(Stepping):
         if objects.distributed.roots and not loss.requires_grad:
             refuse(CONSTANT_LOSS)
         needs_all = self.state.has_gathered or bool(objects.distributed.roots)  # the backward pass itself communicates
-        weight = share = batches.weight
+        weight = share = batches.weight if batches.divisor is None else max(batches.divisor, LEAST_PART_WEIGHT)
         untouched = []
         factor = None
         is_accumulated = not self.syncs or self.state.gradients is Gradients.LOCAL
@@ -265,7 +273,14 @@ class AveragedStepping(Stepping):
         micro_step = self.handover.micro_step
         if loss is None or micro_step is None:
             return loss
-        return self._collectives.mean(micro_step.scale_summand(loss) if self._is_summed else loss, micro_step.weight)
+        return self._collectives.mean(self._scale_for_mean(loss, micro_step), micro_step.weight)
+
+    def _scale_for_mean(self, loss: Any, micro_step: MicroStep) -> Any:
+        if self._loss_share is None:
+            return loss
+        if not self._loss_share:  # a mean over nothing is NaN
+            return torch.zeros_like(loss) if isinstance(loss, Tensor) else 0.0
+        return micro_step.scale_summand(loss * self._loss_share)
 
     def _end_step(self, optimizer: Optimizer | None) -> None:
         self.handover.has_stepped |= self.state.has_pending_gradients

@@ -124,6 +124,11 @@ class Stepping(ABC):
 
     # The backward pass.
 
+    @property
+    def divides_batches(self) -> bool:
+        """Whether several workers each compute a part of one batch."""
+        return False
+
     def backward(
         self,
         loss: Tensor,
@@ -132,10 +137,11 @@ class Stepping(ABC):
         reduction: str,
         keywords: dict[str, Any],
         differentiate: Differentiate | None = None,
+        divisor: float | None = None,
     ) -> None:
         """Implement `Run.backward`: find the loss's batch, compute the gradients, and record the loss.
 
-        If `differentiate` is given, it is called in the place of `loss.backward`.
+        If `differentiate` is given, it is called in the place of `loss.backward`. `divisor` is as in `LossBatches`.
         """
         if self._progress.is_finished:
             refuse(ENDED, call="run.backward()")
@@ -150,6 +156,8 @@ class Stepping(ABC):
             )
         self._collectives.warnings.check_backward()
         batches = self.state.iterators.select(batch, samples)._replace(is_summed=reduction == "sum")
+        if batches.weight and self.divides_batches:
+            batches = batches._replace(divisor=divisor)
         is_evaluated_again = Within.STEP in self._within and self.state.has_pending_gradients  # by a closure
         micro_step = self._add_gradient(loss, batches, keywords, differentiate or loss.backward)
         if Within.STEP in self._within and self.handover.stage is Stage.TRAINING:
@@ -165,9 +173,12 @@ class Stepping(ABC):
         if is_first:
             micro_step.weight = batches.weight
         if is_first or (batches.weight and not is_evaluated_again):
-            recorded = self._unscale(loss.detach())
-            recorded = micro_step.scale_summand(recorded) if batches.is_summed else recorded
+            recorded = self._scale_for_mean(self._unscale(loss.detach()), micro_step)
             micro_step.loss = recorded if micro_step.loss is None else micro_step.loss + recorded
+
+    def _scale_for_mean(self, loss: Any, micro_step: MicroStep) -> Any:
+        """Return the last loss such that the workers' mean, weighted as their micro-steps are, is the loss of all."""
+        return loss
 
     def _check_reduction(self, reduction: str) -> None:
         if reduction not in ("mean", "sum"):

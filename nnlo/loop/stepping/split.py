@@ -58,6 +58,10 @@ class SplitStepping(AveragedStepping):
             worker.schedule = self._collectives.fetcher.splitter.schedule
             worker.schedule.change(worker.share_policy.shares)
 
+    @property
+    def divides_batches(self) -> bool:
+        return self._driver.worker.world_size > 1
+
     def backward(self, *args: Any, **kwargs: Any) -> None:
         self.state.generators.note_loss()
         super().backward(*args, **kwargs)

@@ -14,8 +14,9 @@ module has a `TrainerStandIn` during the run (`manager/setup/lightning.py`).
 A worker's probe and its trials of the loss return to one copy of the model (`SavedState` in `model/inspect/state.py`),
 and of the variables that its code reads (`manager/setup/reachable.py`). If one of these could not be restored, nnlo
 does not try the loss, and warns. No backward pass runs in eval mode, which cuDNN's recurrent layers refuse
-(`model/inspect/trial_modes.py`). In every step, workers check the divisors of the cross entropies in a model's own loss
-(`model/global_batch/divisors.py`). The probe's call of a loss function also shows which label its cross entropies
+(`model/inspect/trial_modes.py`). If the probe finds a cross entropy in the loss of a step or a model, the parts of a
+batch count by its divisor (`model/global_batch/divisors.py`).
+The probe's call of a loss function also shows which label its cross entropies
 ignore. Gathered parts of unequal length are padded with that label (`model/global_batch/token_padding.py`). The probe
 also shows the metrics that label, and by its shapes which axis has the classes (`model/scores/tokens.py`).
 

@@ -106,7 +106,8 @@ def _adapt_to_all(job: Job, training: Sequence[StepFacts], validation: Sequence[
         )
     if training:
         weights = [step.weight for step in training if step.weight != BatchWeight.SAMPLES]
-        facts = replace(training[0], weight=weights[0] if weights else BatchWeight.SAMPLES)
+        first = max(training, key=lambda step: step.reads_divisor)  # a batch without labels may lack the cross entropy
+        facts = replace(first, weight=weights[0] if weights else BatchWeight.SAMPLES)
         fits = all(step.fits_default_metrics for step in (*training, *validation))
         shown = max((*training, *validation), key=_rate_token_facts)
         facts = replace(facts, class_axis=shown.class_axis, unscored_label=shown.unscored_label)

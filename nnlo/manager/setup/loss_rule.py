@@ -276,12 +276,7 @@ def _decide(
             FOR_MEAN,
             otherwise if rule.gathers else f"otherwise, {cure}",
         )
-    if calls_gather or is_no_mean or not all(step.is_weight_known for step in steps):
-        return rule
-    # No warning so far, but a later batch may be the first with a label that the model ignores.
-    ratios = next((step.divisor_ratios for step in steps if step.weight == job.loss.step.weight), ())
-    warning = f"a cross entropy in the model's loss has a divisor of its own: the loss {fault}: {cure}; {masked}"
-    return replace(rule, divisor_ratios=tuple(ratios), divisor_warning=warning)
+    return rule
 
 
 def _name_cure(job: Job, facts: StepFacts, findings: Sequence[LossFindings], is_optional: bool = False) -> str:

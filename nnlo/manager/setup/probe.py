@@ -27,7 +27,7 @@ from nnlo.model.checks import (
     with_input_names,
 )
 from nnlo.model.global_batch.backflow import walk_graph
-from nnlo.model.global_batch.divisors import list_divisors
+from nnlo.model.global_batch.divisors import has_class_weights, has_divisor
 from nnlo.model.global_batch.gathered_loss import list_loss_rows
 from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.global_batch.step_group import GatherCalls
@@ -63,7 +63,8 @@ class StepFacts:
 
     Attributes:
         is_weight_known: False if `weight` may not be what the model's own loss is the mean over.
-        divisor_ratios: For each cross entropy in the model's own loss, its divisor over the weight of the batch.
+        reads_divisor: Whether the parts of a batch have to count by the divisor of a cross entropy in that loss.
+        has_class_weights: Whether that cross entropy has class weights.
         fits_default_metrics: Whether the metrics that nobody asked for can be measured; otherwise they are left out.
         unused: The trainable parameters that got no gradient, if they were asked for.
         needs_threshold: Whether a metric has to know if outputs are logits, and the loss does not tell.
@@ -89,7 +90,8 @@ class StepFacts:
     weight: BatchWeight = BatchWeight.SAMPLES
     names: Collection[str] = ()
     is_weight_known: bool = True
-    divisor_ratios: Collection[float] = ()
+    reads_divisor: bool = False
+    has_class_weights: bool = False
     fits_default_metrics: bool = False
     unused: Collection[str] = ()
     needs_threshold: bool = False
@@ -160,7 +162,10 @@ def probe_training(job: Job, state: SavedState, sample: ProbeBatch, finds_unused
     with add_data_hint(sample.schema), GatherCalls() as calls:
         facts = try_on_device(state.module, partial(_probe_training, job, state, sample, finds_unused))
     assert facts.training is not None
-    return replace(facts, training=replace(facts.training, calls_gather=calls.count > 0))
+    training = replace(facts.training, calls_gather=calls.count > 0)
+    if calls.has_outputs or (calls.count and job.loss.step.micro_batching):  # the loss is that of the global batch
+        training = replace(training, reads_divisor=False)
+    return replace(facts, training=training)
 
 
 def repeat_samples(sample: ProbeBatch, module: nn.Module, count: int) -> ProbeBatch | None:
@@ -245,6 +250,9 @@ def _try_training(
     facts = replace(facts, needs_threshold=_needs_threshold(loss, metrics, result))
     if isinstance(loss.step.training, TrialStep):
         return replace(facts, has_finite_loss=result.loss is None or is_all_finite(result.loss.detach()))
+    if _may_read_divisor(job, loss.step, result) and result.loss is not None and has_divisor(result.loss):
+        facts = replace(facts, reads_divisor=True, has_class_weights=has_class_weights(result.loss))
+        facts = replace(facts, is_weight_known=True)
     may_pad = job.splits_batches and result.loss is None and loss.reduction is not LossReduction.MEAN
     in_loss = TargetRecorder()
     with in_loss if may_pad else nullcontext():
@@ -259,6 +267,13 @@ def _try_training(
             pairing=read_label_use(in_loss.calls, result.output, result.labels).pairing,
         )
     return replace(facts, unused=_list_unused(module, value)) if finds_unused else facts
+
+
+def _may_read_divisor(job: Job, step: BatchStep, result: StepResult) -> bool:
+    """Return whether the parts of a batch make one gradient, and come from torch code that gives no "samples"."""
+    accumulates = job.step_batches > 1 and (job.splits_batches or job.topology.workers == 1)
+    has_parts = job.batch_parts > 1 or step.micro_batching is not None or job.data.is_full_batch or accumulates
+    return has_parts and type(step) is BatchStep and not (step.training and result.weight is not None)
 
 
 def _has_given_metrics(job: Job) -> bool:
@@ -361,6 +376,8 @@ def adapt_to_facts(job: Job, facts: StepFacts) -> Job:
     step = replace(
         step, label_name=facts.label_name, weight=BatchWeight(facts.weight), ignored_label=facts.unscored_label
     )
+    if facts.reads_divisor and step.weight is not BatchWeight.GIVEN:
+        step = _with_divisor(step, facts.has_class_weights)
     if facts.has_several_means:
         step = replace(step, reduction=LossReduction.SEVERAL_MEANS)
     if job.has_default_metrics:
@@ -373,6 +390,13 @@ def adapt_to_facts(job: Job, facts: StepFacts) -> Job:
         tokens = TokenLayout(facts.class_axis, step.ignored_label, Pairing(facts.pairing), is_weighed)
         job = replace(job, metrics=read_as_tokens(job.metrics, tokens))
     return replace(job, loss=job.loss.with_step(step))
+
+
+def _with_divisor(step: BatchStep, has_class_weights: bool) -> BatchStep:
+    """Return a step that reads the divisor of its loss. The means of an epoch stay those of undivided batches."""
+    if step.weight is BatchWeight.SAMPLES:
+        return replace(step, reads_divisor=True, counts_terms=True, weight=BatchWeight.DIVISOR)
+    return replace(step, reads_divisor=True, counts_terms=has_class_weights)
 
 
 def _refuse_unused_axis(loss: Loss, metrics: Collection[Metric], result: StepResult) -> None:
@@ -414,7 +438,7 @@ def _list_batch_dependent(metrics: Collection[Metric], result: StepResult) -> li
 def _unadapted_loss(job: Job, state: SavedState, sample: ProbeBatch, label_name: str | None = None) -> Loss:
     module = state.module
     loss = with_input_names(job.loss, module, sample.feature_names)
-    step = replace(loss.step, label_name="", weight=BatchWeight.SAMPLES)
+    step = replace(loss.step, label_name="", weight=BatchWeight.SAMPLES, reads_divisor=False)
     if label_name is None:
         batch = list_trial_batches(sample, module)[0]
         label_name = find_label_name(step, state, *batch_on_device(batch, module))
@@ -488,10 +512,7 @@ def _with_loss_weight(
         run_step(module, other_x, other_y, loss, validates)
 
     kind, is_known = find_loss_weight(result, recorder, samples, run_with)
-    weight = samples if kind is BatchWeight.SAMPLES else kind.weigh(result.labels)
-    assert result.loss is not None
-    ratios = [float(divisor) / weight for divisor in list_divisors(result.loss)] if weight else []
-    return replace(facts, weight=kind, is_weight_known=is_known, divisor_ratios=ratios)
+    return replace(facts, weight=kind, is_weight_known=is_known)
 
 
 def _has_sample_items(value: object, samples: int) -> bool:

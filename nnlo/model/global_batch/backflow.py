@@ -266,6 +266,11 @@ def walk_graph(roots: list[Any], is_left_out: Callable[[Any], bool]) -> Iterator
             yield node
 
 
+def is_gather(node: Any) -> bool:
+    """Whether an autograd node is that of a gather."""
+    return bool(node.name() == f"{_Gathered.__name__}Backward")
+
+
 def stop_nan(loss: Tensor) -> None:
     """Hook the graph of `loss` so that its backward pass turns NaN gradients into zeros. Call it before backward.
 

@@ -1,85 +1,125 @@
-"""Notices during training that a cross entropy in a model's own loss is not the mean over what its batch counts with.
+"""Finds the divisor of a loss that is torch's mean cross entropy: the number of its labels, or their class weights.
 
-The parts of a batch add up to its gradient if each term of the loss is divided by a fixed multiple of the part's
-weight. torch keeps the divisor of a cross entropy for the backward pass, so reading it changes no computation.
+The parts of a batch give its gradient if each counts by that divisor. torch keeps it for the backward pass, so
+`read_divisor` takes it from the graph of the loss. Where there is no graph to read, as in validation and in compiled
+code, a `DivisorRecorder` computes it from the arguments of the cross entropy.
 
-On a GPU, the warning about such a divisor may come only at the end of the run. This check does not see cross entropies
-within compiled code.
+The loss may be scaled, and have further terms. Several cross entropies count by the mean of their divisors, which is
+exact as long as these keep their ratio from part to part.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any
+import math
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 import torch
+import torch.nn.functional as F
 from torch import Tensor
+from torch.overrides import TorchFunctionMode
 
-from nnlo.logs import LOG
-from nnlo.model.global_batch.backflow import walk_graph
-from nnlo.torch_compat import is_packed, saved_argument
+from nnlo.model.global_batch.backflow import is_gather, walk_graph
+from nnlo.torch_compat import has_nll_weights, is_in_func_transform, is_mean_nll, read_nll_divisor
 
-#: The autograd nodes of a cross entropy with class numbers, and those by which models add up the terms of a loss.
+#: The autograd nodes of a cross entropy with class numbers, and those by which programs add up the terms of a loss.
 _CROSS_ENTROPIES = ("NllLossBackward", "NllLoss2DBackward")
-_COMBINATIONS = tuple(
-    f"{name}Backward" for name in ("Add", "Sub", "Mul", "Div", "Sum", "Mean", "Stack", "ToCopy", "Clone", "View")
-)
-#: torch's number for reduction="mean".
-_MEAN = 1
-#: The relative error of a sum of class weights.
-_ROUNDING = 1e-5
+_ARITHMETIC = ("Add", "Sub", "Mul", "Div", "Sum", "Mean", "NanToNum", "Where")
+_COPIES = ("Stack", "Cat", "ToCopy", "Clone", "View", "Squeeze", "Unsqueeze")
+_LOSS_NODES = (*_CROSS_ENTROPIES, *(f"{name}Backward" for name in (*_ARITHMETIC, *_COPIES)))
 
 
-def list_divisors(loss: Tensor) -> list[Tensor]:
-    """Return the divisor of each mean cross entropy in `loss`: the number of its labels, or their class weights.
+class Divisor(NamedTuple):
+    """What a cross entropy is the mean over.
 
-    Call it before the backward pass. A term within compiled or checkpointed code is not found.
-    """
-    nodes = walk_graph([loss.grad_fn], lambda node: not node.name().startswith(_CROSS_ENTROPIES + _COMBINATIONS))
-    return [saved_argument(node, "total_weight") for node in nodes if _is_mean_cross_entropy(node)]
-
-
-def _is_mean_cross_entropy(node: Any) -> bool:
-    if not node.name().startswith(_CROSS_ENTROPIES) or is_packed(node, "total_weight"):
-        return False
-    return bool(saved_argument(node, "reduction") == _MEAN)
-
-
-class DivisorCheck:
-    """Warns once if the divisors of a worker's losses do not keep their ratio to the weights of its batches.
-
-    Args:
-        ratios: For each divisor of a first batch, its ratio to that batch's weight.
-        warning: The text to log.
+    Attributes:
+        weight: The sum of the class weights of the labels that are not ignored.
+        labels: The number of these labels.
     """
 
-    def __init__(self, ratios: Sequence[float], warning: str) -> None:
-        self._ratios = ratios
-        self._warning = warning
-        self._has_warned = False
-        self._differs_on_device: Tensor | None = None
+    weight: float
+    labels: float
 
-    def __call__(self, loss: Tensor, weight: float) -> None:
-        """Check the loss of a batch. On a device, the warning is left to `report`, so that the host does not wait."""
-        divisors = [] if self._has_warned else list_divisors(loss)
-        if len(divisors) != len(self._ratios):
+
+def read_divisor(loss: Tensor) -> Divisor | None:
+    """Return the divisor of `loss`, before its backward pass; None if it has no cross entropy of this rank's rows.
+
+    If there is one, this waits for the device.
+    """
+    return _average([read_nll_divisor(node) for node in _list_cross_entropies(loss)])
+
+
+def has_divisor(loss: Tensor) -> bool:
+    """Whether `read_divisor` finds a cross entropy in `loss`."""
+    return bool(_list_cross_entropies(loss))
+
+
+def has_class_weights(loss: Tensor) -> bool:
+    """Whether such a cross entropy has class weights."""
+    return any(map(has_nll_weights, _list_cross_entropies(loss)))
+
+
+def _list_cross_entropies(loss: Tensor) -> list[Any]:
+    nodes = walk_graph([loss.grad_fn], lambda node: not node.name().startswith(_LOSS_NODES))
+    means = (node for node in nodes if node.name().startswith(_CROSS_ENTROPIES) and is_mean_nll(node))
+    return list(filter(_reads_own_rows, means))
+
+
+def _reads_own_rows(node: Any) -> bool:
+    """False for the cross entropy of gathered outputs, which is the same on all workers."""
+    return any(hasattr(earlier, "variable") for earlier in walk_graph([node], is_gather))
+
+
+def _average(terms: Sequence[tuple[Tensor, Tensor]]) -> Divisor | None:
+    if not terms:
+        return None
+    first = terms[0][0]
+    numbers = [number for term in terms for number in term]
+    if not first.is_cpu:  # one wait for all
+        numbers = list(torch.stack([number.to(first.device) for number in numbers]).cpu())
+    values = [number.item() for number in numbers]
+    divisor = Divisor(sum(values[::2]) / len(terms), sum(values[1::2]) / len(terms))
+    return divisor if 0 <= divisor.weight < math.inf else None
+
+
+class DivisorRecorder(TorchFunctionMode):
+    """Finds the divisor of the cross entropies that are computed within this context. `torch.compile` can trace it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._terms: list[tuple[Tensor, Tensor]] = []
+        self._trains = torch.is_grad_enabled()
+
+    def read(self) -> Divisor | None:
+        """As `read_divisor`."""
+        return _average(self._terms)
+
+    def __torch_function__(
+        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
+    ) -> Any:
+        result = func(*args, **(kwargs or {}))
+        if (func is F.cross_entropy or func is F.nll_loss) and self._may_be_loss(result):
+            self._record(*args, **(kwargs or {}))
+        return result
+
+    def _may_be_loss(self, result: Tensor) -> bool:
+        return result.requires_grad if self._trains else not is_in_func_transform(result)
+
+    def _record(
+        self,
+        input: Tensor,
+        target: Tensor,
+        weight: Tensor | None = None,
+        size_average: bool | None = None,
+        ignore_index: int = -100,
+        reduce: bool | None = None,
+        reduction: str = "mean",
+        label_smoothing: float = 0.0,
+    ) -> None:
+        """Takes the arguments of `F.cross_entropy`."""
+        if reduction != "mean" or size_average is False or reduce is False or target.is_floating_point():
             return
-        for divisor, ratio in zip(divisors, self._ratios, strict=True):
-            expected = ratio * weight
-            tolerance = expected * max(_ROUNDING, 4 * torch.finfo(divisor.dtype).eps)
-            if not divisor.is_cpu:
-                differs = (divisor - expected).abs() > tolerance
-                earlier = self._differs_on_device
-                self._differs_on_device = differs if earlier is None else differs | earlier
-            elif abs(divisor.item() - expected) > tolerance:
-                self._warn()
-
-    def report(self) -> None:
-        """Warn if a divisor on a device has differed so far. This waits for the device."""
-        if self._differs_on_device is not None and self._differs_on_device.item():
-            self._warn()
-
-    def _warn(self) -> None:
-        if not self._has_warned:
-            LOG.warning("%s", self._warning)
-            self._has_warned = True
+        is_counted = target != ignore_index
+        labels = is_counted.sum()
+        total = labels if weight is None else (weight[(target * is_counted).long()] * is_counted).sum()
+        self._terms.append((total, labels))

@@ -33,8 +33,6 @@ class LossRule:
         calls_gather: The step or the model calls `nnlo.gather`.
         summary: The decision in words, for the first line of the log.
         decision: For checkpoints: "batch" or "part", or "none" if there was nothing to decide.
-        divisor_ratios: For a model's own loss, what a `DivisorCheck` expects of each batch; empty for no check.
-        divisor_warning: The warning of that check.
         ignored_label: What the labels of parts of unequal length are padded with; None if the loss allows no padding.
         pads_at_start: Whether that padding goes before the labels, as that of `collate_fn` does.
         compared_inputs: Pairs of positions in `list_loss_rows`: an output, and labels that it is compared with.
@@ -46,8 +44,6 @@ class LossRule:
     calls_gather: bool = False
     summary: str = ""
     decision: str = "none"
-    divisor_ratios: tuple[float, ...] = ()
-    divisor_warning: str = ""
     ignored_label: int | None = None
     pads_at_start: bool = False
     compared_inputs: tuple[tuple[int, int], ...] = ()

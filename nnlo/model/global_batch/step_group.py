@@ -15,6 +15,7 @@ from nnlo.observer import Observer
 from nnlo.tensors.gather.joining import Joined, Joining, join_alone
 from nnlo.tensors.gather.parts import ListMemory, Part, Piece
 from nnlo.tensors.gather.rows import TensorParts
+from nnlo.tensors.rows import list_rows
 from nnlo.torch_compat import is_in_vmap, is_transformed, outside_compiler
 
 T = TypeVar("T")
@@ -71,15 +72,22 @@ class GatherContext:
 
 
 class GatherCalls(GatherContext):
-    """Counts `nnlo.gather` calls in a trial step. Each returns its input, or with `doubled` so many samples twice."""
+    """Counts `nnlo.gather` calls in a trial step. Each returns its input, or with `doubled` so many samples twice.
+
+    Attributes:
+        has_outputs: Whether a call has got a tensor with a gradient.
+    """
 
     def __init__(self, doubled: int = 0) -> None:
         super().__init__(self._note)
         self._doubled = doubled
         self.count = 0
+        self.has_outputs = False
 
     def _note(self, value: Any) -> Joined | None:
         self.count += 1
+        tensors = value.tensors if isinstance(value, Part) else list_rows(value)
+        self.has_outputs |= any(tensor.requires_grad for tensor in tensors)
         if not self._doubled:
             return None
         pieces = value.pieces if isinstance(value, Part) else [Piece(value, [self._doubled], ListMemory())]

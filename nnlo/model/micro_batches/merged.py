@@ -76,6 +76,7 @@ def _merge(results: list[StepResult], sizes: list[int], has_gathered: bool, stac
         state=torch.stack(states).sum(0) if states else None,
         criterion=criterion,
         has_several_means=last.has_several_means,
+        counted=None if last.counted is None else sum(result.counted or 0 for result in results),
     )
 
 

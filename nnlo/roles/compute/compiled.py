@@ -51,6 +51,8 @@ class CompiledGradient(BatchGradient):
         torch.compiler.reset()  # torch compiles a function only a few times, and a search trains many models
         module = self.step.module
         self._plain = (module, loss)
+        if loss.step.reads_divisor and loss.step.counts_terms:  # else the labels of the batch tell the divisor
+            loss = loss.with_step(replace(loss.step, hides_graph=True))
         if function := loss.step.training:
             self._compiled = (module, loss.with_step(replace(loss.step, training=torch.compile(function))))
         else:

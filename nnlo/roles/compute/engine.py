@@ -19,7 +19,6 @@ from nnlo.errors import TrainingError
 from nnlo.logs import LOG
 from nnlo.model import BatchGradient
 from nnlo.model.batch_step import StepResult
-from nnlo.model.global_batch.divisors import DivisorCheck
 from nnlo.model.global_batch.gathered_loss import read_loss_part
 from nnlo.model.global_batch.same_random import SameNumbers
 from nnlo.model.global_batch.step_group import GatherContext
@@ -164,9 +163,6 @@ class GradientEngine:
         if job.loss_rule.gathers and not self._has_whole_batches:
             self._joiner = LossJoiner(job.loss_rule, self.batch_gradient.step.loss, context.local_state.warns)
             self.batch_gradient.step.complete = self._joiner
-        self._divisors = DivisorCheck(job.loss_rule.divisor_ratios, job.loss_rule.divisor_warning)
-        if job.loss_rule.divisor_ratios:
-            self.batch_gradient.step.check_loss = self._divisors
         self.saved_buffers = arena.buffers.clone()
         self.norms: NormTracker | None = None
         self.missing = context.optimized.missing
@@ -301,10 +297,8 @@ class GradientEngine:
         self._updates += 1
         if self._updates == 2:
             self._local_state.check_removed()
-        if self._updates in _STATE_CHECKS:
-            self._divisors.report()
-            if self._local_state.warns:
-                self._local_state.find_changes()
+        if self._updates in _STATE_CHECKS and self._local_state.warns:
+            self._local_state.find_changes()
 
     def wait_for_device(self, work: Callable[[], T]) -> tuple[T, float]:
         """Run `work`, which reads from the device and so waits for the kernels that `compute` has only queued.
@@ -495,6 +489,5 @@ class GradientEngine:
 
     async def close(self) -> None:
         """Called once there is nothing more to compute."""
-        self._divisors.report()
         self._step.close()
         self.flat.cast_parameters()

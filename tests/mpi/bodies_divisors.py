@@ -1,0 +1,109 @@
+"""On real ranks with split batches, a cross entropy counts by its own divisor, against a plain loop."""
+
+import copy
+
+import pytest
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+import nnlo
+from tests.mpi.bodies import bodies_test
+from tests.support.cross_entropies import BATCH, LOSSES, Tagger, as_vector, make_data, train_plainly
+from tests.support.loops import running
+
+test = bodies_test(ranks=(3,), seconds=60, others=())
+
+
+def normalised():
+    return nn.Sequential(Tagger(), nn.BatchNorm1d(4, dtype=torch.float64))
+
+
+def assert_loop_as_plain(comm, name, backward, model=None, accumulated=1, **options):
+    """`backward(run, loss_of, batch, is_last)` adds a batch's gradient."""
+    criterion = LOSSES[name]
+    x, y = make_data()
+    model = model or Tagger()
+    plain = copy.deepcopy(model)
+    loss = train_plainly(plain, criterion, x, y, accumulated=accumulated)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
+    with running(comm, split_batches=True, **options) as run:
+        model, optimizer, loader = run.prepare(model, optimizer, DataLoader(TensorDataset(x, y), BATCH))
+        for _ in run.epochs(1):
+            for number, batch in enumerate(loader, 1):
+                is_last = number % accumulated == 0
+                backward(run, lambda batch: criterion(model(batch[0]), batch[1]) / accumulated, batch, is_last)
+                if is_last:
+                    optimizer.step()
+                    optimizer.zero_grad()
+        history = run.finish()
+    torch.testing.assert_close(model.state_dict(), plain.state_dict(), rtol=0, atol=1e-10)
+    if comm.rank == 0:
+        assert history["epochs"][0]["loss"] == pytest.approx(loss, abs=1e-10)
+
+
+def backward(run, loss_of, batch, is_last):
+    run.backward(loss_of(batch))
+
+
+def backward_without_sync(run, loss_of, batch, is_last):
+    with run.no_sync(not is_last):
+        run.backward(loss_of(batch))
+
+
+def accumulate(run, loss_of, batch, is_last):
+    run.accumulate(loss_of, batch)
+
+
+@pytest.mark.parametrize("name", ["ignored labels", "class weights", "smoothing", "a class without weight"])
+def body_a_loop_counts_by_the_divisor(comm, name):
+    assert_loop_as_plain(comm, name, backward)
+
+
+@pytest.mark.parametrize("syncs", [True, False])
+def body_a_loop_accumulates_batches(comm, syncs):
+    assert_loop_as_plain(comm, "class weights", backward if syncs else backward_without_sync, accumulated=2)
+
+
+@pytest.mark.parametrize("micro_batch", [None, 2, 8])
+def body_micro_batches_of_a_loop_count_by_their_divisors(comm, micro_batch):
+    assert_loop_as_plain(comm, "class weights", accumulate, micro_batch=micro_batch)
+
+
+def body_a_loop_has_batch_norm(comm):
+    assert_loop_as_plain(comm, "class weights", backward, normalised(), sync_batchnorm=True)
+
+
+def body_a_batch_without_labels_takes_its_step(comm):
+    """The gradient is zero, and momentum moves the weights."""
+    x, y = make_data()
+    y[BATCH : 2 * BATCH] = -100
+    model, plain = Tagger(), Tagger()
+    train_plainly(plain, LOSSES["ignored labels"], x, y)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
+    with running(comm, split_batches=True) as run:
+        model, optimizer, loader = run.prepare(model, optimizer, DataLoader(TensorDataset(x, y), BATCH))
+        for _ in run.epochs(1):
+            for rows, labels in loader:
+                optimizer.zero_grad()
+                run.backward(LOSSES["ignored labels"](model(rows), labels))
+                optimizer.step()
+    torch.testing.assert_close(as_vector(model), as_vector(plain), rtol=0, atol=1e-10)
+
+
+@pytest.mark.parametrize("has_norm", [False, True])
+def body_a_step_of_fit_counts_by_the_divisor(comm, has_norm):
+    criterion = LOSSES["class weights"]
+    x, y = make_data()
+    model = normalised() if has_norm else Tagger()
+    plain = copy.deepcopy(model)
+    loss = train_plainly(plain, criterion, x, y)
+    options = {"optimizer": "sgd", "lr": 0.1, "momentum": 0.9, "epochs": 1, "split_batches": True, "verbose": False}
+    loader = DataLoader(TensorDataset(x, y), BATCH)
+    history = nnlo.fit(
+        model, loader, step=lambda model, batch: criterion(model(batch[0]), batch[1]), comm=comm, **options
+    )
+    torch.testing.assert_close(model.state_dict(), plain.state_dict(), rtol=0, atol=1e-10)
+    if comm.rank == 0:
+        assert history["epochs"][0]["loss"] == pytest.approx(loss, abs=1e-10)
+        assert not [text for text in history.get("warnings", []) if "whole" in text]
