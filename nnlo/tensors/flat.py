@@ -601,8 +601,13 @@ class FlatModel:
         """
         self.cast_parameters()
         originals = [as_real(parameter.data).clone() for parameter, _ in self._mutated]
-        with self._use_spare_memory():
-            yield
+        try:
+            with self._use_spare_memory():
+                yield
+        finally:  # a step may be given up, and computed again
+            self._keep_mutations(originals)
+
+    def _keep_mutations(self, originals: list[Tensor]) -> None:
         for (parameter, view), old, mutation in zip_longest(self._mutated, originals, self._mutations):
             new = as_real(parameter.data)
             changed = new != old

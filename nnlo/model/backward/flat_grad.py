@@ -182,6 +182,13 @@ class FlatGradients:
             if index not in self._written:
                 self._note_missing(view, self._large_offsets[index])
 
+    def abandon(self) -> None:
+        """In the place of `end`, forget a step that was given up."""
+        if self._tracker:
+            self._tracker.hold()
+        for parameter in self._parameters:
+            parameter.grad = None
+
     def mark_again(self) -> None:
         """Mark the gradients that the last `end` has found missing, after the vector was overwritten."""
         missing = set(self.missing)

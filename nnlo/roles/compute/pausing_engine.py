@@ -25,7 +25,7 @@ from nnlo.model.sync_norm import SyncNorms, list_norms
 from nnlo.model.sync_norm.counts import BatchCounts
 from nnlo.roles.compute.engine import BatchHook, GradientEngine
 from nnlo.roles.compute.loss_joiner import describe_unequal_parts
-from nnlo.roles.compute.step_calls import COUNTS, LOSS_SCALE, WEIGHTS, NormCalls, StepCalls
+from nnlo.roles.compute.step_calls import LOSS_SCALE, WEIGHTS, NormCalls, StepCalls
 from nnlo.roles.compute.step_thread import StepThread
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import StepKind
@@ -60,6 +60,7 @@ class PausingEngine(GradientEngine):
     sums_on_device = False
     step_samples = 0
     follows_later = False
+    _holds_buckets = False
 
     def __init__(self, transport: Transport, job: Job, context: RankContext, *arguments: Any) -> None:
         super().__init__(transport, job, context, *arguments)
@@ -93,6 +94,7 @@ class PausingEngine(GradientEngine):
 
     async def _compute_batch(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
         self.step_samples = batch.samples
+        self._holds_buckets = False
         if batch.samples:
             await super()._compute_batch(batch, before, after)
         elif self._follows_batches:
@@ -101,11 +103,17 @@ class PausingEngine(GradientEngine):
             await self._wait(self._end_batch)
 
     async def _end_batch(self) -> None:
-        """Follow the other workers to the end of a split batch. A worker without samples then gets their counts."""
-        if self.step_samples and self.calls.has_followers and len(self._saved_counts):
-            await self.calls.add_up(COUNTS, self._counts.read().cpu().double())
-        if (counts := (await self.calls.follow()).get(COUNTS)) is not None:
-            self._counts.write(counts.round().long())
+        """Follow the other workers to the end of a split batch."""
+        await self.calls.follow()
+
+    def may_start_bucket(self) -> bool:
+        """In a backward pass, whether a bucket may leave by a collective whose start can block until all start it.
+
+        After the first no, this worker's buckets wait for the end of the step's calls.
+        """
+        if not self._holds_buckets:
+            self._holds_buckets = not self.wait_for(self.calls.may_start_bucket, is_device_idle=True)
+        return not self._holds_buckets
 
     async def end_round(self) -> None:
         """Take part in the calls of workers that have more batches in this round."""
@@ -171,7 +179,7 @@ class PausingEngine(GradientEngine):
         divisor = self.batch_gradient.step.divisor
         if not (divisor and self._shared_weight):
             stop_nan(loss)
-            return loss * 0.0
+            return (loss * 0.0).requires_grad_()  # a step may give a constant for rows without labels
         return loss * (divisor / self._shared_weight)
 
     def get_batch_weight(self) -> float | None:

@@ -33,19 +33,25 @@ from nnlo.tensors.rows import Bytes, as_array
 #: The calls besides those of layers: the layer of number i, from 1, makes the call i forwards and -i backwards.
 GATHER = 0.25
 GATHER_BACKWARD = 0.375
-COUNTS = 0.5
+MEAN = 0.5
 WEIGHTS = 0.75
 LOSS_SCALE = 0.875
-#: What a worker says in the place of a call: that it only follows the others, or that it is done with its round.
+#: What a worker says in the place of a call: that it only follows the others, or that it is done with its calls.
 _FOLLOW = 0.0
 _END = 0.125
 #: The columns of a meeting: the call, the weight of the worker's part, its size, and the limit for all parts.
 _CALL, _WEIGHT, _BYTES, _MOST_BYTES = range(4)
 #: The all-reduce of a call begins with five sums: of 1, of its number, of its length, and of their squares.
-_HEAD_NUMBERS = 5
+#: A sixth counts the workers that ask to start a bucket instead.
+_HEAD_NUMBERS = 6
+_ASKING = 5
 _MISMATCH = (
     "workers are at different BatchNorm layers or calls of nnlo.gather(): run the same ones for every part of a batch"
 )
+
+
+class CallsDiffer(TrainingError):
+    """The workers of a step make different calls. All of them get this error from the same collective."""
 
 
 class _CallSum(NamedTuple):
@@ -76,11 +82,11 @@ class StepCalls:
         self.has_followers = False
 
     async def add_up(self, call: float, vector: Tensor) -> Tensor:
-        """The sum of the workers' vectors, in float64. Raises TrainingError on all of them if their calls differ."""
+        """The sum of the workers' vectors, in float64. Raises CallsDiffer on all of them if their calls differ."""
         await self._meet(call, [as_array(vector.double())])
         vectors = [message.view(np.float64) for message in compress(await self._receive(), self._are_callers)]
         if len(set(map(len, vectors))) > 1:
-            raise TrainingError(_MISMATCH)
+            raise CallsDiffer(_MISMATCH)
         return torch.from_numpy(np.sum(vectors, axis=0))
 
     async def gather(self, part: Part, weight: float, most_bytes: float) -> Parts | None:
@@ -125,13 +131,16 @@ class StepCalls:
         factors = [other / scale for other in self._read_weights()]
         return read_gradients(messages, factors, len(flags), rows), flags
 
-    async def follow(self) -> dict[float, Tensor]:
-        """Take part in the calls of the other workers until they are done; returns the mean of each layer's vectors."""
-        means = {}
+    async def follow(self) -> Tensor | None:
+        """Take part in the calls of the other workers until they are done; returns the mean of what they `end` with."""
         while (result := await self.follow_one()).callers:
-            if result.total is not None:
-                means[result.call] = result.total / result.callers
-        return means
+            if result.call == _END and result.total is not None:
+                return result.total / result.callers
+        return None
+
+    async def may_start_bucket(self) -> bool:
+        """Whether the others will start their next bucket too, before they wait for this worker in another call."""
+        return not self.has_followers
 
     async def follow_one(self) -> _CallSum:
         """Take part in the next call of the other workers, without adding to it."""
@@ -176,7 +185,7 @@ class StepCalls:
         made = set(compress(calls, self._are_callers))
         self.has_followers = bool(made) and not all(self._are_callers)
         if len(made) > 1:
-            raise TrainingError(_MISMATCH)
+            raise CallsDiffer(_MISMATCH)
         return made.pop() if made else _FOLLOW
 
     def _read_weights(self) -> list[float]:
@@ -210,11 +219,29 @@ class NormCalls(StepCalls):
     Args:
         workers: All workers.
         room: The length up to which a vector takes one collective. A longer vector takes a second collective.
+
+    Attributes:
+        last_call: The call that this worker has made last.
     """
 
     def __init__(self, workers: CollectiveTransport, room: int) -> None:
         super().__init__(workers)
         self._room = room
+        self.last_call = _FOLLOW
+
+    async def end(self, vector: Tensor | None = None) -> None:
+        """End a step in which all workers with samples have to make the same calls. Those that follow get `vector`."""
+        await self._call(_END, vector)
+
+    async def may_start_bucket(self) -> bool:
+        """A worker may be the only one to have skipped a layer, so it asks. Those that make a call then repeat it."""
+        message = self._make_message()
+        message[_ASKING] = 1
+        await self._sum(message)
+        return bool(message[_ASKING] == self._workers.size)
+
+    def _make_message(self) -> Tensor:
+        return torch.zeros(_HEAD_NUMBERS + self._room, dtype=torch.float64, device="cpu")
 
     async def add_up(self, call: float, vector: Tensor) -> Tensor:
         total = (await self._call(call, vector)).total
@@ -238,19 +265,22 @@ class NormCalls(StepCalls):
         return await super().follow_one() if result.call in (GATHER, GATHER_BACKWARD) else result
 
     async def _call(self, call: float, vector: Tensor | None = None) -> _CallSum:
+        self.last_call = call
         own_length = 0 if vector is None else len(vector)
-        message = torch.zeros(_HEAD_NUMBERS + self._room, dtype=torch.float64, device="cpu")
-        if call != _FOLLOW:
-            message.numpy()[:_HEAD_NUMBERS] = 1, call, own_length, call**2, own_length**2
-        if vector is not None and own_length <= self._room:
-            message[_HEAD_NUMBERS : _HEAD_NUMBERS + own_length] = vector
-        await self._sum(message)
-        callers, calls, lengths, call_squares, length_squares = message[:_HEAD_NUMBERS].tolist()
+        asking = True
+        while asking:
+            message = self._make_message()
+            if call != _FOLLOW:
+                message.numpy()[:_ASKING] = 1, call, own_length, call**2, own_length**2
+            if vector is not None and own_length <= self._room:
+                message[_HEAD_NUMBERS : _HEAD_NUMBERS + own_length] = vector
+            await self._sum(message)
+            callers, calls, lengths, call_squares, length_squares, asking = message[:_HEAD_NUMBERS].tolist()
         self.has_followers = 0 < callers < self._workers.size
         if not callers:
             return _CallSum(_FOLLOW, 0)
         if callers * call_squares != calls**2 or not math.isclose(callers * length_squares, lengths**2, rel_tol=1e-14):
-            raise TrainingError(_MISMATCH)
+            raise CallsDiffer(_MISMATCH)
         length = round(lengths / callers)
         total = message[_HEAD_NUMBERS : _HEAD_NUMBERS + length]
         if length > self._room:

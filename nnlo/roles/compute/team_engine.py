@@ -29,6 +29,7 @@ from nnlo.logs import EACH_TIME, LOG
 from nnlo.model.metric_sums import update_weight
 from nnlo.roles.compute.engine import BatchHook, GradientEngine
 from nnlo.roles.compute.pausing_engine import PausingEngine
+from nnlo.roles.compute.retrying_engine import RetryingEngine, RetryingManualEngine
 from nnlo.roles.compute.repeating_engine import RepeatingEngine
 from nnlo.roles.compute.team_counters import TeamCounters
 from nnlo.roles.compute.team_parts import TeamParts
@@ -296,6 +297,8 @@ def choose_engine(job: Job, context: RankContext) -> Callable[..., GradientEngin
         return job.kind.make_engine
     if context.plan.step is StepKind.CLOSURE:
         return RepeatingEngine
+    if context.plan.syncs_norms and job.splits_batches:
+        return RetryingManualEngine if context.plan.step is StepKind.MANUAL else RetryingEngine
     if context.plan.syncs_norms or context.plan.calls_gather or context.plan.shares_weights:
         return PausingEngine
     if context.plan.averages_in_step and context.exchange_group and context.exchange_group.size > 2:

@@ -11,8 +11,10 @@ last buckets shrink to a quarter of the size, though not below 1 MiB, since no c
 backward pass is only watched. A worker without samples starts its buckets at once. MPI moves data only when it is
 called, so a second thread calls it every 1.5 ms, or 0.3 ms after a transfer has ended.
 
-`torch.distributed` needs one order of all collectives. In a custom loop on GPUs, a gather or BatchNorm's sum uses
-`torch.distributed` if all workers have started equally many buckets, and otherwise goes through the host and MPI.
+`torch.distributed` needs one order of all collectives, since starting one may block until all workers have started it.
+If a step of `fit` makes calls, a bucket therefore leaves early only if no worker waits in a call; a worker without
+samples starts its buckets after the calls. In a custom loop on GPUs, a gather or BatchNorm's sum uses `torch.distributed`
+if all workers have started equally many buckets, and otherwise goes through the host and MPI.
 Beside a DDP or FSDP2 model that uses the same group, the gradients of other parameters travel after the pass.
 """
 
@@ -40,12 +42,18 @@ class BucketSource(NamedTuple):
         buffers: The model's float buffers.
         nbytes: The size of a bucket.
         get_weight: During a backward pass, the weight of its batch; None if that is the number of its samples.
+        ask_others: If starting a bucket may block the calls of a step, tells whether the next bucket may start now.
     """
 
     gradients: FlatGradients
     buffers: Tensor
     nbytes: int
     get_weight: Callable[[], float | None] | None = None
+    ask_others: Callable[[], bool] | None = None
+
+    def may_start(self) -> bool:
+        """Whether the other workers let the next bucket start during the backward pass. This may wait for them."""
+        return self.ask_others is None or self.ask_others()
 
 
 @dataclass(eq=False)
@@ -79,10 +87,15 @@ class Buckets:
         self.source.gradients.during_backward = self._queue.during_backward
         self._weight: float = 0
 
+    @property
+    def has_started(self) -> bool:
+        """Whether a bucket has started since the last `finish`."""
+        return self._queue.started > 0
+
     def begin(self, samples: int) -> None:
-        """Prepare for the backward pass of a batch of `samples`. Without any, all buckets start at once."""
+        """Prepare for the backward pass of a batch of `samples`. Without any, all buckets may start at once."""
         self._weight = samples
-        if not samples:
+        if not (samples or self.source.ask_others):
             self._queue.start_rest()
 
     def finish(self, weight: float) -> bool:
@@ -121,7 +134,9 @@ class Buckets:
             self._weight = self.source.get_weight() or 0
         if not self._weight:  # the gradient of a mean over nothing is replaced after the pass
             return False
-        return self._queue.started > 0 or (self.is_finite(self._buckets[0]) and self.is_finite(self.source.buffers))
+        if not (self.has_started or (self.is_finite(self._buckets[0]) and self.is_finite(self.source.buffers))):
+            return False
+        return self.source.may_start()
 
     def _start(self, number: int) -> None:
         bucket = self._buckets[number]

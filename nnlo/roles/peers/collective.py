@@ -10,7 +10,8 @@ worker gets only the gradients of its own rows. With one gather and a short grad
 - a loss scale, as for float16: one, by which the workers decide together whether to repeat the step;
 - GPUs, or several hosts with a model that has buffers or without buckets: one, by which the workers learn that all
   have ended their step;
-- synchronised BatchNorm: that last one, and one before each collective of the gather.
+- synchronised BatchNorm: that last one, and one before each collective of the gather, and with `torch.distributed` one
+  before each bucket that leaves during the backward pass.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from dataclasses import replace
 from functools import cached_property
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from nnlo.algos.base import Algorithm, SlicewiseMerge, Update
@@ -37,6 +39,7 @@ from nnlo.observer import Observer
 from nnlo.roles.compute.bucket_queue import find_bucket_obstacle
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.compute.pausing_engine import PausingEngine
+from nnlo.roles.compute.retrying_engine import RetryingEngine
 from nnlo.roles.compute.step_calls import StepCalls
 from nnlo.roles.peers.buckets import BucketSource
 from nnlo.roles.peers.device_link import CpuLink, DeviceLink, DirectLink, HostLink
@@ -201,7 +204,10 @@ class CollectiveWorker(PeerWorker):
     def _bucket_source(self) -> BucketSource:
         engine = self._engine
         get_weight = None if self._plan.weight_index is None else engine.get_batch_weight
-        return BucketSource(engine.batch_gradient.gradients, self.model.arena.buffers, self._bucket_bytes, get_weight)
+        may_block = self._context.torch_group and isinstance(engine, PausingEngine)  # MPI starts a sum at once
+        ask_others = engine.may_start_bucket if may_block else None
+        gradients = engine.batch_gradient.gradients
+        return BucketSource(gradients, self.model.arena.buffers, self._bucket_bytes, get_weight, ask_others)
 
     @property
     def _has_several_buckets(self) -> bool:
@@ -223,6 +229,8 @@ class CollectiveWorker(PeerWorker):
         return max(self._plan.bucket_bytes, default)
 
     async def run(self) -> None:
+        if isinstance(self._engine, RetryingEngine):
+            self._engine.undo_exchange = self._undo_exchange
         await super().run()
         if not self._job.kind.is_loop:  # makes room for the model's own weights
             discard_shared_pages(self.model.gradient)
@@ -282,6 +290,23 @@ class CollectiveWorker(PeerWorker):
         with self.transport.trace.span("collective"):
             await engine.end_round()
         return result
+
+    async def _undo_exchange(self) -> None:
+        """End what a step that was given up has begun. If any worker's buckets have left, all sum theirs in vain."""
+        reducer = self._reducer
+        senders = torch.tensor([reducer.has_early_sums], dtype=torch.float64, device="cpu")
+        await wait_for(self._workers, self._workers.all_reduce(senders))
+        if not senders:
+            return
+        reducer.submit_empty(self.model.update)
+        while pending := [source for source in reducer.started if not source.ready]:
+            await self._workers.wait(pending)
+        await self._complete_sums()
+
+    async def _complete_sums(self) -> None:
+        await self._reducer.complete()
+        if self._link:
+            self._link.finish()
 
     def _after_batch(self, samples: int) -> None:
         self._weight += samples
@@ -344,9 +369,7 @@ class CollectiveWorker(PeerWorker):
         return is_finite
 
     async def _reduce(self, stats: list[RoundStats]) -> Tensor | None:
-        await self._reducer.complete()
-        if self._link:
-            self._link.finish()
+        await self._complete_sums()
         samples = [worker.samples for worker in stats]
         if not sum(samples) or any(worker.poisoned_sum for worker in stats):
             return None

@@ -93,6 +93,10 @@ class BucketedDeviceMean(DeviceMean):
         add = partial(self.add_part, buffers=buffers.own)
         self._buckets = Buckets(source, link, add, is_finite=lambda _: True)  # `add_part` checks on the device
 
+    @property
+    def has_early_sums(self) -> bool:
+        return self._buckets.has_started
+
     def before_batch(self, samples: int) -> None:
         self._buckets.begin(samples)
 

@@ -23,6 +23,8 @@ from nnlo.optim.optimizer_set import MeanRequest, OptimizerSet
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.compute.pausing_engine import PausingEngine
 from nnlo.roles.compute.repeating_engine import RepeatingEngine
+from nnlo.roles.compute.retrying_engine import RetryingManualEngine
+from nnlo.roles.compute.step_calls import MEAN, StepCalls
 from nnlo.roles.compute.step_thread import StepThread
 from nnlo.roles.peers.collective import CollectiveWorker
 from nnlo.roles.peers.reducers import Exchange, Sum, wait_for
@@ -46,9 +48,11 @@ class InStepMean(Exchange):
     """Averages gradients within a step, weighted by samples, any number of times in a round.
 
     Before each mean, the workers tell each other what they are about to do, so that none waits for what never comes.
+    With synchronised BatchNorm, they do so by one of its `calls`, since another worker may be at a layer.
     """
 
-    def __init__(self, transport: CollectiveTransport, x: Tensor, add_up: Sum) -> None:
+    def __init__(self, transport: CollectiveTransport, x: Tensor, add_up: Sum, calls: StepCalls | None = None) -> None:
+        self._calls = calls
         self._transport = transport
         self._add_up = add_up
         self._x = x
@@ -58,6 +62,7 @@ class InStepMean(Exchange):
         """Begin a round."""
         self.bytes_up = self.bytes_down = 0
         self.poisoned_sum = False
+        self._is_finished = False
 
     async def count_samples(self, samples: int) -> float:
         """The sum of all workers' `samples`."""
@@ -87,12 +92,13 @@ class InStepMean(Exchange):
         return sum(count * value for count, value, _ in rows if count) / float(total)
 
     async def finish(self) -> None:
-        """End the step. Raises TrainingError if the workers' weights are no longer the same."""
-        if self._transport.size == 1:
+        """End the step, unless that is done. Raises TrainingError if the workers' weights are no longer the same."""
+        if self._transport.size == 1 or self._is_finished:
             return
         total = self._x.sum(dtype=sum_dtype(self._x.device))
         own_sum, magnitude = torch.stack([total, self._x.norm(1).to(total.dtype)]).tolist()
         rows = await self._gather(_END, _STEP, own_sum, magnitude)
+        self._is_finished = True
         if any(abs(total - rows[0][0]) > _TOLERANCE * rows[0][1] for total, *_ in rows):
             raise TrainingError(
                 "a step has left the workers with different weights: change them only by step() of the optimizers, "
@@ -108,7 +114,11 @@ class InStepMean(Exchange):
             return [[first, second, third]]
         own = torch.tensor([call, occasion, first, second, third], dtype=torch.float64, device="cpu")
         table = torch.zeros(transport.size, len(own), dtype=torch.float64, device="cpu")
-        await wait_for(transport, transport.all_gather(own, table))
+        if self._calls:
+            table[transport.rank] = own
+            table = (await self._calls.add_up(MEAN, table.flatten())).view_as(table)
+        else:
+            await wait_for(transport, transport.all_gather(own, table))
         rows = table.tolist()
         for peer, row in zip(transport.peers, rows, strict=True):
             if row[:2] != rows[0][:2]:
@@ -141,7 +151,8 @@ class InStepWorker(CollectiveWorker):
     """Takes the step while it computes; the rest of the round averages the buffers, and decides whether it counts."""
 
     def _make_exchange(self) -> Exchange:
-        self._mean = InStepMean(self._workers, self.model.x, self._add_up)
+        calls = self._engine.calls if self._plan.syncs_norms else None
+        self._mean = InStepMean(self._workers, self.model.x, self._add_up, calls)
         return self._mean
 
     async def _compute(self) -> ComputeResult:
@@ -168,9 +179,15 @@ class InStepWorker(CollectiveWorker):
         super()._roll_back()
         self._engine.restore_buffers()
         if self._has_begun:
-            self.model.x.copy_(self._weights_before)
-            self.model.state["optimizer"].reset()
-            self.model.state["optimizer"].load_state_dict(self._state_before)
+            self._undo_step()
+
+    def _undo_step(self) -> None:
+        self.model.x.copy_(self._weights_before)
+        self.model.state["optimizer"].reset()
+        self.model.state["optimizer"].load_state_dict(self._state_before)
+
+    async def _undo_exchange(self) -> None:
+        self._undo_step()
 
     def _apply(self, stats: list[RoundStats], merged: Tensor | None, bad_updates: int) -> None:
         self._has_begun = any(worker.samples for worker in stats)
@@ -201,11 +218,19 @@ class ManualWorker(InStepWorker):
         if optimizers.changes is None and self._workers.size > 1 and (warns or Observer.current):
             optimizers.changes = GradientChanges(warns)
         has_samples = await self._mean.count_samples(samples)
+        end_step = partial(self._end_step, engine, bool(has_samples and not samples))
+        if isinstance(engine, RetryingManualEngine):
+            engine.end_step = end_step
+            return await self._compute_batches()
         result = await self._compute_batches()
-        if has_samples and not samples:
+        await end_step()
+        return result
+
+    async def _end_step(self, engine: PausingEngine, accompanies: bool) -> None:
+        if accompanies:
             assert self._context.train_data.sample is not None
             await engine.accompany(self._context.train_data.sample.to_batch(self._context.layout.input_dtype))
-        return result
+        await self._mean.finish()
 
     def _average(self, engine: PausingEngine, samples: int, request: MeanRequest, gradient: Tensor) -> float:
         mean = engine.wait_for(partial(self._mean.average, request, gradient, samples))

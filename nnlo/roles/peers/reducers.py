@@ -47,6 +47,11 @@ class Exchange:
     #: Whether this rank has put inf or nan into a sum that is under way, so that the round is lost for all.
     poisoned_sum = False
 
+    @property
+    def has_early_sums(self) -> bool:
+        """Before `submit`, whether buckets of this rank's gradient have left already."""
+        return False
+
     def before_batch(self, samples: int) -> None:
         """Called before the gradient of a batch is computed; with 0 before an idle rank follows the others' calls."""
 
@@ -190,6 +195,10 @@ class BucketedAllReduce(AllReduceMean):
         super().__init__(link.transport, layout)
         self._link = link
         self._buckets = Buckets(source, link, link.all_reduce)
+
+    @property
+    def has_early_sums(self) -> bool:
+        return self._buckets.has_started
 
     def before_batch(self, samples: int) -> None:
         self._buckets.begin(samples)

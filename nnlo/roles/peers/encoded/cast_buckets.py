@@ -134,7 +134,9 @@ class BucketedCast(Reducer):
     def _may_start(self) -> bool:
         if self._source and self._source.get_weight:
             self.weight = self._source.get_weight() or 0
-        return self.weight > 0  # the gradient of a mean over nothing is replaced after the pass
+        if not self.weight > 0:  # the gradient of a mean over nothing is replaced after the pass
+            return False
+        return self._source is None or self._source.may_start()
 
     def _is_done(self) -> bool:
         return (self._means is None or self._means.advance()) and self._link.is_done()
@@ -148,9 +150,13 @@ class BucketedCast(Reducer):
             if self._means and isinstance(scheme, SlicedMean):
                 self._means.add(scheme, self.weight)
 
+    @property
+    def has_early_sums(self) -> bool:
+        return self._queue.started > 0
+
     def before_batch(self, samples: int) -> None:
         self.weight = samples
-        if not samples:
+        if not (samples or (self._source and self._source.ask_others)):
             self._queue.start_rest()
 
     def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:

@@ -1,0 +1,250 @@
+"""Computes a split batch whole if the workers take different ways through a model with synchronised BatchNorm.
+
+With LayerDrop, or a head for flagged rows, the parts of a batch may reach different layers. A part without a loss term
+lacks their backward calls. The end of a step is a call like a layer's, so all workers notice any such difference in the
+same collective, at no cost. They then give the attempt up, undo it, and compute the global batch. The next batch is
+divided again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from nnlo.comm.base import CollectiveTransport, Transport
+from nnlo.data.loader import EMPTY_PART, Batch
+from nnlo.logs import LOG
+from nnlo.model.sync_norm import list_norms
+from nnlo.roles.compute.engine import BatchHook, ComputeResult
+from nnlo.roles.compute.pausing_engine import PausingEngine
+from nnlo.roles.compute.step_calls import CallsDiffer, NormCalls
+from nnlo.roles.context import RankContext
+from nnlo.runtime.rng import RngState
+from nnlo.storage.checkpoint.serialize import deserialize, serialize
+from nnlo.tensors.flat import count_elements
+from nnlo.tensors.gather.joining import Joined
+from nnlo.tensors.structure import map_tensors
+from nnlo.training.job import Job
+
+#: The user is warned once so many batches have been computed whole, if they are at least this share of all.
+_WARNED_BATCHES = 8
+_WARNED_SHARE = 0.1
+
+
+class _Start(NamedTuple):
+    """What a step changes, as it was before the step.
+
+    Attributes:
+        buffers: The float buffers.
+        counts: The counts of the BatchNorm layers.
+        counters: All integer buffers; None if the model has only those counts.
+        sums: The sums of loss and metrics.
+        step: The state of the step, such as its loss scale.
+        random: The global generators, on the first worker. Its draws decide the way in a divided step and in a whole
+            one, so that the ways on which workers seldom agree are taken as often as in one process.
+    """
+
+    buffers: Tensor
+    counts: Tensor
+    counters: Tensor | None
+    sums: Tensor
+    step: Any
+    random: RngState | None
+
+
+async def _do_nothing() -> None:
+    """Stands for a function of the worker's, whose cycle with its engine would hold their memory after the run."""
+
+
+class RetryingEngine(PausingEngine):
+    """The engine for split batches with synchronised BatchNorm. The first worker computes a batch whose calls differ.
+
+    Attributes:
+        undo_exchange: Set by the worker. It ends or undoes what the attempt has sent, and is a collective.
+    """
+
+    calls: NormCalls
+
+    def __init__(self, transport: Transport, job: Job, context: RankContext, *arguments: Any) -> None:
+        super().__init__(transport, job, context, *arguments)
+        self.undo_exchange: Callable[[], Awaitable[None]] = _do_nothing
+        self._layers = list_norms(context.module, job.syncs_plain_norms)
+        self._batches = self._whole_batches = 0
+        self._has_warned = False
+
+    def connect(self, workers: CollectiveTransport) -> None:
+        super().connect(workers)
+        self._workers = workers
+        self.prefetcher.loader.keeps_whole = workers.rank == 0
+
+    async def compute(
+        self, max_batches: int, before: BatchHook, after: BatchHook, refill: Callable[[], None] | None = None
+    ) -> ComputeResult:
+        self._has_several_batches = max_batches > 1
+        self._gained_samples = self._gained_missing = 0
+        result = await super().compute(max_batches, before, after, refill)
+        result.samples += self._gained_samples
+        result.unread += self._gained_missing
+        return result
+
+    async def _compute_batch(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
+        self._batches += 1
+        start = self._save_start()
+        with suppress(CallsDiffer):
+            await self._attempt(batch, before, after)
+            return
+        await self._wait(self._note_difference)
+        await self._wait(self.undo_exchange)
+        self._restore(start)
+        await self._compute_whole(batch, before, after)
+
+    async def _attempt(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
+        """Compute a batch. Its gradient reaches `after` only once it is known that all workers made the same calls."""
+        weights: list[Any] = []
+        await super()._compute_batch(batch, before, weights.append)
+        for weight in weights:
+            after(weight)
+
+    async def _end_batch(self) -> None:
+        """Tell the others that this worker's calls are over. A worker without samples gets the layers' counts."""
+        if self.step_samples:
+            await self.calls.end(self._counts.read().cpu().double() if self.calls.has_followers else None)
+        elif (counts := await self.calls.follow()) is not None and len(counts):
+            self._counts.write(counts.round().long())
+
+    def _save_start(self) -> _Start:
+        is_only_batch = not self._has_several_batches  # then `save_buffers` has just saved them
+        has_other_counters = len(self.flat.layout.counters) > len(self._saved_counts)
+        return _Start(
+            counters=self._read_counters() if has_other_counters or not is_only_batch else None,
+            buffers=self.saved_buffers if is_only_batch else self.flat.buffers.clone(),
+            counts=self._saved_counts,
+            sums=self._metric_sums.clone(),
+            step=map_tensors(self._step.state_dict(), Tensor.clone),
+            random=RngState() if self._workers.rank == 0 else None,
+        )
+
+    def _read_counters(self) -> Tensor:
+        """A copy of the integer buffers. This also brings `flat.buffers` up to date."""
+        counters = torch.zeros(count_elements(self.flat.layout.counters), dtype=torch.int64, device=self._device)
+        self.flat.gather(counters)
+        return counters
+
+    def _restore(self, start: _Start) -> None:
+        self._read_counters()  # the step may have replaced a float buffer by a new tensor
+        self.flat.buffers.copy_(start.buffers)
+        if start.counters is None:
+            self._counts.write(start.counts)
+        else:
+            self.flat.write_counters(start.counters)
+        self._metric_sums.copy_(start.sums)
+        self._step.load_state_dict(start.step)
+        self.missing.void()
+        if start.random:
+            start.random.restore()
+
+    async def _compute_whole(self, part: Batch, before: BatchHook, after: BatchHook) -> None:
+        """The first worker takes all samples, and the others follow its calls as they do when their parts are empty."""
+        self.batch_gradient.gradients.abandon()
+        batch = await self.prefetcher.read_whole(part) if self._workers.rank == 0 else EMPTY_PART
+        self._gained_samples += batch.samples - part.samples
+        self._gained_missing += batch.missing - part.missing
+        await self._attempt(batch, before, after)
+        if self._has_several_batches:  # else the end of the round does so
+            await self._wait(self._share_buffers)
+
+    async def _share_buffers(self) -> None:
+        """Give all workers the buffers of the first."""
+        counters = self._read_counters()
+        for tensor in filter(Tensor.numel, (self.flat.buffers, counters)):
+            tensor.copy_(await self._broadcast(tensor.cpu()))
+        self.flat.write_counters(counters)
+
+    async def _broadcast(self, vector: Tensor) -> Tensor:
+        """Overwrite `vector`, which is on the host, with that of the first worker."""
+        await self._workers.wait([self._workers.broadcast(vector, 0)])
+        return vector
+
+    async def _note_difference(self) -> None:
+        """Count a batch that is computed whole, and warn once if such batches cost much time."""
+        self._whole_batches += 1
+        if self._has_warned or self._whole_batches < max(_WARNED_BATCHES, _WARNED_SHARE * self._batches):
+            return
+        self._has_warned = True
+        calls = torch.zeros(self._workers.size, 1, dtype=torch.float64, device="cpu")
+        await self._workers.wait([self._workers.all_gather(calls.new_tensor([self.calls.last_call]), calls)])
+        if self._workers.rank == 0:
+            LOG.warning(
+                "%d of %d batches were computed whole, which is slower than one process, since not all parts reach %s: "
+                "draw random ways within nnlo.same_random(), call a layer also for no rows, and make a loss over no "
+                "labels output.sum() * 0",
+                self._whole_batches,
+                self._batches,
+                self._name_layer(int(calls.abs().max())),
+            )
+
+    def _name_layer(self, number: int) -> str:
+        """The layer with this number from 1; with 0, the workers have differed in other calls."""
+        names = {layer: name for name, layer in self.flat.module.named_modules()}
+        name = names.get(self._layers[number - 1]) if number else None
+        return f"the BatchNorm layer '{name}'" if name else "the same BatchNorm layers and calls of nnlo.gather()"
+
+    async def close(self) -> None:
+        self.undo_exchange = _do_nothing
+        await super().close()
+
+
+class RetryingManualEngine(RetryingEngine):
+    """The same for a step that calls its optimizers itself. Each worker computes the whole batch, with the same draws.
+
+    All workers have to call their optimizers, and the gradients that such a step leaves may count in the next one.
+
+    Attributes:
+        end_step: Set by the worker. It runs the step if this worker has no samples, and makes the last call.
+    """
+
+    end_step: Callable[[], Awaitable[None]] = staticmethod(_do_nothing)
+    _is_alone = False
+
+    def connect(self, workers: CollectiveTransport) -> None:
+        super().connect(workers)
+        self.prefetcher.loader.keeps_whole = True
+
+    async def _attempt(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
+        await super()._attempt(batch, before, after)
+        await self.end_step()
+
+    async def _compute_whole(self, part: Batch, before: BatchHook, after: BatchHook) -> None:
+        whole = await self.prefetcher.read_whole(part)
+        own = RngState()
+        (await self._wait(partial(self._receive_random_state, own))).restore()
+        self._is_alone = True
+        try:
+            await super()._attempt(whole, before, lambda _: None)
+        finally:
+            self._is_alone = False
+        if self._workers.rank:
+            own.restore()
+        self._metric_sums.mul_(part.samples / whole.samples)  # each worker still counts by its part
+
+    async def _receive_random_state(self, own: RngState) -> RngState:
+        """The state of the first worker's generators."""
+        data = torch.frombuffer(bytearray(serialize(own.state_dict(with_devices=True))), dtype=torch.uint8)
+        length = await self._broadcast(torch.tensor([len(data)], device="cpu"))
+        data = await self._broadcast(data.new_zeros(int(length)) if self._workers.rank else data)
+        return RngState.from_state_dict(deserialize(data.numpy().tobytes(), "the first worker"))
+
+    def _call(self, call: float, vector: Tensor) -> Tensor:
+        return vector if self._is_alone else super()._call(call, vector)
+
+    def _gather(self, value: Any) -> Joined | None:
+        return None if self._is_alone else super()._gather(value)
+
+    async def close(self) -> None:
+        self.end_step = _do_nothing
+        await super().close()
