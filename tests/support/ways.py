@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, TensorDataset
 #: Three workers get 4, 4 and 3 rows. One of them gets no row of the last batch.
 BATCH = 11
 #: The flagged rows of each batch. In the first, third and fifth, each part has some.
-FLAGS = [(0, 5, 9), (0, 1, 5), (1, 2, 6, 10), (4, 8, 9), (3, 7, 8), (0, 1)]
+FLAGS = [(0, 1, 2, 3, 4, 5, 6, 7, 9, 10), (0, 1, 5), (1, 2, 6, 10), (4, 8, 9), (3, 7, 8), (0, 1)]
 SAMPLES = 5 * BATCH + 5
 WIDTH = 16
 WAYS = ("last layer", "only layer", "first layer", "repeated", "no loss", "constant loss", "no second loss")

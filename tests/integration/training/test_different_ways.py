@@ -101,12 +101,12 @@ def test_each_kind_of_data_gives_the_whole_batch(kind, tmp_path):
 def test_a_shuffled_file_is_read_again_through_a_small_buffer(buffer, tmp_path):
     def note_batch(model, batch):
         if info := nnlo.get_worker_info():
-            seen[info.step, info.worker] = [tensor.clone() for tensor in batch]
+            seen[info.step, info.id] = [tensor.clone() for tensor in batch]
         return step(model, batch)
 
     seen = {}
     x, y = make_arrays()
-    x[:, 5] = x[:, 4] > 0
+    x[:, 5] = x[:, 4] > -0.1
     with h5py.File(tmp_path / "train.h5", "w") as file:
         file["features"], file["labels"] = x, y
     model = Network("last layer")
@@ -174,7 +174,7 @@ def test_the_first_draw_of_the_first_worker_decides_which_layers_are_dropped(cap
         try:
             return plain_entropy(model, batch)
         finally:
-            if (info := nnlo.get_worker_info()) and info.worker == 0:
+            if (info := nnlo.get_worker_info()) and info.id == 0:
                 drawn.setdefault(info.step, []).append(model.kept)
 
     drawn = {}
