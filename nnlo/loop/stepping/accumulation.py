@@ -20,7 +20,7 @@ from nnlo.loop.group import GATHER
 from nnlo.loop.stepping.base import Stepping
 from nnlo.loop.stepping.meters import Entries, Gathered, has_rows, merge_entries, read_entries
 from nnlo.model.batch_step import StepResult, read_result
-from nnlo.model.global_batch.divisors import read_divisor
+from nnlo.model.global_batch.divisors import Divisor, read_divisor
 from nnlo.model.global_batch.step_group import GatherContext, find_gather
 from nnlo.model.micro_batches.accumulation import Accumulation, average
 from nnlo.model.micro_batches.attempts import run_uncut
@@ -47,7 +47,8 @@ class _Score(NamedTuple):
     def of(cls, result: StepResult, samples: int) -> _Score:
         stated = result.terms if result.weight is None else result.weight
         weight = samples if stated is None or not samples else stated
-        return cls(result.numbers, Entries(result.output, samples, weight))
+        counted = weight if result.counted is None or not samples else result.counted
+        return cls(result.numbers, Entries(result.output, samples, weight, counted))
 
 
 class Accumulator:
@@ -118,17 +119,19 @@ class Accumulator:
         if any(map(has_rows, entries.values())):
             returned = {name: value for name, value in returned.items() if not has_rows(entries[name])}
         result = read_result(returned, "the function of run.accumulate()")
-        result = result._replace(terms=self._find_divisor(result))
+        if divisor := self._find_divisor(result):
+            result = result._replace(terms=divisor.weight, counted=divisor.labels)
         return result._replace(output=entries, labels=None, numbers={**logged, **result.numbers})
 
-    def _find_divisor(self, result: StepResult) -> float | None:
+    def _find_divisor(self, result: StepResult) -> Divisor | None:
         """The divisor of a cross entropy in the loss, unless the function has given "samples" or gathered outputs."""
         assert result.loss is not None
         if result.weight is not None or self._gathered is Gathered.OUTPUTS:
             return None
+        if self._is_fixed:  # which asks for the mean of the micro-batches' losses
+            return None
         has_own_parts = self._most and not self._objects.distributed.roots  # DDP and FSDP mix those of all workers
-        divisor = read_divisor(result.loss) if has_own_parts or self._stepping.divides_batches else None
-        return None if divisor is None else divisor.weight
+        return read_divisor(result.loss) if has_own_parts or self._stepping.divides_batches else None
 
     def _backward(self, result: StepResult, weight: float | None, named: Any) -> Tensor:
         assert result.loss is not None
@@ -228,18 +231,18 @@ class Accumulator:
 
     def _log(self, scores: list[_Score]) -> None:
         """Log the weighted mean of each number over the micro-batches that have reported it."""
-        counted = [score for score in scores if score.entries.weight] if self._most else scores
+        counted = [score for score in scores if score.entries.counted] if self._most else scores
         for name in dict.fromkeys(name for score in counted for name in score.numbers):
             having = [score for score in counted if name in score.numbers]
             values = [score.numbers[name] for score in having]
-            log_value(self._collectives, name, average(values, [score.entries.weight for score in having]))
+            log_value(self._collectives, name, average(values, [score.entries.counted for score in having]))
 
     def _merge(self, scores: list[_Score]) -> dict[str, Any]:
         """The function's dict for the global batch. Only in `allreduce` do the workers have one."""
         own = merge_entries([score.entries for score in scores], self._gathered)
         if not self._stepping.is_lockstep or self._collectives.driver.worker.world_size == 1:
             return own.values
-        sent = [map_tensors(own.values, Tensor.cpu), own.samples, own.weight]
+        sent = [map_tensors(own.values, Tensor.cpu), own.samples, own.weight, own.counted]
         answers = self._collectives.join("calls run.accumulate() with return_dict", sent)
         values = merge_entries([Entries(*answer.value) for answer in answers], self._gathered).values
         for name, value in own.values.items():

@@ -28,12 +28,14 @@ class Entries(NamedTuple):
     Attributes:
         values: The entries, without gradients.
         samples: The number of samples; 0 for a padding batch.
-        weight: What the means are over.
+        weight: What the loss is the mean over.
+        counted: What the other means are over, which have no class weights.
     """
 
     values: dict[str, Any]
     samples: int
     weight: float
+    counted: float
 
 
 def read_entries(returned: Any) -> dict[str, Any]:
@@ -61,7 +63,8 @@ def merge_entries(parts: Sequence[Entries], gathered: Gathered) -> Entries:
     counted = [part for part in parts if part.samples] or parts[-1:]
     names = dict.fromkeys(name for part in counted for name in part.values)
     values = {name: _merge(name, [part for part in counted if name in part.values], gathered) for name in names}
-    return Entries(values, sum(part.samples for part in parts), sum(part.weight for part in parts))
+    samples = sum(part.samples for part in parts)
+    return Entries(values, samples, sum(part.weight for part in parts), sum(part.counted for part in parts))
 
 
 def _merge(name: str, parts: Sequence[Entries], gathered: Gathered) -> Any:
@@ -72,7 +75,7 @@ def _merge(name: str, parts: Sequence[Entries], gathered: Gathered) -> Any:
     if name == "samples":
         return last if gathered is Gathered.OUTPUTS else sum(values)
     if isinstance(last, float) or (isinstance(last, Tensor) and last.is_floating_point()):
-        return average(values, [part.weight for part in parts])
+        return average(values, [part.weight if name == "loss" else part.counted for part in parts])
     if gathered:
         raise OptionsError(
             f"the function of run.accumulate() gathers, so nnlo cannot tell whether to add up the count '{name}': "

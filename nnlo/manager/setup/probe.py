@@ -271,6 +271,8 @@ def _try_training(
 
 def _may_read_divisor(job: Job, step: BatchStep, result: StepResult) -> bool:
     """Return whether the parts of a batch make one gradient, and come from torch code that gives no "samples"."""
+    if job.config.ranks.fixed_micro_batches:  # which asks for the mean of the micro-batches' losses
+        return False
     accumulates = job.step_batches > 1 and (job.splits_batches or job.topology.workers == 1)
     has_parts = job.batch_parts > 1 or step.micro_batching is not None or job.data.is_full_batch or accumulates
     return has_parts and type(step) is BatchStep and not (step.training and result.weight is not None)
