@@ -8,10 +8,9 @@ weights, and a rank that only serves stays in that call (`loop/preparation.py`).
 set-up and load a checkpoint (`loop/progress.py`). In each collective, the workers compare their calls, so that none
 waits in vain. A micro-step is aborted if a worker is lost or leaves its loop.
 
-Each iterator over a prepared loader has a `BatchQueue` (`loop/data/queue.py`, which states the rule;
-`released/prefetching.py` and `released/batch_groups.py` make the guesses for loops that do not name their batches). The
-weights of losses, `run.samples`, the history's counts and the position of a checkpoint all come from that queue.
-Warnings live in `loop/diagnostics/`.
+Each iterator over a prepared loader has a `BatchQueue` (`loop/data/queue.py`, which states the rule). The weights of
+losses, `run.samples`, the history's counts and the position of a checkpoint all come from that queue. Warnings live in
+`loop/diagnostics/`.
 
 A `Stepping` holds what differs between modes: `AveragedStepping` for `allreduce`, `SplitStepping` for split batches,
 `LocalStepping` if the worker's optimizer steps, `GuidedStepping` if the algorithm has it step, and `SentStepping` if

@@ -355,7 +355,7 @@ class Fetcher:
         if source.trains and self._rendezvous.is_lockstep:
             iterator.shard.cut_last_step(source.least_part)
             # A prefetcher may come to the last step before the first backward pass.
-            if iterator.use is Use.RESUMING or source.prefetch_depth or iterator.is_threaded or iterator.is_grouped:
+            if iterator.use is Use.RESUMING or source.prefetch_depth or iterator.is_threaded:
                 iterator.pad_every_step()
 
     def _find_saved(self, iterator: LoaderIterator, partners: int) -> Tree | None:
@@ -454,7 +454,7 @@ class Fetcher:
                     entry.marks = mark_batch(batch)
                 if not iterator.is_threaded:
                     self._iterators.track_padding()
-                iterator.source.groups.fetches += not iterator.evaluates
+                iterator.source.awaits_loss |= not iterator.evaluates
                 if iterator.use is Use.READING and iterator.shard.ends_within(iterator.queue.fetched):
                     iterator.source.count_whole_pass(iterator.seeds)
                 return [batch]
@@ -487,10 +487,8 @@ class Fetcher:
                 engine.heartbeats.send_if_due()
         is_next_pass = not queue.fetched and iterators.lead is None and handover.micro_step is None
         is_next = self._has_trained and (iterator.is_trained or is_next_pass)
-        skipped = iterators.end_group(iterator)
-        may_skip = iterator is iterators.lead and queue.is_advanced and not iterator.is_grouped
-        skips = may_skip and len(queue.waiting) > iterator.prefetch_depth
-        if not (is_next or skips or skipped):
+        skips = iterator is iterators.lead and queue.is_advanced and len(queue.waiting) > iterator.prefetch_depth
+        if not (is_next or skips):
             return
         self._has_trained = False
         self._state.count_step()
@@ -499,13 +497,9 @@ class Fetcher:
             progress.leave_sync_point()
         iterators.forget_reading(keeps_training_loaders=not is_next)
         if skips:
-            if iterator.prefetch_depth:
-                self._warnings.check_guess(iterator)
             queue.take(iterator.current)
-            skipped.append(queue.taken)
-        for batch in skipped:
             if handover.stage is Stage.TRAINING and not progress.is_halted:
-                handover.micro_step = MicroStep(batch.samples)
+                handover.micro_step = MicroStep(queue.taken.samples)
                 self._rendezvous.end_micro_step()
         passes = self._state.passes
         begins_step = is_next and not skips and iterator.is_trained and iterator.source.key in passes.keys
@@ -533,9 +527,8 @@ class Fetcher:
         source = iterator.source
         queue = iterator.queue
         source.count_whole_pass(iterator.seeds)
-        ends_group = iterator.is_grouped and iterator.use is not Use.READING
-        if not (ends_group or (iterator.is_threaded and source.trains)):
-            queue.keep_last(iterator.known_depth or 0)
+        if not (iterator.is_threaded and source.trains):
+            queue.keep_last(iterator.prefetch_depth)
         goes_on = self._progress.policy.counts_steps and torch.is_grad_enabled()  # a step may reach into the next pass
         if iterator.use is Use.RESUMING and (goes_on or not (queue.samples or queue.waiting)):
             self._iterators.begin_training(iterator)
@@ -563,9 +556,8 @@ class Fetcher:
             self._check_split(batches)
         new = [iterator for iterator in batches.new if not iterator.is_trained]
         for iterator in new:
-            if iterator.source.prefetch_depth is None and not iterator.is_threaded:
-                iterator.source.prefetch_depth = iterator.queue.fetched - 1 - batches.new[iterator].index
-                self._warnings.note_guess(iterator)
+            if not iterator.is_threaded:
+                iterator.source.prefetch_depth = iterator.prefetch_depth
         fresh = [iterator for iterator in new if iterator.use is Use.READING]
         if not self._progress.policy.counts_steps:
             self._state.passes.note_loss(list(batches.new))

@@ -297,9 +297,7 @@ class Progress:
         if handover.checkpoint is not CheckpointStatus.WANTED or self.is_halted or handover.micro_step is not None:
             return
         self._deferred_batches += 1
-        is_position_known = all(iterator.is_position_known for iterator in self.state.iterators.of_last_loss)
-        should_wait = self.state.has_pending_gradients or not is_position_known
-        if should_wait and self._deferred_batches <= _MOST_DEFERRED_BATCHES:
+        if self.state.has_pending_gradients and self._deferred_batches <= _MOST_DEFERRED_BATCHES:
             return
         if not self.driver.engine.update.count:
             self._deferred_batches = 0
@@ -321,8 +319,7 @@ class Progress:
 
     def await_end_of_pass(self, lead: LoaderIterator) -> bool:
         """Wait until all workers have ended their pass. Return True if it continues with lost workers' batches."""
-        may_hold_batches = lead.source.groups.fetches > 0  # on which it has yet to train
-        is_resumable = lead.is_open and self.policy.can_resume and not may_hold_batches
+        is_resumable = lead.is_open and self.policy.can_resume and not lead.source.awaits_loss
         answers = self.rendezvous.meet(END_PASS, lead.is_open, is_resumable)
         if answers and all(answer.call == END_PASS and answer.value for answer in answers) and self._take_over(lead):
             return True

@@ -320,7 +320,6 @@ class Run:
         """
         self._state.passes.reads_position = True
         if iterator := self._fetcher.find_training() or self._fetcher.find_reading():
-            self._progress.warnings.check_guess(iterator)
             return iterator.ask_current().index
         return self._progress.micro_steps - (self._driver.handover.micro_step is not None)
 
@@ -579,8 +578,7 @@ class Run:
 
         Args:
             tensor: A tensor, or tuples, lists, dicts and dataclasses of tensors and None, which cost no more
-                collectives than one tensor. The workers' tensors may differ in length. A scalar counts as one row,
-                unless it lies in a structure and needs a gradient.
+                collectives than one tensor. The workers' tensors may differ in length. A scalar counts as one row.
 
         Raises:
             DataError: If the workers' tensors differ in another axis than the first.

@@ -94,6 +94,10 @@ def upgrade_script_state(saved: SavedScript, state: LoopState) -> None:
     """Upgrade what needs the script's objects and loaders in a result of `ScriptStates.read`, before it is loaded."""
     if "optimizer_uses" not in saved.objects:  # up to version 0.7.0
         _upgrade_objects(saved, state.objects)
+    for key, grouping in saved.position.pop("groups", {}).items():  # up to version 0.14.0
+        if grouping.startswith("loss per"):  # the loop fetched in groups, so its saved prefetch depth is wrong
+            passes, trains, _, spans_epochs = saved.position["loaders"][key]
+            saved.position["loaders"][key] = [passes, trains, None, spans_epochs]
     for entry in saved.position["passes"]:
         if "index" not in entry:
             entry["index"] = _count_done_steps(entry, state.iterators.sources.get(FIRST), len(saved.all_passes))

@@ -17,6 +17,7 @@ from nnlo.algos.gem import Gem
 from nnlo.combinations import OWN_ORDER
 from nnlo.compress import CodecSpec
 from nnlo.data.arrays.names import find_difference
+from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.plan import TrainingDataPlan
 from nnlo.data.share_scheduler import EPOCH_SHARES
 from nnlo.errors import OptionsError
@@ -36,6 +37,8 @@ from nnlo.training.job import Job
 ANY = "any"
 #: In a fingerprint, the key of the settings of the sample order (see `nnlo.manager.resume.stored_order`).
 ORDER_SETTINGS = "order_settings"
+#: The key that names the order of a `PyDataset`, as "order" does for other data.
+SEEDED_BATCHES = "seeded_batches"
 #: A fingerprint has these options for every mode, also for a custom mode that declares nothing.
 OPTIONS_OF_ALL_MODES = (*Easgd.must_agree, *Gem.must_agree)
 
@@ -73,6 +76,7 @@ def fingerprint(
     classes = job.config.data_loading.classes or "all"
     # The steps of a single worker are not stale, so its recipe may go on with synchronous steps of several.
     is_undecided = job.auto_scale and job.auto_scale.is_for_recipe and job.topology.workers == 1 and not job.scale
+    has_own_order = job.config.facts[OWN_ORDER] or job.has_unseeded_order
     may_gather_loss = not job.kind.own_loss and (job.splits_batches or job.data.is_full_batch)
     return {
         **_codec_fingerprint(algorithm.codec, "compress"),
@@ -96,7 +100,8 @@ def fingerprint(
         "split": f"data_split: {job.data_split or 'as the mode says'}, classes: {classes}",
         # A stream that makes its own batches has no setting to agree with, and its first batch may vary.
         "batch": 1 if job.data.awaits_batch_size and not job.data.is_full_batch else job.data.requested_batch,
-        **({"in_order": True} if job.config.keeps_order and not job.config.facts[OWN_ORDER] else {}),
+        **({"in_order": True} if job.config.keeps_order and not has_own_order else {}),
+        **({SEEDED_BATCHES: True} if isinstance(job.data, PyDatasetData) and not job.has_unseeded_order else {}),
         # A full-batch step is a whole epoch, whose micro-batches may get another size.
         "grain": ANY if job.data.is_full_batch else data.batches_per_assignment,
         **job.seeds.recorded(),

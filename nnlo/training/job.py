@@ -77,6 +77,8 @@ class Job:
         stored_digest: The `Layout.digest` of the run that it resumes or replays.
         keeps_pipeline: Whether a pipelined worker keeps its last update at a stop, and a single one its own buffers.
             False only in the replay of a record without the key `WHOLE_PIPELINE`.
+        has_unseeded_order: Whether the stored run has read a `PyDataset` in the dataset's own order, with hooks that
+            the run's seed does not reach. Its position within an epoch refers to that order.
         tested_rank_batch: In the test after a training, a rank's part of that training's split batches.
         kept_val_batch: In such a test, the size on which the validations of that training have fallen back.
         built_modules: What the builder has returned for each rank of this process.
@@ -116,6 +118,7 @@ class Job:
     whole_reason: str = ""
     stored_digest: str | None = None
     keeps_pipeline: bool = True
+    has_unseeded_order: bool = False
     tested_rank_batch: int | None = None
     kept_val_batch: int | None = None
     built_modules: WeakValueDictionary[int, nn.Module] = field(default_factory=WeakValueDictionary, compare=False)

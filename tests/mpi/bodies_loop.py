@@ -297,18 +297,17 @@ def body_counting_steps(comm, mode):
         assert_alike_on_all(run, model.state_dict())
 
 
-def body_fetching_ahead_and_evaluating_alone_are_warned_of(comm):
+def body_evaluating_alone_is_warned_of(comm):
     with running(comm) as run, mock.patch.object(LOG, "warning") as warn:
         model = network()
         model, optimizer, loader = run.prepare(model, loops.adamw(model), batches(4))
-        for batch, _ in itertools.pairwise(loader):
+        for batch in loader:
             run.backward(loops.classify(model, batch))
             optimizer.step()
         if run.is_main:
             list(run.prepare(batches(4)))
         run.finish()
-    for text in ("fetches ahead", "only its shard"):
-        assert sum(text in call.args[0] for call in warn.call_args_list) == (comm.rank == 0), text
+    assert sum("only its shard" in call.args[0] for call in warn.call_args_list) == (comm.rank == 0)
 
 
 class Stream(IterableDataset):

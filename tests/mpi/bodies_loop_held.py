@@ -207,12 +207,10 @@ class WithScalars(nn.Module):
         return output, self.temperature.exp(), output.square().mean()
 
 
-@pytest.mark.parametrize("function", ["run.gather", "nnlo.gather"])
-def body_scalar_outputs_stay_as_they_are(comm, function):
+def body_scalar_outputs_stay_as_they_are(comm):
     def script(run):
         def loss(model, batch):
-            gather = run.gather if function == "run.gather" else nnlo.gather
-            (output, scale, term), y = gather((model(batch[0]), batch[1]))
+            (output, scale, term), y = nnlo.gather((model(batch[0]), batch[1]))
             return F.cross_entropy(scale * output, y).square() + term
 
         return loops.train(run, WithScalars(), batches(27), loss=loss)

@@ -124,13 +124,14 @@ WRAPPERS = {
     "without the first": lambda loader: itertools.islice(loader, 1, None),
     "twice": lambda loader: itertools.chain(loader, loader),
 }
+DEPTHS = {"one ahead": 1, "two ahead": 2, "without the first": 0}
 
 
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("name", WRAPPERS)
 def body_a_wrapped_loader_trains_as_in_one_process(comm, name):
     def script(run, loader):
-        model, optimizer, loader = prepare(run, loader)
+        model, optimizer, loader = prepare(run, loader, ahead=DEPTHS.get(name))
         for _ in run.epochs(2):
             for batch in WRAPPERS[name](loader):
                 take_step(run, model, optimizer, batch)
@@ -567,15 +568,6 @@ def body_an_unseeded_split_is_named_without_reading_it(comm):
     unreadable = torch.utils.data.Subset(torch.utils.data.Dataset(), range(comm.rank, comm.rank + 9))
     with pytest.raises(DataError, match="rank 1 has other samples than rank 0"), running(comm) as run:
         train(run, network(), DataLoader(unreadable, 3))
-
-
-@pytest.mark.parametrize("samples", [36, 38])
-def body_a_guessed_prefetch_depth_is_named_where_it_matters(comm, samples):
-    with warnings_of_nnlo() as texts, running(comm) as run:
-        model, optimizer, loader = prepare(run, batches(4, samples))
-        for batch in hold_back(loader, 1):
-            take_step(run, model, optimizer, batch)
-    assert ["batch=" in text for text in texts] == [True] * (run.is_main and samples == 38)
 
 
 def body_buffers_take_one_collective_in_a_step(comm):

@@ -72,7 +72,7 @@ class Alone:
 
     steps = epochs
 
-    def backward(self, loss, samples=None):
+    def backward(self, loss, samples=None, batch=None):
         loss.backward()
 
     def gather(self, tensor):

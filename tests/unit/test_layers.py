@@ -62,16 +62,30 @@ ALIASES = {
     "nnlo.migrations.schedules": "roles",
     "nnlo.migrations.unsent_updates": "roles",
     "nnlo.migrations.added_parameters": "loop",
-    "nnlo.released.batch_groups": "loop",
     "nnlo.migrations.compiled_names": "loop",
     "nnlo.migrations.loop_state": "loop",
     "nnlo.migrations.passes": "loop",
-    "nnlo.released.prefetching": "loop",
 }
 """What counts as another part: an import path that passes on its names, and the migrations of its files."""
 
+READERS = {
+    "nnlo.data.base": {"file_names"},  # of a pickled `Data`
+    "nnlo.loop.data.shards": {"load_state_dict"},
+    "nnlo.loop.objects": {"load_late_objects"},
+    "nnlo.loop.resume.script_states": {"__init__", "load_script_state"},
+    "nnlo.manager.setup.agree": {"_agree_on_layout"},  # the layout of the stored weights
+    "nnlo.model.weight_files": {"_read_twin_provenance"},
+    "nnlo.optimize.plan": {"_list_differences"},  # from the stored journal
+    "nnlo.resolve.stored_model": {"_find_layout"},
+    "nnlo.resume.checkpoint": {"__init__"},
+    "nnlo.roles.coordinator.controller": {"resume"},
+    "nnlo.roles.server.pipelined_worker": {"_restore_batches"},
+}
+"""The functions that read or load a stored file of an earlier release. No others may use `nnlo.migrations`."""
+
 LEVEL = {part: level for level, parts in enumerate(LAYERS) for part in parts}
 ADAPTER_MODULE = "nnlo.adapter"
+MIGRATIONS = "nnlo.migrations"
 MPI_MODULE = "nnlo.comm.mpi.lifecycle"
 
 
@@ -142,6 +156,23 @@ def sources() -> dict[str, str]:
 
 def test_imports_run_one_way(sources: dict[str, str]) -> None:
     assert [fault for module, source in sources.items() for fault in faults(module, source)] == []
+
+
+def list_migrating_functions(module: str, source: str) -> set[str]:
+    """The functions of a module that use a name which it has imported from `nnlo.migrations`."""
+    names = {name.rpartition(".")[2] for name in imports(module, source) if name.startswith(MIGRATIONS)}
+    nodes = ast.walk(ast.parse(source))
+    functions = (node for node in nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef))
+    return {one.name for one in functions if any(getattr(node, "id", None) in names for node in ast.walk(one))}
+
+
+def test_migrations_run_only_where_a_file_is_read(sources: dict[str, str]) -> None:
+    importers = {
+        module: text
+        for module, text in sources.items()
+        if not module.startswith(MIGRATIONS) and any(name.startswith(MIGRATIONS) for name in imports(module, text))
+    }
+    assert {module: list_migrating_functions(module, text) for module, text in importers.items()} == READERS
 
 
 def test_no_two_classes_have_the_same_name(sources: dict[str, str]) -> None:

@@ -43,7 +43,7 @@ class LoopStatus:
         lead = progress.state.iterators.lead
         if lead is None or not self.has_own_weights or progress.policy.counts_steps:
             return False
-        if lead.prefetch_depth or lead.is_threaded or lead.is_grouped:  # the shard is ahead of the script
+        if lead.prefetch_depth or lead.is_threaded:  # the shard is ahead of the script
             return False
         if not lead.shard.is_beyond_others:
             return False

@@ -18,13 +18,11 @@ from torch.utils.weak import WeakIdKeyDictionary
 from nnlo.errors import OptionsError
 from nnlo.loop.data.contents import Contents, describe_contents, find_differences
 from nnlo.loop.data.padding import PaddingTracker
-from nnlo.loop.data.queue import ANY_DEPTH, BatchQueue, FetchedBatch
+from nnlo.loop.data.queue import ANY_DEPTH, WATCHED_BATCHES, BatchQueue, FetchedBatch
 from nnlo.loop.data.reading import BatchMetadata
 from nnlo.loop.data.shards import Shard
 from nnlo.loop.data.source import LoaderSource, PassSeeds
 from nnlo.observer import Observer
-from nnlo.released.batch_groups import Grouping
-from nnlo.released.prefetching import GuessingQueue
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.structure import list_arrays
 from nnlo.torch_compat import outside_compiler
@@ -67,7 +65,7 @@ class LoaderIterator:
         evaluates: Whether the pass has begun without gradients, or on a loader that is not known to be trained on.
         earlier_reads: The previews and evaluations of the same loader before this pass in its epoch.
         sampler_epoch: The sampler's `epoch` when the pass began; None if it has none.
-        settled_depth: The prefetch depth when the script first asked about a batch; None before that.
+        first_asked: How many batches were waiting when the script first asked about its batch; 0 before that.
         is_joined: Whether the script has logged a result, or combined one across workers, within the pass.
         stepped: The shard's position after the batches of the last optimizer step.
         contents: The dataset's fingerprint when training on the pass began, to compare workers and resumed runs.
@@ -77,7 +75,7 @@ class LoaderIterator:
     epoch: int | None
     shard: Shard = field(init=False)
     seeds: PassSeeds = field(init=False)
-    queue: GuessingQueue = field(default_factory=GuessingQueue)
+    queue: BatchQueue = field(default_factory=BatchQueue)
     state: IteratorState = IteratorState.OPEN
     use: Use = Use.READING
     padding: Padding = Padding.IF_EMPTY
@@ -85,7 +83,7 @@ class LoaderIterator:
     evaluates: bool = False
     earlier_reads: int = 0
     sampler_epoch: int | None = None
-    settled_depth: int | None = None
+    first_asked: int = 0
     is_joined: bool = False
     stepped: int = 0
     contents: Contents = field(default_factory=dict)
@@ -118,57 +116,37 @@ class LoaderIterator:
         return self.epoch is None or self.source.spans_epochs
 
     @property
-    def is_grouped(self) -> bool:
-        """Whether the script fetches several batches, and trains on all of them before it fetches more."""
-        return self.source.groups.are_found and not (self.evaluates or self.is_threaded)
-
-    @property
-    def has_group_losses(self) -> bool:
-        """Whether each loss covers all batches that were fetched since the previous loss."""
-        return self.is_grouped and self.source.groups.kind is Grouping.LOSS_PER_GROUP
-
-    @property
-    def is_position_known(self) -> bool:
-        """Whether a checkpoint could tell which batches are done: not until grouping and prefetching are told apart."""
-        return not (self.is_active and self.source.groups.kind is Grouping.UNKNOWN)
-
-    @property
-    def known_depth(self) -> int | None:
-        if self.source.prefetch_depth is None or (self.evaluates and self.source.groups.are_found):
-            return self.settled_depth
-        return self.source.prefetch_depth
-
-    @property
     def prefetch_depth(self) -> int:
         """How many batches the script fetches before it needs them."""
-        depth = self.known_depth
-        return self.queue.guess_prefetch_depth(bool(self.source.trains)) if depth is None else depth
+        return self.source.prefetch_depth or 0
+
+    @property
+    def may_be_ahead(self) -> bool:
+        """Whether several batches are waiting, and nothing says whether the script holds them or has skipped them."""
+        return self.source.prefetch_depth is None and not self.is_threaded and len(self.queue.waiting) > 1
 
     @property
     def current(self) -> FetchedBatch:
         """The batch that the script is working on, which with prefetching is not the latest batch fetched."""
-        is_oldest = self.is_exhausted or self.is_threaded or self.is_grouped
-        return self.queue.find_current(ANY_DEPTH if is_oldest else self.prefetch_depth)
+        return self.queue.find_current(ANY_DEPTH if self.is_exhausted or self.is_threaded else self.prefetch_depth)
 
     def ask_current(self) -> FetchedBatch:
-        """Return the script's current batch, and fix the guessed prefetch depth so that later answers agree with it."""
-        self.settled_depth = self.prefetch_depth
+        """Return the script's current batch, on which a result depends.
+
+        An evaluation has no loss to show that it fetches ahead. So it is refused with an OptionsError if it asks about
+        one batch after another, but has not begun to do so at its first batch.
+        """
+        waiting = len(self.queue.waiting)
+        self.first_asked = self.first_asked or waiting
+        is_late = 1 < self.first_asked <= WATCHED_BATCHES
+        if self.evaluates and self.may_be_ahead and is_late and waiting == self.first_asked + 1:
+            raise OptionsError(_describe_depth("an evaluation", self.first_asked, "result"))
         return self.current
 
     def note_join(self) -> None:
         """Record that the script has logged a result of its current batch, or combined one across workers."""
         self.is_joined = True
         self.ask_current()
-
-    def review_groups(self) -> None:
-        """Before a backward pass, revoke the guess that the loop fetches in groups if it now acts like a prefetcher."""
-        groups = self.source.groups
-        is_within_pass = self.is_trained and self.is_open and self.shard.position != self.shard.steps
-        if self.is_threaded:
-            groups.kind = Grouping.NONE
-        elif self.is_grouped and groups.fetches == 1 and is_within_pass:
-            groups.kind = Grouping.NONE
-            self.queue.put_back(self.prefetch_depth)
 
     def pad_every_step(self) -> None:
         """Give every worker a batch in every step of this pass, a dummy if need be, as each step has a collective."""
@@ -233,11 +211,11 @@ class LossBatches(NamedTuple):
     divisor: float | None = None
 
 
-def _count_samples(iterator: LoaderIterator, new: dict[LoaderIterator, FetchedBatch]) -> int:
-    """Return how many samples a loss covers from `iterator`'s loader. A group of batches may span two passes."""
-    if not iterator.has_group_losses:
-        return new[iterator].samples
-    return sum(batch.samples for other in new if other.source is iterator.source for batch in other.queue.waiting)
+def _describe_depth(subject: str, fetched: int, use: str) -> str:
+    return (
+        f"{subject} has fetched {fetched} batches before its first {use}: write run.prepare(loader, "
+        f"ahead={fetched - 1}) if it prefetches, or run.prepare(loader, ahead=0) if it skips batches"
+    )
 
 
 class Iterators:
@@ -278,15 +256,14 @@ class Iterators:
         self._advanced: dict[LoaderIterator, None] = {}  # since the last backward pass, by their last fetches
         self._batches: Any = WeakIdKeyDictionary()  # by each of their tensors
         self._saved_sources: dict[str, list[Any]] = {}
-        self._saved_groups: dict[str, str] = {}
         self._saved_draws: dict[str, Tree] | None = {}
 
     def add_source(self, source: LoaderSource) -> None:
         self.sources[source.key] = source
         source.load_draws(self._saved_draws)
         if saved := self._saved_sources.pop(source.key, None):
-            source.passes, source.trains, source.prefetch_depth, source.spans_epochs = saved
-            source.groups.kind = Grouping(self._saved_groups.pop(source.key, Grouping.UNKNOWN))
+            source.passes, source.trains, depth, source.spans_epochs = saved
+            source.prefetch_depth = source.prefetch_depth if depth is None else depth
 
     def end_processes(self) -> None:
         for source in self.sources.values():
@@ -343,24 +320,6 @@ class Iterators:
             self.padding_tracker.running.close()
             self.padding_tracker = None
 
-    def end_group(self, iterator: LoaderIterator) -> list[FetchedBatch]:
-        """Before a fetch, dequeue the batches of the previous group that had no backward pass of their own.
-
-        Return them if they are from the main training loader, so that their samples are still counted.
-        """
-        groups = iterator.source.groups
-        if groups.kind is Grouping.NONE or iterator.evaluates:
-            return []
-        queues = [other.queue for other in self.trained if other.source is iterator.source and other.is_active]
-        left = []
-        if groups.are_found and not groups.fetches:
-            left = [batch for queue in queues for batch in queue.waiting]
-        elif groups.kind is Grouping.UNKNOWN and groups.fetches and groups.first and groups.first[0].queue in queues:
-            left = groups.decide()
-        for batch in left:
-            batch.queue.take(batch)
-        return left if self.lead and self.lead.source is iterator.source else []
-
     def forget_reading(self, keeps_training_loaders: bool = True) -> None:
         """Forget the iterators that were only read, so that the next loss is not attributed to their batches."""
         for iterator in list(self._advanced):
@@ -382,12 +341,12 @@ class Iterators:
         """Return the iterators that have a new batch for the next backward pass, with training loaders first."""
         found = []
         for iterator in self.trained:
-            takes_next = iterator.queue.is_advanced or iterator.is_threaded or iterator.is_grouped
+            takes_next = iterator.queue.is_advanced or iterator.is_threaded
             if iterator.is_active and iterator.queue.waiting and takes_next:
                 found.append(iterator)
         for iterator in reversed(list(self._advanced)):
             numbers = [other.seeds.number for other in found if other.source is iterator.source]
-            is_replaced = any(number <= iterator.seeds.number for number in numbers) and not iterator.has_group_losses
+            is_replaced = any(number <= iterator.seeds.number for number in numbers)
             if iterator.is_active and iterator.queue.waiting and not (iterator.is_trained or is_replaced):
                 found.append(iterator)
         if len(found) > 1:
@@ -400,14 +359,18 @@ class Iterators:
         named = None if batch is None else self._identify(batch)
         new = {}
         for iterator in self.list_advanced():
-            iterator.review_groups()
+            if iterator.may_be_ahead and named:  # loaders that are zipped are equally far ahead
+                iterator.source.prefetch_depth = named.queue.fetched - 1 - named.index
+            elif iterator.may_be_ahead:
+                fault = _describe_depth("the loop", len(iterator.queue.waiting), "run.backward()")
+                raise OptionsError(f"{fault}; for groups of batches, write run.backward(loss, batch=batch)")
             iterator.queue.is_advanced = True
-            new[iterator] = iterator.queue.waiting[-1] if iterator.has_group_losses else iterator.current
+            new[iterator] = iterator.current
         if named:
             new = self._put_first(named, new)
         if new or not any(iterator.is_open or iterator is self.draining for iterator in self.of_last_loss):
             self.of_last_loss = list(new)
-            self._sizes = [_count_samples(iterator, new) for iterator in new]
+            self._sizes = [entry.samples for entry in new.values()]
         ended = self._list_ended(next(iter(new), None))
         for left in ended:
             if left.queue.fetched == 1 and (self._sizes or left.source.trains):
@@ -465,12 +428,13 @@ class Iterators:
     def _put_first(
         self, named: FetchedBatch, new: dict[LoaderIterator, FetchedBatch]
     ) -> dict[LoaderIterator, FetchedBatch]:
-        """Return `new` with the batch from `Run.backward(batch=)` first, in place of the guess for its loader."""
-        iterator = next((other for other in (*self.trained, *self._advanced) if other.queue is named.queue), None)
+        """Return `new` with the batch from `Run.backward(batch=)` first, in place of its loader's current batch."""
+        begun = [other for other in self.open if other.source.trains]  # a group may reach into the next pass
+        known = (*self.trained, *self._advanced, *begun)
+        iterator = next((other for other in known if other.queue is named.queue), None)
         if iterator is None or iterator.state is IteratorState.CLOSED:
             return new
         source = iterator.source
-        source.groups.kind = Grouping.NONE
         if iterator.is_open and not iterator.is_threaded:
             source.prefetch_depth = max(source.prefetch_depth or 0, iterator.queue.fetched - 1 - named.index)
         source.prefetch_depth = source.prefetch_depth or 0
@@ -490,15 +454,13 @@ class Iterators:
         for iterator in batches.ended:
             iterator.source.count_training(iterator.seeds)
         for iterator in self.of_last_loss:
-            iterator.source.groups.note_loss(batches.new.get(iterator, iterator.queue.taken))
+            iterator.source.awaits_loss = False
         for iterator, batch in batches.new.items():
             iterator.queue.take(batch)
             if not iterator.is_trained:
                 self.begin_training(iterator, list(batches.new))
-        continued = [other.source for other in batches.new if other.is_grouped and other.is_exhausted]
-        for iterator in list(self._advanced):  # a group may go on in the next pass
-            awaits_loss = iterator.is_active and (iterator.is_threaded or iterator.source in continued)
-            if iterator.is_trained or not awaits_loss:
+        for iterator in list(self._advanced):
+            if iterator.is_trained or not (iterator.is_active and iterator.is_threaded):
                 self._advanced.pop(iterator, None)
         if first := next(iter(batches.new), None):
             self.lead = self.lead or first
@@ -539,7 +501,7 @@ class Iterators:
         """At an epoch's end, count as done the batch of a cycled loader that `zip` drops when a later loader ends."""
         for iterator in list(self.open):
             is_cycled = iterator.is_trained or (iterator.source.spans_epochs and not iterator.evaluates)
-            if is_cycled and not (iterator.is_threaded or iterator.is_grouped):
+            if is_cycled and not iterator.is_threaded:
                 iterator.queue.keep_last(iterator.prefetch_depth)
                 if not iterator.is_trained:
                     self.begin_training(iterator)
@@ -556,17 +518,14 @@ class Iterators:
         If "draws" is None, batch orders follow the run's seed, and not the loaders' generators.
         """
         sources = dict(self._saved_sources)
-        groups = dict(self._saved_groups)
         for key, source in self.sources.items():
             if source.passes:
                 sources[key] = [source.passes, source.trains, source.prefetch_depth, source.spans_epochs]
-                groups[key] = source.groups.kind.value
         passes = [iterator.state_dict() for iterator in self.trained if iterator.is_active]
         passes += [saved["own"] or saved["all"][0] for states in self.resumed.values() for saved in states]
         draws = self.save_draws()
         return {
             "loaders": sources,
-            "groups": groups,
             "passes": passes,
             "draws": None if self._saved_draws is None else draws,
             "drawn_size": self.drawn_size,
@@ -593,7 +552,6 @@ class Iterators:
         `is_own` says that the workers are the same as in the saved run, so that `state` is this worker's own.
         """
         self._saved_sources = dict(state["loaders"])
-        self._saved_groups = dict(state.get("groups", {}))
         self.drawn_size = state.get("drawn_size", 0)
         self.resumed = {}
         for source in list(self.sources.values()):

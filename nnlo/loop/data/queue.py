@@ -5,10 +5,9 @@
    and drops all older batches. Further backward passes belong to the same batch, until the next fetch.
 3. A second fetch without a `run.backward` in between skips that batch.
 4. Once the pass has ended, each step takes the oldest batch that is left.
-5. In a loop that fetches groups of batches (`nnlo.released.batch_groups`), a `run.backward` takes the oldest batch or
-   the whole group, and only the first fetch of the next group skips batches.
 
-`run.prepare(loader, ahead=)` states the prefetch depth, and `run.backward(loss, batch=)` the batch itself.
+`run.prepare(loader, ahead=)` states the prefetch depth, and `run.backward(loss, batch=)` the batch itself. Without
+either, the depth is 0, and a loop that fetches several batches before its first `run.backward` is refused.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ from nnlo.data.datasets.micro_batches import CollatedMicroBatches
 
 #: A prefetch depth that is larger than any prefetcher's, so that the oldest batch is the current batch.
 ANY_DEPTH = 1024
-#: The most batches that a loop may hold at a time without stating its prefetch depth.
+#: The most batches that an evaluation is expected to hold at a time.
 WATCHED_BATCHES = 8
 
 
@@ -104,7 +103,6 @@ class BatchQueue:
         self.largest = 0
         self.shares: set[float] = set()
         self.is_advanced = True
-        self._removed: deque[FetchedBatch] = deque(maxlen=WATCHED_BATCHES)
         self._holding: deque[FetchedBatch] = deque(maxlen=ANY_DEPTH)  # used only by the thread that fetches
 
     def append(self, arrays: list[Any], samples: int, share: float) -> FetchedBatch:
@@ -131,9 +129,8 @@ class BatchQueue:
         if self.taken is not batch:
             self.taken.release()
         while self.waiting and self.waiting[0].index <= batch.index:
-            self._removed.append(self.waiting.popleft())
-            if self._removed[-1] is not batch:
-                self._removed[-1].release()
+            if (removed := self.waiting.popleft()) is not batch:
+                removed.release()
         self.taken = batch
         self.is_advanced = False
 
@@ -148,11 +145,6 @@ class BatchQueue:
         for batch in self._holding:
             batch.release_unused()
         self._holding = deque((batch for batch in self._holding if batch.holds_memory), maxlen=ANY_DEPTH)
-
-    def put_back(self, count: int) -> None:
-        """Return the last `count` batches that `take` has removed to the front of the queue."""
-        for _ in range(min(count, len(self._removed))):
-            self.waiting.appendleft(self._removed.pop())
 
     def renumber(self, offset: int) -> None:
         """Shift the batch indices by `offset`, after a resume or a lost worker has moved the position in the pass."""

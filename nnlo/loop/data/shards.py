@@ -82,11 +82,6 @@ class Shard(ABC):
         """Whether this worker is known to have taken more batches than another one gets in the whole pass."""
         return False
 
-    @property
-    def has_equal_batches(self) -> bool:
-        """Whether all workers are known to get batches of the same size, in every step."""
-        return self.worker.world_size == 1
-
     @abstractmethod
     def describe_order(self) -> list[float]:
         """Return a digest of the batch order, which is equal on all workers if they shard the same batches."""
@@ -130,10 +125,6 @@ class MapShard(Shard):
         self._order = order
         self._reader = reader
         self.worker = worker
-
-    @property
-    def has_equal_batches(self) -> bool:
-        return self.has_equal_counts and all(metadata.share == 1 for metadata in self._plan)
 
     def describe_order(self) -> list[float]:
         batches = self._order.batches[:: len(self._order.batches) // _COMPARED_BATCHES + 1]

@@ -41,7 +41,6 @@ from nnlo.loop.data.shards import EndlessShard, GraphShard, PartitionShard, Roun
 from nnlo.loop.data.split import CollatedShard, RowsShard, SplitShard, Splitter
 from nnlo.loop.data.streams import SelfSharding, Sharding, StreamShard
 from nnlo.observer import Observer
-from nnlo.released.batch_groups import Groups
 from nnlo.runtime.worker_info import WorkerInfo
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.torch_compat import forget_iterator
@@ -135,7 +134,7 @@ class LoaderSource:
         self.key = key
         self.trains = trains
         self.prefetch_depth = prefetch_depth
-        self.groups = Groups(has_stated_depth=prefetch_depth is not None)
+        self.awaits_loss = False  # whether a batch has been fetched for training since the last loss
         way = f"state the true batch size (--batch), or {UNPREPARED}" if loader.batch_sampler is None else UNPREPARED
         self.stacks = is_plain(loader) and loader.collate_fn is default_collate
         self._layout = BatchLayout(way, self.stacks, warns=not options.worker.rank)

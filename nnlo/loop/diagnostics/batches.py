@@ -32,7 +32,6 @@ class BatchWarnings:
         self._iterators = state.iterators
         self.has_checkpoints = has_checkpoints
         self._given: set[str] = set()  # the warnings that have been logged
-        self._guesses: dict[str, str] = {}  # the warning for each loader whose prefetch depth is a guess
         self._resumed: set[str] = set()  # the keys of the loaders that have resumed a pass from a checkpoint
         self._ended: list[LoaderIterator] | None = None  # the training passes at the first loss without a batch
         self.has_read = False
@@ -95,30 +94,9 @@ class BatchWarnings:
                 "miss others: make it depend on the epoch alone, as by sorting it before each shuffle"
             )
 
-    def note_guess(self, iterator: LoaderIterator) -> None:
-        """Prepare a warning that the loader's prefetch depth was guessed; `check_guess` logs it.
-
-        The warning waits because a wrong guess is harmless until something depends on which batch a loss belongs to.
-        """
-        if len(iterator.queue.waiting) > 1:
-            self._guesses[iterator.source.key] = (
-                f"the loop has fetched {len(iterator.queue.waiting)} batches before its first run.backward(), and nnlo "
-                f"assumes that it fetches ahead by {iterator.prefetch_depth}, unless it goes on fetching in groups: "
-                "name the batch of each loss with run.backward(loss, batch=batch), or the depth of a prefetcher with "
-                "run.prepare(loader, ahead=)"
-            )
-
-    def check_guess(self, iterator: LoaderIterator) -> None:
-        """Warn if the loader's prefetch depth was guessed. Call this when a result depends on the current batch."""
-        if text := self._guesses.pop(iterator.source.key, None):
-            self.warn(text)
-
     def check_training(self, iterator: LoaderIterator) -> None:
-        """Warn, when training on `iterator` begins, if a guessed prefetch depth matters or `len(loader)` was wrong."""
+        """Warn, when training on `iterator` begins, if `len(loader)` was wrong."""
         source = iterator.source
-        # The depth decides the position that a checkpoint stores, and by which batch's size a loss is weighted.
-        if self.has_checkpoints or not iterator.shard.has_equal_batches:
-            self.check_guess(iterator)
         if source.key in self.measured and source.sharding.kind is Sharding.BY_GROUP:
             self.warn(
                 "the stream shards itself, which only its first batch has shown, so len(loader) was divided by the "

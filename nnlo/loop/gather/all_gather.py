@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import math
 from collections.abc import Mapping
 from typing import Any
 
@@ -18,9 +17,6 @@ from nnlo.loop.gather.whole_batch import BatchGatherer
 from nnlo.tensors.gather.parts import ListMemory, Part, Piece
 from nnlo.tensors.structure import map_leaves
 
-#: Two workers' losses that are this close come from the same rows.
-_LOSS_TOLERANCE = 1e-5
-
 
 class AllGather:
     """Implements `Run.gather` with the `gatherer`'s collectives, also outside the batches of prepared loaders."""
@@ -29,7 +25,6 @@ class AllGather:
         self._collectives = collectives
         self._gatherer = gatherer
         self._held = HeldPart(collectives)
-        self._have_losses_differed: bool | None = None  # between the workers; None until a step has shown it
 
     def __call__(self, value: Any) -> Any:
         if self._collectives.is_accumulating:
@@ -49,27 +44,14 @@ class AllGather:
     def _keeps_padding(self, own: list[Tensor]) -> bool:
         """Return whether a worker with a padding (dummy) batch needs its dummy rows in the result of the all-gather.
 
-        A loss of a worker's own rows against all, as in `queries @ gather(keys).T`, looks for them there. The workers'
-        losses then differ, whereas a loss of the gathered rows alone is the same on all. Until a step has shown which
-        kind it is, gathering outputs together with labels is taken to mean a loss of the gathered rows alone.
+        A loss of a worker's own rows against all, as in `queries @ gather(keys).T`, looks for them there. An evaluation
+        gets only the real rows.
         """
         iterator = self._collectives.fetcher.find_reading()
-        if iterator is not None and iterator.use is Use.READING:
-            needs_gradient = torch.is_grad_enabled() and any(tensor.requires_grad for tensor in own)
-            if iterator.evaluates or iterator.current.index or not needs_gradient:  # so no backward pass will follow
-                return False
-        self._compare_losses()
-        if self._have_losses_differed is None:
-            return len({tensor.requires_grad for tensor in own}) == 1
-        return self._have_losses_differed
-
-    def _compare_losses(self) -> None:
-        worker = self._collectives.driver.allreduce
-        if worker is None or self._have_losses_differed:
-            return
-        losses = [stats.sums[0] / stats.sums[1] for stats in worker.progress.stats if stats.sums[1]]
-        if len(losses) > 1 and all(map(math.isfinite, losses)):
-            self._have_losses_differed = not math.isclose(min(losses), max(losses), rel_tol=_LOSS_TOLERANCE)
+        if iterator is None or iterator.use is not Use.READING:
+            return True
+        needs_gradient = torch.is_grad_enabled() and any(tensor.requires_grad for tensor in own)
+        return needs_gradient and not (iterator.evaluates or iterator.current.index)  # so a backward pass will follow
 
 
 def _is_leaf(part: Any) -> bool:

@@ -15,10 +15,11 @@ from torch.utils.data import DataLoader
 
 from nnlo.comm.agreement import all_gather_object, run_and_broadcast, run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport
-from nnlo.data.datasets.batches import find_batch_source
+from nnlo.data.datasets.batches import PyDatasetData, find_batch_source
 from nnlo.data.datasets.seeded_order import find_sampler_generator
 from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.io_errors import suppress_bad_file
+from nnlo.resume.fingerprint import SEEDED_BATCHES
 from nnlo.storage.checkpoint.store import SavedCheckpoint, list_checkpoints
 from nnlo.training.job import Job
 from nnlo.training.replay import WHOLE_PIPELINE, read_recorded_run
@@ -50,7 +51,8 @@ async def follow_earlier_run(transport: Transport, job: Job, cleanup: ExitStack)
     job = replace(job, seeds=seeds.continuing(earlier) if earlier else seeds)
     if earlier:
         loss_rule = replace(job.loss_rule, decision=earlier.get("loss_gets", "none"))
-        job = replace(job, stored_digest=earlier.get("digest"), loss_rule=loss_rule)
+        is_unseeded = isinstance(job.data, PyDatasetData) and SEEDED_BATCHES not in earlier
+        job = replace(job, stored_digest=earlier.get("digest"), loss_rule=loss_rule, has_unseeded_order=is_unseeded)
     if job.config.replay.replay and job.is_pipelined:
         keeps_pipeline = await run_and_broadcast(transport, partial(_has_whole_pipeline, job.config.replay.replay))
         job = replace(job, keeps_pipeline=keeps_pipeline)

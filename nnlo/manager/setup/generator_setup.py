@@ -341,7 +341,7 @@ def _fingerprint_first_batch(data: Data, worker: int) -> list[float]:
 
 async def _begin_first_epoch(transport: Transport, job: Job, data: Data) -> bool:
     """Set the dataset to epoch 0. Return True, after a warning, if a Keras `PyDataset` differs between ranks."""
-    if isinstance(data, PyDatasetData):
+    if isinstance(data, PyDatasetData) and not job.has_unseeded_order:
         data.seed = derive_seed(job.seed, SeedPurpose.SHUFFLE)
     if hasattr(data, "set_epoch") and not has_own_generator(data):  # else `share_object` does so, once in a process
         await run_on_all(transport, partial(data.set_epoch, 0))
@@ -350,7 +350,8 @@ async def _begin_first_epoch(transport: Transport, job: Job, data: Data) -> bool
     first = await all_gather_object(transport, data.first_fingerprint)
     compare = partial(compare_samples, transport, data, data.class_name)
     differs = job.topology.workers > 1 and not np.allclose(first, first[0]) and await compare() > 0
-    await run_on_all(transport, data.reshuffle)  # Keras too calls on_epoch_end before the first epoch
+    if differs or not job.has_unseeded_order:  # Keras too calls on_epoch_end before the first epoch
+        await run_on_all(transport, data.reshuffle)
     if not differs:
         return False
     outcome = "nnlo relies on its on_epoch_end(), which it has called with one seed"

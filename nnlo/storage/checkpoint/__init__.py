@@ -27,6 +27,7 @@ A checkpoint opens without any of these keys; docs/reference/files.md says how i
 
 - `loss_gets` (`job` in `manifest.json`, with split batches or `--batch all`): what the loss of `fit` gets: `batch`,
   `part`, or `none` if there was nothing to decide. A resumed run keeps that decision, unless you give `gather_loss`.
+- `seeded_batches` (`job`, with a Keras `PyDataset`): marks that the run's seed shuffles the batches.
 - `order_settings` (`job`, with files that pass through the shuffle buffer): the settings from which a resumed run
   builds the order of the samples. Without this key, it looks them up among the defaults, by the hash in `order`.
 - `lazy_shapes` (`job`, in a custom loop): the shapes of the tensors of lazy layers.
@@ -44,8 +45,7 @@ A checkpoint opens without any of these keys; docs/reference/files.md says how i
 - `value_notes` (a custom loop's state): which keys the script has removed from `run.state`, and which of its tensors it
   has replaced.
 - `script_random` (a custom loop's state): the state of the global random generators that all workers have in common.
-- `groups` (a custom loop's state): the parameters in each group of an optimizer; in the loaders' position, whether the
-  loop fetches several batches at a time.
+- `groups` (a custom loop's state): the parameters in each group of an optimizer.
 - `drawn_size` (a custom loop's state): the size of the batches that `run.split` gets.
 - `nnlo.wrapper` (the state of a prepared optimizer that wraps others, such as Lookahead): the wrapper's attributes and
   its inner optimizers.

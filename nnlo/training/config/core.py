@@ -116,8 +116,7 @@ class DataArguments(Options):
     )
     val_batch: int | None = option(
         None,
-        help="samples per batch in validation and tests (default --batch, but up to 256 for files with a metric "
-        "function, a step, or a last batch of one sample)",
+        help="samples per batch in validation and tests (default --batch)",
         metavar="N",
         at_least=1,
     )

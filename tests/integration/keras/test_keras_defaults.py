@@ -10,7 +10,6 @@ import nnlo
 from drivers import TrainingDriver
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import NnloError, Preempted
-from nnlo.released import earlier_run
 from nnlo.storage.checkpoint.store import find_latest_checkpoint
 from tests.mpi.launch import launch
 
@@ -102,7 +101,7 @@ def test_without_shuffle_the_hooks_of_a_py_dataset_run_as_in_keras():
 
 def test_a_released_run_goes_on_in_the_order_of_its_py_dataset(monkeypatch):
     with monkeypatch.context() as patch:  # the fingerprint of a release lacks that key
-        patch.setattr(earlier_run, "SEEDED_BATCHES", "unknown")
+        patch.setattr("nnlo.resume.fingerprint.SEEDED_BATCHES", "unknown")
         nnlo.fit(build(), Batches(), epochs=1, checkpoint="cp", **SPLIT)
     for epochs, shuffle in ((2, None), (3, False)):
         data = Batches()

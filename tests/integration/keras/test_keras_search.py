@@ -10,7 +10,6 @@ import nnlo
 from nnlo.adapter import adapter_of, keras_adapter
 from nnlo.optim import OptimizerSpec
 from nnlo.optimize.config import SearchConfig
-from nnlo.optimize.journal import TrialJournal
 from nnlo.optimize.python.config import search_options
 from nnlo.optimize.trial import Status, Trial
 from tests.support.loops import warnings_of_nnlo
@@ -77,22 +76,6 @@ def test_a_new_search_resumes_with_the_compiled_optimizer():
         config = configure(point, opt_restore=restores)
         with closing(config.build_plan(config.space, verbose=False).create_search(lambda: 0.0)[0]):
             assert train_weight(config, point) == pytest.approx(0.2)
-
-
-def test_a_released_search_resumes_with_adam():
-    TrialJournal.create(Path("net_search"), {"synchronous_recipes": True}).close()
-    point = {"pace": 0.1}
-    assert train_weight(configure(point, opt_restore=True), point) == pytest.approx(0.001)
-
-
-@pytest.mark.parametrize("settings", [{}, {"seeded_batches": True}])
-def test_a_search_shuffles_a_py_dataset_unless_it_began_with_a_release(settings):
-    TrialJournal.create(Path("net_search"), {"synchronous_recipes": True, **settings}).close()
-    datasets = "from tests.support.keras_models import Batches\nget_datasets = lambda: (Batches((ones, ones)),) * 2\n"
-    Path("net.py").write_text(f"{MODEL_FILE}{datasets}get_model.parameter_range = {{'pace': [0.1]}}")
-    config = SearchConfig(search_options(), {"model": "net.py", "opt_restore": True}, None)
-    config.load_space()
-    assert config.build_manager(None, {"pace": 0.1}).job.earlier.seeds_batches == bool(settings)
 
 
 def build():

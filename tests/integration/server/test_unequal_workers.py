@@ -23,7 +23,6 @@ from nnlo import Algo
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import Preempted
-from nnlo.roles.server.master import Master
 from nnlo.roles.speeds import Patience, SpeedMonitor, plan_step
 from tests.support.callbacks import Told
 from tests.support.counting import (
@@ -180,15 +179,6 @@ def test_a_run_that_resumes_with_more_workers_keeps_the_rate_of_a_whole_step(tmp
     first = train(ONE_SLOW, 1)
     second = train(ONE_SLOW * 3, 2) - first
     assert second.mean() / first.mean() == pytest.approx(1 / 3, rel=0.15)  # as for equal workers: a third of the steps
-
-
-def test_a_run_of_an_earlier_release_goes_on_waiting_for_all(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    with monkeypatch.context() as patch:
-        patch.setattr(Master, "_make_pacer", lambda self: None)
-        count(world_of(ONE_SLOW), mode="downpour", epochs=1, checkpoint=tmp_path)
-    for epochs in (2, 3):
-        run = count(world_of(ONE_SLOW), epochs=epochs, checkpoint=tmp_path, restore=tmp_path)
-        assert steps(run) == [BATCHES // 8] * epochs
 
 
 def steps_until_unequal(times: Sequence[float], jitter: float, patience: Patience, steps: int) -> int | None:

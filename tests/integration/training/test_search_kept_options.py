@@ -92,18 +92,20 @@ def test_a_rate_that_only_a_model_file_gets_is_warned_of(tmp_path):
     assert ["lr goes to get_model alone" in text for text in warnings] == [True]
 
 
-@pytest.mark.sampled(1)
 @pytest.mark.parametrize("is_released", [False, True])
-def test_a_search_resumes_as_it_began(is_released, tmp_path):
+def test_a_search_of_another_version_keeps_its_trials_and_says_so(is_released, tmp_path, caplog):
     run = functools.partial(
         search, lambda batch: build(4), {"batch": [10, 20]}, hyper_opt="random", epochs=1, checkpoint=tmp_path
     )
-    run(trials=1)
+    (first,) = run(trials=1).trials
     if is_released:
         journal = tmp_path / "trials.jsonl"
         header, *lines = journal.read_text().splitlines(keepends=True)
         settings = json.loads(header)
-        del settings["search"]["keeps_options"]
+        del settings["search"]["nnlo"]
+        settings["search"] |= {"synchronous_recipes": True, "exact_val_batches": True, "growing_buffer": True}
         journal.write_text("".join([json.dumps(settings), "\n", *lines]))
-    last = run(trials=2, opt_restore=True).trials[1]
-    assert last["value"] == fit(4, epochs=1, batch=None if is_released else last["batch"])
+    kept, last = run(trials=2, opt_restore=True).trials
+    assert kept["value"] == first["value"]
+    assert caplog.text.count("their scores may not compare") == is_released
+    assert last["value"] == fit(4, epochs=1, batch=last["batch"])

@@ -67,11 +67,6 @@ class Case:
         return frozenset(name for habit in self.habits for name in (*habit.switches, *habit.cures))
 
     @property
-    def gathers_by_run(self):
-        """Whether the loss gets its rows from `run.gather` instead of `nnlo.gather`."""
-        return random.Random(f"{self.seed} gather").random() < 0.5
-
-    @property
     def sample_sizes(self):
         """With split_batches, sizes for half of the loops whose habits allow them; else None."""
         rng = random.Random(f"{self.seed} sizes")

@@ -250,7 +250,7 @@ class Script:
     def gather_for_loss(self, value):
         if "gather" in self.case.left_out:
             return value
-        return self.run.gather(value) if self.case.gathers_by_run else nnlo.gather(value)
+        return nnlo.gather(value)
 
     def step(self):
         self.apply_gradient()

@@ -1,8 +1,5 @@
 """With split batches, the default shuffle buffer grows until its stretches are long."""
 
-import json
-from pathlib import Path
-
 import h5py
 import numpy as np
 import pytest
@@ -12,9 +9,7 @@ from torch import nn
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data.buffer import ShuffleBuffer
-from nnlo.drivers import ExperimentDriver
 from nnlo.manager.order import long_stretches, sample_order
-from tests.support.experiments import drive
 from tests.support.large_files import CLASSES, SAMPLE_BYTES, write_files
 
 pytestmark = pytest.mark.slow
@@ -125,47 +120,3 @@ def test_files_of_one_class_keep_their_short_stretches_if_long_ones_would_mix_ba
             file["labels"][:] = number
     train(files, model=nn.Sequential(nn.Linear(8, 64), nn.BatchNorm1d(64)))
     assert max(np.concatenate(windows)) < STRETCH
-
-
-@pytest.mark.parametrize("is_of_0_11_0", [False, True])
-def test_an_experiment_keeps_the_buffer_of_the_release_that_began_it(
-    is_of_0_11_0, tmp_path, windows, monkeypatch, capsys
-):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("nnlo.reporting.plots.style.has_matplotlib", lambda: False)
-    Path("model.py").write_text(f"from {__name__} import get_model")
-    Path("train.list").write_text("\n".join(write_files(tmp_path, [64] * 16)))
-    settings = {"model": "model.py", "train_data": "train.list", "val_data": "000.h5", "workers": 1, "epochs": 1}
-    run = {"name": "a", "mode": "allreduce", "split_batches": True, "batch": BATCH}
-    Path("some.yaml").write_text(json.dumps({"experiment": settings, "runs": [run]}))
-
-    def find_window():
-        windows.clear()
-        code, _, printed = drive(ExperimentDriver, capsys, "some.yaml", "--virtual", "--processes", "1")
-        assert code == 0, printed
-        return max(map(sum, windows))
-
-    assert find_window() == GROWN
-    (folder,) = Path("experiments").iterdir()
-    if is_of_0_11_0:
-        (folder / "versions.json").write_text(json.dumps({"first_nnlo": "0.11.0"}))
-    for _ in range(2):  # the first continuation rewrites that file
-        (folder / "runs" / "a.json").unlink()
-        assert find_window() == (BATCH // SHARDS if is_of_0_11_0 else GROWN)
-
-
-@pytest.mark.parametrize("is_of_0_11_0", [False, True])
-def test_a_search_keeps_the_buffer_of_the_release_that_began_it(is_of_0_11_0, tmp_path, windows):
-    files = write_files(tmp_path, [64] * 16)
-    options = {"batch": BATCH, "epochs": 1, "split_batches": True, "hyper_opt": "random", "verbose": False}
-    options |= {"val_data": files[:1], "checkpoint": tmp_path / "search"}
-    nnlo.search(get_model, {"lr": [0.1, 0.2]}, files, trials=1, **options)
-    if is_of_0_11_0:
-        journal = tmp_path / "search" / "trials.jsonl"
-        header, *lines = journal.read_text().splitlines(keepends=True)
-        settings = json.loads(header)
-        del settings["search"]["growing_buffer"]
-        journal.write_text("".join([json.dumps(settings), "\n", *lines]))
-    windows.clear()
-    nnlo.search(get_model, {"lr": [0.1, 0.2]}, files, trials=2, opt_restore=True, **options)
-    assert max(map(sum, windows)) == (BATCH // SHARDS if is_of_0_11_0 else GROWN)

@@ -20,7 +20,6 @@ from nnlo.data.prepare import mnist
 from nnlo.drivers import ExperimentDriver
 from nnlo.errors import OptionsError
 from nnlo.experiments.fiedler import disk_graph, fiedler_value
-from nnlo.experiments.files import ExperimentFiles
 from nnlo.model import load_model
 from tests.support.dinno_files import experimenter, published
 from tests.support.experiments import drive
@@ -145,27 +144,6 @@ def test_absent_data_are_not_replaced(home: Path) -> None:
     labels.write_bytes(labels.read_bytes()[:-1] + b"\0")
     with pytest.raises(OptionsError, match="not MNIST's"):
         experimenter(home, published(data_dir="../data"))
-
-
-def test_a_released_folder_is_resumed(home: Path) -> None:
-    """It has no time in its name, and its description lacks what releases did not read."""
-    content = published(data_dir="../data", model={}, graph={"num_nodes": 2, "type": "cycle"})
-    del content["problem_configs"]["problem1"], content["problem_configs"]["problem3"]
-    (folder := Path("results/2020-01-02_some")).mkdir(parents=True)
-    (folder / "inputs.json").write_text('{"mnist": "ready-made"}')
-    (folder / "experiment.yaml").write_text("""
-experiment: {name: some, virtual: true, solo: false, evaluate_on: validation, evaluate_every: 20 rounds, writeout: true,
-  show: [forward_passes, val_loss, consensus_unit, val_acc, own_epochs], keep_batches: false, figures: together}
-runs:
-- {name: dsgt, workers: 2, mode: dsgt, model: conv1, data_split: label, loss: categorical_crossentropy, graph: cycle,
-   model_params: {normalize: true}, batch: 64, optimizer: sgd, momentum: 0.0, rounds: 2000, lr: 0.005, init_grads: true}
-""")
-    experiment = experimenter(home, content).experiment
-    stored = yaml.safe_load((folder / "experiment.yaml").read_text())
-    stored["experiment"]["costs"] = experiment.recorded()["experiment"]["costs"]
-    stored["runs"][0]["delays"] = experiment.runs[0].delay.recorded()
-    (folder / "experiment.yaml").write_text(yaml.safe_dump(stored))
-    assert ExperimentFiles(experiment).path == folder
 
 
 def test_fiedler_values() -> None:

@@ -158,19 +158,6 @@ def test_a_change_during_the_experiment_gets_a_warning(study):
     assert trainings == 1 and "have changed during" not in err
 
 
-@pytest.mark.parametrize(("is_changed", "runs", "trainings"), [(False, 1, 0), (True, 1, 1), (False, 2, 2)])
-def test_a_folder_without_stamps_serves_an_identical_experiment_on_older_files(study, is_changed, runs, trainings):
-    Path("net.py").write_text(FILES_OF_MODEL)
-    study(TWINS[:1], **UNNAMED)
-    path = list_folders()[0] / "inputs.json"
-    inputs = json.loads(path.read_text())
-    del inputs["data files"]
-    path.write_text(json.dumps(inputs))
-    if is_changed:
-        change_labels("train.h5")
-    assert study(TWINS[:runs], **UNNAMED)[0] == trainings
-
-
 def test_a_changed_experiment_says_how_to_train_its_reused_runs(study):
     advice = "give the experiment another name"
     runs = [{"name": "a"}, {"name": "b", "lr": 0.5}]
@@ -264,35 +251,14 @@ def test_a_command_does_not_reuse_the_runs_of_a_script(study, start_from):
     assert study([{"name": "a"}, {"name": "b", "lr": 0.5}])[0] == 2
 
 
-def make_released(folder):
-    """Turn the folder into one of release 0.11.0."""
-    removed = {"inputs.json": "python modules", "versions.json": "growing_buffer", "runs/a.json": "scores"}
-    for name, key in removed.items():
-        content = json.loads((folder / name).read_text())
-        content.pop(key, None)
-        (folder / name).write_text(json.dumps(content))
-
-
-def test_runs_of_an_earlier_release_keep_their_rules_and_say_what_they_lack(study, start_from):
-    asked = {"save_model": True, "worker_accuracy": True}
-    start_from("own.py")
-    study([{"name": "a"}], **asked)
-    (old,) = list_folders()
-    make_released(old)
-    (old / "weights/a.safetensors").unlink()
-
-    trainings, out, err = study([{"name": "a"}], **asked)
-    assert trainings == 0 and "the complete runs have no hash of" in out
-    assert all(f"{option} has left nothing for 'a'" in err for option in asked)
-    assert "growing_buffer" not in json.loads((old / "versions.json").read_text())
-    trainings, out, _ = study([{"name": "a"}, {"name": "b", "lr": 0.5}], **asked)
-    assert trainings == 2 and f"training 'a' again: {old} has no hashes" in out
-
-
-def test_a_folder_without_hashes_is_left_once_another_shows_an_edit(study, start_from):
-    start_from("own.py")
+@pytest.mark.parametrize("stamp", [{}, {"nnlo": "0.1.0"}])
+def test_runs_of_another_version_are_trained_again_in_a_new_folder(study, stamp):
     study([{"name": "a"}])
-    make_released(*list_folders())
-    assert study([{"name": "a", "seed": [0, 1]}])[0] == 2
-    start_from("own.py", "edited = True")
-    assert study([{"name": "a"}])[0] == 1
+    (old,) = list_folders()
+    (old / "versions.json").write_text(json.dumps(stamp))
+    before = read_results()
+
+    trainings, out, _ = study([{"name": "a"}])
+    assert trainings == 1 and f"training 'a' again: the version of nnlo has changed since {old}" in out
+    assert len(list_folders()) == 2 and before.items() < read_results().items()
+    assert study([{"name": "a"}])[0] == 0

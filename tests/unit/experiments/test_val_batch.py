@@ -39,16 +39,5 @@ def run_experiment(tmp_path, monkeypatch, capsys):
     return run
 
 
-def test_a_metric_function_keeps_the_large_batches(run_experiment):
-    assert run_experiment(metrics=SIZE) == [33, 33]
-
-
-@pytest.mark.parametrize(("is_of_0_9_0", "expected"), [(True, 33), (False, 11)])
-def test_a_folder_keeps_the_batches_of_the_release_that_began_it(run_experiment, is_of_0_9_0, expected):
-    assert run_experiment() == [11, 11]
-    (folder,) = Path("experiments").iterdir()
-    if is_of_0_9_0:
-        (folder / "versions.json").write_text(json.dumps({"python": "3.11.2", "torch": "2.13.0+cpu"}))
-    for _ in range(2):  # the first continuation rewrites that file
-        (folder / "runs" / "b.json").unlink()
-        assert run_experiment() == [11, expected]
+def test_runs_are_validated_in_batches_of_val_batch(run_experiment):
+    assert run_experiment(metrics=SIZE) == [11, 11]

@@ -70,14 +70,13 @@ def step_with_size(model, batch):
 @pytest.mark.parametrize(
     "options", [{"metrics": [size]}, {"step": step_with_size}, {"validation_step": step_with_size}]
 )
-@pytest.mark.parametrize(("val_batch", "expected"), [(None, 33), (11, 11)])
-def test_code_that_scores_a_batch_of_a_file_gets_small_ones_only_on_request(file_of_33, options, val_batch, expected):
+@pytest.mark.parametrize(("val_batch", "expected"), [(None, 11), (33, 33)])
+def test_a_file_is_validated_in_the_batches_that_were_asked_for(file_of_33, options, val_batch, expected):
     history = nnlo.fit(build(), file_of_33, file_of_33, batch=11, val_batch=val_batch, epochs=1, **options)
     assert history["epochs"][-1]["val_size"] == expected
-    assert ("batches of 256, not 11" in str(history.get("warnings"))) == (val_batch is None)
 
 
-@pytest.mark.parametrize(("val_batch", "expected"), [(None, 33), (11, 11)])
+@pytest.mark.parametrize(("val_batch", "expected"), [(None, 3), (11, 11)])
 def test_evaluate_takes_the_same_batches_as_fit(file_of_33, val_batch, expected):
     assert nnlo.evaluate(build(), file_of_33, batch=3, val_batch=val_batch, metrics=[size])["size"] == expected
 
@@ -88,15 +87,6 @@ def test_val_batch_replaces_the_size_of_a_loader_but_not_of_its_batches(caplog):
     assert "give only one" not in caplog.text
     with pytest.raises(OptionsError, match="its items look like batches"):
         nnlo.evaluate(build(), list(loader), val_batch=11)
-
-
-def test_a_loss_that_squeezes_gets_no_single_sample_of_a_file(file_of_33):
-    def loss(output, labels):
-        return F.binary_cross_entropy_with_logits(output.squeeze(), (labels > 0).float())
-
-    model = nn.Linear(5, 1)
-    history = nnlo.fit(model, (X[:32], Y[:32]), file_of_33, loss=loss, batch=16, epochs=1)
-    assert history["epochs"][-1]["val_loss"] == pytest.approx(loss(model(X[:33]), Y[:33]).item())
 
 
 def test_val_batch_applies_to_a_split():
@@ -122,11 +112,6 @@ def test_val_batch_is_an_option_of_a_search_unless_build_takes_it():
         options = {"loss": contrastive, "batch": 30, "val_batch": 9, "epochs": 1, "num_iterations": 1}
         result = nnlo.search(function, {"lr": [0.0, 1e-12]}, (X, Y), (X, Y), **options)
         assert result.best_value == pytest.approx(score_plainly("contrastive", size))
-
-
-def test_the_warning_of_larger_batches_says_what_can_change(file_of_33):
-    history = nnlo.fit(build(), file_of_33, file_of_33, batch=11, epochs=1, metrics=[size])
-    assert "the best epoch and the memory" in str(history["warnings"])
 
 
 def test_the_warning_of_a_loss_without_value_names_val_batch():
