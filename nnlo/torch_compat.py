@@ -69,6 +69,7 @@ accumulation_hooks = _getter(Tensor, "_post_accumulate_grad_hooks")
 zero_all = _find("torch:_foreach_zero_", _zero_each)
 copy_all = _find("torch:_foreach_copy_", _copy_each)
 is_in_func_transform = _find("torch._C._functorch:is_functorch_wrapped_tensor", lambda tensor: False)
+is_func_transform_active = _find("torch._C:_are_functorch_transforms_active", lambda: False)
 is_in_vmap = _find("torch._C._functorch:is_batchedtensor", lambda tensor: False)
 has_storage = _find("torch._C:_has_storage", lambda tensor: tensor.layout is torch.strided)
 

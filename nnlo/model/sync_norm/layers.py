@@ -6,7 +6,7 @@ A layer runs its own `forward`, whatever a subclass has made of it. Only its cal
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache, partial
 from typing import Any
 
@@ -198,17 +198,19 @@ _ARGUMENT_NAMES: dict[Any, tuple[str, ...]] = {
 }
 
 
-@contextmanager
-def without_process_group(layer: nn.Module) -> Iterator[None]:
+def without_process_group(layer: nn.Module) -> AbstractContextManager[None]:
     """A context in which a `SyncBatchNorm` calls `F.batch_norm`, as it does where torch has no process group.
 
     With a group, torch's `forward` refuses CPUs and runs collectives of its own. The layer then gets a class in which
     BatchNorm's `forward` takes the place of that one, below those of the user's subclasses.
     """
+    has_group = isinstance(layer, nn.SyncBatchNorm) and dist.is_available() and dist.is_initialized()
+    return _ungroup(layer) if has_group else nullcontext()
+
+
+@contextmanager
+def _ungroup(layer: nn.Module) -> Iterator[None]:
     kind: Any = type(layer)
-    if not (isinstance(layer, nn.SyncBatchNorm) and dist.is_available() and dist.is_initialized()):
-        yield
-        return
     layer.__class__ = _derive_ungrouped(kind)
     try:
         yield

@@ -7,23 +7,38 @@ workers can add on their GPUs, the backward pass does, and so waits no more than
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Any
+from functools import cache
+from typing import Any, NoReturn
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from nnlo.errors import TrainingError
 from nnlo.model.global_batch.backflow import choose_backward_sum
 from nnlo.model.global_batch.step_group import StepGroup
 from nnlo.runtime.accelerator import has_streams
+from nnlo.torch_compat import is_func_transform_active
 
 _Array = NDArray[np.float64]
 #: Rounding may cost a variance this share of its value, or else the precision of the samples if that is coarser.
 _TOLERANCE = 1e-12
-_FLOAT64_EPS = torch.finfo(torch.float64).eps
+_NO_REDUCTION = 0
+
+
+class UnsharedNormError(TrainingError):
+    """The step differentiates or maps a layer in a way for which the workers cannot share its statistics."""
+
+
+def _refuse_transform(*_: Any) -> NoReturn:
+    """Stands for the `jvp` and the `vmap` of an autograd function that adds up values over the workers."""
+    raise UnsharedNormError(
+        "vmap or a forward-mode derivative leads through a synchronised BatchNorm layer: use torch.func.grad or vjp, "
+        "put the layer in eval mode, or give sync_batchnorm=False"
+    )
 
 
 class LayerSums:
@@ -50,13 +65,14 @@ class LayerSums:
         """As `add_up`, for values that are linear in each worker's gradient."""
         return self._add_up_by(self._group.add_up_gradients, values)
 
-    def divide_gradient_sums(self, values: Tensor, divisor: float) -> Tensor:
+    def divide_gradient_sums(self, values: Sequence[Tensor], divisor: float) -> Tensor:
         """`add_up_gradients` by `divisor`, where `values` lie. A padding batch is in no statistics, and gets zeros."""
-        if self._group.sums_on_device and not values.is_cpu:
-            own = values if self.is_counted else torch.zeros_like(values)
-            result = self._group.add_up_gradients(self._number, own.flatten()).view_as(values) / divisor
+        if self._group.sums_on_device and not values[0].is_cpu:
+            rows = torch.stack(list(values))
+            own = rows if self.is_counted else torch.zeros_like(rows)
+            result = self._group.add_up_gradients(self._number, own.flatten()).view_as(rows) / divisor
         else:
-            result = _upload(self.add_up_gradients(_download(values)) / divisor, values)
+            result = _upload(self.add_up_gradients(_download_rows(values)) / divisor, values[0])
         return result if self.is_counted else result.zero_()
 
     def _add_up_by(self, add_up: Callable[[int, Tensor], Tensor], values: _Array) -> _Array:
@@ -74,17 +90,20 @@ def batch_norm(
     momentum: float,
 ) -> Tensor:
     """This worker's rows of what `F.batch_norm` makes of all workers' rows in training."""
+    if is_func_transform_active():
+        return _normalize_in_transform(sums, x, (running_mean, running_var), weight, bias, momentum)
     moments = _measure(x.detach())
-    counts, mean, variance = _pool(sums, np.array([_count_values(x)]), moments)
+    like = moments[0]
+    counts, mean, variance = _pool(sums, np.array([_count_values(x)], np.float64), moments)
     count = counts.item()
     rows = [mean, variance, (variance + sums.eps) ** -0.5, variance * (count / max(1, count - 1))]
-    *statistics, unbiased = _upload(np.array(rows), moments).unbind()
+    *statistics, unbiased = _upload(np.array(rows), like).unbind()
     for running, value in ((running_mean, statistics[0]), (running_var, unbiased)):
         if running is not None and count:
             # Like torch's kernel, this must not count as a write: an earlier call in eval mode may have saved them.
             running.data.lerp_(_cast(value, running), momentum)
-    weight = torch.ones_like(unbiased) if weight is None else _cast(weight, moments)
-    bias = torch.zeros_like(unbiased) if bias is None else _cast(bias, moments)
+    weight = torch.ones_like(unbiased) if weight is None else _cast(weight, like)
+    bias = torch.zeros_like(unbiased) if bias is None else _cast(bias, like)
     y: Tensor = _Normalize.apply(x, weight, bias, statistics, count, sums)  # type: ignore[no-untyped-call]
     # A subclass of Tensor wraps its results as views, and autograd lets nobody write to a view that a Function returns.
     return y if type(y) is Tensor else y.clone()
@@ -95,51 +114,94 @@ def pool_moments(sums: LayerSums, count: int | Tensor, mean: Tensor, variance: T
 
     `count` is the number of this worker's values in a channel, or a tensor with that number for each channel.
     """
-    counts = _download(torch.as_tensor(count, device="cpu")).ravel()
-    pooled: tuple[Tensor, Tensor] = _PoolMoments.apply(counts, mean, variance, sums)  # type: ignore[no-untyped-call]
-    return pooled
+    pooled_mean, pooled_variance, _, _ = _PoolMoments.apply(count, mean, variance, sums)  # type: ignore[no-untyped-call]
+    return pooled_mean, pooled_variance
+
+
+def _normalize_in_transform(
+    sums: LayerSums,
+    x: Tensor,
+    running: tuple[Tensor | None, Tensor | None],
+    weight: Tensor | None,
+    bias: Tensor | None,
+    momentum: float,
+) -> Tensor:
+    """`batch_norm` by operations that `torch.func.grad` and `vjp` can follow."""
+    y, mean, variance, count = _standardize(sums, x.to(torch.promote_types(x.dtype, torch.float32)))
+    for statistic, value in zip(running, (mean, variance * count / (count - 1).clamp(min=1)), strict=True):
+        if statistic is not None:
+            statistic.detach().lerp_(_cast(value.detach(), statistic), _cast(momentum * count.sign(), statistic))
+    if weight is not None:
+        y = y * _along_channels(weight, x)
+    return _cast(y if bias is None else y + _along_channels(bias, x), x)
+
+
+def _standardize(sums: LayerSums, x: Tensor) -> tuple[Tensor, Tensor, Tensor, Tensor]:
+    """Return `x` with the mean 0 and the variance 1 over all workers, and the mean, variance and count that it had."""
+    axes = [0, *range(2, x.dim())]
+    own_count = _count_values(x)
+    own_mean = x.sum(axes) / max(1, own_count)
+    own_variance = (x - _along_channels(own_mean, x)).square().sum(axes) / max(1, own_count)
+    mean, variance, _, count = _PoolMoments.apply(own_count, own_mean, own_variance, sums)  # type: ignore[no-untyped-call]
+    return (x - _along_channels(mean, x)) * _along_channels((variance + sums.eps).rsqrt(), x), mean, variance, count
 
 
 def _count_values(x: Tensor) -> int:
     return x.numel() // x.shape[1]
 
 
-def _measure(x: Tensor) -> Tensor:
-    """Two rows: the mean and the biased variance of each channel in a worker's part, in at least float32."""
-    zeros = x.new_zeros(2, x.shape[1], dtype=torch.promote_types(x.dtype, torch.float32))
+def _measure(x: Tensor) -> Sequence[Tensor]:
+    """The mean and the biased variance of each channel in a worker's part, in at least float32."""
+    dtype = torch.float64 if x.dtype is torch.float64 else torch.float32
     if not x.numel():
-        return zeros
+        return x.new_zeros(2, x.shape[1], dtype=dtype).unbind()
     if not x.is_cpu:  # On a CPU, this kernel takes three times as long as the passes below. MPS lacks it.
         with suppress(NotImplementedError):  # It answers in the type of the running statistics that it is given.
-            return torch.stack(torch.batch_norm_update_stats(x, zeros[0], zeros[1], 0.0))
+            zeros = x.new_zeros(2, x.shape[1], dtype=dtype)
+            return torch.batch_norm_update_stats(x, zeros[0], zeros[1], 0.0)
     axes = [0, *range(2, x.dim())]
-    mean = x.mean(axes, dtype=zeros.dtype)
-    return torch.stack([mean, (x - _along_channels(mean, x)).square_().mean(axes)])
+    mean = x.mean(axes, keepdim=True, dtype=dtype)
+    squares = torch.ops.aten.mse_loss.default(_cast(x, mean), mean, _NO_REDUCTION)  # one pass for (x - mean) ** 2
+    return mean, squares.mean(axes)
 
 
 @np.errstate(all="ignore")  # inf and nan are found in the gradient, as in any other layer
-def _pool(sums: LayerSums, own_count: _Array, moments: Tensor) -> tuple[_Array, _Array, _Array]:
+def _pool(sums: LayerSums, own_count: _Array, moments: Sequence[Tensor]) -> tuple[_Array, _Array, _Array]:
     """The count, the mean and the biased variance of all workers' values, from this worker's count and `moments`."""
-    own_mean, own_variance = _download(moments)
-    totals = sums.add_up(np.concatenate([own_count * own_mean, own_count * (own_variance + own_mean**2), own_count]))
-    count = totals[2 * len(own_mean) :]
-    divisor = np.maximum(count, 1)
-    mean, square = totals[: 2 * len(own_mean)].reshape(2, -1) / divisor
-    variance = np.maximum(square - mean**2, 0)
-    tolerance = max(_TOLERANCE, torch.finfo(moments.dtype).eps)
+    own = _download_rows(moments)
+    own_mean, own_variance = own.copy()
+    own[1] += own_mean * own_mean
+    totals = sums.add_up(np.concatenate([(own * own_count).ravel(), own_count]))
+    count = totals[own.size :]
+    divisor = np.maximum(count, 1.0)
+    mean, square = totals[: own.size].reshape(own.shape) / divisor
+    variance = np.maximum(square - mean * mean, 0.0)
     # Far from 0, that difference cancels. All workers see so in the same sums, and add up deviations instead.
-    if (square * _FLOAT64_EPS > (variance + sums.eps) * tolerance).any():
+    if np.count_nonzero(square * _find_rounding(moments[0].dtype) - variance > sums.eps):
         variance = sums.add_up(own_count * (own_variance + (own_mean - mean) ** 2)) / divisor
     return count, mean, variance
+
+
+@cache
+def _find_rounding(dtype: torch.dtype) -> float:
+    """The least variance, as a share of the mean square, that a sum of squares gives precisely enough for `dtype`."""
+    return torch.finfo(torch.float64).eps / max(_TOLERANCE, torch.finfo(dtype).eps)
 
 
 def _download(values: Tensor) -> _Array:
     return values.numpy(force=True).astype(np.float64)
 
 
+def _download_rows(rows: Sequence[Tensor]) -> _Array:
+    """A row on the host for each tensor. A device is waited for only once."""
+    if rows[0].is_cpu:
+        return np.array([row.numpy(force=True).ravel() for row in rows], np.float64)
+    return _download(torch.stack([row.flatten() for row in rows]))
+
+
 def _upload(values: _Array, like: Tensor) -> Tensor:
     """Values of the host in the type and on the device of `like`. A device with streams reads the memory at once."""
-    on_host = _cast(torch.from_numpy(values), like)
+    on_host = _cast(torch.from_numpy(values.astype(np.float32) if like.dtype is torch.float32 else values), like)
     return on_host if like.is_cpu else on_host.to(like.device, non_blocking=has_streams(like.device))
 
 
@@ -188,11 +250,13 @@ class _Normalize(torch.autograd.Function):
             of_weight, of_bias = torch.zeros_like(weight), torch.zeros_like(weight)
         if not context.needs_input_grad[0]:
             return None, of_weight, of_bias, None, None, None
-        means = sums.divide_gradient_sums(torch.stack([of_weight, of_bias]), -max(1, context.count))
+        means = sums.divide_gradient_sums((of_weight, of_bias), -max(1, context.count))
         scale = weight * inverse_std
         slope, offset = means.mul_(scale).unbind()
         of_x = _apply_statistics(x, slope, offset, mean, variance, sums.eps)
         return of_x.addcmul_(gradient, _along_channels(scale, x)), of_weight, of_bias, None, None, None
+
+    jvp = staticmethod(_refuse_transform)
 
 
 def _differentiate_with_graph(
@@ -200,14 +264,9 @@ def _differentiate_with_graph(
 ) -> tuple[Tensor | None, Tensor, Tensor]:
     """The gradients of `_Normalize` by operations that can be differentiated again, as for a gradient penalty."""
     axes = [0, *range(2, x.dim())]
-    count = _count_values(x)
     x = x.view_as(x)  # or the user's hooks on it would run twice
-    wide = x.to(weight.dtype)
     gradient = gradient.to(weight.dtype)
-    own_mean = wide.sum(axes) / max(1, count)
-    own_variance = (wide - _along_channels(own_mean, x)).square().sum(axes) / max(1, count)
-    mean, variance = pool_moments(sums, count, own_mean, own_variance)
-    normalized = (wide - _along_channels(mean, x)) * _along_channels((variance + sums.eps).rsqrt(), x)
+    normalized, *_ = _standardize(sums, x.to(weight.dtype))
     of_x = None
     if x.requires_grad:
         [of_x] = torch.autograd.grad(normalized, x, gradient * _along_channels(weight, x), create_graph=True)
@@ -215,37 +274,47 @@ def _differentiate_with_graph(
 
 
 class _PoolMoments(torch.autograd.Function):
-    """See `pool_moments`."""
+    """See `pool_moments`. It also returns this worker's share of the values of each channel, and their number."""
 
     @staticmethod
-    def forward(context: Any, count: _Array, mean: Tensor, variance: Tensor, sums: LayerSums) -> tuple[Tensor, Tensor]:
-        total, *moments = _pool(sums, count, torch.stack([mean, variance]))
-        shares = np.broadcast_to(count * sums.is_counted / np.maximum(total, 1), mean.shape)
-        pooled_mean, pooled_variance, share = (row.clone() for row in _upload(np.array([*moments, shares]), mean))
+    def forward(count: int | Tensor, mean: Tensor, variance: Tensor, sums: LayerSums) -> tuple[Tensor, ...]:
+        counts = _download(torch.as_tensor(count, device="cpu")).ravel()
+        total, *moments = _pool(sums, counts, (mean, variance))
+        rows = np.broadcast_arrays(*moments, counts * sums.is_counted / np.maximum(total, 1), total)
+        return tuple(row.clone() for row in _upload(np.array(rows), mean))
+
+    @staticmethod
+    def setup_context(context: Any, inputs: tuple[Any, ...], output: Any) -> None:
+        _, mean, _, context.sums = inputs
+        pooled_mean, _, share, total = output
+        context.mark_non_differentiable(share, total)
         context.save_for_backward(mean, pooled_mean, share)
-        context.sums = sums
-        return pooled_mean, pooled_variance
 
     @staticmethod
     def backward(context: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
         mean, pooled_mean, share = context.saved_tensors
         sums: LayerSums = context.sums
-        own = torch.stack(gradients) * sums.is_counted  # so that no second derivative leads into a padding batch
+        own = torch.stack(gradients[:2]) * sums.is_counted  # so that no second derivative leads into a padding batch
         totals = _Sum.apply(own, *choose_backward_sum(sums.add_up, sums.add_up_gradients))  # type: ignore[no-untyped-call]
         of_mean, of_variance = share * totals
         return None, of_mean + 2 * (mean - pooled_mean) * of_variance, of_variance, None
+
+    jvp = vmap = staticmethod(_refuse_transform)
 
 
 class _Sum(torch.autograd.Function):
     """A sum over the workers. `add_up` and `add_up_gradients` are each the `adjoint` of the other."""
 
     @staticmethod
-    def forward(
-        context: Any, values: Tensor, add_up: Callable[[_Array], _Array], adjoint: Callable[[_Array], _Array]
-    ) -> Tensor:
-        context.swapped = (adjoint, add_up)
+    def forward(values: Tensor, add_up: Callable[[_Array], _Array], adjoint: Callable[[_Array], _Array]) -> Tensor:
         return _upload(add_up(_download(values)), values)
 
     @staticmethod
+    def setup_context(context: Any, inputs: tuple[Any, ...], output: Any) -> None:
+        _, context.add_up, context.adjoint = inputs
+
+    @staticmethod
     def backward(context: Any, *gradients: Tensor) -> tuple[Tensor | None, ...]:
-        return _Sum.apply(gradients[0], *context.swapped), None, None  # type: ignore[no-untyped-call]
+        return _Sum.apply(gradients[0], context.adjoint, context.add_up), None, None  # type: ignore[no-untyped-call]
+
+    jvp = vmap = staticmethod(_refuse_transform)

@@ -200,7 +200,8 @@ class PausingEngine(GradientEngine):
         if read_backward_pass() == self._derivative_pass:  # its gradients have the same scale on all workers
             return self._call(-layer, vector)
         # Each worker's gradient is later multiplied by its share of the samples, and so must be this part of it.
-        return self._call(-layer, vector * self.step_samples) / (self.step_samples or 1)
+        total = self._call(-layer, torch.from_numpy(vector.numpy() * self.step_samples))
+        return torch.from_numpy(total.numpy() / (self.step_samples or 1))
 
     def _call(self, call: float, vector: Tensor) -> Tensor:
         return self.wait_for(partial(self.calls.add_up, call, vector), is_device_idle=True)

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from nnlo.comm.base import CollectiveTransport, Waitable
@@ -240,8 +241,9 @@ class NormCalls(StepCalls):
         await self._sum(message)
         return bool(message[_ASKING] == self._workers.size)
 
-    def _make_message(self) -> Tensor:
-        return torch.zeros(_HEAD_NUMBERS + self._room, dtype=torch.float64, device="cpu")
+    def _make_message(self) -> NDArray[np.float64]:
+        """NumPy fills and reads so few numbers in a fraction of torch's time, which counts at every layer."""
+        return np.zeros(_HEAD_NUMBERS + self._room)
 
     async def add_up(self, call: float, vector: Tensor) -> Tensor:
         total = (await self._call(call, vector)).total
@@ -271,9 +273,9 @@ class NormCalls(StepCalls):
         while asking:
             message = self._make_message()
             if call != _FOLLOW:
-                message.numpy()[:_ASKING] = 1, call, own_length, call**2, own_length**2
+                message[:_ASKING] = 1, call, own_length, call**2, own_length**2
             if vector is not None and own_length <= self._room:
-                message[_HEAD_NUMBERS : _HEAD_NUMBERS + own_length] = vector
+                message[_HEAD_NUMBERS : _HEAD_NUMBERS + own_length] = vector.numpy()
             await self._sum(message)
             callers, calls, lengths, call_squares, length_squares, asking = message[:_HEAD_NUMBERS].tolist()
         self.has_followers = 0 < callers < self._workers.size
@@ -284,12 +286,12 @@ class NormCalls(StepCalls):
         length = round(lengths / callers)
         total = message[_HEAD_NUMBERS : _HEAD_NUMBERS + length]
         if length > self._room:
-            total = torch.zeros(length, dtype=torch.float64, device="cpu")
+            total = np.zeros(length)
             if vector is not None:
-                total[:] = vector
+                total[:] = vector.numpy()
             await self._sum(total)
-        return _CallSum(calls / callers, callers, total)
+        return _CallSum(calls / callers, callers, torch.from_numpy(total))
 
-    async def _sum(self, vector: Tensor) -> None:
+    async def _sum(self, vector: NDArray[np.float64]) -> None:
         if self._workers.size > 1:  # else the others are lost
-            await self._workers.wait([self._workers.all_reduce(vector)])
+            await self._workers.wait([self._workers.all_reduce(torch.from_numpy(vector))])

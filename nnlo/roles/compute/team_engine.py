@@ -29,8 +29,8 @@ from nnlo.logs import EACH_TIME, LOG
 from nnlo.model.metric_sums import update_weight
 from nnlo.roles.compute.engine import BatchHook, GradientEngine
 from nnlo.roles.compute.pausing_engine import PausingEngine
-from nnlo.roles.compute.retrying_engine import RetryingEngine, RetryingManualEngine
 from nnlo.roles.compute.repeating_engine import RepeatingEngine
+from nnlo.roles.compute.retrying_engine import RetryingEngine, RetryingManualEngine
 from nnlo.roles.compute.team_counters import TeamCounters
 from nnlo.roles.compute.team_parts import TeamParts
 from nnlo.roles.context import RankContext

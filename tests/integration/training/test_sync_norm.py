@@ -75,6 +75,38 @@ def test_a_gradient_penalty_is_exact_with_unequal_parts():
     assert_exact(model.state_dict(), expected.state_dict())
 
 
+def by_grad(model, x):
+    return torch.func.grad(lambda x: model(x).tanh().sum())(x)
+
+
+def by_jvp(model, x):
+    return torch.func.jvp(model, (x,), (x.sin(),))[1]
+
+
+def by_weights(model, x):
+    """The input of the first layer does not depend on what is differentiated."""
+    weight = model[1].weight
+    output, pull_back = torch.func.vjp(lambda own: torch.func.functional_call(model, {"1.weight": own}, x), weight)
+    return output * pull_back(output)[0].isfinite().all()
+
+
+def by_vmap(model, x):
+    return torch.func.vmap(model)(torch.stack([x, x.sin()])).sum(0)
+
+
+@pytest.mark.parametrize("derive", [by_grad, by_weights, by_jvp, by_vmap])
+def test_torch_func_leads_through_a_layer(derive, caplog):
+    def step(model, batch):
+        return 0.1 * (derive(model, batch[0])[:, :3] - batch[0][:, :3]).square().mean()
+
+    def make():
+        return torch.func.replace_all_batch_norm_modules_(network())
+
+    expected = train_plain(make(), batches(), step)
+    assert_exact(fit(make(), step=step).state_dict(), expected.state_dict())
+    assert ("whole" in caplog.text) == (derive in (by_jvp, by_vmap))
+
+
 @pytest.mark.parametrize("kind", [Frozen, nn.BatchNorm1d])
 def test_frozen_layers_cost_nothing_and_get_no_warning(kind, caplog):
     threads = set()
