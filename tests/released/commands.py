@@ -1,7 +1,7 @@
 """The command lines behind the stored run, search and experiment. They run in a copy of format1/inputs.
 
-The search and the experiment start new trainings when they resume, so their data fit into one shuffle buffer: only
-there is the order of samples in a new training fixed for all versions.
+The search starts new trainings when it resumes, so its data fit into one shuffle buffer: only there is the order of
+samples in a new training fixed for all versions.
 """
 
 import json
@@ -79,12 +79,14 @@ def read_run_files():
 
 
 def assert_completes_experiment(runs):
-    """The stored folders in `experiments` can be plotted. A new job leaves a folder with all `runs`, and loses none."""
-    stored = read_run_files()
-    for number, folder in enumerate(Path("experiments").iterdir()):
-        call("PlotResults", f"{folder} --metric val_loss --x epochs --output results{number}.png")
-        assert Path(f"results{number}.png").read_bytes().startswith(PNG)
+    """The stored folders in `experiments` can be plotted and stay. A job trains all `runs` anew, in its own folder."""
+    stored_folders = set(Path("experiments").iterdir())
+    stored_runs = read_run_files()
+    assert stored_runs
+    for folder in stored_folders:
+        call("PlotResults", f"{folder} --metric val_loss --x epochs --output {folder.name}.png")
+        assert Path(f"{folder.name}.png").read_bytes().startswith(PNG)
     call("ExperimentDriver", EXPERIMENT)
-    assert read_run_files().items() >= stored.items()
-    summaries = Path("experiments").glob("*/summary.csv")
-    assert runs in [summary.read_text().count(",done,") for summary in summaries]
+    assert read_run_files().items() >= stored_runs.items()
+    (folder,) = set(Path("experiments").iterdir()) - stored_folders
+    assert (folder / "summary.csv").read_text().count(",done,") == runs

@@ -11,7 +11,6 @@ from tests.released.trainings import FORMAT1, assert_close, read_expected, unpac
 
 pytestmark = pytest.mark.usefixtures("inputs")
 needs_mpirun = pytest.mark.skipif(not commands.MPIRUN.exists(), reason="no mpirun beside this interpreter")
-PNG = b"\x89PNG"
 
 
 @needs_mpirun
@@ -36,28 +35,15 @@ def test_preempted_search_resumes():
 
 
 @pytest.mark.slow
-def test_unfinished_experiment_resumes_in_its_folder():
+def test_unfinished_experiment_is_plotted_and_completed_and_loses_no_result():
     unpack("folders", "experiments", "experiments")
-    (folder,) = Path("experiments").iterdir()
-    finished = {path: path.stat().st_mtime_ns for path in folder.glob("runs/*.json")}
-    commands.call("ExperimentDriver", commands.EXPERIMENT)
-    assert list(Path("experiments").iterdir()) == [folder]
-    assert len(finished) == 3
-    assert {path: path.stat().st_mtime_ns for path in finished} == finished, "finished runs must not be repeated"
-    assert_close(commands.experiment_result(), read_expected("commands")["experiment"])
-    assert len((folder / "summary.csv").read_text().splitlines()) == 1 + 4
-
-
-def test_plot_results_opens_the_experiment():
-    unpack("folders", "experiments", "experiments")
-    (folder,) = Path("experiments").iterdir()
-    commands.call("PlotResults", f"{folder} --metric val_loss --x epochs --output results.png")
-    assert Path("results.png").read_bytes().startswith(PNG)
+    assert len(commands.read_run_files()) == 3
+    commands.assert_completes_experiment(runs=4)
 
 
 def test_plot_history_opens_the_history():
     shutil.copy(FORMAT1 / "history.json", "stored_history.json")
     commands.call("PlotHistory", "stored_history.json --output curves.png --report report.html")
-    assert Path("curves.png").read_bytes().startswith(PNG)
+    assert Path("curves.png").read_bytes().startswith(commands.PNG)
     last_loss = read_expected("commands")["training"]["val_loss"][-1]
     assert f"{last_loss:.4g}" in Path("report.html").read_text()

@@ -1,32 +1,32 @@
-"""The trials after a resume draw the same numbers from NumPy as those that a release has run."""
+"""A search of a function that draws from NumPy keeps the trial of a release, and adds its own."""
 
-import re
 import shutil
 from pathlib import Path
+from unittest.mock import patch
 
+import numpy as np
 import pytest
 
-from tests.released.numpy_search import find_journal, search
-from tests.support.loops import warnings_of_nnlo
+import nnlo
+from nnlo.optimize.journal import read_trial_journal
+from tests.released.trainings import FORMAT1, warns_once_of_another_version
 
 pytestmark = pytest.mark.usefixtures("inputs")
 
 
-def restore_journal(release):
-    Path("stored").mkdir(exist_ok=True)
-    shutil.copy(find_journal(release), Path("stored", "trials.jsonl"))
+@pytest.mark.parametrize("release", ["v0_5_0", "v0_6_0"])
+def test_search_keeps_its_trial_and_runs_one_more(release):
+    Path("stored").mkdir()
+    shutil.copy(FORMAT1.with_name(release) / "numpy_search.jsonl", "stored/trials.jsonl")
+    (stored,) = read_trial_journal(Path("stored")).trials
+    drawn = []
 
+    def draw(trial):
+        drawn.append(np.random.rand())
+        return drawn[-1]
 
-def test_a_search_of_version_0_5_0():
-    restore_journal("v0_5_0")
-    stored, new = search(trials=2)
-    assert new == stored
-
-
-def test_a_search_of_version_0_6_0_with_the_seed_that_the_warning_names():
-    restore_journal("v0_6_0")
-    with warnings_of_nnlo() as warnings:
-        search(trials=1)
-    (seed,) = re.findall(r"np\.random\.seed\((\d+)\)", "\n".join(warnings))
-    stored, new = search(trials=2, numpy_seed=int(seed))
-    assert new == stored
+    options = {"hyper_opt": "random", "seed": 7, "checkpoint": "stored", "opt_restore": True, "verbose": False}
+    with patch("nnlo.optimize.files.draw", return_value=[]), warns_once_of_another_version():
+        result = nnlo.search(draw, {"x": (0.0, 1.0)}, trials=2, **options)
+    assert [row["value"] for row in result.trials] == [stored.figure, *drawn]
+    assert len(drawn) == 1

@@ -1,20 +1,14 @@
-"""Runs and searches of version 0.10.0 resume to that version's results, without a warning, and its records replay."""
-
-import json
+"""Runs and searches of version 0.10.0 resume to that version's results, and its records replay."""
 
 import numpy as np
 import pytest
 
 from nnlo.errors import Preempted
 from tests.released import v0_8_0, v0_9_0, v0_10_0
-from tests.released.trainings import assert_close, unpack
+from tests.released.trainings import assert_close, read_released, unpack, unpack_run, warns_once_of_another_version
 from tests.support.loops import warnings_of_nnlo
 
 pytestmark = pytest.mark.usefixtures("inputs")
-
-
-def read_expected(kind, name):
-    return json.loads((v0_10_0.FOLDER / f"{kind}.json").read_text())[name]
 
 
 def resume(kind, name, run, **changes):
@@ -27,7 +21,7 @@ def resume(kind, name, run, **changes):
 
 
 def assert_resumes(kind, name, run, **changes):
-    assert_close(resume(kind, name, run, **changes), read_expected(kind, name))
+    assert_close(resume(kind, name, run, **changes), read_released(v0_10_0.FOLDER, kind, name))
 
 
 @pytest.mark.parametrize(("name", "workers"), [*((name, 3) for name in v0_10_0.FITS), ("contiguous_own_shards", 2)])
@@ -36,12 +30,12 @@ def test_split_batches_resume_within_an_epoch_to_the_result_of_the_releases_unbr
 
 
 def test_the_order_outlasts_a_second_resume():
-    unpack("fits", "contiguous_own_shards", "stored", v0_10_0.FOLDER)
+    expected = unpack_run(v0_10_0.FOLDER, "fits", "contiguous_own_shards")
     with pytest.raises(Preempted):
         v0_10_0.fit("contiguous_own_shards", v0_8_0.MID_FIT + v0_8_0.SAMPLES)
     result = v0_10_0.fit("contiguous_own_shards")
     result["restored_at"].pop()
-    assert_close(result, read_expected("fits", "contiguous_own_shards"))
+    assert_close(result, expected)
 
 
 @pytest.mark.parametrize("name", v0_9_0.ASYNCHRONOUS)
@@ -61,7 +55,7 @@ def test_generator_restarts_its_epoch_as_it_did_in_the_release(name):
 
 @pytest.mark.parametrize("name", [name for name, options in v0_10_0.RULES.items() if "save_best" in options])
 def test_the_release_was_interrupted_between_its_best_epoch_and_its_early_stop(name):
-    expected = read_expected("rules", name)
+    expected = read_released(v0_10_0.FOLDER, "rules", name)
     assert expected["best_samples"] < expected["restored_at"][0] < expected["samples"][-1]
     assert len(expected["samples"]) < 10
 
@@ -73,21 +67,21 @@ def test_rules_keep_their_best_scores_their_patience_and_their_best_weights(name
 
 @pytest.mark.parametrize("name", v0_10_0.FINISHED)
 def test_finished_run_gives_its_result_again(name):
-    unpack("finished", name, "stored", v0_10_0.FOLDER)
+    expected = unpack_run(v0_10_0.FOLDER, "finished", name)
     with warnings_of_nnlo() as warnings:
-        assert_close(v0_10_0.finish(name), read_expected("finished", name)["repeated"])
+        assert_close(v0_10_0.finish(name), expected["repeated"])
     assert [text for text in warnings if "nothing is trained" not in text] == []
 
 
 @pytest.mark.parametrize("name", v0_10_0.FINISHED)
 def test_finished_run_extends_to_the_result_of_the_releases_unbroken_run(name):
-    assert_close(resume("finished", name, v0_10_0.extend), read_expected("finished", name)["extended"])
+    assert_close(resume("finished", name, v0_10_0.extend), read_released(v0_10_0.FOLDER, "finished", name)["extended"])
 
 
 @pytest.mark.parametrize("name", v0_10_0.KERAS_FITS)
 def test_callbacks_of_keras_keep_their_best_scores_their_patience_and_their_best_weights(name):
     pytest.importorskip("keras")
-    expected = read_expected("keras", name)
+    expected = read_released(v0_10_0.FOLDER, "keras", name)
     assert expected["samples"][np.argmin(expected["val_loss"])] < expected["restored_at"][0]
     assert expected["lr"][-1] < expected["lr"][0]
     assert_resumes("keras", name, v0_10_0.fit_keras)
@@ -100,6 +94,7 @@ def test_callbacks_of_keras_keep_their_best_scores_their_patience_and_their_best
 def test_search_resumes_to_the_trials_of_the_releases_unbroken_search(name, statuses):
     if name == "tpe":
         pytest.importorskip("optuna")
-    unpack("searches", name, "stored", v0_10_0.FOLDER)
+    expected = unpack_run(v0_10_0.FOLDER, "searches", name)
     assert set(v0_9_0.read_statuses()) >= statuses
-    assert_resumes("searches", name, v0_10_0.search)
+    with warns_once_of_another_version():
+        assert_close(v0_10_0.search(name), expected)

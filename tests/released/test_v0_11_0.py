@@ -1,29 +1,19 @@
-"""Runs and experiments of version 0.11.0 resume to that version's results, and its records replay."""
-
-import json
-from pathlib import Path
-from unittest.mock import patch
+"""Runs of version 0.11.0 resume to that version's results, its records replay, and its experiments open."""
 
 import pytest
 
-from nnlo import MPIManager
 from nnlo.errors import Preempted
-from tests.mpi.launch import available
-from tests.released import v0_1_0_third, v0_11_0
-from tests.released.trainings import assert_close, unpack
+from tests.released import commands, v0_1_0_third, v0_11_0
+from tests.released.trainings import assert_close, needs_mpich, unpack, unpack_run
 from tests.support.loops import warnings_of_nnlo
 
 pytestmark = pytest.mark.usefixtures("inputs")
 
 
-def read_expected(kind, name):
-    return json.loads((v0_11_0.FOLDER / f"{kind}.json").read_text())[name]
-
-
 def assert_resumes(kind, name, run, **changes):
-    unpack(kind, name, "stored", v0_11_0.FOLDER)
+    expected = unpack_run(v0_11_0.FOLDER, kind, name)
     with warnings_of_nnlo() as warnings:
-        assert_close(run(name, **changes), read_expected(kind, name))
+        assert_close(run(name, **changes), expected)
     assert warnings == []
 
 
@@ -34,12 +24,12 @@ def test_buffered_files_resume_within_an_epoch_to_the_result_of_the_releases_unb
 
 @pytest.mark.parametrize("name", ["one_batch", "one_batch_batch_norm_split"])
 def test_the_order_outlasts_a_second_resume(name):
-    unpack("fits", name, "stored", v0_11_0.FOLDER)
+    expected = unpack_run(v0_11_0.FOLDER, "fits", name)
     with pytest.raises(Preempted):
         v0_11_0.fit(name, v0_11_0.MID_FIT + v0_11_0.SAMPLES)
     result = v0_11_0.fit(name)
     result["restored_at"].pop()
-    assert_close(result, read_expected("fits", name))
+    assert_close(result, expected)
 
 
 @pytest.mark.slow
@@ -56,8 +46,8 @@ def test_record_replays(name):
 @pytest.mark.parametrize("name", v0_11_0.UNEQUAL_SHARDS)
 def test_unequal_shards_resume_within_an_epoch_to_the_result_of_the_releases_unbroken_run(name):
     """Such shards may deserve a warning, but their numbers stay."""
-    unpack("unequal_shards", name, "stored", v0_11_0.FOLDER)
-    assert_close(v0_11_0.fit_unequal_shards(name), read_expected("unequal_shards", name))
+    expected = unpack_run(v0_11_0.FOLDER, "unequal_shards", name)
+    assert_close(v0_11_0.fit_unequal_shards(name), expected)
 
 
 @pytest.mark.parametrize("name", v0_11_0.GANS)
@@ -66,23 +56,19 @@ def test_gan_resumes_with_both_optimizers_and_its_noise(name):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif("mpich" not in available(), reason="MPICH is not installed here")
+@needs_mpich
 @pytest.mark.parametrize("name", v0_11_0.LOOPS)
 def test_loop_resumes_as_it_did_in_the_release(name):
-    unpack("loops", name, "stored", v0_11_0.FOLDER)
+    expected = unpack_run(v0_11_0.FOLDER, "loops", name)
     job = v0_11_0.launch_loop(name)
     assert job.code == 0, job
-    assert_close(v0_1_0_third.read_loop_result(), read_expected("loops", name))
+    assert_close(v0_1_0_third.read_loop_result(), expected)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "complete_runs"), v0_11_0.EXPERIMENTS.items())
-def test_experiment_trains_only_its_missing_runs_and_reaches_the_numbers_of_the_release(name, complete_runs):
+def test_experiment_is_plotted_and_completed_and_loses_no_result(name, complete_runs):
     unpack("experiments", name, "experiments", v0_11_0.FOLDER)
-    (folder,) = Path("experiments").iterdir()
-    assert len(list(folder.glob("runs/*.json"))) == complete_runs
-    with patch.object(MPIManager, "train", autospec=True, side_effect=MPIManager.train) as train:
-        result = v0_11_0.run_experiment()
-    assert train.call_count == v0_11_0.EXPERIMENT_RUNS - complete_runs
-    assert list(Path("experiments").iterdir()) == [folder]
-    assert_close(result, read_expected("experiments", name))
+    assert len(commands.read_run_files()) == complete_runs
+    v0_11_0.write_experiment()
+    commands.assert_completes_experiment(v0_11_0.EXPERIMENT_RUNS)

@@ -1,21 +1,12 @@
 """Checkpoints, records and searches of version 0.13.0 open whole, and go on as they did in that version."""
 
-import json
-
 import numpy as np
 import pytest
 
-from tests.mpi.launch import available
 from tests.released import v0_13_0
-from tests.released.trainings import SAMPLES, assert_close, unpack
+from tests.released.trainings import SAMPLES, assert_close, needs_mpich, unpack_run
 
 pytestmark = pytest.mark.usefixtures("inputs")
-
-
-def unpack_run(kind, name):
-    """Copy the run to the folder `stored`; returns the result that the release has reached from there."""
-    unpack(kind, name, "stored", v0_13_0.FOLDER)
-    return json.loads((v0_13_0.FOLDER / f"{kind}.json").read_text())[name]
 
 
 def without_later_statistics(result):
@@ -31,7 +22,7 @@ def without_later_statistics(result):
 )
 def test_model_with_batch_norm_opens_whole_within_an_epoch_and_resumes_to_the_weights_of_the_release(kind, name):
     """The final weights depend on the stored state of the optimizers, and on the position in the data."""
-    expected = unpack_run(kind, name)
+    expected = unpack_run(v0_13_0.FOLDER, kind, name)
     assert SAMPLES < expected["restored_at"][0] < 2 * SAMPLES
     result = v0_13_0.fit(name)
     assert result["opened weights"] == expected["opened weights"]
@@ -45,7 +36,7 @@ def test_model_with_batch_norm_opens_whole_within_an_epoch_and_resumes_to_the_we
 
 @pytest.mark.parametrize("name", v0_13_0.RECORDS)
 def test_record_replays_to_the_weights_and_the_running_statistics_that_it_ended_with(name):
-    expected = unpack_run("records", name)
+    expected = unpack_run(v0_13_0.FOLDER, "records", name)
     result = v0_13_0.replay(name)
     assert result["weights"] == expected["weights"]
     assert result["buffers"] == expected["buffers"]
@@ -53,10 +44,10 @@ def test_record_replays_to_the_weights_and_the_running_statistics_that_it_ended_
 
 
 @pytest.mark.slow
-@pytest.mark.skipif("mpich" not in available(), reason="MPICH is not installed here")
+@needs_mpich
 @pytest.mark.parametrize("name", v0_13_0.LOOPS)
 def test_loop_that_was_left_by_break_goes_on_with_its_next_epoch(name):
-    expected = unpack_run("loops", name)
+    expected = unpack_run(v0_13_0.FOLDER, "loops", name)
     assert expected["steps"] == [0, 0, 6, 6]
     job = v0_13_0.launch_loop(name)
     assert job.code == 0, job
@@ -69,7 +60,7 @@ def test_search_keeps_its_complete_and_pruned_trials_and_runs_only_the_others(na
     if name.startswith("optuna"):
         pytest.importorskip("optuna")
     preempted = v0_13_0.PREEMPTED_TRIAL
-    expected = unpack_run("searches", name)["trials"]
+    expected = unpack_run(v0_13_0.FOLDER, "searches", name)["trials"]
     assert {trial["status"] for trial in expected[:preempted]} == {"done", "pruned"}
     result = v0_13_0.search(name)
     trials = result["trials"]

@@ -3,9 +3,8 @@
 import numpy as np
 import pytest
 
-from tests.mpi.launch import available
 from tests.released import commands, v0_14_0
-from tests.released.trainings import assert_close, assert_trains_on, unpack_run
+from tests.released.trainings import assert_close, assert_trains_on, needs_mpich, unpack_run
 from tests.released.v0_14_0 import FOLDER
 
 pytestmark = pytest.mark.usefixtures("inputs")
@@ -54,7 +53,7 @@ def test_record_replays_to_the_weights_and_the_running_statistics_that_it_ended_
 
 
 @pytest.mark.slow
-@pytest.mark.skipif("mpich" not in available(), reason="MPICH is not installed here")
+@needs_mpich
 @pytest.mark.parametrize("name", v0_14_0.LOOPS)
 def test_loop_goes_on_after_its_last_step_with_its_optimizer_and_its_scheduler(name):
     expected = unpack_run(FOLDER, "loops", name)

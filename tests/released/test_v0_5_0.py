@@ -1,13 +1,10 @@
 """Trainings and loops with fixed micro-batches that version 0.5.0 left unfinished resume to that version's results."""
 
-import json
-
 import pytest
 import torch
 
-from tests.mpi.launch import available
 from tests.released import v0_3_0, v0_5_0
-from tests.released.trainings import assert_close, unpack
+from tests.released.trainings import assert_close, needs_mpich, unpack_run
 
 pytestmark = pytest.mark.usefixtures("inputs", "same_dropout")
 
@@ -21,21 +18,17 @@ def same_dropout():
         pytest.skip("this torch draws other dropout masks")
 
 
-def read_expected(kind, name):
-    return json.loads((v0_5_0.FOLDER / f"{kind}.json").read_text())[name]
-
-
 @pytest.mark.parametrize(("name", "workers"), [*((name, 3) for name in v0_5_0.FITS), ("mean", 2)])
 def test_fit_resumes_to_the_released_result(name, workers):
-    unpack("fits", name, "stored", v0_5_0.FOLDER)
-    assert_close(v0_5_0.fit(name, workers=workers), read_expected("fits", name))
+    expected = unpack_run(v0_5_0.FOLDER, "fits", name)
+    assert_close(v0_5_0.fit(name, workers=workers), expected)
 
 
 @pytest.mark.slow
-@pytest.mark.skipif("mpich" not in available(), reason="MPICH is not installed here")
+@needs_mpich
 @pytest.mark.parametrize("name", v0_5_0.LOOPS)
 def test_loop_resumes_to_the_released_weights(name):
-    unpack("loops", name, "stored", v0_5_0.FOLDER)
+    expected = unpack_run(v0_5_0.FOLDER, "loops", name)
     job = v0_5_0.launch_loop(name)
     assert job.code == 0, job
-    assert_close(v0_3_0.read_loop_result(), read_expected("loops", name))
+    assert_close(v0_3_0.read_loop_result(), expected)

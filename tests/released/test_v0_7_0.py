@@ -1,27 +1,21 @@
 """Trainings and loops with sample sizes, schedulers or lazy layers that version 0.7.0 left unfinished resume."""
 
-import json
 from functools import partial
 
 import pytest
 
-from tests.mpi.launch import available
 from tests.released import v0_3_0, v0_7_0
-from tests.released.trainings import assert_close, unpack
+from tests.released.trainings import assert_close, needs_mpich, unpack, unpack_run
 from tests.released.v0_7_0_parts import build_plateau
 from tests.support.loops import warnings_of_nnlo
 
 pytestmark = pytest.mark.usefixtures("inputs")
 
 
-def read_expected(kind, name):
-    return json.loads((v0_7_0.FOLDER / f"{kind}.json").read_text())[name]
-
-
 @pytest.mark.parametrize(("name", "workers"), [*((name, 3) for name in v0_7_0.FITS), ("sizes_gathered", 2)])
 def test_fit_resumes_to_the_result_of_the_releases_unbroken_run(name, workers):
-    unpack("fits", name, "stored", v0_7_0.FOLDER)
-    assert_close(v0_7_0.fit(name, workers=workers), read_expected("fits", name))
+    expected = unpack_run(v0_7_0.FOLDER, "fits", name)
+    assert_close(v0_7_0.fit(name, workers=workers), expected)
 
 
 def test_stored_start_of_a_scheduler_tells_that_the_script_has_changed_a_setting():
@@ -39,10 +33,10 @@ def test_stored_names_of_columns_are_compared_with_those_of_the_resumed_run():
 
 
 @pytest.mark.slow
-@pytest.mark.skipif("mpich" not in available(), reason="MPICH is not installed here")
+@needs_mpich
 @pytest.mark.parametrize("name", v0_7_0.LOOPS)
 def test_loop_resumes_to_the_weights_of_the_releases_unbroken_run(name):
-    unpack("loops", name, "stored", v0_7_0.FOLDER)
+    expected = unpack_run(v0_7_0.FOLDER, "loops", name)
     job = v0_7_0.launch_loop(name)
     assert job.code == 0, job
-    assert_close(v0_3_0.read_loop_result(), read_expected("loops", name))
+    assert_close(v0_3_0.read_loop_result(), expected)

@@ -9,6 +9,7 @@ import json
 import shutil
 import signal
 import tarfile
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -19,6 +20,8 @@ import pytest
 from nnlo import Algo, Callback, H5Data, ModelPytorch, MPIManager
 from nnlo.comm.costs import Costs, Host
 from nnlo.comm.virtual import VirtualWorld
+from tests.mpi.launch import available
+from tests.support.loops import warnings_of_nnlo
 
 FORMAT1 = Path(__file__).parent / "format1"
 FORMAT2 = FORMAT1.with_name("format2")
@@ -29,6 +32,8 @@ EPOCHS = 3
 MID_EPOCH = SAMPLES + 56
 #: With rows of this many float32 numbers, the default shuffle buffer of 32 MiB holds two thirds of the samples.
 WIDE_ROW = 2**16
+
+needs_mpich = pytest.mark.skipif("mpich" not in available(), reason="MPICH is not installed here")
 
 
 @dataclass(frozen=True)
@@ -168,17 +173,31 @@ def assert_close(result, expected):
         np.testing.assert_allclose(found, wanted, err_msg=key, **TOLERANCE)
 
 
-def unpack_run(folder, kind, name, target="stored"):
-    """Copy a stored run of a release to `target`; returns the result that the release has reached from there."""
-    unpack(kind, name, target, folder)
+@contextmanager
+def warns_once_of_another_version():
+    """A search that a release has begun says that its scores may not compare, and gives no other warning."""
+    with warnings_of_nnlo() as warnings:
+        yield
+    (warning,) = warnings
+    assert "begun by another version" in warning
+
+
+def read_released(folder, kind, name):
+    """The result that a release has reached from one of its stored runs."""
     return json.loads((folder / f"{kind}.json").read_text())[name]
+
+
+def unpack_run(folder, kind, name, target="stored"):
+    """Copy a stored run of a release to `target`; returns its result from `read_released`."""
+    unpack(kind, name, target, folder)
+    return read_released(folder, kind, name)
 
 
 def assert_trains_on(result, released):
     """Check a resumed run whose numbers may differ from those that the release has reached from the same checkpoint.
 
     The run must begin where the release stopped, keep the history until there, and count the release's samples in each
-    further epoch. It may learn faster than the release, but not much slower.
+    further epoch. Check separately that the weights and the optimizer's state have arrived.
     """
     assert result["restored_at"] == released["restored_at"]
     assert result["samples"] == released["samples"]
@@ -186,5 +205,5 @@ def assert_trains_on(result, released):
     assert stored_epochs < len(released["samples"])
     for key in ("updates", "loss", "val_loss"):
         assert result[key][:stored_epochs] == pytest.approx(released[key][:stored_epochs], rel=1e-4), key
-    np.testing.assert_array_less(result["loss"], 1.2 * np.array(released["loss"]))
+    assert result["loss"][-1] < result["loss"][0]
     assert np.isfinite([*result["weights"], *result["val_loss"]]).all()

@@ -10,7 +10,7 @@ from nnlo.comm.virtual import VirtualWorld
 from tests.released import commands, v0_1_0_third, v0_8_0, v0_9_0
 from tests.released.trainings import FORMAT1, MOMENTUM, EpochCounter
 from tests.released.v0_8_0 import BATCH, CLASSES, FILES, SAMPLES, SPLIT
-from tests.released.v0_9_0 import CHECKPOINT, EPOCH_SAMPLES, SUMMED, TRAIN_FILE, VAL_FILES
+from tests.released.v0_9_0 import CHECKPOINT, SUMMED, TRAIN_FILE, VAL_FILES
 
 FOLDER = FORMAT1.with_name("v0_10_0")
 
@@ -48,8 +48,6 @@ RULES = {
     "plateau": {"schedule": "plateau", "schedule_params": {"by": 0.5, "patience": 2, "min_lr": 0.002}, "epochs": 9},
     "validation_freq": {**BEST, "early_stopping": "val_loss,<,2", "validation_freq": 2},
 }
-#: Within the seventh epoch.
-AFTER_BEST = 6 * EPOCH_SAMPLES + 48
 
 #: Options of `fit_with_rules`. The last epoch is odd, so it is validated only because it is the last.
 FINISHED = {"extra_validation": {**BEST, "early_stopping": "val_loss,<,5", "validation_freq": 2, "epochs": 5}}
@@ -93,11 +91,6 @@ def train_on_files(files=FILES, **options):
 def fit(name, interrupt_at=0, **changes):
     """Start or resume a training with split batches in the folder `stored`."""
     return train_on_files(callbacks=[EpochCounter(interrupt_at)], **CHECKPOINT, **FITS[name], **changes)
-
-
-def record(name):
-    Path("stored").mkdir()
-    return train_on_files(record="stored/run.record", **v0_9_0.EXACT, **RECORDS[name])
 
 
 def replay(name):

@@ -12,7 +12,7 @@ from torch import nn
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.models import gan
-from tests.released import commands, v0_1_0_third, v0_8_0, v0_9_0, v0_10_0
+from tests.released import v0_1_0_third, v0_8_0, v0_9_0, v0_10_0
 from tests.released.trainings import FORMAT1, MOMENTUM, EpochCounter
 from tests.released.v0_8_0 import BATCH, CLASSES, SPLIT
 from tests.released.v0_9_0 import CHECKPOINT
@@ -99,7 +99,7 @@ EXPERIMENT_MODEL = """from torch import nn
 def get_model():
     return nn.Sequential(nn.Linear(6, 3), nn.Tanh(), nn.Linear(3, 1))
 """
-#: Trains on format1/inputs. The data fit into one shuffle buffer, where new runs have the same order in all versions.
+#: Trains on format1/inputs.
 EXPERIMENT = {
     "experiment": {
         "workers": 3,
@@ -130,11 +130,6 @@ def train_on_files(buffer_batches=4, files=FILES, **options):
 def fit(name, interrupt_at=0, **changes):
     """Start or resume a training on buffered files in the folder `stored`."""
     return train_on_files(callbacks=[EpochCounter(interrupt_at)], **CHECKPOINT, **FITS[name], **changes)
-
-
-def record(name):
-    Path("stored").mkdir()
-    return train_on_files(record="stored/run.record", **v0_9_0.EXACT, **RECORDS[name])
 
 
 def replay(name):
@@ -207,9 +202,6 @@ def launch_loop(name, interrupt_at=0, forks=True):
         return v0_1_0_third.launch_loop(name, interrupt_at, forks)
 
 
-def run_experiment():
-    """Start or continue the experiment in the folder `experiments`; returns the learning curves of its runs."""
+def write_experiment():
     Path("network.py").write_text(EXPERIMENT_MODEL)
     Path("experiment.yaml").write_text(json.dumps(EXPERIMENT))
-    commands.call("ExperimentDriver", commands.EXPERIMENT)
-    return commands.experiment_result()

@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from tests.released import commands, v0_8_0, v0_9_0, v0_10_0
-from tests.released.trainings import ADAM, FORMAT1, MOMENTUM, SAMPLES, EpochCounter, learning_curves
+from tests.released.trainings import ADAM, FORMAT1, MOMENTUM, SAMPLES, EpochCounter
 from tests.released.v0_1_0_third import COMMON, list_weights, read_data, summarize
 from tests.released.v0_8_0 import SPLIT
 from tests.released.v0_9_0 import CHECKPOINT
@@ -68,7 +68,6 @@ KERAS_FITS = {
     "torch_optimizer": (1, {"optimizer": lambda model: torch.optim.Adam(model.parameters(), 0.05)}),
 }
 
-#: The data fit into one shuffle buffer, where new runs have the same order in all versions.
 EXPERIMENT = {
     "workers": 2,
     "model": "linear.py",
@@ -79,10 +78,8 @@ EXPERIMENT = {
     "epochs": 2,
 }
 KEPT_RUN = {"name": "kept", "mode": "allreduce", "optimizer": "sgd", "lr": 0.02, "seed": [1, 2]}
-#: The runs of three versions of one experiment. The first two are stored: the second's folder has copies of `KEPT_RUN`.
-FIRST_RUNS = [KEPT_RUN, {"name": "edited", "mode": "dsgd", "lr": 0.01}]
+#: The runs of the second stored folder. In the first, the rate of "edited" was 0.01.
 EDITED_RUNS = [KEPT_RUN, {"name": "edited", "mode": "dsgd", "lr": 0.02}]
-EXTENDED_RUNS = [*EDITED_RUNS, {"name": "added", "mode": "local", "sync_every": 3}]
 
 
 def build_network():
@@ -127,11 +124,6 @@ class SummingLayer(nn.Module):
 
 def train_with_buffer(name, **options):
     return v0_8_0.train(**{**v0_9_0.EXACT, "layer": SummingLayer}, **RECORDS[name], **options)
-
-
-def record(name):
-    Path("stored").mkdir()
-    return train_with_buffer(name, record="stored/run.record")
 
 
 def replay(name):
@@ -228,19 +220,5 @@ def fit_keras(name, interrupt_at=0):
     return {"weights": v0_10_0.list_keras_weights(model), **summarize(history)}
 
 
-def write_experiment(runs):
-    Path("experiment.yaml").write_text(json.dumps({"experiment": EXPERIMENT, "runs": runs}))
-
-
-def read_experiment(folder):
-    """The learning curves of the runs in one folder of the experiment."""
-    result = {}
-    for path in sorted(folder.glob("runs/*.json")):
-        curves = learning_curves(json.loads(path.read_text()))
-        result |= {f"{path.stem} {key}": values for key, values in curves.items()}
-    return result
-
-
-def find_extended_folder():
-    (path,) = Path("experiments").glob("*/runs/added.json")
-    return path.parents[1]
+def write_experiment():
+    Path("experiment.yaml").write_text(json.dumps({"experiment": EXPERIMENT, "runs": EDITED_RUNS}))

@@ -118,10 +118,6 @@ def fit(name, interrupt_at=0, **changes):
     return result
 
 
-def fit_until_stop(name):
-    return fit(name, epochs=None, rounds=STOPPED[name])
-
-
 class ExactNetwork(nn.Module):
     """A record ends with a hash of the weights and buffers, so all CPUs must round these alike.
 
@@ -141,11 +137,6 @@ class ExactNetwork(nn.Module):
 def train_exactly(name, **files):
     ranks, options = RECORDS[name]
     return train(ExactNetwork(), ranks, **{"loss": "mae", "epochs": 2, "seed": 7, **options, **files})
-
-
-def record(name):
-    Path("stored").mkdir()
-    return train_exactly(name, record="stored/run.record")
 
 
 def replay(name):

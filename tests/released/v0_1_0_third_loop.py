@@ -59,4 +59,6 @@ for epoch in run.epochs(3):
 history = run.finish()
 if run.is_main:
     weights = nn.utils.parameters_to_vector(model.parameters()).tolist()
-    Path("result.json").write_text(json.dumps({"history": history, "weights": weights}))
+    adam_steps = [int(state["step"]) for state in optimizer.state.values()]
+    result = {"history": history, "weights": weights, "adam_steps": adam_steps, "lr": scheduler.get_last_lr()}
+    Path("result.json").write_text(json.dumps(result))

@@ -64,10 +64,11 @@ LOOPS = {
 }
 
 
-def fit(name, interrupt_at=0, workers=None):
+def fit(name, interrupt_at=0, workers=None, **changes):
     """Start or resume a training in the folder `stored`; returns what is repeatable of its result."""
     stored_workers, options = FITS[name]
-    options = {**v0_1_0_third.COMMON, "batch": BATCH, **options, "checkpoint": "stored", "restore": "auto", "keep": 1}
+    options = {**v0_1_0_third.COMMON, "batch": BATCH, **options, **changes}
+    options |= {"checkpoint": "stored", "restore": "auto", "keep": 1}
     train_data, val_data = v0_1_0_third.read_data()
     train_data = options.pop("data", tuple)(train_data)
     torch.manual_seed(5)

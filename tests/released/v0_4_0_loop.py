@@ -44,7 +44,16 @@ def compute_loss(features, labels):
     return (output - labels).norm() / labels.norm()
 
 
+def note_state():
+    momenta = [optimizer.state[parameter]["momentum_buffer"] for parameter in model.parameters()]
+    numbers = nn.utils.parameters_to_vector([*model.parameters(), *momenta]).tolist()
+    with open("states.jsonl", "a") as file:
+        print(json.dumps({"step": scheduler.last_epoch, "numbers": numbers}), file=file)
+
+
 def train(features, labels):
+    if run.is_main and kind == "dropout_drawn" and scheduler.last_epoch:
+        note_state()
     if run.is_main and scheduler.last_epoch + 1 == int(interrupt_at):
         signal.raise_signal(signal.SIGUSR1)
     optimizer.zero_grad()

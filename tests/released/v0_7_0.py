@@ -12,15 +12,13 @@ import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from tests.mpi.launch import launch
 from tests.released import v0_1_0_third, v0_3_0
-from tests.released.trainings import FORMAT1, MID_EPOCH, MOMENTUM, SAMPLES, EpochCounter
+from tests.released.trainings import FORMAT1, MOMENTUM, SAMPLES, EpochCounter
 from tests.released.v0_6_0_data import Network, SequenceDataset, pad_sequences
 from tests.released.v0_7_0_parts import build_lazy_network, build_plateau, list_sizes, warm_up_and_decay
 
 FOLDER = FORMAT1.with_name("v0_7_0")
 BATCH = 16
 EPOCHS = 4
-#: In the third epoch, by when the plateau scheduler has lowered the rate.
-MID_FIT = MID_EPOCH + SAMPLES
 RATE = 0.02
 COLUMNS = ["pt", "eta", "phi", "mass", "charge", "time"]
 

@@ -3,8 +3,6 @@
 The limits of memory are scaled down with the files, so that these take the paths of files with hundreds of megabytes.
 """
 
-from pathlib import Path
-
 import h5py
 import numpy as np
 import pytest
@@ -86,11 +84,6 @@ def fit(name, interrupt_at=0, **changes):
     """Start or resume a training in the folder `stored`."""
     callbacks = [EpochCounter(interrupt_at)]
     return train(checkpoint="stored", restore="auto", keep=1, callbacks=callbacks, **FITS[name], **changes)
-
-
-def record(name):
-    Path("stored").mkdir()
-    return train(record="stored/run.record", **RECORDS[name])
 
 
 def replay(name):

@@ -1,6 +1,7 @@
 """The calls behind the files in v0_9_0/, which version 0.9.0 wrote. Most train on the files of v0_8_0.py.
 
-That version scores validation files in batches of 256, whatever `batch` says. A summed loss shows that size.
+That version scores validation files in batches of 256, whatever `batch` says. A summed loss shows that size, so
+the trainings that go on from its files name it.
 """
 
 import contextlib
@@ -13,7 +14,7 @@ from torch import nn
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.optimize.journal import read_trial_journal
-from tests.released import commands, v0_1_0_third, v0_8_0
+from tests.released import v0_1_0_third, v0_8_0
 from tests.released.trainings import FORMAT1, EpochCounter
 from tests.released.v0_8_0 import BATCH, CLASSES, FILES, SPLIT, WholeFiles
 
@@ -35,6 +36,7 @@ ASYNCHRONOUS = {
 }
 CHECKPOINT = {"checkpoint": "stored", "restore": "auto", "keep": 1}
 
+VAL_BATCH = 256
 TRAIN_FILE = "events4.h5"
 EPOCH_SAMPLES = FILES[TRAIN_FILE]
 #: Their 370 rows make a batch of 256 and one of 114.
@@ -45,16 +47,12 @@ EARLY_STOPS = {
     "single_process": (0, {}),
     "split": (3, SPLIT),
 }
-#: The fourth epoch is the best, so its weights and the remaining patience have to come from the checkpoint.
-AFTER_BEST = 5 * EPOCH_SAMPLES + 48
 
 #: The files that a search validates on, and its options.
 SEARCHES = {
     "validation_files": ([f"stored/{name}" for name in VAL_FILES], {}),
     "held_out": (None, {"train_split": 0.6}),
 }
-#: A trial has three epochs. A new search is thus in its second trial, and a resumed one in its third.
-MID_SEARCH = 5
 
 #: Settings that train on format1/inputs. That version's `val_batch` did not make the batches of files smaller.
 EXPERIMENTS = {
@@ -109,13 +107,8 @@ def fit_asynchronously(name, interrupt_at=0):
     return v0_8_0.train(callbacks=[EpochCounter(interrupt_at)], **CHECKPOINT, **ASYNCHRONOUS[name])
 
 
-def record(name):
-    Path("stored").mkdir()
-    return v0_8_0.train(record="stored/run.record", **EXACT, **ASYNCHRONOUS[name])
-
-
 def replay(name):
-    return v0_8_0.train(replay="stored/run.record", **EXACT, **ASYNCHRONOUS[name])
+    return v0_8_0.train(replay="stored/run.record", val_batch=VAL_BATCH, **EXACT, **ASYNCHRONOUS[name])
 
 
 def fit_until_early_stop(name, interrupt_at=0):
@@ -130,6 +123,7 @@ def fit_until_early_stop(name, interrupt_at=0):
         loss=summed_loss,
         lr=0.018,
         epochs=20,
+        val_batch=VAL_BATCH,
         early_stopping="val_loss,<,3",
         restore_best_weights=True,
         callbacks=[EpochCounter(interrupt_at)],
@@ -194,9 +188,7 @@ def read_statuses():
     return [trial.status for trial in read_trial_journal(Path("stored/search")).trials]
 
 
-def run_experiment(name, flags=""):
-    """Start or continue an experiment of two equal runs in the folder `experiments`."""
+def write_experiment(name):
+    """The experiment has two equal runs, of which the stored folder has the first."""
     runs = [{"name": "first"}, {"name": "second"}]
     Path("experiment.yaml").write_text(json.dumps({"experiment": EXPERIMENTS[name], "runs": runs}))
-    commands.call("ExperimentDriver", f"{commands.EXPERIMENT} {flags}")
-    return commands.experiment_result()
