@@ -5,7 +5,7 @@ import pytest
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import Preempted
-from tests.released.v0_9_0 import EpochCounter
+from tests.released.trainings import EpochCounter
 from tests.support.buffered_runs import FILES, ROWS, list_samples, train_buffered
 from tests.support.jobs import on_one_host
 
