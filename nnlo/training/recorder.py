@@ -125,6 +125,8 @@ class EpochRecorder:
                 tally.sums = (sums + [0.0] * len(self._indices))[: len(self._indices)]
             if self._is_weighted and len(tally.sums) <= len(self.metric_names) // 2:  # saved without weights
                 tally.sums = with_unit_weights(self.metric_names, tally.sums, tally.samples)
+            elif not self._is_weighted and len(tally.sums) == 2 * len(self.metric_names):
+                tally.sums = tally.sums[: len(self.metric_names)]  # of divided batches, which have counted by samples
 
     def record_update(self, worker: int, samples: int, sums: Sequence[float], delay: int, busy_seconds: float) -> None:
         """Count an update that was applied. Steps are counted separately, since one may combine several updates.

@@ -1,6 +1,7 @@
 """On real ranks with split batches, a cross entropy counts by its own divisor, against a plain loop."""
 
 import copy
+from functools import partial
 
 import pytest
 import torch
@@ -9,8 +10,9 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import nnlo
 from tests.mpi.bodies import bodies_test
+from tests.support import sharded
 from tests.support.cross_entropies import BATCH, LOSSES, Tagger, as_vector, make_data, train_plainly
-from tests.support.loops import running
+from tests.support.loops import Alone, running
 
 test = bodies_test(ranks=(3,), seconds=60, others=())
 
@@ -107,3 +109,52 @@ def body_a_step_of_fit_counts_by_the_divisor(comm, has_norm):
     if comm.rank == 0:
         assert history["epochs"][0]["loss"] == pytest.approx(loss, abs=1e-10)
         assert not [text for text in history.get("warnings", []) if "whole" in text]
+
+
+def body_a_loop_has_distributed_data_parallel(comm):
+    criterion = LOSSES["class weights"]
+    x, y = make_data()
+    model, plain = Tagger(), Tagger()
+    train_plainly(plain, criterion, x, y)
+    with sharded.running(comm, split_batches=True) as run:
+        wrapped = nn.parallel.DistributedDataParallel(model)
+        optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
+        wrapped, optimizer, loader = run.prepare(wrapped, optimizer, DataLoader(TensorDataset(x, y), BATCH))
+        for _ in run.epochs(1):
+            for rows, labels in loader:
+                optimizer.zero_grad()
+                run.backward(criterion(wrapped(rows), labels))
+                optimizer.step()
+    torch.testing.assert_close(as_vector(model), as_vector(plain), rtol=0, atol=1e-10)
+
+
+@pytest.mark.parametrize("habit", ["scaler", "closure"])
+def body_the_loss_is_scaled_or_evaluated_again(comm, habit):
+    def train(run):
+        model = Tagger()
+        is_closure = habit == "closure"
+        make = partial(torch.optim.LBFGS, max_iter=3, line_search_fn="strong_wolfe") if is_closure else torch.optim.SGD
+        optimizer = make(model.parameters(), 0.1)
+        scaler = torch.amp.GradScaler("cpu", enabled=not is_closure)
+        loader = DataLoader(TensorDataset(*make_data()), BATCH)
+        model, optimizer, loader, scaler = run.prepare(model, optimizer, loader, scaler)
+        for _ in run.epochs(1):
+            for rows, labels in loader:
+
+                def closure(rows=rows, labels=labels):
+                    optimizer.zero_grad()
+                    loss = LOSSES["class weights"](model(rows), labels)
+                    run.backward(scaler.scale(loss))
+                    return loss
+
+                if is_closure:
+                    optimizer.step(closure)
+                else:
+                    closure()
+                    scaler.step(optimizer)
+                    scaler.update()
+        return as_vector(model)
+
+    with running(comm, split_batches=True) as run:
+        weights = train(run)
+    torch.testing.assert_close(weights, train(Alone()), rtol=0, atol=1e-9)

@@ -70,8 +70,8 @@ def with_norm(kind):
     return lambda: loops.network(kind(8))
 
 
-def train(run, make=loops.network, gathers=False, by_steps=False, accumulates=1, shards=False):
-    """One pass of the usual loop; returns its probe and the final parameters."""
+def train(run, make=loops.network, gathers=False, by_steps=False, accumulates=1, shards=False, counts=True):
+    """One pass of the usual loop, which gives `samples` if it `counts`; returns its probe and the final parameters."""
     probe = Probe()
     model = fully_shard(make().to(run.device)) if shards else make()
     loader = loops.batches(BATCH, SAMPLES, collate_fn=probe.collate, pin_memory=True)
@@ -84,7 +84,7 @@ def train(run, make=loops.network, gathers=False, by_steps=False, accumulates=1,
             pair = (model(batch[0]), batch[1])
             loss = whole_batch_loss(*run.gather(pair)) if gathers else F.cross_entropy(*pair)
             probe.note_loss()
-            run.backward(loss)
+            run.backward(loss, len(batch[1]) if counts and not gathers else None)
         if isinstance(run, nnlo.Run):
             run.log(twice=2 * loss)
         if steps:
@@ -148,6 +148,7 @@ def check_waits(comm):
     found = {name: measure_loop(comm, options, **habits) for name, (options, habits) in OVERLAPPING.items()}
     found["fully_shard"] = measure_loop(comm, {}, shards=True)
     assert found == dict.fromkeys(found, Step(1, idles=False)), found
+    assert measure_loop(comm, {}, counts=False).waits == 2  # for the divisor of the cross entropy
     through_host = {"collective_backend": "mpi"}
     synchronised = with_norm(nn.SyncBatchNorm)
     found = [

@@ -130,9 +130,9 @@ def test_the_divisor_is_a_cure_for_a_masked_mean():
 
 
 @pytest.mark.parametrize("micro_batch", [None, 1])
-def test_an_answer_beyond_the_text_is_noticed_in_a_late_batch(micro_batch):
+def test_an_answer_beyond_the_text_counts_in_a_late_batch(micro_batch):
     model, first = tasks.question_answering()
-    assert_warned(model, first, tasks.answers(), tasks.answers(beyond=[4]), micro_batch=micro_batch)
+    assert_exact(model, first, tasks.answers(), tasks.answers(beyond=[4]), micro_batch=micro_batch)
 
 
 class MaskedRegression(nn.Linear):

@@ -9,6 +9,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from tests.support.cross_entropies import BATCH, LOSSES, Tagger, as_vector, make_data, train_plainly
+from tests.support.stops import StopAtValidation
 
 
 class OwnLoss(Tagger):
@@ -110,3 +111,42 @@ def test_given_samples_win():
     train_plainly(plain, mean_of_samples, x, y)
     fit(model, TensorDataset(x, y), step=step, batch=3, gather_loss=False)
     torch.testing.assert_close(as_vector(model), as_vector(plain), rtol=0, atol=1e-12)
+
+
+def weighted_step(model, batch):
+    return LOSSES["class weights"](model(batch[0]), batch[1])
+
+
+def test_fixed_micro_batches_keep_the_mean_of_means():
+    def mean_of_means(output, labels):
+        return sum(map(LOSSES["class weights"], output.split(5), labels.split(5))) / 2
+
+    x, y = (rows[: 2 * BATCH] for rows in make_data())
+    model, plain = Tagger(), Tagger()
+    train_plainly(plain, mean_of_means, x, y)
+    fit(model, TensorDataset(x, y), step=weighted_step, micro_batch=5, fixed_micro_batches=True, gather_loss=False)
+    torch.testing.assert_close(as_vector(model), as_vector(plain), rtol=0, atol=1e-12)
+
+
+@pytest.mark.parametrize(("amp", "tolerance"), [("bf16", 3e-3), ("fp16", 5e-4)])
+def test_mixed_precision_counts_by_the_divisor(amp, tolerance):
+    x, y = make_data()
+    model, plain = Tagger().float(), Tagger()
+    train_plainly(plain, LOSSES["ignored labels"], x, y)
+    data = TensorDataset(x.float(), y)
+    fit(model, data, step=lambda model, batch: LOSSES["ignored labels"](model(batch[0]), batch[1]), amp=amp)
+    torch.testing.assert_close(as_vector(model).double(), as_vector(plain), rtol=0, atol=tolerance)
+
+
+@pytest.mark.parametrize(("first", "second"), [(4, 1), (1, 4)])
+def test_an_epoch_is_resumed_on_another_number_of_ranks(tmp_path, first, second):
+    x, y = make_data()
+    plain = Tagger()
+    loss = train_plainly(plain, LOSSES["class weights"], x, y)
+    options = {"step": weighted_step, "split_batches": True, "checkpoint": tmp_path / "run"}
+    stopped = fit(Tagger(), TensorDataset(x, y), first, validate_every=2, callbacks=[StopAtValidation()], **options)
+    assert stopped["samples"] < len(x)
+    model = Tagger()
+    logs = fit(model, TensorDataset(x, y), second, restore=tmp_path / "run", **options)
+    torch.testing.assert_close(as_vector(model), as_vector(plain), rtol=0, atol=1e-12)
+    assert logs["loss"] == pytest.approx(loss, abs=1e-12)
