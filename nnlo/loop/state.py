@@ -11,6 +11,7 @@ from nnlo.loop.data.iterators import Iterators
 from nnlo.loop.data.passes import EpochPasses
 from nnlo.loop.generators import Generators
 from nnlo.loop.logs import VALIDATION_PREFIX, Means
+from nnlo.loop.norm_names import NormNames
 from nnlo.loop.objects import LoopObjects
 from nnlo.loop.values import ScriptValues
 from nnlo.storage.checkpoint.serialize import Tree
@@ -51,6 +52,7 @@ class LoopState:
         epoch_random: The RNG state at the start of this epoch of `Run.epochs`, so that a resume repeats its draws.
         gradients: What the backward passes since the last step have left.
         has_gathered: Whether backward passes may lead through a gather or a synchronised BatchNorm layer.
+        norm_names: The numbers and names of those layers.
         loss_weight: Within such a backward pass of `Run.backward`, the weight of its loss; else None.
         trains_in_eval_mode: Whether the last such pass has found no model in training mode.
         has_late_logs: Whether values were logged after the training, which the workers have yet to average.
@@ -76,6 +78,7 @@ class LoopState:
     epoch_random: Tree = None
     gradients: Gradients = Gradients.CLEAN
     has_gathered: bool = False
+    norm_names: NormNames = field(default_factory=NormNames)
     loss_weight: float | None = None
     trains_in_eval_mode: bool = False
     has_late_logs: bool = False

@@ -26,8 +26,9 @@ def read_result(folder):
     [
         ("raise", "a fault of the script"),
         ("mean", "on all workers, not only if run.is_main, nor under a condition on values that differ"),
-        ("other layer", "layer 1 (7 sums) where worker 1 runs synchronised BatchNorm layer 2"),
-        ("last layer", "worker 0 runs a synchronised BatchNorm layer where worker 1 calls run.backward()"),
+        ("other layer", "'3' of Sequential (7 sums) where worker 1 runs the synchronised BatchNorm layer '4' of"),
+        ("last layer", "layer '4' of Sequential (7 sums) where worker 1 calls run.backward(): run the same layers"),
+        ("no loss after a layer", "differentiates the synchronised BatchNorm layer '4' of Sequential"),
         ("shape", "the model differs from the model of rank 0"),
         ("break", "where worker 1 has left its loop"),
         ("diverge", "workers 0 and 1 have different weights, first in '0.bias'"),

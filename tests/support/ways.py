@@ -28,7 +28,9 @@ def make_loader():
 
 
 def make_block(norm=nn.BatchNorm1d):
-    return nn.Sequential(nn.Linear(WIDTH, WIDTH), norm(WIDTH, momentum=None), nn.Tanh(), nn.Linear(WIDTH, WIDTH))
+    """Each channel has two values in a row, so that one flagged row is enough."""
+    layers = [nn.Unflatten(1, (WIDTH // 2, 2)), norm(WIDTH // 2, momentum=None), nn.Flatten(), nn.Tanh()]
+    return nn.Sequential(nn.Linear(WIDTH, WIDTH), *layers, nn.Linear(WIDTH, WIDTH))
 
 
 class Network(nn.Module):

@@ -34,7 +34,9 @@ def synchronize_norms(collectives: Collectives, model: nn.Module) -> AbstractCon
     if layers and not is_local and (splitter := collectives.fetcher.splitter):
         splitter.fixed_size = collectives.options.get("micro_batch")
     methods = {}
-    for number, layer in enumerate(layers, 1):
+    names = {layer: name for name, layer in model.named_modules()}
+    for index, layer in enumerate(layers):
+        number = collectives.state.norm_names.add(model, names.get(layer, str(index)))
         is_idle = collectives.progress.is_finished and not layer.training and layer.running_mean is not None
         if not (is_idle or isinstance(layer.forward, NormForward)):  # the latter in a layer that two models share
             methods[layer] = NormForward(model, layer, group, number, is_local).methods

@@ -11,6 +11,7 @@ from nnlo.errors import TrainingError
 from nnlo.loop.collectives import Collectives
 from nnlo.loop.data.iterators import IteratorState
 from nnlo.loop.gather.held_part import HeldPart
+from nnlo.loop.norm_names import CURES, NormNames
 from nnlo.loop.rendezvous import name_loader
 from nnlo.loop.roles.step_rendezvous import RECORD, Rows
 
@@ -74,14 +75,14 @@ class LoopStepGroup:
         if driver.worker.world_size == 1:
             return vector
         self._state.has_gathered = True
-        call = _describe(place, len(vector))
+        call = self._state.norm_names.describe(place, len(vector))
         iterator = collectives.begin_call(call)
         total: Tensor | None
         if worker := driver.allreduce:
             worker.rendezvous.loader = name_loader(iterator)
             rows, total = driver.ask(partial(worker.rendezvous.call_layer, place, vector))
             if rows is not None:
-                _check_places(rows[:, RECORD : RECORD + 2])
+                _check_places(rows[:, RECORD : RECORD + 2], self._state.norm_names)
                 if total is not None:
                     return total
                 if not vector.is_cpu:
@@ -96,15 +97,8 @@ class LoopStepGroup:
         return torch.stack([answer.value for answer in collectives.exchange(call, vector.cpu())]).sum(0).to(vector)
 
 
-def _describe(place: int, length: int) -> str:
-    return f"{'runs' if place > 0 else 'differentiates'} synchronised BatchNorm layer {abs(place)} ({length} sums)"
-
-
-def _check_places(records: Rows) -> None:
+def _check_places(records: Rows, names: NormNames) -> None:
     """Raise TrainingError unless all workers are at the same BatchNorm layer and direction, with equally many sums."""
     for other in (records != records[0]).any(1).nonzero()[0][:1]:
-        first, second = (_describe(*records[worker].astype(int).tolist()) for worker in (0, other))
-        raise TrainingError(
-            f"worker 0 {first} where worker {other} {second}: run the same layers in the same order on all workers, "
-            "or give sync_batchnorm=False"
-        )
+        first, second = (names.describe(*records[worker].astype(int).tolist()) for worker in (0, other))
+        raise TrainingError(f"worker 0 {first} where worker {other} {second}: {CURES}")

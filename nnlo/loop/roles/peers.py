@@ -201,7 +201,9 @@ class AllreduceWorker(LoopCollectiveWorker):
         self._buffer_sum = None
         distributed = self._state.objects.distributed
         record_size = row_size(len(self._job.sum_names)) + 2
-        self.rendezvous = StepRendezvous(self._workers, self._engine, self._context.watchdog, record_size, distributed)
+        self.rendezvous = StepRendezvous(
+            self._workers, self._engine, self._context.watchdog, record_size, distributed, self._state.norm_names
+        )
         self.mean = GradientMean(self.rendezvous, self._bucket_group, self._link, codec, self._bucket_bytes)
         slots = self._context.optimized.layout.parameters
         parameters = [find_parameter(self._context.module, slot.name) for slot in slots]

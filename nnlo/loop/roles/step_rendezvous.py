@@ -40,6 +40,7 @@ from nnlo.comm.torch_group import TorchRequest
 from nnlo.errors import PeerLost, TrainingError
 from nnlo.loop.distributed.models import DistributedModels
 from nnlo.loop.group import GATHER, Answer
+from nnlo.loop.norm_names import CURES, NormNames
 from nnlo.loop.roles.deadlock import DeadlockWatch
 from nnlo.loop.roles.engine import LoopEngine
 from nnlo.roles.compute.bucket_queue import BucketQueue
@@ -84,13 +85,16 @@ _DESCRIPTIONS = {
     Call.AVERAGE: "calls run.backward()",
     Call.EXCHANGE: "makes a collective call, such as run.mean(), nnlo.gather(), run.prepare() or run.save(),",
     Call.SUM: "differentiates the result of a gather",
-    Call.NORM: "runs a synchronised BatchNorm layer",
     Call.FORWARD: "runs a model that torch distributes, outside torch.no_grad(),",
     Call.STATE_DICT: "calls state_dict() of a sharded model, in the place of run.save(),",
     Call.IDLE: "has left its loop",
     Call.NEXT_STEP: "goes on to the next step",
     Call.END: "is done with its batch",
 }
+_FIX = (
+    "in mode='allreduce', make the same calls on all workers, not only if run.is_main, nor under a condition on values "
+    "that differ between the ranks; to leave a batch out, give run.backward() samples=0"
+)
 
 
 @dataclass(slots=True)
@@ -117,6 +121,7 @@ class StepRendezvous:
         watchdog: This worker's watchdog.
         record_size: The most numbers that `meet` is given.
         distributed: The DDP and FSDP models. With any, no micro-step can be aborted.
+        norm_names: Names the synchronised BatchNorm layers.
 
     Attributes:
         loader: The `name_loader` of the loader of the script's current batch; 0 without a batch.
@@ -138,7 +143,9 @@ class StepRendezvous:
         watchdog: Watchdog,
         record_size: int,
         distributed: DistributedModels,
+        norm_names: NormNames,
     ) -> None:
+        self._norm_names = norm_names
         self._distributed = distributed
         self.transport = transport
         self._engine = engine
@@ -235,13 +242,24 @@ class StepRendezvous:
             return rows
         if code := int(max(rows[:, EXIT_CODE], key=abs)):  # this step cannot be given up, but the job keeps the code
             raise SystemExit(code)
+        raise TrainingError(self._describe_mismatch(rows))
+
+    def _describe_mismatch(self, rows: Rows) -> str:
+        """Say what two workers do whose calls differ, and what the script has to change."""
+        calls = rows[:, CALL].tolist()
         other = next(rank for rank, call in enumerate(calls) if call != calls[0])
-        first, second = (_DESCRIPTIONS[Call(int(calls[rank]))] for rank in (0, other))
-        raise TrainingError(
-            f"worker 0 {first} where worker {other} {second.rstrip(',')}: in mode='allreduce', make the same calls "
-            "on all workers, not only if run.is_main, nor under a condition on values that differ between the ranks; "
-            "to leave a batch out, give run.backward() samples=0"
+        if Call.NORM in calls[1:] and calls[0] != Call.NORM:
+            other = calls.index(Call.NORM)
+        first, second = (
+            self._norm_names.describe(*row[RECORD : RECORD + 2].astype(int).tolist())
+            if row[CALL] == Call.NORM
+            else _DESCRIPTIONS[Call(int(row[CALL]))]
+            for row in rows[[0, other]]
         )
+        fix = _FIX
+        if Call.NORM in calls:  # a worker that has skipped a layer usually gets to run.backward() next
+            fix = CURES if set(calls) <= {Call.NORM, Call.WEIGH, Call.AVERAGE} else f"{_FIX}; for BatchNorm, {CURES}"
+        return f"worker 0 {first} where worker {other} {second.rstrip(',')}: {fix}"
 
     async def _gather(self, row: list[float], message: Sequence[Bytes]) -> Rows:
         if row[CALL] != Call.NEXT_STEP:  # which comes before the fetch

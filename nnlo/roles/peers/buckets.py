@@ -13,8 +13,8 @@ called, so a second thread calls it every 1.5 ms, or 0.3 ms after a transfer has
 
 `torch.distributed` needs one order of all collectives, since starting one may block until all workers have started it.
 If a step of `fit` makes calls, a bucket therefore leaves early only if no worker waits in a call; a worker without
-samples starts its buckets after the calls. In a custom loop on GPUs, a gather or BatchNorm's sum uses `torch.distributed`
-if all workers have started equally many buckets, and otherwise goes through the host and MPI.
+samples starts its buckets after the calls. In a custom loop on GPUs, a gather or BatchNorm's sum uses
+`torch.distributed` if all workers have started equally many buckets, and otherwise goes through the host and MPI.
 Beside a DDP or FSDP2 model that uses the same group, the gradients of other parameters travel after the pass.
 """
 

@@ -16,7 +16,7 @@ from tests.support.ways import BATCH, WAYS, Network, make_arrays, make_loader, m
 
 def fit(model, data=None, **options):
     defaults = {"step": step, "optimizer": make_optimizer, "epochs": 1, "verbose": False, "split_batches": True}
-    return nnlo.fit(model, data or make_loader(), comm=VirtualWorld(4), **{**defaults, **options})
+    return nnlo.fit(model, make_loader() if data is None else data, comm=VirtualWorld(4), **{**defaults, **options})
 
 
 def check(way, data=None, every=1, **options):
@@ -106,7 +106,7 @@ def test_a_shuffled_file_is_read_again_through_a_small_buffer(buffer, tmp_path):
 
     seen = {}
     x, y = make_arrays()
-    x[:, 5] = x[:, 4] > -0.1
+    x[:, 5] = x[:, 4] > 0
     with h5py.File(tmp_path / "train.h5", "w") as file:
         file["features"], file["labels"] = x, y
     model = Network("last layer")

@@ -44,7 +44,7 @@ for epoch in run.epochs(3):
             break
         if is_chosen and steps == 4 and event == "mean":
             run.mean(1.0)
-        if is_chosen and steps == 4 and event.endswith("layer"):
+        if is_chosen and steps == 4 and event in ("other layer", "last layer"):
             model[-2 if event == "other layer" else -1].eval()
         if is_chosen and steps == 4 and event == "diverge":
             model[0].bias.data += 0.01
@@ -53,7 +53,10 @@ for epoch in run.epochs(3):
         if is_chosen and epoch == 2 and event == "late":
             os.kill(os.getpid(), signal.SIGKILL)
         optimizer.zero_grad()
-        run.backward(F.cross_entropy(model(x), y))
+        loss = F.cross_entropy(model(x), y)
+        if is_chosen and steps == 4 and event == "no loss after a layer":
+            loss = torch.zeros((), requires_grad=True)
+        run.backward(loss)
         optimizer.step()
     if event == "evaluation":
         for _ in run.prepare(torch.utils.data.DataLoader(range(9)), train=False):
