@@ -246,19 +246,19 @@ class StepRendezvous:
 
     def _describe_mismatch(self, rows: Rows) -> str:
         """Say what two workers do whose calls differ, and what the script has to change."""
-        calls = rows[:, CALL].tolist()
-        other = next(rank for rank, call in enumerate(calls) if call != calls[0])
-        if Call.NORM in calls[1:] and calls[0] != Call.NORM:
-            other = calls.index(Call.NORM)
-        first, second = (
-            self._norm_names.describe(*row[RECORD : RECORD + 2].astype(int).tolist())
-            if row[CALL] == Call.NORM
-            else _DESCRIPTIONS[Call(int(row[CALL]))]
-            for row in rows[[0, other]]
-        )
+        calls = list(map(Call, rows[:, CALL].astype(int).tolist()))
         fix = _FIX
         if Call.NORM in calls:  # a worker that has skipped a layer usually gets to run.backward() next
-            fix = CURES if set(calls) <= {Call.NORM, Call.WEIGH, Call.AVERAGE} else f"{_FIX}; for BatchNorm, {CURES}"
+            calls = [Call.AVERAGE if call is Call.WEIGH else call for call in calls]
+            fix = CURES if set(calls) == {Call.NORM, Call.AVERAGE} else f"{_FIX}; for BatchNorm, {CURES}"
+        others = [rank for rank, call in enumerate(calls) if call is not calls[0]]
+        other = max(others, key=lambda rank: calls[rank] is Call.NORM)
+        first, second = (
+            self._norm_names.describe(*rows[rank, RECORD : RECORD + 2].astype(int).tolist())
+            if calls[rank] is Call.NORM
+            else _DESCRIPTIONS[calls[rank]]
+            for rank in (0, other)
+        )
         return f"worker 0 {first} where worker {other} {second.rstrip(',')}: {fix}"
 
     async def _gather(self, row: list[float], message: Sequence[Bytes]) -> Rows:
