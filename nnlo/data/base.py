@@ -297,12 +297,18 @@ class Data:
 
 
 def _generate_checked(data: Data) -> Iterator[tuple[Any, Any]]:
-    source = f"generate_data() of {type(data).__name__}"
-    with report_io_error(source):
-        yield from _check_batches(data, source, data.generate_data())
+    with report_io_error(name_generator(data)):
+        yield from check_batches(data, data.generate_data())
 
 
-def _check_batches(data: Data, source: str, batches: Any) -> Iterator[tuple[Any, Any]]:
+def name_generator(data: Data) -> str:
+    """What errors call the source of the batches of `data`."""
+    return f"generate_data() of {type(data).__name__}"
+
+
+def check_batches(data: Data, batches: Any) -> Iterator[tuple[Any, Any]]:
+    """The chosen parts of batches that `data` has made, as `split_batch` gives them. Raises DataError."""
+    source = name_generator(data)
     if not isinstance(batches, Iterable):
         raise DataError(f"{source} returns {type(batches).__name__}: it must yield (x, y) batches")
     if data.sample_keys and data.makes_batches:

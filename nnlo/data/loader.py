@@ -105,11 +105,13 @@ class GeneratorLoader(BatchLoader):
     watchers: Sequence[PassWatcher] = ()
     end_watcher: PassWatcher | None = None
     keeps_reading_thread: bool = False
+    #: Is added to the digests that checkpoints keep.
+    digest_kind = 0
 
     def __post_init__(self) -> None:
         self.draws_random_numbers = self.epoch_seed is not None
         self._epoch: int | None = None
-        self._batches: Iterator[tuple[Arrays, Arrays]] = iter(())
+        self._batches: Iterator[Any] = iter(())
 
     def read(self, epoch: int, k: int) -> Batch | None:
         with self._worker_context(epoch, k):
@@ -128,14 +130,27 @@ class GeneratorLoader(BatchLoader):
                 self.replay_check.resume_within(epoch, k * self.turn[1])
             self._batches = self._start_pass(epoch)
             deque(islice(self._batches, k), maxlen=0)  # when training resumes within an epoch
-        for x, y in self._batches:
-            batch = make_batch(self.data, x, y, self.dtype)
-            if self.monitor and batch.y is not None:
+        for item in self._batches:
+            batch = self._make_batch(item)
+            if self.monitor and batch.samples and batch.y is not None:
                 self.monitor.observe(map_arrays(batch.y, Tensor.cpu))
             return batch
         if self.monitor:
             self.monitor.finish()
         return None
+
+    def _generate(self, epoch: int) -> Iterator[Any]:
+        """An item for each batch of a pass."""
+        return self.data.checked_batches()
+
+    def _describe(self, item: Any) -> tuple[Any, Any]:
+        """The features and labels of an item, by which workers compare their orders."""
+        x, y = item
+        return x, y
+
+    def _make_batch(self, item: Any) -> Batch:
+        x, y = item
+        return make_batch(self.data, x, y, self.dtype)
 
     def _make_missed_passes(self, epoch: int) -> None:
         """After a resume, make the passes that other workers have yet to finish, and drop their batches."""
@@ -143,15 +158,15 @@ class GeneratorLoader(BatchLoader):
             with self._worker_context(missed, 0):
                 deque(self._start_pass(missed), maxlen=0)
 
-    def _start_pass(self, epoch: int) -> Iterator[tuple[Arrays, Arrays]]:
-        batches = filter(lambda batch: count_batch(*batch) > 0, self._own_batches(epoch))
+    def _start_pass(self, epoch: int) -> Iterator[Any]:
+        batches = filter(lambda item: count_batch(*self._describe(item)) > 0, self._own_batches(epoch))
         if self.epoch_seed:
             return iterate_isolated(batches, self.epoch_seed(epoch))
         if self.numpy_seed:
             return _iterate_with_own_numpy(batches, self.numpy_seed(epoch))
         return batches
 
-    def _own_batches(self, epoch: int) -> Iterator[tuple[Arrays, Arrays]]:
+    def _own_batches(self, epoch: int) -> Iterator[Any]:
         watchers = [] if epoch else list(self.watchers)
         self.watchers = ()  # they count on one pass
         if self.end_watcher:
@@ -162,19 +177,20 @@ class GeneratorLoader(BatchLoader):
             self.data.set_epoch(epoch)
         digest = OrderDigest()
         check = self.replay_check
-        for number, batch in enumerate(self.data.checked_batches()):
+        for number, item in enumerate(self._generate(epoch)):
+            batch = self._describe(item)
             if self.digests is not None or check.is_active:
                 digest.update(*batch)
             if check.is_active:
-                check.note(epoch, digest.batches, digest.value)
+                check.note(epoch, digest.batches, digest.value + self.digest_kind)
             for watcher in watchers:
                 watcher.observe(*batch)
             if number % self.turn[1] == self.turn[0]:
-                yield batch
+                yield item
         if self.digests is not None:
             self.digests[epoch] = digest.value
         if check.is_active:
-            check.note(epoch, digest.batches, digest.value, is_complete=True)
+            check.note(epoch, digest.batches, digest.value + self.digest_kind, is_complete=True)
         for watcher in watchers:
             watcher.finish()
         if self.starts:
@@ -198,11 +214,11 @@ class RowsLoader(BatchLoader):
 
     Args:
         make_whole: Builds the loader of one process from `dtype` and `options`.
-        layout: Knows the first batch.
+        layout: Knows the first batch; None if the batches cannot be cut, and go to the first worker.
     """
 
     def __init__(
-        self, make_whole: Callable[..., BatchLoader], layout: BatchLayout, dtype: torch.dtype, **options: Any
+        self, make_whole: Callable[..., BatchLoader], layout: BatchLayout | None, dtype: torch.dtype, **options: Any
     ) -> None:
         self._whole = make_whole(dtype, **options)
         self._layout = layout
@@ -219,7 +235,7 @@ class RowsLoader(BatchLoader):
         if batch is None:
             return None
         samples = batch.samples
-        if not self._whole.count_samples(epoch, k):
+        if self._layout and not self._whole.count_samples(epoch, k):
             samples = self._layout.count(join_sides(batch.x, batch.y), samples)
         whole = replace(batch, samples=samples)
         part = self._take_rows(whole, self._own_rows(epoch, k, samples))
@@ -231,7 +247,7 @@ class RowsLoader(BatchLoader):
     def _take_rows(self, whole: Batch, rows: slice) -> Batch:
         if rows.start == rows.stop:
             return EMPTY_PART
-        if self.cut and self.cut.is_whole:
+        if self._layout is None or (self.cut and self.cut.is_whole):
             return whole
         part = take_samples(whole, rows, self._layout)
         return replace(part, missing=whole.missing) if whole.missing and not rows.start else part

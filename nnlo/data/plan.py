@@ -129,6 +129,7 @@ class TrainingDataPlan:
         generated_batches: About how many batches the generators of all workers make in an epoch; 0 without them.
         generated_size: The samples in the first batch of a worker's generator; 0 without one.
         cut: This worker's part of each batch, which its loader follows; None if workers take whole batches.
+        whole_reason: Why the batches cannot be cut for split batches, and the cure; else empty.
         size_gain: What the log says of the speed that sample sizes gain; empty without them.
         is_replicated: Whether every worker makes all batches whole, and so must get the same ones as the others.
         digest_order: Given an epoch that this worker has finished, returns a number that must be equal on all
@@ -159,6 +160,7 @@ class TrainingDataPlan:
     generated_batches: int = field(default=0, kw_only=True)
     generated_size: int = field(default=0, kw_only=True)
     cut: BatchCut | None = field(default=None, kw_only=True)
+    whole_reason: str = field(default="", kw_only=True)
     size_gain: str = field(default="", kw_only=True)
     is_replicated: bool = field(default=False, kw_only=True)
     digest_order: Callable[[int], int | None] = field(default=lambda epoch: None, kw_only=True)

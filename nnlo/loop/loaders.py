@@ -32,6 +32,7 @@ from nnlo.loop.data.orders import find_rows
 from nnlo.loop.data.reading import BatchMetadata, is_plain
 from nnlo.loop.data.shards import RoundRobinShard
 from nnlo.loop.data.source import FIRST, LoaderSource, ShardingOptions
+from nnlo.loop.data.time_axis import TimeAxisCheck
 from nnlo.loop.diagnostics.comparison import OWN_SHUFFLE
 from nnlo.loop.generators import LOOSE_PART
 from nnlo.loop.handover import MicroStep, Stage
@@ -162,6 +163,7 @@ class Fetcher:
         self._has_trained = False  # since the last fetch
         self.first: LoaderSource | None = None
         self.gathered_lists = ListMemory()
+        self._time_axis = TimeAxisCheck(progress)
         self.has_own_collation = False
         self.on_part: Callable[[ExitStack], None] = lambda until: None
         self._driver.at_close.callback(setattr, self, "on_part", self.on_part)
@@ -216,6 +218,7 @@ class Fetcher:
         batches = self.gathered_lists.batches
         batches.stacks = False
         batches.note(part, samples)
+        self._time_axis.watch(part, samples)
 
     def find_reading(self) -> LoaderIterator | None:
         """Return the iterator of the script's latest batch, for training or not; None if the script is done with it."""
@@ -443,6 +446,8 @@ class Fetcher:
                 batch, metadata = taken
                 if self.splitter and iterator.shard.is_split:
                     self._warnings.check_part(metadata.share, self.splitter.schedule.current)
+                if iterator.shard.cuts_rows:
+                    self._time_axis.watch(batch, metadata.samples)
                 batch = self._upload(batch, iterator)
                 entry = iterator.source.last_batch = self._iterators.append(iterator.queue, batch, metadata)
                 entry.yielded = batch if iterator.source.trains is not False and torch.is_grad_enabled() else None

@@ -20,7 +20,7 @@ from nnlo.comm.base import Transport
 from nnlo.comm.virtual.local import LocalTransport
 from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.data.arrays.names import check_names
-from nnlo.data.base import Arrays, Data, are_empty_labels, count_batch, split_batch
+from nnlo.data.base import Arrays, Data, are_empty_labels, check_batches, count_batch, split_batch
 from nnlo.data.cut import Shares, TeamCut, choose_probe_rows
 from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.datasets.layout import BatchLayout
@@ -337,6 +337,12 @@ def read_batches(data: Data) -> Iterator[ProbeBatch]:
 def read_first_batch(data: Data) -> ProbeBatch | None:
     """The first batch of a user's generator that is not empty; None if there is none."""
     return next(read_batches(data), None)
+
+
+def make_part_probe(data: Data, collations: Collations) -> ProbeBatch:
+    """The samples of the first micro-batch of a stream's part."""
+    x, y = next(check_batches(data, collations.batches))
+    return _make_probe(data, x, y, collations.rows[0].stop)
 
 
 def _make_probe(data: Data, x: Any, y: Any, samples: int | None = None) -> ProbeBatch:

@@ -89,6 +89,7 @@ async def plan_training_data(transport: Transport, job: Job) -> TrainingDataPlan
     shares = job.config.ranks.first_shares(data.num_workers)
     fixed_size = job.config.ranks.micro_batch if job.config.ranks.fixed_micro_batches else None
     cut = BatchCut(job.data.batch_size, data.worker, shares, fixed_size)
+    cut.is_whole = bool(plan.whole_reason)
     if fixed_size and transport.rank == 0:
         warn_of_uneven_parts(min(job.data.batch_size, plan.samples), shares, fixed_size)
     return replace(plan, cut=cut)

@@ -62,7 +62,7 @@ from nnlo.manager.setup.probe import (
 from nnlo.manager.setup.scale import fit_scale, warn_of_few_batches
 from nnlo.manager.setup.schedulers import adopt_schedulers
 from nnlo.manager.setup.step_kinds import plan_shared_weights, plan_steps
-from nnlo.manager.setup.whole import apply_whole
+from nnlo.manager.setup.whole import apply_whole, follow_data, watch_batch_axis
 from nnlo.manager.validation_data import plan_validation_data
 from nnlo.manager.weighting import resolve_weights
 from nnlo.model import user_code
@@ -139,8 +139,9 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
         await shape_and_place(transport, job, module, train_data.sample, place)
     job = await adapt_to_model(transport, job, module, train_data, place)
     with SavedState(module) as state:
-        with report_if_slow(transport, job, PROBING):
+        with report_if_slow(transport, job, PROBING), watch_batch_axis(job, module, train_data) as findings:
             facts = await _probe(transport, job, state, train_data, val_data, old_views)
+        job = await follow_data(transport, job, train_data, findings)
         with report_if_slow(transport, job, COMPARING):
             agreement = await agree(transport, job, plan, module, facts)
             job = await choose_loss_rule(transport, agreement.job, state, train_data, facts.training)

@@ -229,7 +229,7 @@ REFUSED = {
         DataLoader(Stream(list(loops.dataset())[run.worker :]), 10)
     ),
     "state their size": lambda run: run.prepare(DataLoader(list(batches(10)), None)),
-    "first axis": lambda run: run.prepare(DataLoader(Stream(range(20)), 10, collate_fn=lambda _: torch.ones(7, 10))),
+    "first axis": lambda run: run.split((torch.ones(7, 10), torch.ones(10))),
     "train=True": lambda run: run.prepare(batches(10), DataLoader(Stream(loops.dataset(50)), 10))[1],
 }
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
@@ -210,23 +210,10 @@ class DatasetLoader(BatchLoader):
 
     def _make_batch(self, collated: Any, samples: int, first_row: int = 0) -> Batch:
         if isinstance(collated, Collations):
-            return self._join_collations(collated, samples, first_row)
+            assert self.reading is not None
+            return join_collations(collated, self.reading, samples, first_row, self._make_batch)
         batch = make_batch(self.data, *split_batch(collated), self.dtype, samples)
         return replace(batch, first_row=first_row) if first_row else batch
-
-    def _join_collations(self, collations: Collations, given: int, first_row: int) -> Batch:
-        """The batch of what the user's `collate_fn` has made of `given` samples, some of which it may have left out."""
-        assert self.reading is not None
-        sizes = [rows.stop - rows.start for rows in collations.rows]
-        batches = list(map(self._make_batch, collations.batches, sizes))
-        batch = batches[0] if batches else EMPTY_PART
-        if batches and len(self.reading.cut(given)) > 1:
-            micro_batches = CollatedMicroBatches([join_sides(one.x, one.y) for one in batches], collations.rows)
-            if fallback := list(map(self._make_batch, collations.fallback, sizes)):
-                parts = [join_sides(one.x, one.y) for one in fallback]
-                micro_batches.fallback = CollatedMicroBatches(parts, collations.rows)
-            batch = Batch(micro_batches, None, sum(sizes))
-        return replace(batch, first_row=first_row, missing=given - batch.samples)
 
     def read_ahead(self, epoch: int, k: int, upcoming: Sequence[BatchSpan], submit: Submit) -> PendingBatch:
         if not (self.data.processes.count and self.count_samples(epoch, k)):
@@ -255,3 +242,22 @@ class DatasetLoader(BatchLoader):
 
     def _receive(self, keys: Any, first_row: int, request: Future[Any]) -> Batch:
         return self._make_batch(self.data.finish_batch(request.result(), keys), len(keys), first_row)
+
+
+def join_collations(
+    collations: Collations, reading: Reading, given: int, first_row: int, adopt: Callable[[Any, int], Batch]
+) -> Batch:
+    """The batch of what the user's `collate_fn` has made of `given` samples, some of which it may have left out.
+
+    `adopt` makes a batch of one result of `collate_fn` and its number of samples.
+    """
+    sizes = [rows.stop - rows.start for rows in collations.rows]
+    batches = list(map(adopt, collations.batches, sizes))
+    batch = batches[0] if batches else EMPTY_PART
+    if batches and len(reading.cut(given)) > 1:
+        micro_batches = CollatedMicroBatches([join_sides(one.x, one.y) for one in batches], collations.rows)
+        if fallback := list(map(adopt, collations.fallback, sizes)):
+            parts = [join_sides(one.x, one.y) for one in fallback]
+            micro_batches.fallback = CollatedMicroBatches(parts, collations.rows)
+        batch = Batch(micro_batches, None, sum(sizes))
+    return replace(batch, first_row=first_row, missing=given - batch.samples)

@@ -20,7 +20,8 @@ from torch.utils.data import DataLoader, Subset, TensorDataset, default_collate
 from nnlo.data.arrays.dataset import ArrayDataset, list_leaves
 from nnlo.data.arrays.masks import fill_masked_batch
 from nnlo.data.arrays.rows import Rows, is_column, take_rows
-from nnlo.data.base import Arrays, Data, Span, concatenate, is_pair, split_batch
+from nnlo.data.base import Arrays, Data, Span, concatenate, is_pair, name_generator, split_batch
+from nnlo.data.batches.stream_parts import PartCollation, StreamPart
 from nnlo.data.buffer import map_arrays
 from nnlo.data.datasets.collate import choose_collate, is_marking
 from nnlo.data.datasets.fingerprint import fingerprint
@@ -351,17 +352,34 @@ class _StreamReader(_Reader):
     streams: dict[int, Iterator[Any]] = field(default_factory=dict)
     has_position = True
 
-    def read(self, key: int, number: int, processes: int, seed: int, epoch: int | None, info: WorkerInfo | None) -> Any:
-        """The next batch of the pass `key`, in a list that is empty at its end."""
+    def read(
+        self,
+        key: int,
+        number: int,
+        processes: int,
+        seed: int,
+        epoch: int | None,
+        info: WorkerInfo | None,
+        collation: PartCollation | None,
+    ) -> Any:
+        """The next batch of the pass `key`, or a `collation` of its samples, in a list that is empty at its end."""
         set_worker_info(self.dataset, number, processes, seed + number)
         if key not in self.streams:
             self.set_epoch(epoch)
-            self.streams[key] = iterate_isolated(self.loader, seed + number)
+            loader = _without_collation(self.loader) if collation else self.loader
+            self.streams[key] = iterate_isolated(loader, seed + number)
         with WorkerContext(lambda: info):
             for batch in self.streams[key]:
-                return [batch]
+                return [collation(self.loader.collate_fn, batch) if collation else batch]
         del self.streams[key]
         return []
+
+
+def _without_collation(loader: DataLoader[Any]) -> DataLoader[Any]:
+    """A copy of the loader that yields the list of each batch's samples."""
+    twin = copy.copy(loader)
+    twin.collate_fn = list
+    return twin
 
 
 class IterableData(Data):
@@ -393,6 +411,11 @@ class IterableData(Data):
         return self._loader.dataset
 
     @property
+    def has_own_collation(self) -> bool:
+        """Whether the user's `collate_fn` makes the batches from single samples."""
+        return self._loader.batch_size is not None and not self.stacks_samples
+
+    @property
     def can_change_batch_size(self) -> bool:
         """Whether this process makes the batches from single samples."""
         return self._loader.batch_size is not None and not self.processes.count
@@ -421,19 +444,28 @@ class IterableData(Data):
 
     def generate_data(self) -> Iterator[Any]:
         """Yield the batches of one pass; those of loader processes in turn, as a DataLoader does."""
+        return self._generate(None)
+
+    def generate_parts(self, plan_collation: Callable[[int], PartCollation]) -> Iterator[StreamPart]:
+        """Yield a part of each batch of one pass. `plan_collation` gets the number of each request for a batch."""
+        with report_io_error(name_generator(self)):
+            yield from self._generate(map(plan_collation, count()))
+
+    def _generate(self, collations: Iterator[PartCollation] | None) -> Iterator[Any]:
         processes = self.processes
         if not processes.count:
             self._reader.set_epoch(self._epoch)
-            for batch in self._loader:
-                yield batch
+            for batch in _without_collation(self._loader) if collations else self._loader:
+                yield next(collations)(self.collate_fn, batch) if collations else batch
                 self._reader.set_epoch(self._epoch)  # the workers of one process share the dataset
             return
         key = next(_STREAM_KEYS)
         seed = int(torch.randint(1 << 62, (), device="cpu"))
 
         def request(number: int) -> tuple[int, Any]:
+            collation = next(collations) if collations else None
             return number, processes.submit(
-                number, "read", key, number, processes.count, seed, self._epoch, get_worker_info()
+                number, "read", key, number, processes.count, seed, self._epoch, get_worker_info(), collation
             )
 
         pending = deque(map(request, range(processes.count)))

@@ -9,6 +9,9 @@ from nnlo.logs import LOG
 #: Batches are read ahead, so the epoch that a checkpoint interrupts need not be the last one that was read.
 _KEPT_EPOCHS = 3
 
+#: This bit marks the digest of a stream's samples, which cannot be compared with one of its collated batches.
+OF_SAMPLES = 1 << 32
+
 #: For each epoch, how many of its batches have been read, and their digest. A sampler's epoch counts as one batch.
 Orders = Mapping[int, tuple[int, int]]
 
@@ -54,7 +57,7 @@ class ReplayCheck:
             return
         saved_batches, saved_digest = self._saved[epoch]
         if batches == saved_batches:
-            self._differs = digest != saved_digest
+            self._differs = digest != saved_digest and digest & OF_SAMPLES == saved_digest & OF_SAMPLES
         ends_early = is_complete and batches < saved_batches
         if ends_early or (self._differs and batches > self._skipped):
             self._saved = {}

@@ -48,9 +48,10 @@ class Shard(ABC):
         worker: This worker's rank among the workers that share the pass.
         position: The number of batches that this worker has taken.
         is_split: Whether the worker gets a slice of every batch, instead of whole batches.
+        cuts_rows: Whether that slice is cut from a collated batch, along its first axis.
     """
 
-    is_split = False
+    is_split = cuts_rows = False
     worker: WorkerRank
     position = 0
 

@@ -38,7 +38,7 @@ from nnlo.loop.data.proxy import install_proxy
 from nnlo.loop.data.queue import FetchedBatch
 from nnlo.loop.data.reading import BatchReader, Feed, copy_loader, find_arrays, is_plain
 from nnlo.loop.data.shards import EndlessShard, GraphShard, PartitionShard, RoundRobinShard, Shard, WorkerRank
-from nnlo.loop.data.split import CollatedShard, RowsShard, SplitShard, Splitter
+from nnlo.loop.data.split import CollatedShard, CollatingShard, RowsShard, SliceCollator, SplitShard, Splitter
 from nnlo.loop.data.streams import SelfSharding, Sharding, StreamShard
 from nnlo.observer import Observer
 from nnlo.runtime.worker_info import WorkerInfo
@@ -402,7 +402,25 @@ class LoaderSource:
             return open_shard(info)
         full = self.batch_size or splitter.ready_size or refuse(UNKNOWN_SIZE)
         splitter.warn_of_uneven_parts(full, worker)
-        return RowsShard(partial(open_shard, alone), worker, splitter, full, self._layout, is_first=not self.passes)
+        arguments = worker, splitter, full, self._layout, not self.passes
+        if not self._collates_slices:
+            return RowsShard(partial(open_shard, alone), *arguments)
+        reading = self._choose_reading(may_seed)
+        assert reading is not None
+
+        def open_parts(rank: WorkerRank) -> Shard:
+            own_seed = mix_seed(seed, seeds.number)
+            collator = SliceCollator(self.loader.collate_fn, reading, own_seed, splitter, full, rank)
+            parts = copy_loader(self.loader, None, collate_fn=collator)
+            return StreamShard(parts, self.sharding, alone, (seed, seeds.number), may_seed)
+
+        return CollatingShard(open_parts, *arguments)
+
+    @property
+    def _collates_slices(self) -> bool:
+        """Whether this is a stream whose `collate_fn`, the user's own, gets each worker's samples by themselves."""
+        has_samples = isinstance(self.loader.dataset, IterableDataset) and self.batch_size > 0
+        return has_samples and is_plain(self.loader) and not (self.stacks or self._collates_whole)
 
     def _warn_of_collation(self, worker: WorkerRank, may_seed: bool) -> None:
         """Warn if `collate_whole` has no effect or cannot seed. It is no error, as a later loader may need it."""

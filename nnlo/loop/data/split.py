@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import weakref
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any
 
+from nnlo.data.batches.stream_parts import PartCollation, StreamPart
 from nnlo.data.cut import (
     ALL_ROWS,
     LEAST_PART,
@@ -16,9 +19,11 @@ from nnlo.data.cut import (
     cut_global_batch,
     warn_of_uneven_parts,
 )
+from nnlo.data.datasets.collate import Collate
 from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.data.datasets.layout import FIRST_BATCHES, BatchLayout, fits
 from nnlo.data.datasets.micro_batches import cut_micro_batches
+from nnlo.data.datasets.reading import Collations, Reading
 from nnlo.data.loader import mix_seed
 from nnlo.errors import DataError
 from nnlo.loop.data.orders import PassOrder, count_keys
@@ -193,6 +198,8 @@ class SplitShard(MapShard):
 class CollatedShard(SplitShard):
     """The shard for `collate_whole`: each worker collates the whole global batch, then keeps its own rows."""
 
+    cuts_rows = True
+
     def __init__(self, *arguments: Any, layout: BatchLayout) -> None:
         super().__init__(*arguments)
         self._layout = layout
@@ -214,7 +221,7 @@ class CollatedShard(SplitShard):
 
 
 class RowsShard(Shard):
-    """Reads every global batch whole and keeps this worker's rows, for streams and for already batched data.
+    """Reads every global batch whole and keeps this worker's rows, for ready batches and most streams.
 
     Args:
         open_whole: Opens the unsharded pass, as a single process would read it.
@@ -225,7 +232,7 @@ class RowsShard(Shard):
         is_first: Whether the script has not trained on the loader yet, also before a resume.
     """
 
-    is_split = True
+    is_split = cuts_rows = True
 
     def __init__(
         self,
@@ -315,3 +322,53 @@ class RowsShard(Shard):
 
     def close(self) -> None:
         self._whole.close()
+
+
+class SliceCollator:
+    """The `collate_fn` of a `CollatingShard`: it gives the user's function this worker's slice of the samples.
+
+    A loader process has its own copy, and so keeps the shares with which the pass has begun.
+    """
+
+    def __init__(
+        self, collate: Collate, reading: Reading, seed: int, splitter: Splitter, full: int, worker: WorkerRank
+    ) -> None:
+        self._collate = collate
+        self._describe = partial(splitter.describe_part, full=full, worker=worker)
+        self._collation = PartCollation(self._choose_rows, reading, seed)
+
+    def _choose_rows(self, samples: int) -> slice:
+        rows = self._describe(samples).rows
+        assert rows is not None
+        return rows
+
+    def __call__(self, samples: list[Any]) -> tuple[StreamPart, BatchMetadata]:
+        return self._collation(self._collate, samples), self._describe(len(samples))
+
+
+class CollatingShard(RowsShard):
+    """Reads all samples of a stream, and collates only this worker's.
+
+    Args:
+        open_parts: Given this worker's rank, opens the unsharded pass, with a `SliceCollator`.
+        arguments: The other arguments of `RowsShard`.
+    """
+
+    cuts_rows = False
+
+    def __init__(self, open_parts: Callable[[WorkerRank], Shard], *arguments: Any) -> None:
+        shard = weakref.proxy(self)  # a cycle would keep the loader's processes alive
+        super().__init__(lambda: open_parts(shard.worker), *arguments)
+
+    def take(self) -> tuple[Any, BatchMetadata] | None:
+        taken = self._whole.take()
+        if taken is None:
+            return None
+        (part, metadata), _ = taken
+        if not self.position:
+            self._first_batch = part.features + part.labels
+        self.position += 1
+        batch = part.collated
+        if isinstance(batch, Collations):
+            return batch.whole, metadata._replace(micro_batches=batch.batches, micro_rows=batch.rows)
+        return batch, metadata

@@ -7,9 +7,10 @@ import os
 import socket
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain, islice
+from typing import Any, TypeGuard
 
 import numpy as np
 
@@ -17,18 +18,22 @@ from nnlo.combinations import OWN_SHARDS, refuse
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_gather, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.base import Data, count_batch, count_epoch_samples
+from nnlo.data.batches.stream_loader import StreamPartsLoader
+from nnlo.data.batches.stream_parts import PartCollation, take_no_rows
+from nnlo.data.cut import Shares, choose_probe_rows
 from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.datasets.fingerprint import fingerprint
-from nnlo.data.datasets.layout import FIRST_BATCHES, UNPREPARED, BatchLayout, fits, make_team_layout
+from nnlo.data.datasets.layout import FIRST_BATCHES, BatchLayout, fits, make_team_layout
 from nnlo.data.datasets.micro_batches import has_rows
 from nnlo.data.datasets.order_digest import OrderDigest, has_same_samples, summarize_samples
+from nnlo.data.datasets.reading import Reading
 from nnlo.data.datasets.self_sharding import depends_on_worker
 from nnlo.data.datasets.wrappers import IterableData
 from nnlo.data.loader import GeneratorLoader, RewindingGeneratorLoader, RowsLoader, join_sides, mix_seed
 from nnlo.data.order.balance import BalanceMonitor
 from nnlo.data.order.first_pass import EndlessWatcher
 from nnlo.data.order.replay_check import ReplayCheck
-from nnlo.data.plan import BatchRange, ProbeBatch, TrainingDataPlan, ValidationDataPlan, ValidationSource
+from nnlo.data.plan import BatchRange, LoaderFactory, ProbeBatch, TrainingDataPlan, ValidationDataPlan, ValidationSource
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator
 from nnlo.errors import DataError, NnloError, OptionsError
 from nnlo.io_errors import suppress_unless_io_error
@@ -36,6 +41,7 @@ from nnlo.logs import LOG, warn_once
 from nnlo.manager.data_probe import (
     compare_samples,
     cut_sample,
+    make_part_probe,
     read_batches,
     read_first_batch,
     read_on_all,
@@ -73,7 +79,9 @@ class _GeneratorProbe:
         needs_stream: Whether the generator needs its own random state: it uses torch's RNG, as training does, or
             its order has to be the same on all workers.
         draws: Whether it draws from any global generator.
-        layout: With split batches, where the samples lie in the arrays of a batch.
+        part: With split batches, a worker's part of the first batch.
+        layout: Where the samples lie in the arrays of a batch, if split batches are cut by their rows.
+        whole_reason: Why they cannot be cut, and the cure; else empty.
         team_warning: Why a team may cut these batches wrongly; empty if nothing suggests so.
     """
 
@@ -84,7 +92,9 @@ class _GeneratorProbe:
     order: int | None = None
     needs_stream: bool = False
     draws: bool = False
-    layout: BatchLayout = field(default_factory=BatchLayout)
+    part: ProbeBatch | None = None
+    layout: BatchLayout | None = None
+    whole_reason: str = ""
     team_warning: str = ""
 
 
@@ -182,7 +192,7 @@ async def plan_generator(
 async def _plan_split_generator(
     transport: Transport, job: Job, data: Data, worker: int, checks_balance: bool
 ) -> TrainingDataPlan:
-    """Return the data plan for `split_batches`: each worker runs the whole generator, and keeps its rows of a batch."""
+    """Return the data plan for `split_batches`: each worker runs the whole generator, and keeps its part of a batch."""
     await _begin_first_epoch(transport, job, data)
     data, starts = await share_object(transport, job, data)
     unread = HeldStates(find_generators({"data": data}).values())
@@ -191,17 +201,14 @@ async def _plan_split_generator(
     is_worker = job.topology.nodes[transport.rank].worker
     probe = await _probe_on_workers(transport, job, data)
     await watch_loader(transport, job, starts)
-    by_rank = await all_gather_object(transport, [probe.samples, probe.order, probe.needs_stream])
+    by_rank = await all_gather_object(transport, [probe.samples, probe.order, probe.needs_stream, probe.whole_reason])
     first, *others = (by_rank[lead] for lead in job.topology.leads)
     if any(other != first for other in others):
         fault = f"{_OTHER_BATCHES}, as with an unseeded generator"
         await run_on_all(transport, partial(refuse, OWN_SHARDS, fault=fault))
-    samples, _, needs_stream = first
+    samples, _, needs_stream, whole_reason = first
     await _require_samples(transport, data, samples)
     workers = job.topology.workers
-    shares = job.config.ranks.first_shares(workers)
-    size = min(samples, data.batch_size)
-    sample = await run_on_all(transport, lambda: probe.sample and cut_sample(probe.sample, size, shares, probe.layout))
     batches = -(-samples // data.batch_size)
     seed = derive_seed(job.seed, SeedPurpose.SHUFFLE, 0)
     epoch_seed = partial(mix_seed, seed) if needs_stream else None
@@ -214,8 +221,13 @@ async def _plan_split_generator(
         warn_of_nested_lists(data, probe.sample)
     watchers = watch_count(transport, job, data, probe.sample, [samples])
     replay_check = ReplayCheck()
+    is_cut_by_rows = bool(probe.layout or whole_reason)
+    whole_loader: Callable[..., GeneratorLoader] = RewindingGeneratorLoader
+    if _has_own_collation(data):
+        whole_loader = partial(StreamPartsLoader, reading=_choose_stream_reading(job, is_cut_by_rows))
+    digests: dict[int, int] = {}
     make_whole = partial(
-        RewindingGeneratorLoader,
+        whole_loader,
         data,
         monitor=monitor,
         epoch_seed=epoch_seed,
@@ -224,24 +236,43 @@ async def _plan_split_generator(
         starts=starts,
         replay_check=replay_check,
         watchers=watchers,
+        digests=digests if workers > 1 else None,
     )
-    digests: dict[int, int] = {}
-    make_loader = partial(RowsLoader, make_whole, probe.layout, digests=digests if workers > 1 else None)
+    make_loader: LoaderFactory = partial(RowsLoader, make_whole, probe.layout) if is_cut_by_rows else make_whole
     locator = BatchLocator(worker, workers, batches)
     return TrainingDataPlan(
         samples,
         (UNBOUNDED,),
         1,
-        sample,
+        probe.part or probe.sample,
         make_loader,
         measured,
         locator=locator,
+        whole_reason=whole_reason,
         generated_batches=batches,
         is_replicated=True,
         digest_order=digests.get,
         rewind=unread.restore,
         epoch_starts=starts,
         replay_check=replay_check,
+    )
+
+
+def _has_own_collation(data: Data) -> TypeGuard[IterableData]:
+    return isinstance(data, IterableData) and data.has_own_collation
+
+
+def _choose_stream_reading(job: Job, collates_whole: bool) -> Reading:
+    """Return how a stream's samples are collated. Micro-batches are rows of the collated part, if that has rows."""
+    ranks = job.config.ranks
+    return Reading(
+        is_seeded=True,
+        has_own_collation=True,
+        takes_batches=False,
+        has_getitems=True,
+        size=None if collates_whole else ranks.micro_batch,
+        is_fixed=ranks.fixed_micro_batches,
+        cuts_rows=not ranks.fixed_micro_batches,
     )
 
 
@@ -445,20 +476,87 @@ def _probe_generator(job: Job, data: Data) -> _GeneratorProbe:
     return probe
 
 
-def _find_full_batch(data: Data, probe: _GeneratorProbe) -> None:
-    """Set `probe.sample` and `probe.layout` from the first batch of full size, if an early batch has that size.
+def _plan_parts(job: Job, data: Data, probe: _GeneratorProbe) -> None:
+    """Find out how split batches are divided: by their samples, by their rows, or not at all; and count an epoch."""
+    assert probe.sample is not None
+    shares = job.config.ranks.first_shares(job.topology.workers)
+    if _has_own_collation(data):
+        if not job.config.ranks.collate_whole:
+            with suppress_unless_io_error("collating a batch"):  # a collate_fn may count on the size of its batch
+                _count_by_samples(job, data, probe, shares)
+                return
+        _count_by_samples(job, data, probe, None)
+    try:
+        layout = _find_full_batch(data, probe)
+        if not _has_own_collation(data):
+            _count_epoch(data, probe, lambda x, y: layout.count(join_sides(x, y), count_batch(x, y)))
+        probe.part = cut_sample(probe.sample, min(probe.samples, data.batch_size), shares, layout)
+        probe.layout = layout
+    except OptionsError as refusal:
+        _require_rows(job, data, probe.sample)
+        probe.whole_reason = str(refusal)
+        if not _has_own_collation(data):
+            _count_epoch(data, probe, count_batch)
+
+
+def _count_by_samples(job: Job, data: IterableData, probe: _GeneratorProbe, shares: Shares | None) -> None:
+    """Count and digest the samples of a pass. Only with `shares`, a part is collated, to become `probe.part`."""
+    reading = replace(_choose_stream_reading(job, collates_whole=False), cuts_rows=False)
+
+    def plan_collation(number: int) -> PartCollation:
+        choose_rows = take_no_rows if probe.part or shares is None else partial(choose_probe_rows, shares=shares)
+        return PartCollation(choose_rows, reading, number)
+
+    digest = OrderDigest()
+
+    def measure_parts() -> Iterator[int]:
+        for part in data.generate_parts(plan_collation):
+            digest.update(*part.digested)
+            if part.collated and part.collated.batches and not probe.part:
+                probe.part = make_part_probe(data, part.collated)
+            yield part.samples
+
+    probe.samples = count_epoch_samples(measure_parts())
+    probe.order = digest.value
+
+
+def _count_epoch(data: Data, probe: _GeneratorProbe, count: Callable[[Any, Any], int]) -> None:
+    """Count and digest the batches of a pass; with the user's own `count_data`, digest only the first batch."""
+    digest = OrderDigest()
+
+    def measure_batches() -> Iterator[int]:
+        for x, y in data.checked_batches():
+            digest.update(x, y)
+            yield count(x, y)
+
+    if type(data).count_data is Data.count_data:
+        probe.samples = count_epoch_samples(measure_batches())
+    else:
+        if probe.sample:
+            digest.update(probe.sample.x, probe.sample.y)
+        probe.samples = int(data.count_data())
+    probe.order = digest.value
+
+
+def _find_full_batch(data: Data, probe: _GeneratorProbe) -> BatchLayout:
+    """Return the layout of the first batch of full size, which becomes `probe.sample`, if an early batch has that size.
 
     A short batch would be mistaken for a batch whose first axis is time.
     """
-    way = "" if data.guesses_batch_size else "state the true batch size (--batch), or "
-    probe.layout = BatchLayout(f"{way}in a custom loop {UNPREPARED}", data.stacks_samples, warns=not data.worker)
+    way = "give a DataLoader of single samples"
+    if not data.guesses_batch_size:
+        way = f"state the true batch size (--batch), or {way}"
+    if _has_own_collation(data):
+        way = "let collate_fn take any number of samples, without --collate-whole"
+    layout = BatchLayout(way, data.stacks_samples, warns=not data.worker)
     if probe.sample and data.guesses_batch_size:
-        probe.layout.count(join_sides(probe.sample.x, probe.sample.y), data.batch_size)
+        layout.count(join_sides(probe.sample.x, probe.sample.y), data.batch_size)
     for sample in chain([probe.sample], islice(read_batches(data), 1, FIRST_BATCHES)):
         if sample and fits(batch := join_sides(sample.x, sample.y), data.batch_size):
-            probe.layout.take(batch, slice(None), data.batch_size)
+            layout.take(batch, slice(None), data.batch_size)
             probe.sample = sample
-            return
+            break
+    return layout
 
 
 def _require_rows(job: Job, data: Data, sample: ProbeBatch) -> None:
@@ -531,26 +629,15 @@ def _inspect_generator(job: Job, data: Data, probe: _GeneratorProbe) -> None:
         )
     if job.has_teams and probe.sample:
         probe.team_warning = _check_time_first(data, probe.sample)
-    digest = OrderDigest()
-
     if job.splits_batches and probe.sample:
-        _find_full_batch(data, probe)
-    elif probe.sample:
+        _plan_parts(job, data, probe)
+        return
+    if probe.sample:
         _require_rows(job, data, probe.sample)
-
-    def measure_batches() -> Iterator[int]:
-        for x, y in data.checked_batches():
-            digest.update(x, y)
-            samples = count_batch(x, y)
-            yield probe.layout.count(join_sides(x, y), samples) if job.splits_batches else samples
-
-    if compares_order and type(data).count_data is Data.count_data:
-        probe.samples = count_epoch_samples(measure_batches())
+    if compares_order:
+        _count_epoch(data, probe, count_batch)
     else:
-        if compares_order and probe.sample:
-            digest.update(probe.sample.x, probe.sample.y)
         probe.samples = int(data.count_data())
-    probe.order = digest.value if compares_order else None
 
 
 async def plan_generator_validation(

@@ -6,11 +6,19 @@ rest, and get its gradient and its buffers in the usual exchange. So each of the
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 
+from torch import nn
+
+from nnlo.comm.agreement import all_gather_object
+from nnlo.comm.base import Transport
 from nnlo.data.plan import TrainingDataPlan
 from nnlo.logs import LOG
+from nnlo.manager.setup.probe import list_trial_batches
 from nnlo.model.global_batch.gathered_loss import LossRule
+from nnlo.model.global_batch.time_axis import watch_time_axis
 from nnlo.training.job import Job
 
 
@@ -26,6 +34,29 @@ def compute_whole(job: Job, reason: str) -> Job:
     if not job.splits_batches or job.batch_parts == 1:
         return job
     return replace(job, whole_reason=reason)
+
+
+@contextmanager
+def watch_batch_axis(job: Job, module: nn.Module, data: TrainingDataPlan) -> Iterator[list[str]]:
+    """A context for the probe. It yields a list, which gets a finding if collated batches are cut along their time."""
+    findings: list[str] = []
+    with ExitStack() as watches:
+        if data.sample and data.cut and data.is_replicated and job.batch_parts > 1:
+            for part in list_trial_batches(data.sample, module):
+                watches.enter_context(watch_time_axis([module], (part.x, part.y), part.samples, findings.append))
+        yield findings
+
+
+async def follow_data(transport: Transport, job: Job, data: TrainingDataPlan, findings: list[str]) -> Job:
+    """Return the job, with whole batches if the batches cannot be cut, or `watch_batch_axis` has `findings`.
+
+    Every rank must call this.
+    """
+    if data.whole_reason:
+        return compute_whole(job, data.whole_reason)
+    if data.cut and data.is_replicated and (found := list(filter(None, await all_gather_object(transport, findings)))):
+        return compute_whole(job, f"{found[0][0]}: put the samples first, or give a DataLoader of single samples")
+    return job
 
 
 def apply_whole(job: Job, data: TrainingDataPlan, warns: bool) -> Job:

@@ -219,8 +219,6 @@ class Unseeded(Stream):
     [
         (Sharded(SAMPLES), 10, "shards_itself"),
         (Unseeded(SAMPLES), 10, "other batches on each worker"),
-        (DataLoader(Stream([(torch.zeros(5, 8, 4), torch.zeros(5, 8))] * 3), None), 8, r"8 has .* shape \(5, 8, 4\)"),
-        (DataLoader(Stream([(X, Y)]), None), 10, "state the true batch size"),
     ],
 )
 def test_data_that_cannot_be_cut_are_refused(data, batch, text):

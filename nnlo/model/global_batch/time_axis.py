@@ -1,0 +1,53 @@
+"""Notices if a batch has been cut along its time axis.
+
+The shape of a ready batch cannot show which of its axes is time. But torch's recurrent and attention layers state it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
+
+from nnlo.tensors.structure import list_arrays
+
+
+@contextmanager
+def watch_time_axis(models: Iterable[nn.Module], part: Any, rows: int, report: Callable[[str], None]) -> Iterator[None]:
+    """Within this context, call `report` if a layer takes the rows of a batch for the steps of sequences.
+
+    Args:
+        models: Have the layers.
+        part: A worker's part of a batch, which was cut along the first axis.
+        rows: The length of that axis.
+        report: Gets the finding, in words.
+    """
+    shapes = {tuple(array.shape[:2]) for array in list_arrays(part) if array.ndim > 1 and not _is_nested(array)}
+    # With one row, or as many as the next axis has, a layer's input looks the same if the model has transposed it.
+    shapes = {shape for shape in shapes if 1 < shape[0] == rows != shape[1]}
+
+    def watch_first_call(layer: nn.Module) -> RemovableHandle:
+        def check(_: nn.Module, inputs: tuple[Any, ...]) -> None:
+            if torch.compiler.is_compiling():
+                return
+            handle.remove()
+            x = inputs[0] if inputs else None
+            if isinstance(x, Tensor) and x.ndim == 3 and not x.is_nested and tuple(x.shape[:2]) in shapes:
+                report(f"a {type(layer).__name__} takes the first axis of a batch for time, and nnlo cuts that axis")
+
+        handle = layer.register_forward_pre_hook(check)
+        return handle
+
+    with ExitStack() as hooks:
+        for layer in (layer for model in models for layer in model.modules()):
+            if shapes and isinstance(layer, nn.RNNBase | nn.MultiheadAttention) and not layer.batch_first:
+                hooks.enter_context(watch_first_call(layer))
+        yield
+
+
+def _is_nested(array: Any) -> bool:
+    return isinstance(array, Tensor) and array.is_nested
