@@ -63,7 +63,7 @@ class Network(nn.Module):
         return self.head(hidden if "loss" in self.way else self.refine(hidden, is_flagged))
 
     def refine(self, hidden, rows):
-        return hidden.index_put((rows,), self.branch(hidden[rows])) if rows.any() else hidden
+        return hidden.index_put((rows,), self.branch(hidden[rows]).to(hidden.dtype)) if rows.any() else hidden
 
 
 def step(model, batch):

@@ -2,7 +2,8 @@
 
 In `fit`, the `GradientEngine` awaits `StepCalls.gather` between the forward pass and a gathered loss. For `nnlo.gather`
 and BatchNorm (`model/sync_norm/`, `keras/norms.py`), a `PausingEngine` runs the step in a thread, which waits for each
-of the `StepCalls`. On CPUs, the round's statistics are the last of these calls. Custom loops use `loop/gather/`.
+of the `StepCalls`. On CPUs, the round's statistics are the last of these calls. With split batches, a
+`RetryingEngine` computes a batch whole if the workers' calls of BatchNorm differ. Custom loops use `loop/gather/`.
 
 Layers see the other workers only as a `StepGroup`. In `fit`, a worker without samples adds zeros to the others' calls;
 in a custom loop, it runs a padding batch. There, `HeldPart` (`loop/gather/held_part.py`) tells gathers and layers

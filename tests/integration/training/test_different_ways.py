@@ -50,6 +50,16 @@ def test_buckets_may_have_left(way, shares):
     check(way, bucket_mib=0.001, batch_shares=shares)
 
 
+@pytest.mark.slow
+def test_a_loss_scale_may_repeat_a_step():
+    x, y = make_arrays()
+    model = Network("last layer").float()
+    loader = DataLoader(TensorDataset(x.float(), y), BATCH)
+    fit(model, loader, step=lambda model, batch: step(model, [batch[0].clone(), batch[1]]), amp="fp16")
+    expected, _ = train_by_torch("last layer")
+    torch.testing.assert_close(model.double().state_dict(), expected.state_dict(), atol=3e-3, rtol=0)
+
+
 def test_a_round_may_have_several_batches():
     check("last layer", every=3, mode="allreduce", sync_every=3)
 
