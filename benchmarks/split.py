@@ -186,7 +186,7 @@ def run_rank(names: list[str], fields: list[Any], classes: int, steps: int, fold
     keep_freed_memory()  # which nnlo would do only for the programs after its first
     row = Row(*fields)
     batch = row.part * comm.size
-    options = ({"compress": "fp16"} if row.fp16 else {}) | ({"sync_batchnorm": True} if row.norms else {})
+    options = {"compress": "fp16"} if row.fp16 else {}
     results = {}
     for name in ("DDP", *names):
         model, data, loss = make_workload(row, (UNTIMED_STEPS + steps + 1) * batch, classes)

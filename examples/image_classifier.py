@@ -42,9 +42,7 @@ scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, args.epochs)
 
 splits = args.mode == "allreduce"  # in other modes, each worker takes whole batches
 restore = "auto" if args.checkpoint else None
-run = nnlo.init(
-    mode=args.mode, split_batches=splits, sync_batchnorm=splits, checkpoint=args.checkpoint, restore=restore
-)
+run = nnlo.init(mode=args.mode, split_batches=splits, checkpoint=args.checkpoint, restore=restore)
 model, optimizer, loader, val_loader, scheduler = run.prepare(model, optimizer, loader, val_loader, scheduler)
 
 

@@ -136,7 +136,6 @@ class TrainingCheck:
             model,
             task.files,
             split_batches=True,
-            sync_batchnorm=True,
             batch=task.batch,
             epochs=1,
             shuffle=False,

@@ -111,7 +111,7 @@ def init(
             of workers gives the weights of one process. All ranks then leave this call with rank 0's states of the
             global generators of torch, NumPy and Python. `batch` states the size of ready batches, such as the
             items of a loader with `batch_size=None`. `batch_shares`, a list or "auto", gives workers unequal parts.
-            `sync_batchnorm=True` lets BatchNorm see the global batch, and `collate_whole=True` a `collate_fn`.
+            BatchNorm sees the global batch unless `sync_batchnorm=False`, and a `collate_fn` with `collate_whole`.
             `micro_batch` and `fixed_micro_batches` are for gradient accumulation with `Run.accumulate`.
 
     Returns:

@@ -120,7 +120,7 @@ class MPIManager(LegacyAttributes):
             the name of a dataset in the files. Each batch is sorted by size, and cut into parts of equal cost.
         gather_loss: With `split_batches`, whether the loss gets the outputs and labels of the global batch. By default,
             they are gathered up to 256 MiB, unless the loss is known to be a mean. Give False for a mean of your own.
-        sync_batchnorm: Whether BatchNorm layers normalise over the samples of all workers.
+        sync_batchnorm: Whether BatchNorm layers normalise over all workers; by default, with `split_batches`.
         collate_whole: Collates the whole batch, and then cuts it by rows into the workers' parts and micro-batches.
         micro_batch: The most samples that the model gets at once. The weights are the same as with whole batches.
         fixed_micro_batches: With `split_batches`, micro-batches and their random numbers do not depend on the ranks.

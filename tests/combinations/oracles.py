@@ -19,7 +19,7 @@ from nnlo.errors import DataError, OptionsError, TrainingError
 from nnlo.model.backward.flat_grad import DIRECT_LINEAR_GRAD
 from tests.combinations.cases import NEUTRAL, modes_with_option
 from tests.combinations.plain import count_workers, has_plain_loop, list_steps, train_plainly
-from tests.combinations.problems import ROWS, TRAINED, WITH_BUFFERS, Problem
+from tests.combinations.problems import ROWS, TRAINED, Problem
 
 _WRITING = dict.fromkeys(("checkpoint", "keep_best", "record", "output", "timeline", "csv", "jsonl", "save_best"))
 _STOPPING = {"early_stopping", "target_metric"}
@@ -135,8 +135,7 @@ def _equals_one_process(case):
     """Whether batches are split, and all code that needs the global batch gets it."""
     if "split_batches" not in case or case.keys() & {"compress", "amp"} or case.get("gather_loss") is False:
         return False
-    has_local_norm = case.get("net") in WITH_BUFFERS and "sync_batchnorm" not in case
-    return "fixed_micro_batches" in case or not (has_local_norm or case.get("net") == "dropout")
+    return "fixed_micro_batches" in case or case.get("net") != "dropout"
 
 
 def _is_on_a_graph(case):

@@ -34,7 +34,7 @@ def assert_exact(found, expected):
     torch.testing.assert_close(found, expected, atol=1e-9, rtol=1e-9)
 
 
-def compare(comm, script, warning=None, sync_batchnorm=True):
+def compare(comm, script, warning=None, sync_batchnorm=None):
     """Run the script without nnlo and on all ranks, where it must get no other warning than the one given."""
     expected = script(Alone())
     with loops.warnings_of_nnlo() as texts, running(comm, split_batches=True, sync_batchnorm=sync_batchnorm) as run:
@@ -177,7 +177,7 @@ def body_a_validation_on_whole_batches_is_not_joined(comm, way):
             validate()
         return counts
 
-    compare(comm, script, sync_batchnorm=None)
+    compare(comm, script)
 
 
 @pytest.mark.parametrize("function", ["run.gather", "nnlo.gather"])
@@ -215,7 +215,7 @@ def body_scalar_outputs_stay_as_they_are(comm):
 
         return loops.train(run, WithScalars(), batches(27), loss=loss)
 
-    compare(comm, script, sync_batchnorm=None)
+    compare(comm, script)
 
 
 def body_a_temperature_with_an_axis_is_named_and_a_vector_loss_refused(comm):
@@ -261,7 +261,7 @@ def body_a_gradient_penalty_passes_through_a_model_that_gathers(comm, epochs):
                 optimizer.step()
         return model.state_dict()
 
-    compare(comm, script, sync_batchnorm=None)
+    compare(comm, script)
 
 
 @pytest.mark.sampled(3)
@@ -276,7 +276,7 @@ def body_a_derivative_of_own_rows_is_exact(comm, way):
         loops.train(run, model, batches(27), loss=loss, epochs=1)
         return model.state_dict()
 
-    compare(comm, script, sync_batchnorm=None)
+    compare(comm, script)
 
 
 @pytest.mark.sampled(3)
@@ -355,7 +355,7 @@ def body_a_reentrant_checkpoint_may_gather(comm, way):
             optimizer.step()
         return model.state_dict()
 
-    compare(comm, script, sync_batchnorm=None)
+    compare(comm, script)
 
 
 def body_a_reentrant_checkpoint_in_eval_mode_is_refused(comm):

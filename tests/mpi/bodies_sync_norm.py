@@ -3,24 +3,24 @@
 import copy
 import io
 import pickle
-from unittest import mock
 
 import pytest
 import torch
+import torch.nn.functional as F
 from torch import nn
 
 import nnlo
 from nnlo.errors import OptionsError
-from nnlo.logs import LOG, WARNED_ONCE, warn_once
 from tests.mpi.bodies import bodies_test
 from tests.support import loops, sharded
 from tests.support.loops import Alone, running, train, warnings_of_nnlo
 from tests.support.norms import assert_exact, assert_plain, batches, network, penalize_gradient
+from tests.support.plain_steps import plain_entropy
 from tests.support.torchscript import HAS_TORCHSCRIPT
 
 test = bodies_test(ranks=(3,), seconds=120, others=())
 
-EXACT = {"split_batches": True, "sync_batchnorm": True}
+EXACT = {"split_batches": True}
 #: Those that change when and how often the workers meet. The tests of `fit` have all kinds.
 LAYERS = ("twice", "empty inputs", "far from 0", "checkpointed", "reentrant", "eval mode without running statistics")
 
@@ -146,26 +146,52 @@ def body_false_keeps_each_part_by_itself(comm):
     assert_exact(*states)
 
 
-def body_without_the_option_one_warning_names_it(comm):
-    with warnings_of_nnlo() as texts, running(comm, split_batches=True) as run:
+def body_a_model_gets_no_warning(comm):
+    with warnings_of_nnlo() as texts, running(comm, **EXACT) as run:
         train(run, network(), batches())
-    assert sum(comm.allgather(sum("sync_batchnorm=True" in text for text in texts))) == 1
+    assert not texts
 
 
-@pytest.mark.parametrize(("option", "text"), [(None, "sync_batchnorm=True"), (True, "no BatchNorm layer")])
-def body_a_search_warns_once_on_its_first_rank(comm, option, text):
-    def build(has_norm, width):
-        return network() if has_norm else nn.Sequential(nn.Linear(6, width), nn.Linear(width, 3)).double()
+def body_forces_may_come_from_torch_func(comm):
+    def loss(model, batch):
+        return (torch.func.grad(lambda x: model(x).tanh().sum())(batch[0]) - batch[0]).square().mean()
 
-    space = {"has_norm": [True, False], "width": [2, 3]}
-    options = {"hyper_opt": "grid", "block_size": 2, "epochs": 1, "verbose": False, **EXACT, "sync_batchnorm": option}
-    warn_once.cache_clear()
-    WARNED_ONCE.clear()
-    with mock.patch.object(LOG, "callHandlers") as handle:
-        result = nnlo.search(build, space, batches(), batches(), comm=comm, **options)
-    texts = [call.args[0].getMessage() for call in handle.call_args_list]
-    assert [trial["status"] for trial in result.trials] == ["done"] * 4
-    assert sum(text in warning for warning in texts) == (comm.rank == 0)
+    def make():
+        return torch.func.replace_all_batch_norm_modules_(network())
+
+    with running(comm, **EXACT) as run:
+        state = train(run, make(), batches(), loss=loss)
+    assert_exact(state, train(Alone(), make(), batches(), loss=loss))
+
+
+@pytest.mark.parametrize("name", ["plain", "checkpointed"])
+def body_workers_get_whole_micro_batches(comm, name):
+    """Outside `run.accumulate`, a layer sees the global batch."""
+
+    def script(comm):
+        with running(comm, **EXACT, micro_batch=3) as run:
+            model = network(name)
+            model, optimizer, loader = run.prepare(model, loops.momentum_sgd(model), batches(11, 27))
+            for _ in run.epochs(2):
+                for batch in loader:
+                    optimizer.zero_grad()
+                    model(2 * batch[0])
+                    run.accumulate(lambda part: F.cross_entropy(model(part[0]), part[1]), batch)
+                    optimizer.step()
+        return model.state_dict()
+
+    assert_exact(script(comm), script(comm.Split(comm.rank)))
+
+
+def body_fit_repeats_a_step_in_float16_on_all_workers(comm):
+    def fit(comm):
+        model = network().float()
+        x, y = batches().dataset.tensors
+        options = {"optimizer": "sgd", "lr": 0.002, "epochs": 2, "batch": 11, "amp": "fp16", "verbose": False}
+        nnlo.fit(model, (x.float(), y), step=lambda *given: 16 * plain_entropy(*given), comm=comm, **options, **EXACT)
+        return model.state_dict()
+
+    torch.testing.assert_close(fit(comm), fit(comm.Split(comm.rank)), atol=2e-3, rtol=0)
 
 
 def body_another_mode_is_refused(comm):

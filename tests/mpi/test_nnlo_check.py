@@ -28,12 +28,12 @@ def check(folder, *words, mpi="mpich", **variables):
 @pytest.mark.parametrize(
     ("words", "code", "text"),
     [
-        ("augmented processes files batchnorm sync_batchnorm dice gather", 0, "the same: the gradients of 2 steps"),
-        ("fit augmented processes files batchnorm sync_batchnorm mixup collate_whole", 0, "the same:"),
+        ("augmented processes files batchnorm dice gather", 0, "the same: the gradients of 2 steps"),
+        ("fit augmented processes files batchnorm mixup collate_whole", 0, "the same:"),
         ("fit mixup processes", 1, "it begins in the batch"),
         ("scaled", 1, "it begins in the loop before the model Net"),
         ("fit augmented unseeded processes", 1, "where the generator dataset.noise gives a sample other numbers"),
-        ("fit augmented batchnorm", 1, "it begins in the layer 'norm' (BatchNorm1d)"),
+        ("fit augmented batchnorm unsynchronised", 1, "it begins in the layer 'norm' (BatchNorm1d)"),
         ("mask", 1, "it begins in the loss"),
         ("time_first", 1, "if your batches have time first"),
         ("rate", 1, "it begins in the update"),

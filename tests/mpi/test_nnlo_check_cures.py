@@ -51,8 +51,6 @@ def test_batches_that_cannot_be_cut_by_rows_get_another_cure(way, tmp_path):
     [
         ("fit centre sizes", "cure: drop sample_sizes, and give collate_whole=True"),
         ("loop centre sizes", "cure: drop sample_sizes, and give collate_whole=True"),
-        ("fit packed fp16", "; for nnlo.gather, also give --amp bf16 instead of fp16"),
-        ("fit norm compile", "; for sync_batchnorm, also drop --compile"),
     ],
 )
 def test_a_cure_includes_the_options_that_stand_in_its_way(words, cure, tmp_path):

@@ -145,8 +145,9 @@ class Accumulator:
         micro_batches = cut.micro_batches
         samples = 0 if named is None and self._is_padding(batch) else cut.samples
         share_failure = self._share_failure if self._may_recut else None
+        splitter = self._collectives.fetcher.splitter
         with self._stepping.accumulating(samples):
-            if len(micro_batches) == 1 and not self._is_fixed:
+            if len(micro_batches) == 1 and not (splitter and splitter.fixed_size):
                 part = micro_batches[0].batch
                 result = run_uncut(step, part, self._state, share_failure) if share_failure else step(part)
                 loss = self._backward(

@@ -38,6 +38,7 @@ class AccumulationPlan:
         calls_gather: Whether the step, the model or the loss calls `nnlo.gather`.
         is_weighted: Whether batches count by their weights, such as tokens, and not by their samples.
         is_fixed: The option `fixed_micro_batches`.
+        is_cut_by_micro_batches: Whether workers get whole micro-batches. A single one is then computed like several.
         may_recut: Whether the step gathers from other workers, and some of them may have two forms of micro-batches.
         first_row: The place of the current batch's first sample in the global batch, with that option.
         around: Gives a context for the forward pass on a micro-batch of so many samples.
@@ -49,6 +50,7 @@ class AccumulationPlan:
     calls_gather: bool
     is_weighted: bool
     is_fixed: bool
+    is_cut_by_micro_batches: bool
     may_recut: bool
     first_row: int = 0
     around: Callable[[int], AbstractContextManager[object]] = nullcontext
@@ -101,7 +103,7 @@ class MicroBatchStep(GradientStep):
         parts = self.loss.step.micro_batching.cut(x, y, samples)
         self._started = self._whole_weight = self._whole_divisor = None
         share_failure = partial(_share_failure, find_gather()) if plan.may_recut else None
-        if len(parts) == 1 and parts[0][0] is x and not plan.is_fixed:
+        if len(parts) == 1 and parts[0][0] is x and not plan.is_cut_by_micro_batches:
             if share_failure is None:
                 return super().start(x, y)
             self._started = run_uncut(self._start_uncut, (x, y), plan.state, share_failure)

@@ -104,6 +104,7 @@ def _plan_accumulation(job: Job, context: RankContext, lists: ListMemory) -> Acc
         calls_gather=job.loss_rule.calls_gather,
         is_weighted=job.weight_index is not None,
         is_fixed=is_fixed,
+        is_cut_by_micro_batches=bool(context.train_data.cut and context.train_data.cut.fixed_size),
         may_recut=has_two_forms and job.loss_rule.calls_gather and job.batch_parts > 1,
     )
 

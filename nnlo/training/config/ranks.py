@@ -64,7 +64,7 @@ class RanksArguments(Options):
     fixed_micro_batches: bool = option(
         False,
         help="with --split-batches, cut the global batch into the same micro-batches on any number of ranks, so that "
-        "dropout and BatchNorm give the same weights too",
+        "dropout gives the same weights too",
     )
     share_validation: bool | None = option(
         None,

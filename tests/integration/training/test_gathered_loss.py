@@ -589,7 +589,7 @@ def test_a_derivative_that_may_be_right_gets_one_warning(way, layer, log):
         change = WARNED[way](model, batch[0].clone().requires_grad_())
         return mean_loss(model(batch[0] + change), batch[1])
 
-    compare_with_plain_torch(step, layer, sync_batchnorm=layer is nn.BatchNorm1d or None)
+    compare_with_plain_torch(step, layer)
     assert log.text.count("leads through a gather") == 1
 
 

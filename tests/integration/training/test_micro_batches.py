@@ -120,25 +120,17 @@ def test_the_second_pass_has_the_dropout_of_the_first():
     assert len(set(map(tuple, first))) == 4
 
 
-def test_batch_norm_is_warned_of_and_gets_one_update_for_a_batch():
+def test_batch_norm_gets_one_update_for_a_batch():
     model = Network(nn.BatchNorm1d(8))
     x = batches().dataset.tensors[0][:16]
     expected = 0.1 * model.layers[0](x).mean(0).detach()
     data = DataLoader(TensorDataset(x, torch.zeros(16).long()), 16)
     history = fit(1, model, data, loss=dice, micro_batch=4, epochs=1)
-    assert any("normalises each micro-batch by itself" in text for text in history["warnings"])
+    assert "warnings" not in history
     assert_exact(model.layers[1].running_mean, expected)
     assert model.layers[1].num_batches_tracked == 1
 
 
-@pytest.mark.parametrize(
-    ("model", "options", "text"),
-    [
-        (lambda: Network(nn.BatchNorm1d(8)), {"sync_batchnorm": True}, "needs the whole batch at each layer"),
-        (lambda: Network(nn.SyncBatchNorm(8)), {}, "needs the whole batch at each layer"),
-        (Network, {"step": lambda model, batch, optimizers: None}, "would step for each micro-batch"),
-    ],
-)
-def test_what_cannot_be_exact_is_refused(model, options, text):
-    with pytest.raises(OptionsError, match=text):
-        fit(2, model(), pairs(), **options)
+def test_a_step_with_optimizers_is_refused():
+    with pytest.raises(OptionsError, match="would step for each micro-batch"):
+        fit(2, Network(), pairs(), step=lambda model, batch, optimizers: None)

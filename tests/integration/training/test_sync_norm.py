@@ -169,6 +169,11 @@ def test_workers_get_whole_micro_batches(name, size, option):
     assert_exact(fit(network(name), micro_batch=size, sync_batchnorm=option).state_dict(), expected.state_dict())
 
 
+def test_a_single_micro_batch_updates_a_checkpointed_layer_like_several():
+    expected = fit(network("checkpointed"), batches(12, 24), comm=None, split_batches=False, micro_batch=4)
+    assert_exact(fit(network("checkpointed"), batches(12, 24), micro_batch=4).state_dict(), expected.state_dict())
+
+
 def test_a_closure_gets_the_batch_whole(caplog):
     options = {"optimizer": lambda model: torch.optim.LBFGS(model.parameters(), 0.1, max_iter=3), "lr": None}
     expected = fit(network(), comm=None, split_batches=False, **options)

@@ -24,7 +24,7 @@ def train(dataset_class, **options):
     transform.set_random_state(0)
     loader = DataLoader(dataset_class(scans, transform), batch_size=BATCH, shuffle=True)
     model = UNet(2, 1, 1, channels=(2, 4), strides=(2,), norm="batch", act=("relu", {"inplace": True}))
-    return fit(model, loader, loss=DiceLoss(sigmoid=True), sync_batchnorm=True, **options)
+    return fit(model, loader, loss=DiceLoss(sigmoid=True), **options)
 
 
 measure("MONAI, MetaTensor", partial(train, SeededDataset))

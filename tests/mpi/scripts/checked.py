@@ -114,7 +114,9 @@ def main():
     model = Net()
     loader = make_loader()
     options = {"split_batches": "whole" not in WORDS}
-    options |= dict.fromkeys(WORDS & {"sync_batchnorm", "collate_whole"}, True)
+    options |= dict.fromkeys(WORDS & {"collate_whole"}, True)
+    if "unsynchronised" in WORDS:
+        options["sync_batchnorm"] = False
     if "files" in WORDS:
         options |= {"output": "out", "checkpoint": "cp", "restore": "lost", "log_file": "log", "tensorboard": "tb"}
     if "sleeps" in WORDS:

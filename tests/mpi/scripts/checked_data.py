@@ -71,13 +71,12 @@ class Net(nn.Module):
     def __init__(self):
         super().__init__()
         self.rnn = nn.GRU(3, 3, batch_first=True)
-        self.norm = nn.BatchNorm1d(3) if "norm" in WORDS else nn.Identity()
         self.mix = Mix()
 
     def forward(self, x, lengths):
         if "packed" in WORDS:
             x = pack_padded_sequence(x, lengths, batch_first=True, enforce_sorted=False)
-        return self.mix(self.norm(self.rnn(x)[1][0]))
+        return self.mix(self.rnn(x)[1][0])
 
 
 def make_step():
@@ -102,10 +101,6 @@ def main():
         options["micro_batch"] = 3
     if IS_CURED and "time_first" in WORDS:
         options |= {"collate_whole": False, "micro_batch": 2, "fixed_micro_batches": True}
-    if "fp16" in WORDS:
-        options["amp"] = "fp16"
-    if "compile" in WORDS:
-        options["compile"] = True
     sizes = {"sample_sizes": [1] * SAMPLES} if "sizes" in WORDS else {}
     loader = DataLoader(Sequences(), BATCH, collate_fn=Collator(), num_workers=int("processes" in WORDS))
     model = Net()

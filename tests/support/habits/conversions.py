@@ -53,7 +53,7 @@ def _draw_conversion(seed, left_out):
 
 def _train(case, folder, **options):
     """Run the script on all ranks; returns it, and its result."""
-    options |= case.options | dict.fromkeys((case.cures - case.left_out) & {"sync_batchnorm"}, True)
+    options |= case.options | dict.fromkeys(case.left_out & {"sync_batchnorm"}, False)
     with running(**options) as run:
         script = case.script(run, case, folder)
         result = script.main()

@@ -122,7 +122,6 @@ class BatchNorm(Script):
     replaces = ("types",)
     needs = ("update",)
     cures = ("sync_batchnorm",)
-    warnings = ("BatchNorm normalises each",)
     is_exact = False
 
     def make_model(self):
