@@ -29,13 +29,9 @@ _TOLERANCE = 1e-12
 _NO_REDUCTION = 0
 
 
-class UnsharedNormError(TrainingError):
-    """The step differentiates or maps a layer in a way for which the workers cannot share its statistics."""
-
-
 def _refuse_transform(*_: Any) -> NoReturn:
     """Stands for the `jvp` and the `vmap` of an autograd function that adds up values over the workers."""
-    raise UnsharedNormError(
+    raise TrainingError(
         "vmap or a forward-mode derivative leads through a synchronised BatchNorm layer: use torch.func.grad or vjp, "
         "put the layer in eval mode, or give sync_batchnorm=False"
     )
