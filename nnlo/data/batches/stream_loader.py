@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -41,7 +41,7 @@ class StreamPartsLoader(RewindingGeneratorLoader):
         def plan_collation(number: int) -> PartCollation:
             assert self.epoch_seed is not None
             choose_rows = partial(copy.deepcopy(self.cut).rows, *self._place) if self.cut else take_all_rows
-            return PartCollation(choose_rows, self.reading, mix_seed(self.epoch_seed(epoch), number))
+            return PartCollation(choose_rows, self.reading, mix_seed(self.epoch_seed(epoch), number), self.keeps_whole)
 
         return self.data.generate_parts(plan_collation)
 
@@ -51,10 +51,13 @@ class StreamPartsLoader(RewindingGeneratorLoader):
     def _make_batch(self, part: StreamPart) -> Batch:
         if Observer.current and self.cut:  # a loader process cannot tell it
             Observer.current.see_cut(self._place, part.rows, part.samples)
-        if part.collated is None:
-            return EMPTY_PART
-        given = part.rows.stop - part.rows.start
-        return join_collations(part.collated, self.reading, given, part.rows.start, self._adopt)
+        batch = EMPTY_PART if part.collated is None else self._join(part.collated, part.rows)
+        if collate_whole := part.collate_whole:
+            return replace(batch, make_whole=lambda: self._join(collate_whole(), take_all_rows(part.samples)))
+        return batch
+
+    def _join(self, collated: Any, rows: slice) -> Batch:
+        return join_collations(collated, self.reading, rows.stop - rows.start, rows.start, self._adopt)
 
     def _adopt(self, collated: Any, samples: int) -> Batch:
         x, y = next(check_batches(self.data, [collated]))

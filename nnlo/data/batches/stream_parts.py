@@ -6,9 +6,11 @@ or put the time first.
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -19,6 +21,7 @@ from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.data.datasets.reading import PartKeys, Reading
 from nnlo.data.loader import mix_seed
 from nnlo.runtime.rng import isolated_rng
+from nnlo.tensors.placement import copy_samples
 
 #: The samples of a batch by which workers compare their streams.
 _COMPARED_SAMPLES = 4
@@ -33,6 +36,7 @@ class StreamPart(NamedTuple):
         samples: The size of the global batch.
         features: A number for each of a few samples of the global batch, the same on all workers.
         labels: Such numbers for their labels; zeros unless the samples are pairs.
+        collate_whole: Returns the global batch, in the form of `collated`, if the collation `keeps_whole`.
     """
 
     collated: Any
@@ -40,6 +44,7 @@ class StreamPart(NamedTuple):
     samples: int
     features: list[float]
     labels: list[float]
+    collate_whole: Callable[[], Any] | None = None
 
     @property
     def digested(self) -> tuple[Any, Any]:
@@ -56,11 +61,13 @@ class PartCollation:
         reading: How to collate micro-batches, and whether `collate_fn` gets random numbers of its own. Its draws
             would otherwise advance the stream's random numbers differently on each worker.
         seed: The seed of the calls.
+        keeps_whole: Whether a step may need the global batch after it has got the part.
     """
 
     choose_rows: Callable[[int], slice]
     reading: Reading
     seed: int
+    keeps_whole: bool = False
     _calls: int = field(default=0, init=False)
 
     def __call__(self, collate: Collate, samples: list[Any]) -> StreamPart:
@@ -72,13 +79,24 @@ class PartCollation:
         self._calls += 1
         seed = mix_seed(self.seed, process.id if process else 0, self._calls)
         rows = self.choose_rows(len(samples))
-        collated = None
-        if rows.start < rows.stop:
-            reading = replace(self.reading, has_getitems=True)  # the samples are there, and need no seeds
-            keys = PartKeys(range(len(samples)), rows, reading, seed)
-            with isolated_rng(seed) if reading.is_seeded else nullcontext():
-                collated = keys.read(None, lambda own: [samples[row] for row in own], collate)
-        return StreamPart(collated, rows, len(samples), features, labels)
+        collate_rows = partial(self._collate_rows, collate, samples, seed)
+        part = StreamPart(collate_rows(rows) if rows.start < rows.stop else None, rows, len(samples), features, labels)
+        if not self.keeps_whole:
+            return part
+        collate_whole = partial(collate_rows, take_all_rows(len(samples)))
+        if process:  # a batch travels faster than its samples, and `collate` may not be picklable
+            collate_whole = partial(copy.copy, collate_whole())
+        return part._replace(collate_whole=collate_whole)
+
+    def _collate_rows(self, collate: Collate, samples: list[Any], seed: int, rows: slice) -> Any:
+        def get_samples(own: Any) -> Any:
+            chosen = [samples[row] for row in own]
+            return copy_samples(chosen) if self.keeps_whole else chosen  # `collate` or the step may change them
+
+        reading = replace(self.reading, has_getitems=True)  # the samples are there, and need no seeds
+        keys = PartKeys(range(len(samples)), rows, reading, seed)
+        with isolated_rng(seed) if reading.is_seeded else nullcontext():
+            return keys.read(None, get_samples, collate)
 
 
 def take_no_rows(samples: int) -> slice:

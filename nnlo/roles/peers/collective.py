@@ -204,8 +204,8 @@ class CollectiveWorker(PeerWorker):
     def _bucket_source(self) -> BucketSource:
         engine = self._engine
         get_weight = None if self._plan.weight_index is None else engine.get_batch_weight
-        may_block = self._context.torch_group and isinstance(engine, PausingEngine)  # MPI starts a sum at once
-        ask_others = engine.may_start_bucket if may_block else None
+        may_block = self._context.torch_group is not None  # MPI's starts never do
+        ask_others = engine.may_start_bucket if may_block and isinstance(engine, PausingEngine) else None
         gradients = engine.batch_gradient.gradients
         return BucketSource(gradients, self.model.arena.buffers, self._bucket_bytes, get_weight, ask_others)
 

@@ -90,6 +90,7 @@ DATA = {
     "file": lambda folder: (write_file(folder), IN_ORDER),
     "stream": lambda _: (DataLoader(Stream(), BATCH), {}),
     "stream with collate_fn": lambda _: (DataLoader(Stream(), BATCH, collate_fn=collate), {}),
+    "stream in a process": lambda _: (DataLoader(Stream(), BATCH, collate_fn=collate, num_workers=1), {}),
     "ready batches": lambda _: (ReadyBatches(), {}),
     "collated whole": lambda _: (
         DataLoader(TensorDataset(*make_arrays()), BATCH, collate_fn=collate),
