@@ -21,7 +21,7 @@ from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.data.datasets.reading import PartKeys, Reading
 from nnlo.data.loader import mix_seed
 from nnlo.runtime.rng import isolated_rng
-from nnlo.tensors.placement import copy_samples
+from nnlo.tensors.structure import clone_batch
 
 #: The samples of a batch by which workers compare their streams.
 _COMPARED_SAMPLES = 4
@@ -91,7 +91,7 @@ class PartCollation:
     def _collate_rows(self, collate: Collate, samples: list[Any], seed: int, rows: slice) -> Any:
         def get_samples(own: Any) -> Any:
             chosen = [samples[row] for row in own]
-            return copy_samples(chosen) if self.keeps_whole else chosen  # `collate` or the step may change them
+            return clone_batch(chosen) if self.keeps_whole else chosen  # `collate` or the step may change them
 
         reading = replace(self.reading, has_getitems=True)  # the samples are there, and need no seeds
         keys = PartKeys(range(len(samples)), rows, reading, seed)
