@@ -29,7 +29,7 @@ _TOLERANCE = 1e-12
 _NO_REDUCTION = 0
 
 
-def _refuse_transform(*_: Any) -> NoReturn:
+def _refuse_transform(*arguments: Any, **keywords: Any) -> NoReturn:
     """Stands for the `jvp` and the `vmap` of an autograd function that adds up values over the workers."""
     raise TrainingError(
         "vmap or a forward-mode derivative leads through a synchronised BatchNorm layer: use torch.func.grad or vjp, "

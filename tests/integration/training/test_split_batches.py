@@ -172,9 +172,8 @@ def test_a_step_between_hosts_has_one_collective_besides_that_of_the_gradient(mo
         (3, {}, "global batch 10, in 3 parts; 4 steps an epoch"),
         (6, {}, "parts of one sample"),
         (4, {"data": SAMPLES, "batch": 3}, "some workers rest"),
-        (6, {"layer": nn.BatchNorm1d, "sync_batchnorm": True}, "on which squeeze() may fail"),
+        (6, {"layer": nn.BatchNorm1d}, "on which squeeze() may fail"),
         (2, {"batch": "all"}, "each step takes all samples, in 2 parts"),
-        (2, {"layer": nn.BatchNorm1d}, "sync_batchnorm=True"),
         (2, {"split_batches": False}, "global batch 20, which split_batches=True would keep at 10"),
         (
             2,
