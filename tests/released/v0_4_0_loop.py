@@ -57,7 +57,7 @@ def train(features, labels):
     if run.is_main and scheduler.last_epoch + 1 == int(interrupt_at):
         signal.raise_signal(signal.SIGUSR1)
     optimizer.zero_grad()
-    run.backward(compute_loss(features, labels))
+    run.backward(compute_loss(features, labels), batch=labels if kind == "groups" else None)
     optimizer.step()
     scheduler.step()
     if kind == "gathered":
