@@ -11,8 +11,8 @@ from nnlo.loop.data.iterators import Iterators
 from nnlo.loop.data.passes import EpochPasses
 from nnlo.loop.generators import Generators
 from nnlo.loop.logs import VALIDATION_PREFIX, Means
-from nnlo.loop.norm_names import NormNames
 from nnlo.loop.objects import LoopObjects
+from nnlo.loop.roles.norm_names import NormNames
 from nnlo.loop.values import ScriptValues
 from nnlo.storage.checkpoint.serialize import Tree
 

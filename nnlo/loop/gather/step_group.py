@@ -11,8 +11,8 @@ from nnlo.errors import TrainingError
 from nnlo.loop.collectives import Collectives
 from nnlo.loop.data.iterators import IteratorState
 from nnlo.loop.gather.held_part import HeldPart
-from nnlo.loop.norm_names import CURES, NormNames
 from nnlo.loop.rendezvous import name_loader
+from nnlo.loop.roles.norm_names import CURES, NormNames
 from nnlo.loop.roles.step_rendezvous import RECORD, Rows
 
 

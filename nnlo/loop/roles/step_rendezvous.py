@@ -40,9 +40,9 @@ from nnlo.comm.torch_group import TorchRequest
 from nnlo.errors import PeerLost, TrainingError
 from nnlo.loop.distributed.models import DistributedModels
 from nnlo.loop.group import GATHER, Answer
-from nnlo.loop.norm_names import CURES, NormNames
 from nnlo.loop.roles.deadlock import DeadlockWatch
 from nnlo.loop.roles.engine import LoopEngine
+from nnlo.loop.roles.norm_names import CURES, NormNames
 from nnlo.roles.compute.bucket_queue import BucketQueue
 from nnlo.runtime.watchdog import Watchdog
 from nnlo.tensors.rows import Bytes, as_array

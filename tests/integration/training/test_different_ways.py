@@ -14,6 +14,13 @@ from tests.support.plain_steps import plain_entropy, train_plain
 from tests.support.ways import BATCH, WAYS, Network, make_arrays, make_loader, make_optimizer, step, train_by_torch
 
 
+@pytest.fixture(autouse=True)
+def require_divided_run(caplog):
+    """A run that computes all its batches whole would pass these tests too."""
+    yield
+    assert not [record for record in caplog.get_records("call") if "each batch whole" in record.getMessage()]
+
+
 def fit(model, data=None, **options):
     defaults = {"step": step, "optimizer": make_optimizer, "epochs": 1, "verbose": False, "split_batches": True}
     return nnlo.fit(model, make_loader() if data is None else data, comm=VirtualWorld(4), **{**defaults, **options})
