@@ -159,10 +159,10 @@ def test_a_step_between_hosts_has_one_collective_besides_that_of_the_gradient(mo
     for name in ("all_reduce", "all_gather", "broadcast"):
         collective = getattr(VirtualTransport, name)
         monkeypatch.setattr(VirtualTransport, name, lambda *given, run=collective: calls.append(run) or run(*given))
-    fit(2, layer=nn.BatchNorm1d, rounds=1, epochs=None)
+    fit(2, layer=nn.BatchNorm1d, sync_batchnorm=False, rounds=1, epochs=None)
     of_one_step = len(calls)
     calls.clear()
-    fit(2, layer=nn.BatchNorm1d, rounds=2, epochs=None)
+    fit(2, layer=nn.BatchNorm1d, sync_batchnorm=False, rounds=2, epochs=None)
     assert len(calls) - of_one_step == 2 * 2
 
 

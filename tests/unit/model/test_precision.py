@@ -74,10 +74,10 @@ def test_an_overflow_is_computed_again_with_half_the_scale_and_counted_once() ->
     step(None, None, sums)  # type: ignore[arg-type]
     assert inner.scales == [INITIAL_SCALE / 2**n for n in range(4)]
     assert gradient.tolist() == [0.5] * 3 and sums.item() == 1.0
+    assert (inner.module.num_batches_tracked.item(), inner.module.running_mean.item()) == (1, pytest.approx(0.2))
     gradient.zero_()
     step(None, None, sums)  # type: ignore[arg-type]
     assert len(inner.scales) == 5 and inner.scales[-1] == INITIAL_SCALE / 8, "the scale that worked stays"
-    assert (inner.module.num_batches_tracked, inner.module.running_mean) == (1, pytest.approx(0.2))
 
 
 def test_the_scale_is_doubled_after_enough_good_batches() -> None:
