@@ -140,9 +140,9 @@ def _warn_of_other_batch(job: Job, saved: Provenance, current: Provenance) -> No
     if "validation" in saved:
         size = saved["validation"]["batch"]
         is_changed = size != current["validation"]["batch"]
-    else:  # of a release without that option
-        size = None
-        is_changed = job.config.data.val_batch is not None
+    else:  # up to version 0.9.0, which validated files in batches of up to 256
+        size = 256
+        is_changed = bool(job.val_files) and job.config.data.val_batch != size
     if is_changed:
         LOG.warning(
             "--restore: the validation batches have another size than in the saved run: if the loss is no mean over "
