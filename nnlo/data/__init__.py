@@ -18,8 +18,9 @@ and collates each micro-batch. For a loss that gets the whole batch, it collates
 (`data/datasets/whole_collation.py`) takes the micro-batches from its rows. `manager/setup/collation.py` decides that
 for `fit`, and the function's first run for `run.accumulate`. If the step raises an error on these rows, `Attempts`
 (`model/micro_batches/attempts.py`) runs it again on micro-batches that were collated apart; after a gather, on all
-workers together. A stream, and a dataset with `--collate-whole`, is read whole by a `RowsLoader`, and a `BatchLayout`
-(`data/datasets/layout.py`) finds the samples in each batch.
+workers together. A `StreamPartsLoader` gives a stream's own `collate_fn` the worker's samples. Any other stream, and
+data with `--collate-whole`, is read whole by a `RowsLoader`, and a `BatchLayout` (`data/datasets/layout.py`) finds the
+samples in each batch.
 
 Between CPU hosts, the model's buffers travel with the round's statistics. From these statistics, each worker's
 `SharePolicy` (`roles/peers/shares.py`) derives the same `--batch-shares auto`. A change takes effect beyond the batches

@@ -61,3 +61,19 @@ def body_fit_computes_ready_batches_whole(comm, is_manual, master_trains):
     options = {"step": step_manually if is_manual else compute_loss, "master_trains": master_trains}
     nnlo.fit(model, load_ready(9), optimizer=optimizer, epochs=2, split_batches=True, comm=comm, **options)
     assert_close(model.state_dict(), train_plainly(load_ready(9)))
+
+
+class Normalised(Recurrent):
+    def __init__(self):
+        super().__init__()
+        self.norm = torch.nn.SyncBatchNorm(SIZE, dtype=torch.float64)
+
+    def forward(self, x, tags_steps):
+        return super().forward(self.norm(x), tags_steps)
+
+
+def body_a_sync_batchnorm_does_not_wait_for_resting_workers(comm):
+    model = Normalised()
+    options = {"optimizer": "sgd", "lr": 0.1, "epochs": 2, "split_batches": True, "collective_backend": "torch"}
+    nnlo.fit(model, load_ready(9), step=compute_loss, comm=comm, **options)
+    assert_close(model.state_dict(), train_plainly(load_ready(9), Normalised))

@@ -54,10 +54,10 @@ def compute_loss(model, batch):
     return functional.cross_entropy(model(x, y.ndim > 1).flatten(0, -2), y.flatten())
 
 
-def train_plainly(loader, epochs=2):
-    model = Recurrent()
+def train_plainly(loader, build=Recurrent):
+    model = build()
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
-    for _ in range(epochs):
+    for _ in range(2):
         for batch in loader:
             optimizer.zero_grad()
             compute_loss(model, batch).backward()

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from functools import partial
 from typing import Any
 
@@ -23,6 +24,7 @@ from nnlo.comm.messages import Flag, Kind
 from nnlo.comm.torch_group import count_group_ranks
 from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import PeerLost
+from nnlo.model.sync_norm.layers import list_norms, without_process_group
 from nnlo.roles.attributes import AttributeFollower
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.context import RankContext
@@ -81,6 +83,7 @@ class PeerWorker(ABC):
         sync_points = schedule_sync_points(job, self._epoch_samples)
         self.progress = RoundState(sync_points)
         self._cut = context.train_data.cut
+        self._lone_norms = list_norms(context.module, includes_plain=False) if job.whole_reason else []
         ranks = job.config.ranks
         self.share_policy = SharePolicy(ranks.first_shares(workers.size), ranks.has_automatic_shares)
         partition = SplitPartition if self._cut else StaticPartition
@@ -231,11 +234,18 @@ class PeerWorker(ABC):
         lr_samples = self._job.schedule_clock(progress.samples_done, progress.version, self._epoch_samples)
         control = self._control
         self._set_lr_factor(control.factor_at(self._job, lr_samples, self._epoch_samples) * control.lr_ratio)
-        result = await self._compute()
+        result = await (self._compute_alone() if self._lone_norms else self._compute())
         trace = self.transport.trace
         self._exchange_began = trace.now()
         await self._exchange(self._finalize_update(result))
         trace.add("exchange", self._exchange_began, self._reducer.bytes_up, progress.version, progress.version)
+
+    async def _compute_alone(self) -> ComputeResult:
+        """Compute whole batches, in which a `SyncBatchNorm` must not wait for the workers of torch's process group."""
+        with ExitStack() as contexts:
+            for layer in self._lone_norms:
+                contexts.enter_context(without_process_group(layer))
+            return await self._compute()
 
     def _prepare_next_batch(self) -> None:
         """Assemble the next batch while the update is under way. The span of the exchange begins only afterwards."""

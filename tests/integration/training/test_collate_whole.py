@@ -1,5 +1,6 @@
 """With `collate_whole`, a `collate_fn` that mixes or pads the samples gives the weights of one process."""
 
+import re
 from types import SimpleNamespace
 
 import h5py
@@ -153,5 +154,10 @@ def test_a_short_batch_of_two_samples_is_no_pair():
 
 def test_ready_lists_of_samples_are_not_counted_by_their_rows():
     loader = DataLoader([[{"image": image} for image, _ in IMAGES[:4]]] * 2, batch_size=None)
-    with pytest.raises(OptionsError, match=r"batch may hold 4 samples.* for samples, in a custom loop"):
-        fit(VirtualWorld(3), loader, lambda model, batch: model(batch[0]["image"]).mean(), collate_whole=False)
+
+    def loss(model, batch):
+        return model(batch[0]["image"]).mean()
+
+    weights, history = fit(VirtualWorld(3), loader, loss, collate_whole=False)
+    assert_same_weights(weights, loops.train(loops.Alone(), build_model(), loader, loss=loss))
+    assert re.search(r"each batch whole.* batch may hold 4 samples", history["warnings"][0])
