@@ -130,6 +130,8 @@ class TrainingDataPlan:
         generated_size: The samples in the first batch of a worker's generator; 0 without one.
         cut: This worker's part of each batch, which its loader follows; None if workers take whole batches.
         whole_reason: Why the batches cannot be cut for split batches, and the cure; else empty.
+        first_batch: Until the trial of split batches is over, a stream's first global batch, if it is cut by its rows.
+        first_samples: Likewise, the samples of that batch, if each worker collates its own.
         size_gain: What the log says of the speed that sample sizes gain; empty without them.
         is_replicated: Whether every worker makes all batches whole, and so must get the same ones as the others.
         digest_order: Given an epoch that this worker has finished, returns a number that must be equal on all
@@ -161,6 +163,8 @@ class TrainingDataPlan:
     generated_size: int = field(default=0, kw_only=True)
     cut: BatchCut | None = field(default=None, kw_only=True)
     whole_reason: str = field(default="", kw_only=True)
+    first_batch: ProbeBatch | None = field(default=None, kw_only=True)
+    first_samples: Sequence[Any] = field(default=(), kw_only=True)
     size_gain: str = field(default="", kw_only=True)
     is_replicated: bool = field(default=False, kw_only=True)
     digest_order: Callable[[int], int | None] = field(default=lambda epoch: None, kw_only=True)

@@ -267,8 +267,8 @@ def _read_first_part(data: DatasetData, keys: Any, shares: Shares, reading: Read
         return data.read_batch(keys[part], 0), len(keys[part])
     whole = slice(0, len(keys))
     for rows in [*(reading.cut(len(keys)) if reading.size else [part]), whole]:
-        # A collate_fn that fails on a micro-batch gets the whole batch, which shows any other error again.
-        may_fail = rows != whole and reading.size and not reading.is_fixed
+        # A collate_fn that fails on some of the samples gets the whole batch, which shows any other error again.
+        may_fail = rows != whole and not reading.is_fixed
         with suppress_unless_io_error("collating a batch") if may_fail else nullcontext():
             collations: Collations = data.read_batch(PartKeys(keys, rows, replace(reading, size=None), 0), 0)
             if collations.batches:

@@ -45,6 +45,7 @@ from nnlo.manager.provenance import adopt_names
 from nnlo.manager.schedule_check import count_epoch_steps
 from nnlo.manager.setup.agree import Agreement, agree
 from nnlo.manager.setup.collation import plan_training_collation, plan_validation_collation
+from nnlo.manager.setup.generator_setup import collate_stream_whole
 from nnlo.manager.setup.lightning import attach_stand_ins, count_optimizer_steps, list_stand_ins, warn_of_hooks
 from nnlo.manager.setup.loss_rule import choose_loss_rule, count_global_batch, plan_gathers, with_one_batch
 from nnlo.manager.setup.norms import plan_norms
@@ -144,12 +145,16 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
         job = await follow_data(transport, job, train_data, findings)
         with report_if_slow(transport, job, COMPARING):
             agreement = await agree(transport, job, plan, module, facts)
-            job = await choose_loss_rule(transport, agreement.job, state, train_data, facts.training)
+            job = await choose_loss_rule(transport, agreement, state, train_data, facts.training)
             if job.needs_all_samples:
                 job = with_one_batch(job, max(train_data.samples, (val_data and val_data.samples) or 0))
+            collates_anew = job.config.ranks.collate_whole and not agreement.job.config.ranks.collate_whole
+            if collates_anew and job.data.makes_batches:
+                train_data = collate_stream_whole(job, train_data, warns=transport.rank == 0)
+            elif collates_anew or job.needs_all_samples:
                 train_data = await plan_training_data(transport, job)
                 val_data = await _plan_validation(transport, job, train_data) if validates else None
-            train_data = plan_training_collation(job, train_data)
+            train_data = plan_training_collation(job, replace(train_data, first_batch=None, first_samples=()))
             val_data = val_data and plan_validation_collation(job, val_data).without_sample_rows()
     if Observer.current:
         Observer.current.see_functions(job.loss.step.training, job.loss.function)

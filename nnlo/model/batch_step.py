@@ -147,6 +147,7 @@ class BatchStep:
         loss_scale: The first factor for the loss, if the model computes in float16 by itself.
         reduction: That of a loss which the step computes and can defer, as the compiled loss of Keras; else None.
         defers_loss: In training, such a loss is returned as a `Criterion`.
+        adds_parts: The loss of a batch is the sum of its parts' losses. With `defers_loss`, a `Criterion` adds them.
         counts_terms: The weight of a batch holds only among the batches or parts behind one optimizer step. In the
             means of an epoch, each optimizer step counts by its samples, as in Keras.
         reads_divisor: In training, a result has the divisor of its loss's cross entropy as its weight.
@@ -170,6 +171,7 @@ class BatchStep:
     loss_scale: float | None = None
     reduction: LossReduction | None = None
     defers_loss: bool = False
+    adds_parts: bool = False
     counts_terms: bool = False
     reads_divisor: bool = False
     hides_graph: bool = False

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 
 from nnlo.errors import DataError
 from nnlo.logs import LOG
-from nnlo.model.batch_step import BatchWeight, StepResult, check_same_entries
+from nnlo.model.batch_step import BatchWeight, Criterion, StepResult, check_same_entries
 from nnlo.model.global_batch.divisors import DivisorRecorder
 from nnlo.model.global_batch.same_random import restart_step
 from nnlo.model.inspect.state import preserve_state
@@ -158,6 +158,13 @@ class GradientStep:
         return value
 
     def _forward(self, x: Any, y: Any) -> StepResult:
+        result = self._run_step(x, y)
+        if not (self.loss.step.adds_parts and self.loss.step.defers_loss):
+            return result
+        own = self.loss.of(result._replace(penalty=None))
+        return result._replace(loss=None, criterion=Criterion(torch.sum, (own.reshape(1),)))
+
+    def _run_step(self, x: Any, y: Any) -> StepResult:
         restart_step()
         self.is_in_forward = True
         try:
@@ -243,8 +250,12 @@ class Evaluation:
         if self._loss.step.reads_divisor and self._loss.step.counts_terms and len(parts) > 1:
             yield from self._score_by_divisors(module, parts)
             return
+        step = self._loss.step
         for part in parts:
-            yield self.score(module, *part)
+            score = self.score(module, *part)
+            if step.adds_parts and not step.validation:  # the mean over the micro-batches has to be their sum
+                score.sums[0] *= samples / part[2]
+            yield score
 
     def _score_by_divisors(self, module: nn.Module, parts: Sequence[tuple[Any, Any, int]]) -> Iterator[BatchScore]:
         """Yield the scores of a batch's micro-batches. The last has the batch's loss, from their cross entropies."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from dataclasses import asdict
 from enum import Enum, auto
 from itertools import zip_longest
 from pathlib import Path
@@ -92,6 +93,7 @@ def fingerprint(
         **({"sharded": True} if layout.sharded else {}),
         **({"split_batches": True} if job.config.ranks.split_batches else {}),
         **({"loss_gets": job.loss_rule.decision} if may_gather_loss else {}),
+        **({"division": asdict(job.division)} if job.division else {}),
         "mode": type(job.algorithm).__name__.lower(),
         "optimizer": job.optimizer and job.optimizer.name,
         **({"drop_last": True} if job.config.data.drop_last else {}),

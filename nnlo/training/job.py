@@ -24,7 +24,7 @@ from nnlo.data.h5 import H5Data
 from nnlo.data.partition import DataSplit
 from nnlo.errors import OptionsError
 from nnlo.model import Loss, Metric, ModelBuilder
-from nnlo.model.global_batch.gathered_loss import LossRule
+from nnlo.model.global_batch.gathered_loss import Division, LossRule
 from nnlo.model.manual.trial import TrialStep, takes_optimizers
 from nnlo.model.metric_sums import LEAST_PART_WEIGHT, LEAST_WEIGHT, weight_index
 from nnlo.model.metrics import batch_metrics
@@ -73,6 +73,7 @@ class Job:
         kind: Answers what differs between `fit` and a custom loop.
         generator_state: The first state of the user's generator that orders split batches, in base64.
         loss_rule: Which samples the loss sees.
+        division: What the trial of this run, or of the run that it continues, has decided; None without a trial.
         whole_reason: Why one worker computes each split batch whole, and the cure; empty while batches are divided.
         stored_digest: The `Layout.digest` of the run that it resumes or replays.
         keeps_pipeline: Whether a pipelined worker keeps its last update at a stop, and a single one its own buffers.
@@ -115,6 +116,7 @@ class Job:
     kind: TrainingKind = field(default_factory=TrainingKind, compare=False)
     generator_state: str | None = None
     loss_rule: LossRule = field(default_factory=LossRule)
+    division: Division | None = field(default=None, kw_only=True)
     whole_reason: str = ""
     stored_digest: str | None = None
     keeps_pipeline: bool = True

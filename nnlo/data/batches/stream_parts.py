@@ -7,7 +7,7 @@ or put the time first.
 from __future__ import annotations
 
 import copy
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -21,6 +21,7 @@ from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.data.datasets.reading import PartKeys, Reading
 from nnlo.data.loader import mix_seed
 from nnlo.runtime.rng import isolated_rng
+from nnlo.tensors.placement import copy_samples
 from nnlo.tensors.structure import clone_batch
 
 #: The samples of a batch by which workers compare their streams.
@@ -36,6 +37,7 @@ class StreamPart(NamedTuple):
         samples: The size of the global batch.
         features: A number for each of a few samples of the global batch, the same on all workers.
         labels: Such numbers for their labels; zeros unless the samples are pairs.
+        uncollated: The samples of the global batch, if they were asked for.
         collate_whole: Returns the global batch, in the form of `collated`, if the collation `keeps_whole`.
     """
 
@@ -44,6 +46,7 @@ class StreamPart(NamedTuple):
     samples: int
     features: list[float]
     labels: list[float]
+    uncollated: Sequence[Any] = ()
     collate_whole: Callable[[], Any] | None = None
 
     @property
@@ -62,12 +65,14 @@ class PartCollation:
             would otherwise advance the stream's random numbers differently on each worker.
         seed: The seed of the calls.
         keeps_whole: Whether a step may need the global batch after it has got the part.
+        keeps_samples: Whether a part also has all samples of its batch.
     """
 
     choose_rows: Callable[[int], slice]
     reading: Reading
     seed: int
     keeps_whole: bool = False
+    keeps_samples: bool = False
     _calls: int = field(default=0, init=False)
 
     def __call__(self, collate: Collate, samples: list[Any]) -> StreamPart:
@@ -80,7 +85,9 @@ class PartCollation:
         seed = mix_seed(self.seed, process.id if process else 0, self._calls)
         rows = self.choose_rows(len(samples))
         collate_rows = partial(self._collate_rows, collate, samples, seed)
-        part = StreamPart(collate_rows(rows) if rows.start < rows.stop else None, rows, len(samples), features, labels)
+        uncollated = copy_samples(samples) if self.keeps_samples else ()  # a collate_fn may change its samples
+        collated = collate_rows(rows) if rows.start < rows.stop else None
+        part = StreamPart(collated, rows, len(samples), features, labels, uncollated)
         if not self.keeps_whole:
             return part
         collate_whole = partial(collate_rows, take_all_rows(len(samples)))

@@ -19,6 +19,7 @@ from nnlo.data.datasets.batches import PyDatasetData, find_batch_source
 from nnlo.data.datasets.seeded_order import find_sampler_generator
 from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.io_errors import suppress_bad_file
+from nnlo.model.global_batch.gathered_loss import Division
 from nnlo.resume.fingerprint import SEEDED_BATCHES
 from nnlo.storage.checkpoint.store import SavedCheckpoint, list_checkpoints
 from nnlo.training.job import Job
@@ -53,6 +54,7 @@ async def follow_earlier_run(transport: Transport, job: Job, cleanup: ExitStack)
         loss_rule = replace(job.loss_rule, decision=earlier.get("loss_gets", "none"))
         is_unseeded = isinstance(job.data, PyDatasetData) and SEEDED_BATCHES not in earlier
         job = replace(job, stored_digest=earlier.get("digest"), loss_rule=loss_rule, has_unseeded_order=is_unseeded)
+        job = replace(job, division=Division(**earlier["division"]) if "division" in earlier else None)
     if job.config.replay.replay and job.is_pipelined:
         keeps_pipeline = await run_and_broadcast(transport, partial(_has_whole_pipeline, job.config.replay.replay))
         job = replace(job, keeps_pipeline=keeps_pipeline)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import os
 import socket
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -80,6 +80,7 @@ class _GeneratorProbe:
             its order has to be the same on all workers.
         draws: Whether it draws from any global generator.
         part: With split batches, a worker's part of the first batch.
+        first_samples: The samples of that batch, if each worker collates its own.
         layout: Where the samples lie in the arrays of a batch, if split batches are cut by their rows.
         whole_reason: Why they cannot be cut, and the cure; else empty.
         team_warning: Why a team may cut these batches wrongly; empty if nothing suggests so.
@@ -93,6 +94,7 @@ class _GeneratorProbe:
     needs_stream: bool = False
     draws: bool = False
     part: ProbeBatch | None = None
+    first_samples: Sequence[Any] = ()
     layout: BatchLayout | None = None
     whole_reason: str = ""
     team_warning: str = ""
@@ -249,6 +251,8 @@ async def _plan_split_generator(
         measured,
         locator=locator,
         whole_reason=whole_reason,
+        first_batch=probe.sample if probe.layout else None,
+        first_samples=() if is_cut_by_rows else probe.first_samples,
         generated_batches=batches,
         is_replicated=True,
         digest_order=digests.get,
@@ -256,6 +260,15 @@ async def _plan_split_generator(
         epoch_starts=starts,
         replay_check=replay_check,
     )
+
+
+def collate_stream_whole(job: Job, plan: TrainingDataPlan, warns: bool) -> TrainingDataPlan:
+    """Return the plan of a stream with loaders that collate each batch whole. Planning anew would read it again."""
+    if getattr(plan.make_loader, "func", None) is RowsLoader:
+        return plan
+    make_whole = partial(plan.make_loader, reading=_choose_stream_reading(job, True))  # type: ignore[call-arg]
+    layout = BatchLayout("let collate_fn return a row for each sample", warns=warns)
+    return replace(plan, make_loader=partial(RowsLoader, make_whole, layout))
 
 
 def _has_own_collation(data: Data) -> TypeGuard[IterableData]:
@@ -505,7 +518,7 @@ def _count_by_samples(job: Job, data: IterableData, probe: _GeneratorProbe, shar
 
     def plan_collation(number: int) -> PartCollation:
         choose_rows = take_no_rows if probe.part or shares is None else partial(choose_probe_rows, shares=shares)
-        return PartCollation(choose_rows, reading, number)
+        return PartCollation(choose_rows, reading, number, keeps_samples=choose_rows is not take_no_rows)
 
     digest = OrderDigest()
 
@@ -514,6 +527,7 @@ def _count_by_samples(job: Job, data: IterableData, probe: _GeneratorProbe, shar
             digest.update(*part.digested)
             if part.collated and part.collated.batches and not probe.part:
                 probe.part = make_part_probe(data, part.collated)
+                probe.first_samples = part.uncollated
             yield part.samples
 
     probe.samples = count_epoch_samples(measure_parts())

@@ -1,16 +1,15 @@
-"""Decides whether `fit` all-gathers outputs and labels, so that the loss sees the whole global batch.
+"""Decides how `fit` gets the result of a whole batch from its parts.
 
 The global batch, of the effective batch size, is cut into a part for each worker, or into micro-batches for gradient
-accumulation. That is harmless only for a loss that is a mean over samples; any other loss is gathered or warned of.
+accumulation. The mean over the parts is right only if the program treats each sample by itself, and its loss is a mean.
+Two trials before training (`division/`) choose among the other ways:
 
-nnlo decides before training whether to gather, by a probe that usually calls the model 6 times on up to 32 samples. If
-the parts of a later batch cannot be joined, the loss of that batch is called on each part, and nnlo warns once. With
-`gather_loss=True`, such a batch ends the job with an error.
-
-If the probe is skipped because its changes could not be undone, the loss is gathered, with a warning unless
-`gather_loss=True`. If the probe fails, the loss gets each part with a warning, and `gather_loss=True` is an error. A
-Keras loss does not count as a known mean if the model has several outputs and also uses a mask, `ignore_class` or the
-reduction `mean_with_sample_weight`.
+1. A loss function that is no known mean gets the gathered outputs and labels, if it works on them. If the parts of a
+   later batch cannot be joined, the loss of that batch is called on each part, and nnlo warns once. With
+   `gather_loss=True`, such a batch ends the job with an error. A Keras loss does not count as a known mean if the model
+   has several outputs and also uses a mask, `ignore_class` or the reduction `mean_with_sample_weight`.
+2. A batch is compared with its parts. Split batches are then averaged, added, collated whole, or computed whole.
+   Where the user has asked for a mean, as over micro-batches or in a named mode, a difference gets a warning.
 
 Outputs of more than 256 MiB are gathered only with `gather_loss=True`. With `batch="all"`, the inputs count too, unless
 the probe has shown that the loss is not a mean. Without `micro_batch`, such a gathered batch runs in micro-batches of
@@ -29,12 +28,13 @@ import warnings
 from collections.abc import Sequence
 from dataclasses import asdict, replace
 from functools import partial
+from typing import Any, NamedTuple
 
 from torch import nn
 
 from nnlo.adapter import adapter_of
 from nnlo.combinations import AVERAGING, SUMMED_LOSS
-from nnlo.comm.agreement import all_gather_object, run_on_all
+from nnlo.comm.agreement import all_gather_object, run_and_gather, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.base import DEFAULT_MICRO_BATCH, Data
 from nnlo.data.datasets.wrappers import DatasetData
@@ -42,19 +42,17 @@ from nnlo.data.plan import ProbeBatch, TrainingDataPlan
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.facts import check_facts
-from nnlo.manager.setup.loss_trial import (
-    LossFindings,
-    observe_added_terms,
-    observe_joining,
-    observe_labels,
-    observe_no_mean,
-    observe_no_mean_gradient,
-)
+from nnlo.manager.setup.agree import Agreement
+from nnlo.manager.setup.division.joining import LossFindings, observe_joining, observe_labels
+from nnlo.manager.setup.division.joining_passes import TrialPasses
+from nnlo.manager.setup.division.samples import TRYING_WORKERS, TrialSamples
+from nnlo.manager.setup.division.trial import PartsVerdict, Relation, try_parts
+from nnlo.manager.setup.norms import find_whole_micro_batch
 from nnlo.manager.setup.probe import StepFacts, has_sample_rows, repeat_samples
-from nnlo.manager.setup.reachable import SavedMembers, find_irreversible, has_generator, list_reachable
+from nnlo.manager.setup.reachable import SavedMembers, find_irreversible, list_generators, list_reachable
 from nnlo.manager.setup.step_kinds import list_fixes_for_pausing
-from nnlo.manager.setup.trial_passes import TrialPasses
-from nnlo.model.global_batch.gathered_loss import LossRule
+from nnlo.manager.setup.whole import compute_whole
+from nnlo.model.global_batch.gathered_loss import Division, LossRule
 from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.inspect.state import SavedState
 from nnlo.model.inspect.walker import Member
@@ -64,6 +62,7 @@ from nnlo.model.sync_norm import list_norms
 from nnlo.observer import Feature, Observer
 from nnlo.roles.compute.loss_joiner import FOR_MEAN
 from nnlo.roles.plan import ExchangePlan
+from nnlo.tensors.flat import Layout
 from nnlo.tensors.named import parameter_dtype
 from nnlo.text.formatting import format_size
 from nnlo.training.job import Job
@@ -72,19 +71,41 @@ from nnlo.training.job import Job
 _MOST_BYTES = 256 << 20
 
 _GATHER_IN_STEP = "compute the loss from output, labels = nnlo.gather((output, labels))"
+_IN_FORWARD = "let the model take what depends on the batch from nnlo.gather(x)"
+_FOR_MASKS = "for a masked mean, a step can return {'loss': loss, 'samples': mask.sum()} instead"
 _GATHER_INPUTS = "or return model(**nnlo.gather(batch)).loss, for which each worker computes the whole batch"
 
 
-async def choose_loss_rule(
-    transport: Transport, job: Job, state: SavedState, data: TrainingDataPlan, facts: StepFacts | None
-) -> Job:
-    """Decide whether the loss is computed on the all-gathered global batch; return the job with that `loss_rule`.
+class _Gathering(NamedTuple):
+    """A job whose `loss_rule` says whether the loss is gathered, and what the workers have found to decide that."""
 
-    Every rank must call this. It may run the step on a few samples, to see whether the loss is a mean over samples.
+    job: Job
+    steps: Sequence[StepFacts]
+    findings: Sequence[LossFindings]
+
+    @property
+    def sees_batch(self) -> bool:
+        """Whether the loss gets the rows of all parts, from nnlo or by the user's own calls of `nnlo.gather`."""
+        rule = self.job.loss_rule
+        gathers_itself = any(found.gathers_itself for found in self.findings)
+        return rule.gathers or (rule.calls_gather and (gathers_itself or not _can_defer(self.job, self.steps[0])))
+
+    @property
+    def failure_on_part(self) -> str:
+        """The error with which the probe has failed on a worker's part, and not on a whole batch; or empty."""
+        return next((step.failure_on_part for step in self.steps if step.failure_on_part), "")
+
+
+async def choose_loss_rule(
+    transport: Transport, agreement: Agreement, state: SavedState, data: TrainingDataPlan, facts: StepFacts | None
+) -> Job:
+    """Return the job with its `loss_rule`, and with batches that are collated or computed whole if they have to be.
+
+    Every rank must call this. It may run the step on a few samples.
 
     Args:
         transport: All ranks of the job.
-        job: The job, with its adapted step.
+        agreement: The job, with its adapted step, and the layout.
         state: This rank's saved model.
         data: This rank's training data.
         facts: What this rank has found of the training step; None if it does not train.
@@ -92,21 +113,169 @@ async def choose_loss_rule(
     Raises:
         OptionsError: On every rank, if the loss cannot get the samples that it needs.
     """
+    job = agreement.job
+    if job.config.ranks.gather_loss is False and _divides(job):
+        job = replace(job, division=Division())
     if not (_averages(job) or job.step_batches > 1 or job.data.is_full_batch):
         return job
-    worker = job.topology.nodes[transport.rank].worker - 1
-    own = facts and [asdict(facts), asdict(_try_loss(job, state, data, facts, worker))]
+    if job.division and job.division.collates_whole and _can_collate_whole(job):
+        job = _with_whole_collation(job)
+    compare = partial(_compare_parts, transport, state, data, facts, agreement.layout)
+    gathering = await _choose_gathering(transport, job, state, data, facts)
+    verdict = await compare(gathering)
+    collates_whole = False
+    if verdict.is_fault and verdict.may_be_collation and _can_compute_whole(job, state) and _can_collate_whole(job):
+        collated = await _choose_gathering(transport, _with_whole_collation(job), state, data, facts)
+        verdict = await compare(collated)
+        if collates_whole := not verdict.is_fault:
+            gathering = collated
+    conclude = partial(_conclude, gathering, verdict, collates_whole, state, warns=transport.rank == 0)
+    job = await run_on_all(transport, conclude)
+    rule = job.loss_rule
+    if job.data.is_full_batch and rule.gathers and not (rule.calls_gather or _accumulates(job)):
+        can_cut = all(found.can_repeat for found in gathering.findings) and not gathering.failure_on_part
+        if can_cut and data.samples > DEFAULT_MICRO_BATCH:
+            job = job.with_micro_batches(DEFAULT_MICRO_BATCH)
+    return plan_joining(job, gathering.steps, rule.calls_gather)
+
+
+async def _choose_gathering(
+    transport: Transport, job: Job, state: SavedState, data: TrainingDataPlan, facts: StepFacts | None
+) -> _Gathering:
+    own = facts and [asdict(facts), asdict(_try_loss(job, state, data, facts))]
     gathered = [entry for entry in await all_gather_object(transport, own) if entry]
     steps = [StepFacts(**step) for step, _ in gathered]
     growth = Observer.growth if Observer.current else 1.0
     findings = [LossFindings(**found).shrink(growth) for _, found in gathered]
     rule = await run_on_all(transport, partial(_decide, job, data, steps, findings, warns=transport.rank == 0))
-    if job.data.is_full_batch and rule.gathers and not (rule.calls_gather or _accumulates(job)):
-        can_cut = all(found.can_repeat for found in findings) and not any(step.failure_on_part for step in steps)
-        if can_cut and data.samples > DEFAULT_MICRO_BATCH:
-            job = job.with_micro_batches(DEFAULT_MICRO_BATCH)
-    job = plan_joining(job, steps, rule.calls_gather)
-    return replace(job, loss_rule=replace(rule, most_bytes=rule.most_bytes * growth))
+    return _Gathering(replace(job, loss_rule=replace(rule, most_bytes=rule.most_bytes * growth)), steps, findings)
+
+
+async def _compare_parts(
+    transport: Transport,
+    state: SavedState,
+    data: TrainingDataPlan,
+    facts: StepFacts | None,
+    layout: Layout,
+    gathering: _Gathering,
+) -> PartsVerdict:
+    """Return what the first few workers find when they compare a batch with its parts, if the job needs to know."""
+    job = gathering.job
+    can_compute_whole = _can_compute_whole(job, state)
+    is_decided = (_divides(job) and job.division is not None) or (bool(job.whole_reason) and not _accumulates(job))
+    if is_decided or job.config.ranks.gather_loss is False or not (can_compute_whole or _may_warn(gathering, state)):
+        return PartsVerdict()
+    if gathering.failure_on_part and not gathering.sees_batch:
+        return PartsVerdict(Relation.FAILURE, gathering.failure_on_part)
+    worker = job.topology.nodes[transport.rank].worker - 1
+
+    def try_own_samples() -> list[Any]:
+        if facts is None or worker >= TRYING_WORKERS:
+            return list(PartsVerdict())
+        slots = (*layout.buffers, *layout.counters, *layout.mutated) if can_compute_whole else ()
+        samples = TrialSamples(job, data, state.module, count_global_batch(job, data), worker)
+        return list(try_parts(job, state, samples, list(dict.fromkeys(slot.name for slot in slots))))
+
+    found = await run_and_gather(transport, try_own_samples)
+    verdicts = [PartsVerdict(Relation(relation), *others) for relation, *others in found]
+    return min(verdicts, key=lambda verdict: (list(Relation).index(verdict.relation), not verdict.detail))
+
+
+def _conclude(
+    gathering: _Gathering, verdict: PartsVerdict, collates_whole: bool, state: SavedState, warns: bool
+) -> Job:
+    """Return the job that follows from the `verdict`; warn or raise if its parts do not give the batch's result."""
+    job, steps, findings = gathering
+    cure = _name_cure(job, steps[0], findings, is_optional=job.loss_rule.decision == "part")
+    if Observer.current and (any(found.obstacle for found in findings) or not _can_defer(job, steps[0])):
+        Observer.current.see_obstacles(Feature.GATHER_LOSS, [cure])
+    is_whole = verdict.is_fault and _can_compute_whole(job, state)
+    if warns and verdict.relation is Relation.UNKNOWN and verdict.detail:
+        LOG.info("nnlo cannot compare a batch with its parts, and takes their mean: %s", verdict.detail)
+    if _divides(job):
+        reason = _describe_fault(gathering, verdict, cure) if is_whole else ""
+        job = _divide(gathering, job.division or Division(verdict.relation is Relation.SUM, collates_whole, reason))
+    has_batch = gathering.sees_batch or job.loss_rule.adds_parts or (bool(job.whole_reason) and not _accumulates(job))
+    if gathering.failure_on_part and not has_batch:
+        raise OptionsError(gathering.failure_on_part)
+    if not (has_batch and (job.step_batches == 1 or job.data.is_full_batch)):
+        is_sum = job.loss.reduction is LossReduction.SUM
+        check_facts(job, {SUMMED_LOSS: is_sum, AVERAGING: _averages(job), "loss": job.loss.name})
+    is_no_mean = verdict.relation in (Relation.LOSS, Relation.GRADIENT, Relation.SUM)
+    is_no_mean |= job.loss.reduction is LossReduction.SEVERAL_MEANS and not (gathering.sees_batch or _divides(job))
+    if warns and is_no_mean and not (is_whole or job.loss_rule.adds_parts):
+        fault = "so nnlo trains the mean of the batches' losses, not that of the global batch"
+        LOG.warning("the loss is not a mean over samples, %s: %s; %s", fault, cure or _IN_FORWARD, _FOR_MASKS)
+    return job
+
+
+def _divide(gathering: _Gathering, division: Division) -> Job:
+    """Return the job that treats the parts of its batches as `division` says. A known sum is added in any case."""
+    job = gathering.job
+    rule = job.loss_rule
+    is_known_sum = job.loss.reduction is LossReduction.SUM and _can_defer(job, gathering.steps[0])
+    if division.adds_parts or (is_known_sum and not gathering.sees_batch):
+        rule = replace(rule, most_bytes=math.inf, adds_parts=True, summary="the losses of the parts are added")
+        job = replace(job, loss=job.loss.with_step(replace(job.loss.step, adds_parts=True)))
+    if division.collates_whole:
+        rule = replace(rule, summary="; ".join(filter(None, ["each batch is collated whole", rule.summary])))
+    job = replace(job, division=division, loss_rule=rule)
+    return compute_whole(job, division.whole_reason) if division.whole_reason else job
+
+
+def _describe_fault(gathering: _Gathering, verdict: PartsVerdict, loss_cure: str) -> str:
+    """Return why batches are computed whole, and the cure."""
+    job, steps, _ = gathering
+    if verdict.relation is Relation.FAILURE:
+        return f"the step fails on a part of a batch ({verdict.detail}): let it take any number of samples"
+    if verdict.relation is Relation.RANDOM_COLLATION:
+        return "collate_fn draws random numbers: draw them in the dataset's __getitem__"
+    if verdict.relation is Relation.BUFFER:
+        return (
+            f"the model's buffer '{verdict.detail}' depends on which samples are computed together: {_IN_FORWARD}, or "
+            "derive a layer that calls F.batch_norm from torch's BatchNorm"
+        )
+    if verdict.relation is Relation.GRADIENT:
+        is_manual = isinstance(job.loss.step.training, TrialStep)
+        clip = "call nnlo.average_gradients(optimizer) first" if is_manual else "give clip_norm or clip_value instead"
+        return (
+            f"the gradient of {verdict.detail} is not the mean over a batch's parts: if a hook or the step clips it, "
+            f"{clip}; otherwise, {_IN_FORWARD}"
+        )
+    if gathering.sees_batch or (_can_defer(job, steps[0]) and job.loss.reduction is LossReduction.MEAN):
+        return f"the model relates the samples of a batch to each other: {_IN_FORWARD}"
+    return (
+        f"the loss or the model relates the samples of a batch to each other: {loss_cure or _IN_FORWARD}; {_FOR_MASKS}"
+    )
+
+
+def _divides(job: Job) -> bool:
+    """Return whether split batches have parts, for workers or as micro-batches, that are to give the batch's result."""
+    return job.splits_batches and not job.data.is_full_batch and (job.batch_parts > 1 or _accumulates(job))
+
+
+def _can_compute_whole(job: Job, state: SavedState) -> bool:
+    """Return whether one worker alone would compute anything else. Whole micro-batches are the same on any worker."""
+    has_whole_ones = job.config.ranks.fixed_micro_batches or find_whole_micro_batch(job, state.module)
+    return _divides(job) and job.batch_parts > 1 and not has_whole_ones
+
+
+def _can_collate_whole(job: Job) -> bool:
+    return _divides(job) and job.config.sample_sizes is None and not job.config.ranks.fixed_micro_batches
+
+
+def _with_whole_collation(job: Job) -> Job:
+    return replace(job, config=replace(job.config, ranks=replace(job.config.ranks, collate_whole=True)))
+
+
+def _may_warn(gathering: _Gathering, state: SavedState) -> bool:
+    """Return whether only a trial can tell if the loss is a mean. One with an unknown weight has its own warning."""
+    job, steps, _ = gathering
+    if adapter_of(state.module).is_keras and not job.loss.step.training:  # for the terms of `add_loss`
+        return job.loss.reduction is not LossReduction.SEVERAL_MEANS
+    is_known = job.loss.reduction is not LossReduction.UNKNOWN and _can_defer(job, steps[0])
+    is_manual = isinstance(job.loss.step.training, TrialStep)
+    return not (is_known or is_manual or gathering.sees_batch) and all(step.is_weight_known for step in steps)
 
 
 def plan_joining(job: Job, steps: Sequence[StepFacts], calls_gather: bool) -> Job:
@@ -153,54 +322,31 @@ def _can_read_one_batch(job: Job) -> bool:
     return not (job.data.is_full_batch and (job.data.makes_batches or has_own_samples or job.topology.processes > 1))
 
 
-def _try_loss(job: Job, state: SavedState, data: TrainingDataPlan, facts: StepFacts, worker: int) -> LossFindings:
-    """Return what this worker can tell about the loss: from the probe's `facts`, and from the trials that it needs."""
+def _try_loss(job: Job, state: SavedState, data: TrainingDataPlan, facts: StepFacts) -> LossFindings:
+    """Return what this worker can tell about gathering: from the probe's `facts`, and from a trial."""
+    if not (_may_need_batch(job, facts) and _can_read_one_batch(job)):
+        return LossFindings()
     module = state.module
-    may_join = _may_need_batch(job, facts) and _can_read_one_batch(job)
-    may_be_no_mean = _may_be_no_mean(job, facts)
-    may_add_terms = adapter_of(module).is_keras and not job.loss.step.training
-    findings = LossFindings(is_no_mean=job.loss.reduction is LossReduction.SEVERAL_MEANS)
-    if may_join:
-        obstacle = (
-            "the outputs or labels are not tensors with a row for each sample" if facts.output_bytes is None else ""
-        )
-        findings = LossFindings(
-            obstacle=obstacle, gathers_itself=facts.calls_gather, output_bytes=facts.output_bytes or 0
-        )
-    if job.config.ranks.gather_loss is False or not (may_join or may_be_no_mean or may_add_terms):
+    obstacle = "the outputs or labels are not tensors with a row for each sample" if facts.output_bytes is None else ""
+    findings = LossFindings(obstacle=obstacle, gathers_itself=facts.calls_gather, output_bytes=facts.output_bytes or 0)
+    if job.config.ranks.gather_loss is False:
         return findings
     assert data.sample is not None
     members = list_reachable(job, module)
     with warnings.catch_warnings(action="ignore"):
-        if irreversible := find_irreversible(members, module):
-            findings = replace(findings, irreversible=irreversible)
-        else:
-            passes = TrialPasses(job.loss, state, SavedMembers(members, module), worker)
-            if may_join:
-                samples = count_global_batch(job, data)
-                whole = repeat_samples(data.sample, module, samples) if facts.failure_on_part else None
-                findings = observe_joining(passes, data, whole)
-            elif may_be_no_mean and _has_own_loss(job, facts):
-                findings = LossFindings(observe_no_mean_gradient(job, passes, data))
-            elif may_be_no_mean:
-                findings = LossFindings(observe_no_mean(job, passes, data, gives_loss=not _can_defer(job, facts)))
-            findings = replace(findings, adds_no_mean=may_add_terms and observe_added_terms(job, passes, data))
+        if not find_irreversible(members, module):
+            passes = TrialPasses(job.loss, state, SavedMembers(members, module))
+            samples = count_global_batch(job, data)
+            whole = repeat_samples(data.sample, module, samples) if facts.failure_on_part else None
+            findings = observe_joining(passes, data, whole)
             passes.members.restore()
-        if may_join:
-            findings = observe_labels(job, module, findings, facts.ignored_label)
+        findings = observe_labels(job, module, findings, facts.ignored_label)
     return replace(findings, can_repeat=job.data.is_full_batch and _can_repeat(module, members, data.sample))
-
-
-def _may_be_no_mean(job: Job, facts: StepFacts) -> bool:
-    """Return whether only a trial can tell if the loss is a mean. One with an unknown weight has its own warning."""
-    reduction = job.loss.reduction
-    is_known = reduction is LossReduction.SEVERAL_MEANS or (reduction is LossReduction.MEAN and _can_defer(job, facts))
-    return not is_known and not isinstance(job.loss.step.training, TrialStep) and facts.is_weight_known
 
 
 def _can_repeat(module: nn.Module, members: Sequence[Member], sample: ProbeBatch) -> bool:
     """Return whether two forward passes over micro-batches are safe: rows to slice, no BatchNorm, no private RNG."""
-    if list_norms(module, includes_plain=True) or has_generator(members):
+    if list_norms(module, includes_plain=True) or list_generators(members):
         return False
     return has_sample_rows(sample.to_batch(parameter_dtype(module)))
 
@@ -219,7 +365,7 @@ def _add_padding(rule: LossRule, facts: StepFacts, findings: Sequence[LossFindin
 def _decide(
     job: Job, data: TrainingDataPlan, steps: Sequence[StepFacts], findings: Sequence[LossFindings], warns: bool
 ) -> LossRule:
-    """Return the `LossRule` that follows from all workers' trials; warn or raise if the loss lacks samples it needs."""
+    """Return the `LossRule` that follows from all workers' trials. Raises OptionsError if it cannot be kept."""
     wanted = job.config.ranks.gather_loss
     calls_gather = any(step.calls_gather for step in steps)
     rule = LossRule(calls_gather=calls_gather and (job.batch_parts > 1 or job.data.is_full_batch or _accumulates(job)))
@@ -227,7 +373,6 @@ def _decide(
     needs_batch = all(_may_need_batch(job, step) for step in steps)
     samples = count_global_batch(job, data)
     nbytes = samples * max(found.output_bytes for found in findings)
-    reason = "the micro-batches of these data cannot be joined"
     if not (needs_batch and _can_read_one_batch(job)) or (gathers_itself and wanted is not False):
         if wanted and not calls_gather:
             _check_idle_option(job, steps[0], warns)
@@ -247,35 +392,6 @@ def _decide(
             "nnlo.gather() cannot join the parts of --n-processes, or the micro-batches of --batch all from a stream "
             f"or with --data-split: {job.splitting_advice}{size}"
         )
-    sees_batch = rule.gathers or (rule.calls_gather and (gathers_itself or not _can_defer(job, steps[0])))
-    if not sees_batch and (failure := next((step.failure_on_part for step in steps if step.failure_on_part), "")):
-        raise OptionsError(failure)
-    lacks_batch = needs_batch and not sees_batch
-    sees_batch &= job.step_batches == 1 or job.data.is_full_batch
-    if not sees_batch:
-        is_sum = job.loss.reduction is LossReduction.SUM
-        check_facts(job, {SUMMED_LOSS: is_sum, AVERAGING: _averages(job), "loss": job.loss.name})
-    fault = "is not a mean over samples, so nnlo trains the mean of the batches' losses, not that of the global batch"
-    cure = _name_cure(job, steps[0], findings, is_optional=rule.decision == "part")
-    if Observer.current and (any(found.obstacle for found in findings) or not _can_defer(job, steps[0])):
-        Observer.current.see_obstacles(Feature.GATHER_LOSS, [cure])
-    masked = "for a masked mean, a step can return {'loss': loss, 'samples': mask.sum()} instead"
-    is_no_mean = any(found.is_no_mean for found in findings)
-    irreversible = next((found.irreversible for found in findings if found.irreversible), "")
-    if warns and any(found.adds_no_mean for found in findings) and not (sees_batch and job.topology.workers == 1):
-        LOG.warning("a term of add_loss or of an activity regulariser %s: %s", fault, cure)
-    elif warns and lacks_batch and wanted is None:
-        LOG.warning("the loss may need the global batch, and does not get it (%s): %s; %s", reason, cure, FOR_MEAN)
-    elif warns and not (lacks_batch or sees_batch) and is_no_mean:
-        LOG.warning("the loss %s: %s; %s", fault, cure, masked)
-    elif warns and irreversible and wanted is None and not (sees_batch and calls_gather):
-        otherwise = "if it needs the global batch, as it gets now, give --gather-loss (gather_loss=True)"
-        LOG.warning(
-            "nnlo cannot try the loss before training, since it could not undo a change to %s: %s; %s",
-            irreversible,
-            FOR_MEAN,
-            otherwise if rule.gathers else f"otherwise, {cure}",
-        )
     return rule
 
 
@@ -287,7 +403,7 @@ def _name_cure(job: Job, facts: StepFacts, findings: Sequence[LossFindings], is_
         cures = [f"{job.splitting_advice}, with the number of samples as the batch size"]
     elif not (job.splits_batches or job.data.is_full_batch or is_alone):
         cures.append(job.splitting_advice)
-    if any(found.adds_no_mean for found in findings):
+    if job.loss.step.reduction is LossReduction.MEAN:  # of Keras, so only an added term can be at fault
         cures.append("in a layer, add the term of rows = nnlo.gather(x), or else regularizer(rows) / len(rows)")
     elif _has_own_loss(job, facts):
         cures.append(f"in a step, {_GATHER_IN_STEP}, {_GATHER_INPUTS}")

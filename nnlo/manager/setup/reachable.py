@@ -58,10 +58,10 @@ def _list_constants(path: str, value: Any) -> dict[Any, Any]:
     return list_settings(path, value) | {name: item for name, item in scope.items() if type(item) is np.ndarray}
 
 
-def has_generator(members: Sequence[Member]) -> bool:
-    """Return whether the values that the user's code can reach include a random generator object."""
+def list_generators(members: Sequence[Member]) -> list[Any]:
+    """Return the random generator objects among the values that the user's code can reach."""
     kinds = (Generator, np.random.Generator, np.random.RandomState, random.Random)
-    return any(isinstance(member.value, kinds) for member in _select_values(members))
+    return [member.value for member in _select_values(members) if isinstance(member.value, kinds)]
 
 
 def find_irreversible(members: Sequence[Member], module: nn.Module) -> str:

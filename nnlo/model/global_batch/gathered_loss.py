@@ -37,6 +37,7 @@ class LossRule:
         pads_at_start: Whether that padding goes before the labels, as that of `collate_fn` does.
         compared_inputs: Pairs of positions in `list_loss_rows`: an output, and labels that it is compared with.
         has_sample_sizes: Whether the job has that option, which rules out `collate_whole` as a cure.
+        adds_parts: The loss is a sum over samples. What is gathered is then only the loss of each part.
     """
 
     most_bytes: float = 0
@@ -48,11 +49,27 @@ class LossRule:
     pads_at_start: bool = False
     compared_inputs: tuple[tuple[int, int], ...] = ()
     has_sample_sizes: bool = False
+    adds_parts: bool = False
 
     @property
     def gathers(self) -> bool:
         """Whether nnlo gathers the outputs and labels for the loss."""
         return self.most_bytes > 0
+
+
+@dataclass(frozen=True)
+class Division:
+    """What the comparison of a batch with its parts has decided. A checkpoint stores it, for a resumed run to keep.
+
+    Attributes:
+        adds_parts: Whether the losses of the parts are added, instead of averaged.
+        collates_whole: Whether each batch is collated whole, and then cut by its rows.
+        whole_reason: Why each batch is computed whole; empty if it is divided.
+    """
+
+    adds_parts: bool = False
+    collates_whole: bool = False
+    whole_reason: str = ""
 
 
 def get_loss_inputs(result: StepResult) -> dict[int, Any]:

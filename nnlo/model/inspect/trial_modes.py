@@ -6,12 +6,24 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
+import torch
 import torch.nn.functional as F
-from torch import nn
+from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-#: The position of `dropout_p` among the arguments of `scaled_dot_product_attention`.
-_ATTENTION_DROPOUT = 4
+from nnlo.runtime.rng import global_generators
+
+#: The functions that drop elements, with the position and the name of the probability among their arguments.
+_DROPOUTS: dict[Any, tuple[int, str]] = {
+    F.scaled_dot_product_attention: (4, "dropout_p"),
+    torch.dropout: (1, "p"),
+    torch.dropout_: (1, "p"),
+}
+#: What stands for a uniform number between 0 and 1, and for a standard normal one. Neither is a special value.
+_UNIFORM = 0.6
+_NORMAL = 0.5
+#: Further draws are real, since a loop may draw until it gets a number that it likes.
+_MOST_DRAWS = 10_000
 
 
 @contextmanager
@@ -29,18 +41,85 @@ def differentiable_rnns(module: nn.Module) -> Iterator[None]:
             layer.dropout = dropout
 
 
+def switch_off_scripted_dropout(module: nn.Module) -> None:
+    """Put the dropout layers of TorchScript, which `WithoutNoise` cannot see, in eval mode. The caller undoes it."""
+    for layer in module.modules():
+        if isinstance(layer, getattr(torch.jit, "ScriptModule", ())) and "Dropout" in str(layer.original_name):
+            layer.training = False
+
+
 class WithoutNoise(TorchFunctionMode):
-    """Within it, torch's dropout drops nothing and BatchNorm uses its running statistics, also in training mode."""
+    """Within it, torch's dropout drops nothing, and its common random functions give all elements the same number.
+
+    So a sample gets the same noise wherever it lies in a batch. A random permutation is a rotation.
+
+    Attributes:
+        epsilon: The precision of the narrowest type in which anything with a gradient has been computed.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.epsilon = torch.finfo(torch.float64).eps
+        self._draws = 0
 
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:
         args = list(args)
         kwargs = dict(kwargs or {})
-        if func is F.scaled_dot_product_attention and len(args) > _ATTENTION_DROPOUT:
-            args[_ATTENTION_DROPOUT] = 0.0
-        elif func is F.scaled_dot_product_attention:
-            kwargs["dropout_p"] = 0.0
-        elif "training" in kwargs:  # torch.nn.functional passes it by name, however it was given
+        name = getattr(func, "__name__", "")
+        if name in _CONSTANTS and self._draws < _MOST_DRAWS:
+            self._draws += 1
+            return _draw_constant(func, name, args, kwargs)
+        if func in _DROPOUTS:
+            position, keyword = _DROPOUTS[func]
+            if len(args) > position:
+                args[position] = 0.0
+            else:
+                kwargs[keyword] = 0.0
+        elif "training" in kwargs and name != "batch_norm":  # torch.nn.functional passes it by name
             kwargs["training"] = False
-        return func(*args, **kwargs)
+        result = func(*args, **kwargs)
+        if isinstance(result, Tensor) and result.requires_grad:
+            self.epsilon = max(self.epsilon, torch.finfo(result.dtype).eps)
+        return result
+
+
+def _draw_constant(func: Callable[..., Tensor], name: str, args: list[Any], kwargs: dict[str, Any]) -> Tensor:
+    """Return the result of a random function with constant values, and leave the generators as they are."""
+    kwargs.pop("generator", None)
+    states = [(generator, generator.get_state()) for generator in global_generators()]
+    result = func(*args, **kwargs)
+    for generator, state in states:
+        generator.set_state(state)
+    with torch.no_grad():
+        values = _CONSTANTS[name](*args, **kwargs)
+        return result.copy_(values) if isinstance(values, Tensor) else result.fill_(values)
+
+
+def _pick_integer(*args: Any, **kwargs: Any) -> Any:
+    return (kwargs["high"] if "high" in kwargs else [arg for arg in args if isinstance(arg, int)][-1]) - 1
+
+
+def _pick_uniform(tensor: Tensor, a: float = 0.0, b: float = 1.0, **named: float) -> float:
+    low = named.get("from", a)
+    return low + _UNIFORM * (named.get("to", b) - low)
+
+
+def _pick_normal(mean: Any = 0.0, std: Any = 1.0, *_: Any, **__: Any) -> Any:
+    return mean + _NORMAL * std
+
+
+#: For torch's random functions by name, what gives the values of the result from their arguments.
+_CONSTANTS: dict[str, Callable[..., Any]] = {
+    **dict.fromkeys(("rand", "rand_like"), lambda *_, **__: _UNIFORM),
+    **dict.fromkeys(("randn", "randn_like"), lambda *_, **__: _NORMAL),
+    **dict.fromkeys(("randint", "randint_like"), _pick_integer),
+    "uniform_": _pick_uniform,
+    "normal": _pick_normal,
+    "normal_": lambda tensor, *args, **kwargs: _pick_normal(*args, **kwargs),
+    "bernoulli": lambda input, p=None, **_: (input if p is None else p) > 0,
+    "bernoulli_": lambda tensor, p=0.5: p > 0,
+    "randperm": lambda n, **_: torch.arange(n, device="cpu").roll(1),
+    "_sample_dirichlet": lambda concentration: concentration / concentration.sum(-1, keepdim=True),
+}

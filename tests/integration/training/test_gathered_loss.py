@@ -22,9 +22,9 @@ from nnlo.manager.setup import loss_rule
 from tests.support import batch_losses
 from tests.support.batch_losses import LOSSES, SAMPLES, Centred, X, Y, assert_same_model, build, dice, train_plainly
 from tests.support.derivatives import OWN_ROWS, REFUSED, WARNED
+from tests.support.hard_programs import WHOLE
 
 NO_MEAN = "not a mean over samples"
-NOT_GATHERED = "may need the global batch"
 
 
 def fit(workers, model, data=None, **options):
@@ -78,8 +78,7 @@ def test_a_loss_whose_state_cannot_be_restored_is_gathered_without_a_trial(wante
     history = fit(3, model, loss=lambda output, labels: dice(output, labels) * next(factors), gather_loss=wanted)
     train_plainly(plain, dice)
     assert_same_model(model, plain)
-    names = [("the iterator loss.factors" in text, "gather_loss=True" in text) for text in history.get("warnings", [])]
-    assert names == ([] if wanted else [(True, True)])
+    assert "warnings" not in history
 
 
 class WithTemperature(nn.Module):
@@ -196,8 +195,7 @@ def test_a_mean_that_joined_rows_would_change_stays_local(name, log):
     assert_same_model(model, plain)
     assert "the loss gets each part" in log.text
     assert reason in log.text
-    assert NO_MEAN not in log.text
-    assert log.text.count(NOT_GATHERED) == 1
+    assert "WARNING" not in log.text
     assert not fit(3, kind(*build()), loss=loss, gather_loss=False).get("warnings")
 
 
@@ -222,17 +220,17 @@ def test_a_vocabulary_does_not_decide_what_the_loss_gets(vocabulary, log):
 
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize(
-    ("loss", "limit", "options", "sizes", "is_warned"),
+    ("loss", "limit", "options", "sizes", "is_whole"),
     [
         (mean_loss, None, {}, {11}, False),
-        (mean_loss, "_MOST_BYTES", {}, {3, 4}, True),
+        (mean_loss, "_MOST_BYTES", {}, {3, 4}, False),
         (mean_loss, "_MOST_BYTES", {"gather_loss": False}, {3, 4}, False),
-        (dice, "_MOST_BYTES", {}, {3, 4}, True),
+        (dice, "_MOST_BYTES", {}, {11}, True),
         (dice, "_MOST_BYTES", {"gather_loss": True}, {11}, False),
         (dice, None, {"gather_loss": False}, {3, 4}, False),
     ],
 )
-def test_sizes_and_the_option_decide(loss, limit, options, sizes, is_warned, monkeypatch, log):
+def test_sizes_and_the_option_decide(loss, limit, options, sizes, is_whole, monkeypatch, log):
     seen = set()
 
     def observed(output, labels):
@@ -244,7 +242,7 @@ def test_sizes_and_the_option_decide(loss, limit, options, sizes, is_warned, mon
         monkeypatch.setattr(loss_rule, limit, 11 * 3 * 8 - 1)
     fit(3, build(), DataLoader(SAMPLES, 11), loss=observed, **options)
     assert seen == sizes
-    assert log.text.count(NOT_GATHERED) == log.text.count("give gather_loss=True") == is_warned
+    assert log.text.count(WHOLE) == log.text.count("give gather_loss=True") == is_whole
     assert NO_MEAN not in log.text
 
 
@@ -264,7 +262,7 @@ def test_large_inputs_of_the_full_batch_stay_apart_unless_the_loss_is_no_mean(lo
     monkeypatch.setattr(loss_rule, "_MOST_BYTES", 33 * 3 * 8)
     fit(2, build(), (X, Y), loss=loss, batch="all", mode="allreduce", split_batches=False)
     assert ("the loss gets the global batch" in log.text) == is_gathered
-    assert (NOT_GATHERED in log.text) != is_gathered
+    assert NO_MEAN not in log.text
 
 
 @pytest.mark.sampled(1)
@@ -302,8 +300,7 @@ def test_scalars_strings_and_none_pass_through(can_be_tried):
     loader = DataLoader(SAMPLES, 10, collate_fn=with_extras)
     model, plain = WithExtras(), WithExtras()
     model.names = [] if can_be_tried else iter([])
-    warnings = fit(3, model, loader, loss=loss).get("warnings", [])
-    assert ["cannot try the loss" in text for text in warnings] == ([] if can_be_tried else [True])
+    assert "warnings" not in fit(3, model, loader, loss=loss)
     train_plainly(plain, loss, loader)
     assert_same_model(model, plain)
 
@@ -316,8 +313,8 @@ def test_a_temperature_with_an_axis_gets_its_cure(can_be_tried):
     model = WithTemperature()
     model.temperature.data = model.temperature.data.reshape(1)
     model.names = [] if can_be_tried else iter([])
-    [warning] = fit(3, model, loss=loss)["warnings"]
-    assert "as a scalar, by .squeeze()" in warning
+    warnings = fit(3, model, loss=loss).get("warnings", [])
+    assert [WHOLE in text and "as a scalar, by .squeeze()" in text for text in warnings] == [True] * can_be_tried
     with pytest.raises(OptionsError, match=r"as a scalar, by \.squeeze"):
         fit(3, model, loss=loss, gather_loss=True)
 
@@ -399,7 +396,7 @@ def test_a_list_with_a_label_for_each_sample_is_joined(log):
     fit(3, model, loader, loss=lambda output, labels: zipped_loss(output, labels).square())
     train_plainly(plain, lambda output, labels: zipped_loss(output, labels).square(), loader)
     assert_same_model(model, plain)
-    assert NOT_GATHERED not in log.text
+    assert "the loss gets the global batch" in log.text
 
 
 @pytest.mark.sampled(3)
@@ -415,11 +412,11 @@ def test_labels_that_belong_to_their_part_are_not_joined(name, can_be_tried, log
     train_plainly(plain, loss, loader)
     assert_same_model(model, plain)
     assert "the loss gets each part" in log.text
-    assert log.text.count(NOT_GATHERED) == 1
-    assert log.text.count("give collate_whole=True") == (name != "list")
+    assert "WARNING" not in log.text
 
 
-def test_positions_as_labels_are_gathered_with_collate_whole():
+@pytest.mark.parametrize("is_given", [True, False])
+def test_positions_as_labels_are_gathered_with_collate_whole(is_given):
     def loss(output, labels):
         return mean_loss(output @ output.T, labels[1])
 
@@ -427,7 +424,7 @@ def test_positions_as_labels_are_gathered_with_collate_whole():
     with pytest.raises(OptionsError, match="give collate_whole=True"):
         fit(3, build(), loader, loss=loss, gather_loss=True)
     model, plain = build(), build()
-    fit(3, model, loader, loss=loss, collate_whole=True)
+    assert "warnings" not in fit(3, model, loader, loss=loss, collate_whole=is_given)
     train_plainly(plain, loss, loader)
     assert_same_model(model, plain)
 
@@ -447,9 +444,12 @@ def local_step(model, batch):
             {"step": lambda net, xy: nnlo.gather((net(xy[0]), xy[1].numpy()))[0].mean()},
             "takes tensors",
         ),
-        (build, {"loss": LOSSES["sum"], "gather_loss": False}, "is a sum"),
         (build, {"loss": LOSSES["sum"], "sync_every": 2}, "is a sum"),
-        (build, {"loss": partial(F.multi_margin_loss, reduction="sum"), "gather_loss": False}, "is a sum"),
+        (
+            build,
+            {"loss": partial(F.multi_margin_loss, reduction="sum"), "split_batches": False, "mode": "allreduce"},
+            "a sum",
+        ),
         (lambda: build(Centred), {"optimizer": "lbfgs"}, "choose an optimizer that needs no closure"),
         (lambda: build(Centred), {"split_batches": False, "n_processes": 3}, "cannot join the parts of `n_processes`"),
     ],
@@ -487,12 +487,21 @@ def test_parts_that_are_padded_differently_keep_a_mean_right_and_name_the_cure(l
     log.clear()
     fit(3, build(), loader, loss=sequence_mean, gather_loss=False)
     assert "collate" not in log.text
-    fit(3, build(), loader, loss=lambda output, labels: sequence_mean(output, labels).square())
-    assert log.text.count("give collate_whole=True") == 1
-    with pytest.raises(TrainingError, match=r"`gather_loss`: .* give collate_whole=True"):
-        fit(3, build(), loader, loss=sequence_mean, gather_loss=True)
-    with pytest.raises(TrainingError, match=r"nnlo.gather\(\): .* give collate_whole=True"):
-        fit(3, build(), loader, step=lambda model, batch: sequence_mean(*nnlo.gather((model(batch[0]), batch[1]))))
+
+
+@pytest.mark.parametrize("way", ["loss", "required", "step"])
+def test_parts_that_are_padded_differently_are_collated_whole_for_a_gather(way):
+    def loss(output, labels):
+        return sequence_mean(output, labels).square()
+
+    options = {"loss": loss, "gather_loss": way == "required" or None}
+    if way == "step":
+        options = {"step": lambda model, batch: loss(*nnlo.gather((model(batch[0]), batch[1])))}
+    loader = DataLoader(SAMPLES, 8, collate_fn=pad)
+    model, plain = build(), build()
+    assert "warnings" not in fit(3, model, loader, **options)
+    train_plainly(plain, loss, loader)
+    assert_same_model(model, plain)
 
 
 @pytest.mark.sampled(2)

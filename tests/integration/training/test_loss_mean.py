@@ -2,6 +2,7 @@
 
 import copy
 import itertools
+import logging
 
 import h5py
 import numpy as np
@@ -13,6 +14,7 @@ from torch.utils.data import DataLoader
 
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
+from tests.support.hard_programs import WHOLE
 
 WARNING = "the loss is not a mean over samples"
 GENERATOR = torch.Generator().manual_seed(0)
@@ -133,10 +135,10 @@ def test_the_parts_of_a_graph_batch_are_collated_from_samples(collate, loss, is_
     model = copy.deepcopy(plain)
     options = {"epochs": 1, "optimizer": "sgd", "lr": 0.1, "split_batches": True, "verbose": False}
     nnlo.fit(model, loader, step=lambda net, graphs: loss(*pool(net, graphs)), comm=VirtualWorld(4), **options)
-    assert caplog.text.count(WARNING) == caplog.text.count("nnlo.gather") == is_warned
+    assert caplog.text.count(WHOLE) == caplog.text.count("nnlo.gather") == is_warned
     if collate is MovableGraphs:
         loss(*pool(plain, next(iter(loader)))).backward()
-        assert torch.allclose(model.weight, plain.weight - 0.1 * plain.weight.grad, atol=1e-6) != is_warned
+        assert torch.allclose(model.weight, plain.weight - 0.1 * plain.weight.grad, atol=1e-6)
 
 
 def make_annealed_loss():
@@ -191,11 +193,13 @@ def test_the_trial_leaves_the_tensors_of_a_long_list_as_they_were(count, is_nest
         train(step=step, **options)
         return store[7][0].item()
 
+    caplog.set_level(logging.INFO, "nnlo")
     assert count_calls() == count_calls(gather_loss=False)
     assert ("the arrays among the 5000 items of step.store" in caplog.text) == (count == 5000)
 
 
 def test_a_step_that_can_write_to_a_mapped_file_is_not_tried(tmp_path, caplog):
+    caplog.set_level(logging.INFO, "nnlo")
     store = np.memmap(tmp_path / "store", mode="w+", shape=1)
     train(step=lambda model, batch: mse(model(batch[0]), batch[1]) + int(store[0]))
     assert "the mapped file step.store" in caplog.text
@@ -208,9 +212,10 @@ def test_a_slice_without_any_counted_label_is_a_sign_of_a_mask(caplog):
 
 
 @pytest.mark.parametrize("wanted", [None, False])
-def test_a_loss_that_cannot_be_tried_gets_a_warning_that_gather_loss_ends(wanted, caplog):
+def test_the_log_says_why_a_loss_is_not_tried_unless_gather_loss_is_off(wanted, caplog):
+    caplog.set_level(logging.INFO, "nnlo")
     train(loss=make_iterating_loss(), gather_loss=wanted)
-    assert caplog.text.count("the iterator loss.factors") == caplog.text.count("gather_loss=False") == (wanted is None)
+    assert caplog.text.count("the iterator loss.factors") == (wanted is None)
 
 
 class OwnLoss(nn.Module):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
@@ -16,14 +15,13 @@ from nnlo.errors import describe_error
 from nnlo.manager.setup.reachable import SavedMembers
 from nnlo.model.checks import run_step
 from nnlo.model.global_batch.gathered_loss import get_loss_inputs, join_result
-from nnlo.model.global_batch.gradient_sample import sample_gradient
 from nnlo.model.global_batch.step_group import GatherCalls
 from nnlo.model.inspect.state import SavedState
-from nnlo.model.inspect.trial_modes import WithoutNoise, differentiable_rnns
+from nnlo.model.inspect.trial_modes import differentiable_rnns
 from nnlo.model.losses import Loss
 from nnlo.model.replica import batch_on_device
 from nnlo.model.step import in_mode
-from nnlo.runtime.rng import fingerprint_rng, isolated_rng
+from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.gather.parts import ListMemory, Outline, Part, Piece
 from nnlo.tensors.gather.rows import Parts
 from nnlo.tensors.named import compute_checksum
@@ -48,10 +46,8 @@ class BatchLoss(NamedTuple):
         output_bytes: The size of the output.
         failure: The error of the loss, if any.
         is_comparable: False if the samples have influenced each other, as by statistics that the step updates.
-        draws: Whether the step or the model has drawn from a global random generator.
         gathers_in_step: Whether the step or the model has called `nnlo.gather`.
         gathers_in_loss: Whether the loss function has called `nnlo.gather`.
-        gradient: Some elements of each parameter's gradient, if the trial differentiates.
     """
 
     value: float
@@ -62,10 +58,8 @@ class BatchLoss(NamedTuple):
     output_bytes: int
     failure: str
     is_comparable: bool
-    draws: bool
     gathers_in_step: bool
     gathers_in_loss: bool
-    gradient: list[Tensor]
 
     @property
     def rounding(self) -> float:
@@ -81,9 +75,7 @@ class TrialPasses:
         loss: The job's loss, with its step.
         state: The saved model.
         members: The saved values that the user's code reads.
-        worker: The number of this worker, from 0.
         trains: Selects training mode instead of eval mode.
-        differentiates: Each pass has a backward pass too, and no dropout. This needs `trains`.
         fixed: Overrides fields of the step's result.
         lists: What the passes have shown of the lists among the outputs and labels.
     """
@@ -91,9 +83,7 @@ class TrialPasses:
     loss: Loss
     state: SavedState
     members: SavedMembers
-    worker: int
     trains: bool = False
-    differentiates: bool = False
     fixed: Mapping[str, Any] = field(default_factory=dict)
     lists: ListMemory = field(default_factory=ListMemory)
 
@@ -120,7 +110,6 @@ class TrialPasses:
             self.state.undoing(),
             in_mode(self.module, self.trains),
             differentiable_rnns(self.module),  # a step may take derivatives itself
-            WithoutNoise() if self.differentiates else nullcontext(),
         ):
             return self._compute(batch, seed, parts, doubles)
 
@@ -128,7 +117,6 @@ class TrialPasses:
         module = self.module
         loss = self.loss.with_step(replace(self.loss.step, defers_loss=True))
         statistics = _checksum_statistics(module)
-        generators = fingerprint_rng()
         with GatherCalls(doubles * batch.samples) as in_step:
             result = run_step(module, *batch_on_device(batch, module), loss)._replace(**self.fixed)
         inputs = {} if result.loss is not None else get_loss_inputs(result)
@@ -151,10 +139,8 @@ class TrialPasses:
             output_bytes=sum(tensor.nbytes for tensor in list_rows(result.output)),
             failure=failure,
             is_comparable=not relates_samples and statistics == _checksum_statistics(module),
-            draws=generators != fingerprint_rng(),
             gathers_in_step=in_step.count > 0,
             gathers_in_loss=in_loss.count > 0,
-            gradient=sample_gradient(value, module) if self.differentiates else [],
         )
 
 

@@ -1,20 +1,13 @@
-"""Tries the loss on slices of a first batch: is it a mean over samples, and does it work on gathered outputs?
+"""Tries whether a loss function works on the gathered outputs and labels of a batch's parts.
 
-Before training, each worker computes the loss of up to 32 samples in eval mode, once for all of them and once in two
-slices. This trial calls your model or step function 3 or 4 times, and twice as often for the terms of Keras'
-`add_loss`. For a batch without rows, such as one of graphs, it also calls your `collate_fn`. Afterwards, nnlo restores
-the model, the random generators and the variables that your code reads, but not changes within the items of a container
-that has more than 4,096.
+Before training, each worker computes the loss of up to 32 samples in eval mode: once for all of them, and once from the
+joined outputs of two slices. This calls the model about 6 times, and the user's `collate_fn` a few times. Afterwards,
+nnlo restores the model, the random generators and the variables that the user's code reads, but not changes within the
+items of a container that has more than 4,096.
 
 nnlo cannot restore an iterator, a writable `np.memmap`, or a list or dict of more than 4,096 items that holds arrays.
-Nor does it copy more than 256 MiB of arrays beside the model's parameters and buffers. If your model, loss or step
-function refers to such a value, nnlo tries nothing, and names it in a warning.
-
-nnlo does not try a stream whose batches lack a row for each sample, a step with `micro_batch=1`, or a step that calls
-the optimizers itself or fails on a slice.
-
-For a model's own loss, the gradients are compared too. If the model has other noise than torch's dropout, or updates
-other buffers than BatchNorm's, only the losses are compared, which takes up to 2 more calls.
+Nor does it copy more than 256 MiB of arrays beside the model's parameters and buffers. If the model or the loss refers
+to such a value, nnlo tries nothing.
 """
 
 from __future__ import annotations
@@ -26,7 +19,6 @@ from dataclasses import dataclass, replace
 from functools import cache, partial
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -36,12 +28,10 @@ from nnlo.data.loader import Batch, make_batch, take_samples
 from nnlo.data.plan import ProbeBatch, TrainingDataPlan
 from nnlo.errors import describe_error
 from nnlo.io_errors import raise_if_io_error, suppress_unless_io_error
+from nnlo.manager.setup.division.joining_passes import BatchLoss, TrialPasses
 from nnlo.manager.setup.non_finite import replace_spoiling_values
 from nnlo.manager.setup.probe import has_sample_rows
-from nnlo.manager.setup.trial_passes import BatchLoss, TrialPasses
 from nnlo.model.global_batch.gathered_loss import describe_shapes
-from nnlo.model.global_batch.gradient_sample import is_mean_gradient
-from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.global_batch.token_padding import find_padded_side
 from nnlo.model.inputs import split_labels
 from nnlo.runtime.rng import isolated_rng
@@ -75,9 +65,7 @@ class LossFindings:
         gathers_itself: Whether the loss calls `nnlo.gather`, or the model returns gathered rows.
         input_bytes: The size of a sample.
         output_bytes: The size of the model's output for a sample.
-        adds_no_mean: Whether the terms that a Keras model adds to its loss were observed to be no mean over samples.
         can_repeat: Whether `--batch all` may compute a gathered loss in two passes over micro-batches by default.
-        irreversible: The value that has ruled out the trial, since a change to it could not be undone; or empty.
     """
 
     is_no_mean: bool = False
@@ -88,103 +76,11 @@ class LossFindings:
     gathers_itself: bool = False
     input_bytes: float = 0
     output_bytes: float = 0
-    adds_no_mean: bool = False
     can_repeat: bool = False
-    irreversible: str = ""
 
     def shrink(self, factor: float) -> LossFindings:
         """Return a copy with the byte sizes divided by `factor`, to undo the float64 of `nnlo check`."""
         return replace(self, input_bytes=self.input_bytes / factor, output_bytes=self.output_bytes / factor)
-
-
-def observe_no_mean(job: Job, passes: TrialPasses, data: TrainingDataPlan, gives_loss: bool) -> bool:
-    """Return True if a first batch's loss differs from the weighted mean of its slices' losses, in eval mode.
-
-    `gives_loss` says that the step computes the loss, which then never sees more than a micro-batch.
-    """
-    with suppress_unless_io_error("--train-data"):  # a step may need whole batches
-        batches = _list_batches(job, passes, data, _count_tried_samples(job) if gives_loss else _MOST_SAMPLES)
-        return bool(batches and _is_no_mean(passes, *batches))
-    return False
-
-
-def observe_no_mean_gradient(job: Job, passes: TrialPasses, data: TrainingDataPlan) -> bool:
-    """Return True if a first batch's loss or gradient differs from the weighted mean of its slices'.
-
-    A fresh model has nearly the same loss for every sample, so that any mean of losses seems right. Its gradients
-    differ. If training mode has other noise than torch's dropout, only the losses are compared, in eval mode.
-    """
-    with suppress_unless_io_error("--train-data"):
-        part = math.ceil(job.data.batch_size / (job.batch_parts if job.splits_batches else 1))
-        most = min(_count_tried_samples(job), max(part, 2))  # a backward pass on more may not fit into memory
-        batches = _read_pair(job, passes) if most == 2 else []
-        batches = batches or _list_batches(job, passes, data, most)
-        if (
-            batches
-            and (verdict := _is_no_mean(replace(passes, trains=True, differentiates=True), *batches)) is not None
-        ):
-            return verdict
-    return observe_no_mean(job, passes, data, gives_loss=True)
-
-
-def observe_added_terms(job: Job, passes: TrialPasses, data: TrainingDataPlan) -> bool:
-    """Return True if a Keras model's `add_loss` terms are not a mean over samples, in eval or in training mode."""
-    step = replace(job.loss.step, reduction=LossReduction.UNKNOWN)  # which keeps the terms apart from any loss
-    passes = replace(passes, loss=job.loss.with_step(step), fixed={"loss": torch.zeros((), device="cpu")})
-    return any(observe_no_mean(job, replace(passes, trains=trains), data, gives_loss=False) for trains in (False, True))
-
-
-def _count_tried_samples(job: Job) -> int:
-    cutter = job.loss.step.micro_batching
-    return min(_MOST_SAMPLES, cutter.most) if cutter else _MOST_SAMPLES
-
-
-def _list_batches(job: Job, passes: TrialPasses, data: TrainingDataPlan, most: int) -> list[Batch]:
-    """Return a batch of up to `most` samples twice, and then its two slices; [] if there is none that can be cut."""
-    if most < 2:
-        return []
-    module = passes.module
-    cut = partial(_cut_unevenly, worker=passes.worker)
-    batch = _read_batch(data, parameter_dtype(module))
-    if not _is_plain(batch) and (batches := _collate(job, module, min(job.data.batch_size, most), cut)):
-        return batches
-    if not _can_cut(batch):
-        return []
-    whole = take_samples(batch, slice(min(batch.samples, most)))
-    return [whole, whole, *(take_samples(whole, rows) for rows in cut(whole.samples))]
-
-
-def _read_pair(job: Job, passes: TrialPasses) -> list[Batch]:
-    """As `_list_batches`, for two samples of a dataset. So few show little, so each worker takes another pair."""
-    if not isinstance(job.data, DatasetData):
-        return []
-    rows = job.data.choose_trial_rows(min(job.data.batch_size, passes.worker + 2))[-2:]
-    with isolated_rng(0):
-        pair = make_batch(
-            job.data, *split_batch(job.data.read_batch(rows, 0)), parameter_dtype(passes.module), len(rows)
-        )
-    return [pair, pair, *(take_samples(pair, half) for half in _cut_in_two(2))] if _is_plain(pair) else []
-
-
-def _is_no_mean(passes: TrialPasses, *batches: Batch) -> bool | None:
-    """Return whether the result for a batch differs from the mean over its slices; None if they cannot be compared.
-
-    `batches` are the batch twice, and then its slices. It is run a second time only if something hints at noise.
-    """
-    batch, same, *slices = _make_usable(passes, batches)
-    whole = passes.run(batch)
-    repeat = cache(partial(passes.repeat, same))
-    if not whole.is_comparable or (whole.draws and _differs(whole.value, [repeat()])):
-        return None
-    parts = list(map(passes.run, slices))
-    if any(part.failure for part in parts):
-        return None
-    counted = [part for part in parts if part.weight]
-    if math.isfinite(whole.value) and any(math.isnan(part.value) for part in counted):  # a mean over no labels
-        return math.isfinite(repeat().value)
-    if counted and _differs_beyond_noise(whole, counted, repeat):
-        return True
-    return passes.differentiates and not _has_mean_gradient(whole, parts) and _has_mean_gradient(whole, [repeat()])
 
 
 def observe_joining(passes: TrialPasses, data: TrainingDataPlan, sample: ProbeBatch | None) -> LossFindings:
@@ -326,10 +222,6 @@ def _can_cut(batch: Batch) -> bool:
     return batch.samples > 1 and has_sample_rows(batch)
 
 
-def _is_plain(batch: Batch) -> bool:
-    return _can_cut(batch) and all(map(np.isscalar, list_non_tensors([batch.x, batch.y])))
-
-
 def _cut_in_two(size: int) -> list[slice]:
     """Cut `size` samples at a third, or at the half if a third would be a single sample."""
     cut = size // 3 if size >= 6 else size // 2
@@ -340,26 +232,11 @@ def _cut_into_samples(size: int) -> list[slice]:
     return [slice(row, row + 1) for row in range(size)]
 
 
-def _cut_unevenly(size: int, worker: int) -> list[slice]:
-    """Cut `size` samples in two, for each worker at another place from a third on.
-
-    The two lengths have no common divisor, so that the slices can hardly have the same share of masked labels.
-    """
-    cuts = [cut for cut in range(max(size // 3, 1), size) if math.gcd(cut, size) == 1]
-    cut = cuts[worker % len(cuts)]
-    return [slice(cut), slice(cut, size)]
-
-
 def _add_up_to(whole: list[Tensor], first: list[Tensor], second: list[Tensor]) -> bool:
     """Return whether the tensors of two slices, `first` and `second`, concatenate to the shapes of `whole`."""
     if len(set(map(digest_rows, (whole, first, second)))) > 1:
         return False
     return all(len(one) + len(other) == len(both) for one, other, both in zip(first, second, whole, strict=True))
-
-
-def _has_mean_gradient(whole: BatchLoss, parts: Sequence[BatchLoss]) -> bool:
-    gradients = [part.gradient for part in parts]
-    return is_mean_gradient(whole.gradient, gradients, [part.weight for part in parts], whole.tolerance)
 
 
 def _measure_noise(whole: BatchLoss, repeat: Callable[[], BatchLoss]) -> float:

@@ -1,0 +1,202 @@
+"""Compares the outcome of a batch with the mean over its parts, and tells a true difference from rounding and noise.
+
+No fixed tolerance suits all models: in float32, the right parts of an untrained ResNet-50 may be 1 % off. So a
+difference counts only if it recurs, element by element, after a slight change of the weights and with other noise.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from enum import Enum, auto
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from nnlo.manager.setup.division.replay import GatheredTensor
+
+_MOST_ELEMENTS = 1024
+_MOST_BUFFER_ELEMENTS = 1 << 14
+#: The relative error that is put down to rounding at once: at least so much, and so many times the type's precision.
+_LEAST_TOLERANCE = 1e-5
+_EPSILONS = 32
+#: A gradient that is 0 in theory, as that of an attention key's bias, has this share of the others' rounding errors.
+_SPILL = 0.01
+#: A difference recurs if it is so many times its own change. With noise, or few elements, chance calls for more.
+_FACTOR = 4
+_FACTOR_AGAINST_CHANCE = 30
+_FEW_ELEMENTS = 16
+
+
+class Outcome(NamedTuple):
+    """What a forward and backward pass has given.
+
+    Attributes:
+        loss: The loss.
+        weight: The weight of the samples in means.
+        share: Their share of the whole batch's samples.
+        gradients: Some elements of each gradient, by the parameter's name.
+        changes: Some elements of each changing buffer before and after the pass, by its name.
+        epsilon: The precision of the narrowest type that the pass has computed in.
+        draws: A value that is equal for passes that have drawn the same random numbers; None if that is unknown.
+    """
+
+    loss: float
+    weight: float
+    share: float
+    gradients: Mapping[str, Tensor]
+    changes: Mapping[str, tuple[Tensor, Tensor]]
+    epsilon: float
+    draws: object
+
+
+class Quantity(Enum):
+    """What is compared."""
+
+    BUFFER = auto()
+    GATHERED = auto()
+    GRADIENT = auto()
+
+
+class Compared(NamedTuple):
+    """A tensor that is compared."""
+
+    kind: Quantity
+    name: str
+
+
+class _Gap(NamedTuple):
+    """The parts' values less those of the whole batch, and the length that rounding explains."""
+
+    values: Tensor
+    bound: float
+
+    @property
+    def is_wide(self) -> bool:
+        return not _length(self.values) <= self.bound  # also for a NaN
+
+
+def sample_elements(tensor: Tensor) -> Tensor:
+    """Return evenly spread elements of a tensor, on the host and in double precision."""
+    return _widen(_thin_out(tensor, _MOST_ELEMENTS))
+
+
+def sample_buffer(buffer: Tensor) -> Tensor:
+    """Return evenly spread elements of a buffer, on the host: enough to meet the few rows that a queue has taken."""
+    return _thin_out(buffer, _MOST_BUFFER_ELEMENTS)
+
+
+def _thin_out(tensor: Tensor, most: int) -> Tensor:
+    values = tensor.detach().to_dense().flatten()
+    return values[:: 1 + len(values) // most].to("cpu", copy=True)
+
+
+def _widen(values: Tensor) -> Tensor:
+    return values.to(torch.promote_types(values.dtype, torch.float64))  # complex numbers stay complex
+
+
+class Deviations:
+    """How the mean over the `parts` of a batch deviates from the `whole`, also in the tensors that are `gathered`."""
+
+    def __init__(self, whole: Outcome, parts: Sequence[Outcome], gathered: Sequence[GatheredTensor]) -> None:
+        self.whole = whole
+        self._parts = parts
+        self._tolerance = max(_LEAST_TOLERANCE, _EPSILONS * whole.epsilon)
+        self._gaps: dict[Compared, _Gap] = {}
+        self._compare_buffers()
+        self._compare_gathered(gathered)
+        self._compare_gradients()
+
+    @property
+    def is_close(self) -> bool:
+        """Whether all differences are too small to need a second comparison."""
+        return not any(gap.is_wide for gap in self._gaps.values())
+
+    @property
+    def is_noisy(self) -> bool:
+        """Whether the samples may have got other random numbers in their parts than in the whole batch."""
+        return self.whole.draws is None or any(part.draws != self.whole.draws for part in self._parts)
+
+    @property
+    def has_mean_loss(self) -> bool:
+        """Whether the loss of the batch is the mean of the parts' losses, as far as rounding shows."""
+        return not abs(self._average_losses() - self.whole.loss) > self._tolerance * abs(self.whole.loss)
+
+    @property
+    def may_be_sum(self) -> bool:
+        """Whether the loss of the batch is much nearer to the sum of the parts' losses than to their mean."""
+        total = sum(part.loss for part in self._parts)
+        return _FACTOR * abs(total - self.whole.loss) < abs(self._average_losses() - self.whole.loss)
+
+    def find_recurring(self, again: Deviations) -> Compared | None:
+        """Return the first tensor that has the same difference in this comparison and `again`, if there is one."""
+        pairs = {place: (gap, again._gaps[place]) for place, gap in self._gaps.items() if place in again._gaps}
+        pairs = {place: pair for place, pair in pairs.items() if pair[0].values.shape == pair[1].values.shape}
+        wide = [place for place, pair in pairs.items() if all(gap.is_wide for gap in pair)]
+        if not (self.is_noisy and wide):
+            return next((place for place in wide if _recurs(*(gap.values for gap in pairs[place]))), None)
+        # Among many noisy tensors, some would recur by chance.
+        first, second = (torch.cat([pairs[place][turn].values for place in wide]) for turn in range(2))
+        return wide[0] if _recurs(first, second, is_noisy=True) else None
+
+    def _average_losses(self) -> float:
+        counted = [part for part in self._parts if part.weight]
+        return sum(part.loss * part.weight for part in counted) / (sum(part.weight for part in counted) or math.nan)
+
+    def _compare_buffers(self) -> None:
+        for name, (before, after) in self.whole.changes.items():
+            of_parts = [part.changes[name][1] for part in self._parts if name in part.changes]
+            # A buffer whose shape follows the batch is a cache, such as one of positions.
+            if len(of_parts) < len(self._parts) or any(one.shape != after.shape for one in of_parts):
+                continue
+            expected = _widen(after)
+            if after.is_floating_point() or after.is_complex():
+                terms = [_widen(one) * part.share for one, part in zip(of_parts, self._parts, strict=True)]
+                deviation = sum(terms, -expected)
+                change = expected - before.nan_to_num(0.0, 0.0, 0.0) if before.shape == after.shape else expected
+                bound = self._tolerance * _length(change) + 4 * torch.finfo(after.dtype).eps * _length(expected)
+            else:  # integers are not averaged
+                deviation = sum((one != after for one in of_parts), torch.zeros_like(expected))
+                bound = 0.0
+            self._note(Compared(Quantity.BUFFER, name), expected, deviation, bound)
+
+    def _compare_gathered(self, gathered: Sequence[GatheredTensor]) -> None:
+        for number, tensor in enumerate(gathered):
+            pairs = [(tensor.rows, tensor.rows_of_parts), (tensor.gradient, tensor.gradient_of_parts)]
+            for side, (of_whole, of_parts) in enumerate(pairs):
+                if of_whole is not None and of_parts is not None:
+                    expected = sample_elements(of_whole)
+                    place = Compared(Quantity.GATHERED, f"{number}.{side}")
+                    bound = self._tolerance * _length(expected)
+                    self._note(place, expected, sample_elements(of_parts) - expected, bound)
+
+    def _compare_gradients(self) -> None:
+        """Each parameter is judged by itself, since a small term of the loss may be all that trains it."""
+        deviations = {}
+        sizes = {}
+        for name, expected in self.whole.gradients.items():
+            terms = [part.gradients[name] * part.share for part in self._parts if name in part.gradients]
+            deviations[name] = sum(terms, -expected)
+            sizes[name] = sum(map(_length, terms))  # rounding errors do not cancel where the terms do
+        spill = _SPILL * math.hypot(*sizes.values())
+        for name, expected in self.whole.gradients.items():
+            self._note(
+                Compared(Quantity.GRADIENT, name), expected, deviations[name], self._tolerance * (sizes[name] + spill)
+            )
+
+    def _note(self, place: Compared, expected: Tensor, deviation: Tensor, bound: float) -> None:
+        if math.isfinite(_length(expected)):
+            self._gaps[place] = _Gap(deviation, bound)
+
+
+def _recurs(first: Tensor, second: Tensor, is_noisy: bool = False) -> bool:
+    lengths = [_length(first), _length(second)]
+    if not any(map(math.isfinite, lengths)):  # as with a mean over no labels
+        return not is_noisy
+    factor = _FACTOR_AGAINST_CHANCE if is_noisy or len(first) < _FEW_ELEMENTS else _FACTOR
+    return min(lengths) > factor * _length(first - second)
+
+
+def _length(values: Tensor) -> float:
+    return float(torch.linalg.vector_norm(values))

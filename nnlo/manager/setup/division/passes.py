@@ -1,0 +1,266 @@
+"""Computes the gradient and the changing buffers of a batch, and of its parts, as a step of training would.
+
+Each pass starts from the saved state, in training mode, without autocast and without torch's noise. Two things could
+hide a difference in a first batch, and are changed: weights that are all zero get small values, and the loss is scaled
+up, so that a hook which clips gradients takes effect.
+"""
+
+from __future__ import annotations
+
+import math
+import pickle
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass, field, replace
+from functools import partial
+from itertools import count
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.autograd.graph import get_gradient_edge
+from torch.optim import Optimizer
+
+from nnlo.data.loader import Batch
+from nnlo.manager.setup.division.comparison import Deviations, Outcome, sample_buffer, sample_elements
+from nnlo.manager.setup.division.replay import PartGroup, Recording, UntestableError, WholeGroup
+from nnlo.manager.setup.reachable import SavedMembers
+from nnlo.model.batch_step import StepResult
+from nnlo.model.global_batch.backflow import stop_nan
+from nnlo.model.global_batch.gathered_loss import LossRule, get_loss_inputs, replace_loss_inputs
+from nnlo.model.global_batch.step_group import GatherContext
+from nnlo.model.inspect.state import SavedState
+from nnlo.model.inspect.trial_modes import WithoutNoise, differentiable_rnns, switch_off_scripted_dropout
+from nnlo.model.losses import Loss
+from nnlo.model.manual.averaging import averaging_by
+from nnlo.model.manual.trial import TrialStep
+from nnlo.model.replica import batch_on_device
+from nnlo.model.step import GradientStep, in_mode, sum_names
+from nnlo.model.sync_norm import SyncNorms
+from nnlo.optim.optimizer_set import as_list
+from nnlo.runtime.rng import fingerprint_rng, fingerprint_torch_rng, isolated_rng
+from nnlo.tensors.named import named_tensors
+from nnlo.tensors.placement import device_of, sum_dtype
+from nnlo.tensors.structure import clone_batch
+
+#: The factor for the loss, unless the step computes in 16 bits. A power of two changes no rounding.
+_LOSS_SCALE = 1024.0
+#: The standard deviation of the values that replace weights of zero.
+_FILLING = 0.05
+#: The relative change of the weights in a second comparison. It decides every rounding and every tie anew.
+_LEAST_SHIFT = 1e-4
+
+
+@dataclass(frozen=True)
+class Passes:
+    """Runs the step on a batch and on its parts. The caller restores `members` after the last pass.
+
+    Attributes:
+        loss: The job's loss, with its step.
+        rule: Whether the loss gets the gathered outputs, or the parts' losses are added.
+        state: The saved model.
+        members: The saved values that the user's code reads.
+        generators: The random generators of NumPy and Python among these values.
+        buffers: The names of the tensors that training changes apart from the optimizer's steps.
+        syncs_norms: Whether BatchNorm layers get the statistics of the whole batch. If the user has chosen otherwise,
+            they still do, so that the trial judges the rest of the program.
+        shift: The relative change of the weights before each pass.
+        draws_anew: Whether the random numbers are to differ from those of the passes without this setting.
+    """
+
+    loss: Loss
+    rule: LossRule
+    state: SavedState
+    members: SavedMembers
+    generators: Sequence[Any]
+    buffers: Collection[str]
+    syncs_norms: bool
+    shift: float = 0.0
+    draws_anew: bool = False
+
+    @property
+    def module(self) -> nn.Module:
+        """The model."""
+        return self.state.module
+
+    def vary(self, comparison: Deviations) -> Passes:
+        """Return passes in which the rounding errors and the noise behind `comparison` do not recur."""
+        return replace(self, shift=max(_LEAST_SHIFT, 2 * comparison.whole.epsilon), draws_anew=comparison.is_noisy)
+
+    def run_whole(self, batch: Batch) -> WholePass:
+        """Run the step on the whole batch. Raises UntestableError if its loss is not finite."""
+        recording = Recording()
+        outcome = _Pass(self, batch, WholeGroup(recording, batch.samples)).run()
+        is_manual = isinstance(self.loss.step.training, TrialStep)  # it need not return a loss
+        if not (outcome.weight and (is_manual or math.isfinite(outcome.loss))):
+            raise UntestableError("training would skip the batch")
+        return WholePass(outcome, recording)
+
+    def run_parts(self, whole: WholePass, parts: Sequence[Batch]) -> Deviations:
+        """Run the step on each part, and return how these compare with the whole batch."""
+        outcomes = self._run_parts(whole.recording, parts, whole.outcome.weight)
+        total = sum(outcome.weight for outcome in outcomes)
+        if total and not math.isclose(total, whole.outcome.weight, rel_tol=1e-5):  # as after a gather
+            outcomes = self._run_parts(whole.recording, parts, total)
+        if any(tensor.filled != len(tensor.rows) for tensor in whole.recording.tensors):
+            raise UntestableError("the parts gather other rows than the whole batch")
+        return Deviations(whole.outcome, outcomes, whole.recording.tensors)
+
+    def _run_parts(self, recording: Recording, parts: Sequence[Batch], total_weight: float) -> list[Outcome]:
+        recording.forget_parts()
+        outcomes = []
+        for part in parts:
+            share = part.samples / sum(other.samples for other in parts)
+            group = PartGroup(recording, part.samples, share)
+            outcome = _Pass(self, part, group, share, total_weight).run()
+            outcomes.append(outcome._replace(changes={}) if group.has_skipped_layers else outcome)
+        return outcomes
+
+
+@dataclass(frozen=True)
+class WholePass:
+    """The outcome of the pass over a whole batch, and what its parts would exchange."""
+
+    outcome: Outcome
+    recording: Recording
+
+
+@dataclass
+class _Pass:
+    """One forward and backward pass. For a part, `total_weight` is the weight of all parts."""
+
+    passes: Passes
+    batch: Batch
+    group: WholeGroup
+    share: float = 1.0
+    total_weight: float | None = None
+    gradients: dict[str, Tensor] = field(default_factory=dict)
+    _noiseless: WithoutNoise = field(default_factory=WithoutNoise)
+
+    def run(self) -> Outcome:
+        passes = self.passes
+        module = passes.module
+        if not (passes.draws_anew and passes.generators):
+            passes.members.restore()
+        with passes.state.undoing(), in_mode(module, training=True), differentiable_rnns(module):
+            switch_off_scripted_dropout(module)
+            _change_weights(module, passes.shift)
+            before = self._read_buffers()
+            with isolated_rng(int(passes.draws_anew)):
+                torch_generators = fingerprint_torch_rng()
+                loss, weight = self._compute()
+                # torch's generator of a GPU does not show how many numbers it has given.
+                has_drawn = fingerprint_torch_rng() != torch_generators
+                draws = None if has_drawn else (fingerprint_rng(), pickle.dumps(passes.generators))
+            after = self._read_buffers()
+        changes = {name: (before[name], new) for name, new in after.items() if name in before}
+        return Outcome(loss, weight, self.share, self.gradients, changes, self._noiseless.epsilon, draws)
+
+    def _compute(self) -> tuple[float, float]:
+        """Return the loss and the weight of the batch, and fill `gradients`."""
+        module = self.passes.module
+        loss = self.passes.loss
+        training = loss.step.training
+        if isinstance(training, TrialStep):
+            training = replace(training, function=partial(self._run_manual_step, training))
+        loss = loss.with_step(replace(loss.step, training=training, defers_loss=True, micro_batching=None))
+        is_manual = isinstance(training, TrialStep)
+        step = GradientStep(module, loss, differentiate=(lambda _: None) if is_manual else self._differentiate)
+        step.complete = self._complete
+        if self.total_weight and not (self.passes.rule.adds_parts or is_manual):
+            step.weigh = partial(self._weigh, step, self.total_weight)
+        device = device_of(module)
+        sums = torch.zeros(len(sum_names(loss, ())), dtype=sum_dtype(device), device=device)
+        x, y = clone_batch(batch_on_device(self.batch, module))  # a step may change its batch
+        norms = SyncNorms(module, self.group, True).synchronize() if self.passes.syncs_norms else nullcontext()
+        try:
+            with norms, GatherContext(self.group.gather), self._noiseless:
+                value = step(x, y, sums, samples=self.batch.samples)
+            return float(value), self._read_weight(step.batch_weight)
+        finally:
+            step.weigh = None  # the cycle would hold the graph
+
+    def _read_weight(self, weight: float | None) -> float:
+        return self.batch.samples if weight is None or not self.passes.loss.weighs_batches else weight
+
+    def _complete(self, result: StepResult) -> StepResult:
+        """Give the loss what it gets in training: the rows of the whole batch, or the factor that makes a sum."""
+        rule = self.passes.rule
+        loss = self.passes.loss
+        if rule.adds_parts:
+            return result._replace(loss=loss.of(result._replace(penalty=None)) / self.share)
+        if rule.gathers and result.loss is None:
+            inputs = get_loss_inputs(result)
+            joined = self.group.gather(inputs, None if rule.ignored_label is None else rule).fill(inputs)
+            return result._replace(loss=loss.of(replace_loss_inputs(result, joined)._replace(penalty=None)))
+        return result._replace(loss=loss.of(result._replace(penalty=None))) if result.criterion else result
+
+    def _weigh(self, step: GradientStep, total_weight: float, loss: Tensor) -> Tensor:
+        """Scale the loss of a part so that the part, which counts by its samples, counts by its weight."""
+        weight = self._read_weight(step.divisor)
+        if not weight:
+            stop_nan(loss)
+        return loss * (weight / total_weight / self.share)
+
+    def _differentiate(self, loss: Tensor) -> None:
+        module = self.passes.module
+        # In 16 bits, each sample gets the gradient that it has in the whole batch, so that both underflow alike.
+        is_narrow = self._noiseless.epsilon > torch.finfo(torch.float32).eps
+        seed = self.group.seed = self.share if is_narrow else _LOSS_SCALE
+        module.zero_grad()
+        if loss.requires_grad:
+            # Given a tensor instead of an edge, torch would leave `WithoutNoise`, which recomputed layers need.
+            torch.autograd.backward([get_gradient_edge(loss)], [torch.full_like(loss, seed)])
+        self._note_gradients("", module.parameters(), seed)
+
+    def _run_manual_step(self, trial: TrialStep, module: nn.Module, batch: Any, optimizers: Any) -> Any:
+        """Run a step with optimizers of its own, and note their gradients wherever training would average them."""
+        listed = as_list(optimizers)
+        averaged: set[Optimizer] = set()
+        turns = count(1)
+
+        def note(optimizer: Optimizer) -> None:
+            parameters = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+            self._note_gradients(f" in step {next(turns)}", parameters, 1.0)
+
+        def average(index: int) -> None:
+            note(listed[index])
+            averaged.add(listed[index])
+
+        def take_step(optimizer: Optimizer, skip_step: Any, *arguments: Any, **keywords: Any) -> Any:
+            returned = skip_step(*arguments, **keywords)
+            if optimizer not in averaged:
+                note(optimizer)
+            averaged.discard(optimizer)
+            return returned
+
+        for optimizer in listed:
+            vars(optimizer)["step"] = partial(take_step, optimizer, optimizer.step)
+        with averaging_by(average, optimizers):
+            return trial.function(module, batch, optimizers)
+
+    def _note_gradients(self, suffix: str, parameters: Iterable[Tensor], seed: float) -> None:
+        names = {parameter: name for name, parameter in self.passes.module.named_parameters()}
+        for parameter in parameters:
+            if parameter.grad is not None and parameter in names:
+                self.gradients[f"'{names[parameter]}'{suffix}"] = sample_elements(parameter.grad) / seed
+
+    def _read_buffers(self) -> dict[str, Tensor]:
+        tensors = named_tensors(self.passes.module) if self.passes.buffers else {}
+        return {name: sample_buffer(tensors[name]) for name in self.passes.buffers if name in tensors}
+
+
+@torch.no_grad()
+def _change_weights(module: nn.Module, shift: float) -> None:
+    """Fill the trainable weights that are all zero, and change each weight by the share `shift`, always alike."""
+    with isolated_rng(0):
+        for weights in module.parameters():
+            if not (weights.requires_grad and weights.layout is torch.strided and weights.numel()):
+                continue
+            if not (weights[(0,) * weights.dim()] or weights.any()):
+                weights.normal_(std=_FILLING)
+    if shift:
+        with isolated_rng(0):
+            for weights in module.parameters():
+                if weights.requires_grad and weights.layout is torch.strided:
+                    weights.addcmul_(weights, torch.randn_like(weights), value=shift)

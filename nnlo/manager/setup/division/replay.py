@@ -1,0 +1,190 @@
+"""Stands in for the other workers while a trial computes the parts of a batch, one after the other.
+
+The pass over the whole batch records what workers would exchange: the sums of BatchNorm, the gathered rows, and the
+gradients of both. Each part then gets these recorded values as the answers to its own calls. If the program can be
+divided, they are the answers that it would get in training, and the parts add up to the whole batch.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from nnlo.model.global_batch.gathered_loss import LossRule
+from nnlo.model.global_batch.step_group import read_part
+from nnlo.tensors.gather.joining import Joined, Joining
+from nnlo.tensors.gather.parts import ListMemory
+from nnlo.tensors.structure import list_non_tensors
+
+
+class UntestableError(Exception):
+    """The program does something that a replay cannot answer, so the trial cannot tell."""
+
+
+class UnequalRowsError(Exception):
+    """The tensors that the parts give a gather differ in more than their first axis."""
+
+
+@dataclass
+class GatheredTensor:
+    """A tensor of the whole batch that is given to a gather, and what the parts have made of it so far.
+
+    Attributes:
+        rows: Its values in the whole batch.
+        gradient: Their gradient; None if they get none.
+        rows_of_parts: The values that the parts have given in its place.
+        gradient_of_parts: The mean of the gradients that the parts have computed for the gathered rows.
+        filled: The number of rows that the parts have given.
+    """
+
+    rows: Tensor
+    gradient: Tensor | None = None
+    rows_of_parts: Tensor | None = None
+    gradient_of_parts: Tensor | None = None
+    filled: int = 0
+
+
+@dataclass
+class Recording:
+    """What the workers would exchange in a step.
+
+    Attributes:
+        sums: The vectors of each BatchNorm layer by its number, which is negative for the backward pass.
+        gathers: The tensors of each gather, and the number of its other values.
+    """
+
+    sums: defaultdict[int, list[Tensor]] = field(default_factory=lambda: defaultdict(list))
+    gathers: list[tuple[list[GatheredTensor], int]] = field(default_factory=list)
+
+    @property
+    def tensors(self) -> list[GatheredTensor]:
+        """The tensors of all gathers."""
+        return [tensor for tensors, _ in self.gathers for tensor in tensors]
+
+    def forget_parts(self) -> None:
+        """Prepare for another round of parts."""
+        for tensor in self.tensors:
+            tensor.rows_of_parts = tensor.gradient_of_parts = None
+            tensor.filled = 0
+
+
+class WholeGroup:
+    """The `StepGroup` and the gather of the pass over the whole batch.
+
+    Attributes:
+        seed: What the loss is multiplied by in the final backward pass; None before that pass.
+    """
+
+    is_in_step = True
+    sums_on_device = False
+
+    def __init__(self, recording: Recording, samples: int) -> None:
+        self._recording = recording
+        self._samples = samples
+        self.seed: float | None = None
+
+    def counts(self, x: Tensor) -> bool:
+        return True
+
+    def add_up(self, layer: int, vector: Tensor) -> Tensor:
+        self._recording.sums[layer].append(vector.clone())
+        return vector
+
+    def add_up_gradients(self, layer: int, vector: Tensor) -> Tensor:
+        self._recording.sums[-layer].append(vector / (self.seed or 1.0))
+        return vector
+
+    def gather(self, value: Any, padding: LossRule | None = None) -> Joined:
+        """Return the tensors of `value` as they are, and note them."""
+        own = self._list_rows(value)
+        tensors = [GatheredTensor(rows.detach().clone()) for rows in own]
+        self._recording.gathers.append((tensors, len(list_non_tensors(value))))
+        joined = [rows.clone() for rows in own]
+        for rows, tensor in zip(joined, tensors, strict=True):
+            if rows.requires_grad:
+                rows.register_hook(partial(self._note_gradient, tensor))  # type: ignore[no-untyped-call]
+        return Joined(Joining(), joined)
+
+    def _list_rows(self, value: Any) -> list[Tensor]:
+        return read_part(value, [self._samples], ListMemory()).pieces[0].rows
+
+    def _note_gradient(self, tensor: GatheredTensor, gradient: Tensor | None) -> None:
+        if self.seed is None:
+            raise UntestableError("the step itself differentiates through a gather")
+        if gradient is not None:
+            tensor.gradient = gradient.detach().to_dense() / self.seed
+
+
+class PartGroup(WholeGroup):
+    """The `StepGroup` and the gather of the pass over a part, which has this `share` of the samples."""
+
+    def __init__(self, recording: Recording, samples: int, share: float) -> None:
+        super().__init__(recording, samples)
+        self._share = share
+        self._calls: Counter[int] = Counter()
+        self._gathers = iter(recording.gathers)
+
+    @property
+    def has_skipped_layers(self) -> bool:
+        """Whether a BatchNorm layer of the whole batch has not been called. Training computes such a step whole."""
+        return any(layer > 0 and sums and not self._calls[layer] for layer, sums in self._recording.sums.items())
+
+    def add_up(self, layer: int, vector: Tensor) -> Tensor:
+        return self._answer(layer, vector, 1.0)
+
+    def add_up_gradients(self, layer: int, vector: Tensor) -> Tensor:
+        return self._answer(-layer, vector, (self.seed or 1.0) / self._share)
+
+    def _answer(self, call: int, vector: Tensor, factor: float) -> Tensor:
+        recorded = self._recording.sums[call][self._calls[call] :]
+        self._calls[call] += 1
+        return recorded[0] * factor if recorded and recorded[0].shape == vector.shape else vector
+
+    def gather(self, value: Any, padding: LossRule | None = None) -> Joined:
+        """Return the tensors of the whole batch. With a `padding`, those of `value` may be shorter along any axis."""
+        own = self._list_rows(value)
+        tensors, others = next(self._gathers, ([], -1))
+        if len(tensors) != len(own) or others != len(list_non_tensors(value)):
+            raise UntestableError("a gather gets lists of samples")
+        return Joined(Joining(), [self._join(*pair, padding) for pair in zip(tensors, own, strict=True)])
+
+    def _join(self, tensor: GatheredTensor, own: Tensor, padding: LossRule | None) -> Tensor:
+        whole = tensor.rows
+        if tensor.filled + len(own) > len(whole):
+            raise UntestableError("a gather gets a row for each worker")
+        if own.dim() != whole.dim() or (padding is None and own.shape[1:] != whole.shape[1:]):
+            raise UnequalRowsError("the parts give a gather tensors that differ in more than their first axis")
+        ends = whole.shape if padding and padding.pads_at_start else own.shape
+        others = [slice(end - size, end) for end, size in zip(ends[1:], own.shape[1:], strict=True)]
+        place = (slice(tensor.filled, tensor.filled + len(own)), *others)
+        tensor.filled += len(own)
+        if tensor.rows_of_parts is None:
+            tensor.rows_of_parts = whole.clone()
+        tensor.rows_of_parts[place] = own.detach()
+        exchange = partial(self._exchange_gradients, tensor, place)
+        joined: Tensor = _Replayed.apply(own, [whole.clone()], exchange)  # type: ignore[no-untyped-call]
+        return joined
+
+    def _exchange_gradients(self, tensor: GatheredTensor, place: tuple[slice, ...], gradient: Tensor) -> Tensor | None:
+        weight = self._share / (self.seed or 1.0)
+        earlier = 0 if tensor.gradient_of_parts is None else tensor.gradient_of_parts
+        tensor.gradient_of_parts = gradient.detach().to_dense() * weight + earlier
+        return None if tensor.gradient is None else tensor.gradient[place] / weight
+
+
+class _Replayed(torch.autograd.Function):
+    """Makes the `joined` rows depend on a part's `own` rows, whose gradient is what `exchange` returns."""
+
+    @staticmethod
+    def forward(context: Any, own: Tensor, joined: list[Tensor], exchange: Any) -> Tensor:
+        context.exchange = exchange
+        return joined[0]
+
+    @staticmethod
+    def backward(context: Any, *gradients: Tensor) -> tuple[Tensor | None, None, None]:
+        return context.exchange(gradients[0]), None, None

@@ -1,0 +1,190 @@
+"""Reads a batch for the trial, and its two parts as workers would get them: each collated by itself, and unequal.
+
+The batch has as many samples as a worker's part, so that it needs the memory and the time of a step. A small model gets
+a global batch. Each worker takes other samples, as far as the data allow it, and cuts them at another place.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import replace
+from functools import cached_property, partial
+from typing import Any
+
+import numpy as np
+from torch import nn
+
+from nnlo.data.base import check_batches, split_batch
+from nnlo.data.batches.stream_parts import PartCollation
+from nnlo.data.cut import LEAST_PART, choose_probe_rows, cut_global_batch
+from nnlo.data.datasets.fingerprint import fingerprint
+from nnlo.data.datasets.layout import BatchLayout
+from nnlo.data.datasets.micro_batches import has_rows
+from nnlo.data.datasets.reading import PartKeys, Reading, has_getitems
+from nnlo.data.datasets.wrappers import DatasetData, IterableData
+from nnlo.data.loader import Batch, join_sides, make_batch, take_samples
+from nnlo.data.plan import ProbeBatch, TrainingDataPlan
+from nnlo.manager.setup.division.replay import UntestableError
+from nnlo.manager.setup.probe import repeat_samples
+from nnlo.runtime.rng import isolated_rng
+from nnlo.tensors.named import parameter_dtype
+from nnlo.tensors.placement import copy_samples
+from nnlo.tensors.structure import list_arrays
+from nnlo.training.job import Job
+
+#: The number of workers that make a trial, side by side.
+TRYING_WORKERS = 4
+#: A model is small if its weights times the elements of a global batch, which bounds a pass's work, are so few.
+_SMALL_WORK = 1 << 26
+
+#: So many collations of the same samples show whether `collate_fn` draws random numbers.
+_COLLATIONS = 4
+
+#: Returns these rows of a batch.
+_Reader = Callable[[slice], Batch]
+
+
+class TrialSamples:
+    """The samples on which a `worker` makes its trial. A global batch has `full` samples.
+
+    Attributes:
+        most: The most samples that a pass may get: those of a global batch, or of a micro-batch.
+    """
+
+    def __init__(self, job: Job, data: TrainingDataPlan, module: nn.Module, full: int, worker: int) -> None:
+        assert data.sample is not None
+        self._job = job
+        self._sample = data.sample
+        self._first_batch = data.first_batch or data.sample
+        self._first_samples = data.first_samples
+        self._source = data.source
+        self._module = module
+        self._dtype = parameter_dtype(module)
+        self._worker = worker
+        cutter = job.loss.step.micro_batching
+        self.most = min(full, cutter.most) if cutter else full
+        shares = job.config.ranks.first_shares(job.topology.workers) if job.splits_batches else (1,) * job.batch_parts
+        parts = [rows.stop - rows.start for rows in cut_global_batch(full, shares, full, None)]
+        self._least_part = min(filter(None, parts))
+        self._step_size = max(self._least_part, len(range(full)[choose_probe_rows(full, shares)]))
+
+    def list_sizes(self) -> list[int]:
+        """Return the sizes of batches to try, each in case that the step cannot take the one before."""
+        size = self._step_size // 2 if self._job.amp else self._step_size  # the trial computes in full precision
+        first = self._sample.to_batch(self._dtype)
+        elements = sum(math.prod(array.shape) for array in list_arrays([first.x, first.y])) / first.samples
+        is_small = self.most * elements * sum(map(nn.Parameter.numel, self._module.parameters())) <= _SMALL_WORK
+        sizes = [self.most] * is_small + [min(self.most, max(size, 2))]
+        return [size for size in dict.fromkeys(sizes) if size > 1]
+
+    def is_too_few(self, part: Batch) -> bool:
+        """Return whether a part has a single sample, which no worker gets, and which many programs cannot take."""
+        return part.samples < min(self._least_part, LEAST_PART)
+
+    def read(self, size: int) -> tuple[Batch, Callable[[], list[Batch]]]:
+        """Return a batch of up to `size` samples, and what reads its parts. Raises UntestableError if it has none."""
+        if self.collates_parts:
+            keys = self._choose_keys(size)
+            whole = self._collate(keys, slice(0, len(keys)))
+            read: _Reader = partial(self._collate, keys)
+            size = len(keys)
+        else:
+            whole = self._read_whole(size)
+            if not self.can_cut(whole):
+                raise UntestableError("the batch has no rows")
+            read = partial(take_samples, whole, layout=self._make_layout())
+            size = whole.samples
+        if size < 2:
+            raise UntestableError("the batch has a single sample")
+        cut = self._choose_cut(size)
+        return whole, lambda: [read(slice(0, cut)), read(slice(cut, size))]
+
+    @cached_property
+    def collates_parts(self) -> bool:
+        """Whether the user's code makes each part from its samples."""
+        return self._has_own_collation and not self._job.config.ranks.collate_whole
+
+    def can_cut(self, batch: Batch) -> bool:
+        """Return whether a batch has a row for each sample."""
+        return has_rows(join_sides(batch.x, batch.y), batch.samples, self._make_layout())
+
+    def has_random_collation(self, size: int) -> bool:
+        """Return whether `collate_fn` makes different batches of the same samples."""
+        data = self._job.data
+        if isinstance(data, DatasetData):
+            batches = [batch for batch, _ in data.collate_parts(size, lambda count: [slice(count)] * _COLLATIONS)]
+        else:
+            keys = self._choose_keys(size)
+            collated = (self._collate(keys, slice(0, len(keys)), seed) for seed in range(_COLLATIONS))
+            batches = [(batch.x, batch.y) for batch in collated]
+        return len({repr(fingerprint(batch)) for batch in batches}) > 1
+
+    @property
+    def _has_own_collation(self) -> bool:
+        data = self._job.data
+        if isinstance(data, DatasetData):
+            return data.takes_batches or not data.stacks_samples
+        return bool(self._first_samples)
+
+    def _make_layout(self) -> BatchLayout:
+        data = self._job.data
+        is_of_user = data.makes_batches or isinstance(data, DatasetData)
+        return BatchLayout(stacks=data.stacks_samples or not is_of_user, warns=False)
+
+    def _choose_cut(self, size: int) -> int:
+        """Return the size of the first part. It has no divisor in common with `size`, so that no pattern fits both."""
+        least = self._least_part if size == self.most else max(LEAST_PART, size // 3)
+        least = min(least, self._least_part, size // 2)
+        cuts = [cut for cut in range(least, size - least + 1) if math.gcd(cut, size) == 1] or [least]
+        return cuts[self._worker % len(cuts)]
+
+    def _choose_keys(self, size: int) -> Any:
+        data = self._job.data
+        if not isinstance(data, DatasetData):
+            return np.roll(np.arange(len(self._first_samples)), -self._worker * size)[:size]
+        if data.sampler:
+            batches = data.sampler.batches(0)
+            return batches[self._worker % len(batches)][:size]
+        count = len(data.dataset)
+        return np.random.default_rng(self._worker).choice(count, min(size, count), replace=False)
+
+    def _collate(self, keys: Any, rows: slice, turn: int = 0) -> Batch:
+        """Read these rows of a batch by the user's code. A sample gets the same random numbers in any part."""
+        data = self._job.data
+        seed = self._worker + TRYING_WORKERS * turn
+        if isinstance(data, DatasetData):
+            reading = Reading(True, True, data.takes_batches, has_getitems(data.dataset))
+            collations = data.read_batch(PartKeys(keys, rows, reading, seed), 0)
+        else:
+            assert isinstance(data, IterableData)
+            collation = PartCollation(lambda _: rows, Reading(True, True, False, True), seed)
+            collations = collation(data.collate_fn, copy_samples([self._first_samples[key] for key in keys])).collated
+        if not collations.batches:
+            raise UntestableError("the dataset has none of these samples")
+        [rows] = collations.rows
+        is_dataset = isinstance(data, DatasetData)
+        x, y = split_batch(collations.batches[0]) if is_dataset else next(check_batches(data, collations.batches))
+        return make_batch(data, x, y, self._dtype, rows.stop - rows.start)
+
+    def _read_whole(self, size: int) -> Batch:
+        data = self._job.data
+        if self._has_own_collation:
+            keys = self._choose_keys(size)
+            return self._collate(keys, slice(0, len(keys)))
+        if isinstance(data, DatasetData):
+            keys = self._choose_keys(size)
+            return make_batch(data, *split_batch(data.read_batch(keys, self._worker)), self._dtype, len(keys))
+        if (source := self._source) and not source.data.whole_files:
+            size = min(size, source.index.samples)
+            start = min(self._worker * size, source.index.samples - size)
+            with isolated_rng(0):
+                x, y = source.index.read(source.data, start, start + size)
+            return replace(self._sample, x=x, y=y).to_batch(self._dtype)
+        return self._resize(self._first_batch, size)
+
+    def _resize(self, sample: ProbeBatch, size: int) -> Batch:
+        """Return so many samples from those at hand. A whole file is slow to load, and a stream may change if read."""
+        batch = (repeat_samples(sample, self._module, size) or sample).to_batch(self._dtype)
+        is_too_long = batch.samples > size and self.can_cut(batch)
+        return take_samples(batch, slice(size), self._make_layout()) if is_too_long else batch

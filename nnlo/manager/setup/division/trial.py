@@ -1,0 +1,194 @@
+"""Finds out whether the parts of a batch give the gradient and the buffers of the whole batch.
+
+A worker computes a batch, and then its two parts: the work of two steps. If they differ, it tries whether the parts
+add up, and then repeats the comparison, to rule out rounding and noise. Afterwards, the model, the random generators
+and the variables that the user's code reads are as before.
+
+The trial cannot tell if the step fails on the whole batch, if its loss is not finite, if it differentiates through
+`nnlo.gather` or gathers lists of samples, or if the batches of a stream have no row for each sample. It is not made if
+the user's code refers to a value that could not be restored; see `find_irreversible`.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Callable, Collection
+from dataclasses import replace
+from enum import StrEnum, auto
+from typing import NamedTuple
+
+import torch
+
+from nnlo.data.loader import Batch
+from nnlo.errors import describe_error
+from nnlo.io_errors import raise_if_io_error
+from nnlo.manager.setup.division.comparison import Deviations, Quantity
+from nnlo.manager.setup.division.passes import Passes, WholePass
+from nnlo.manager.setup.division.replay import UnequalRowsError, UntestableError
+from nnlo.manager.setup.division.samples import TrialSamples
+from nnlo.manager.setup.non_finite import replace_spoiling_values
+from nnlo.manager.setup.reachable import SavedMembers, find_irreversible, list_generators, list_reachable
+from nnlo.model.inspect.state import SavedState
+from nnlo.model.manual.trial import TrialStep
+from nnlo.model.sync_norm import list_norms
+from nnlo.training.job import Job
+
+
+class Relation(StrEnum):
+    """How the parts relate to their batch. Of several workers' findings, the one that is listed first counts."""
+
+    FAILURE = auto()  # the step or the `collate_fn` fails on a part
+    BUFFER = auto()  # a buffer differs
+    LOSS = auto()  # the loss differs, and so does the gradient
+    GRADIENT = auto()  # only the gradient differs
+    RANDOM_COLLATION = auto()  # the parts cannot be compared, and get other random numbers than the batch
+    SUM = auto()
+    MEAN = auto()
+    UNKNOWN = auto()
+
+
+class PartsVerdict(NamedTuple):
+    """The result of a worker's trial, as plain values.
+
+    Attributes:
+        relation: What the trial has shown.
+        detail: The error, the name of the tensor that differs, or why the trial cannot tell.
+        may_be_collation: Whether each part was collated by itself, although the batch can be cut by its rows.
+    """
+
+    relation: Relation = Relation.UNKNOWN
+    detail: str = ""
+    may_be_collation: bool = False
+
+    @property
+    def is_fault(self) -> bool:
+        """Whether the parts are known not to give the result of the batch."""
+        return self.relation not in (Relation.SUM, Relation.MEAN, Relation.UNKNOWN)
+
+
+def try_parts(job: Job, state: SavedState, samples: TrialSamples, buffers: Collection[str]) -> PartsVerdict:
+    """Compare a batch with its parts.
+
+    Args:
+        job: The job, whose `loss_rule` says what the loss gets.
+        state: The saved model.
+        samples: What this worker tries.
+        buffers: The names of the changing tensors to compare, beside the gradients.
+    """
+    members = list_reachable(job, state.module)
+    with warnings.catch_warnings(action="ignore"):
+        if irreversible := find_irreversible(members, state.module):
+            return PartsVerdict(detail=f"a change to {irreversible} could not be undone")
+        generators = [one for one in list_generators(members) if not isinstance(one, torch.Generator)]
+        saved = SavedMembers(members, state.module)
+        has_norms = bool(list_norms(state.module, includes_plain=True))
+        passes = Passes(job.loss, job.loss_rule, state, saved, generators, buffers, has_norms)
+        try:
+            verdict = PartsVerdict(detail="a pass takes a single sample")
+            for size in samples.list_sizes():
+                verdict = _try_size(passes, samples, size)
+                if verdict.relation is not Relation.UNKNOWN:
+                    break
+            return verdict
+        finally:
+            passes.members.restore()
+
+
+def _try_size(passes: Passes, samples: TrialSamples, size: int) -> PartsVerdict:
+    parts: list[Batch] = []
+    batch = None
+    try:
+        batch, read_parts = samples.read(size)
+        verdict = _read_and_judge(passes, batch, read_parts, parts)
+        if verdict.relation is not Relation.MEAN and samples.collates_parts:
+            verdict = verdict._replace(may_be_collation=samples.can_cut(batch))
+            if samples.has_random_collation(size):
+                relation = Relation.RANDOM_COLLATION if verdict.may_be_collation else Relation.UNKNOWN
+                return verdict._replace(relation=relation, detail="collate_fn draws random numbers")
+    except Exception as error:
+        raise_if_io_error("--train-data", error)
+        if batch is None and size < samples.most and samples.collates_parts:  # collate_fn may need a full batch
+            return _try_size(passes, samples, samples.most)
+        return PartsVerdict(detail=describe_error(error))
+    # The parts of the trial may be smaller than any of the training, and the program may need more samples.
+    has_few = any(map(samples.is_too_few, parts))
+    if size < samples.most and (verdict.relation is Relation.FAILURE or (verdict.is_fault and has_few)):
+        return _try_size(passes, samples, samples.most)
+    return verdict
+
+
+def _read_and_judge(
+    passes: Passes, batch: Batch, read_parts: Callable[[], list[Batch]], parts: list[Batch]
+) -> PartsVerdict:
+    """Return the verdict on a batch, and add its parts to `parts`. Raises if the step cannot take the batch itself."""
+    try:
+        parts += read_parts()
+    except UntestableError:
+        raise
+    except Exception as error:
+        raise_if_io_error("--train-data", error)
+        return PartsVerdict(Relation.FAILURE, describe_error(error))
+    batch, *usable = replace_spoiling_values([batch, *parts], lambda one: passes.run_whole(one).outcome.loss)
+    try:
+        return _judge(passes, batch, usable)
+    except _PartError as error:
+        return PartsVerdict(Relation.FAILURE, str(error))
+
+
+class _PartError(Exception):
+    """The step works on a batch, and fails on a part of it."""
+
+
+def _judge(passes: Passes, batch: Batch, parts: list[Batch]) -> PartsVerdict:
+    whole = _run_whole(passes, batch)
+    try:
+        comparison = _compare(passes, whole, parts)
+    except UnequalRowsError as error:
+        if passes.rule.calls_gather or passes.rule.is_required:
+            raise _PartError(str(error)) from error
+        # Training then calls the loss on each part.
+        return _judge(replace(passes, rule=replace(passes.rule, most_bytes=0)), batch, parts)
+    can_add = not (passes.rule.adds_parts or isinstance(passes.loss.step.training, TrialStep))
+    if can_add and comparison.may_be_sum:
+        adding = replace(passes, rule=replace(passes.rule, adds_parts=True))
+        if not _find_fault(adding, batch, parts, _compare(adding, whole, parts)):
+            return PartsVerdict(Relation.SUM)
+    fault = _find_fault(passes, batch, parts, comparison)
+    return fault or PartsVerdict(Relation.SUM if passes.rule.adds_parts else Relation.MEAN)
+
+
+def _run_whole(passes: Passes, batch: Batch) -> WholePass:
+    """Run the step on the batch. Raises _PartError if it works only as long as BatchNorm is not synchronised."""
+    try:
+        return passes.run_whole(batch)
+    except UntestableError:
+        raise
+    except Exception as error:
+        if isinstance(error, torch.OutOfMemoryError) or not passes.syncs_norms:
+            raise
+        fault = f"with synchronised BatchNorm, {describe_error(error)}"
+    replace(passes, syncs_norms=False).run_whole(batch)
+    raise _PartError(fault)
+
+
+def _compare(passes: Passes, whole: WholePass, parts: list[Batch]) -> Deviations:
+    try:
+        return passes.run_parts(whole, parts)
+    except (UntestableError, UnequalRowsError):
+        raise
+    except Exception as error:
+        raise _PartError(describe_error(error)) from error
+
+
+def _find_fault(passes: Passes, batch: Batch, parts: list[Batch], comparison: Deviations) -> PartsVerdict | None:
+    """Return the difference that `comparison` shows, if it is neither rounding nor noise."""
+    if comparison.is_close:
+        return None
+    varied = passes.vary(comparison)
+    place = comparison.find_recurring(_compare(varied, varied.run_whole(batch), parts))
+    if place is None:
+        return None
+    if place.kind is Quantity.BUFFER:
+        return PartsVerdict(Relation.BUFFER, place.name)
+    is_of_gradient = place.kind is Quantity.GRADIENT and comparison.has_mean_loss
+    return PartsVerdict(Relation.GRADIENT, place.name) if is_of_gradient else PartsVerdict(Relation.LOSS)
