@@ -186,18 +186,16 @@ def test_workers_repeat_a_step_in_float16_together(gathers, caplog):
     """The loss overflows at the first scales. It does so again in the last batch, which only one worker has."""
 
     def step(model, batch):
-        factor = 64 if batch[2][0] > 21 else 4
-        output, labels = (nnlo.gather if gathers else tuple)((model(batch[0]), batch[1]))
-        return factor * F.cross_entropy(output, labels)
+        output, labels, factors = (nnlo.gather if gathers else tuple)((model(batch[0]), *batch[1:]))
+        return (factors * F.cross_entropy(output, labels, reduction="none")).mean()
 
     x, y = batches().dataset.tensors
-    loader = DataLoader(TensorDataset(x.float(), y, torch.arange(len(x))), 11)
+    loader = DataLoader(TensorDataset(x.float(), y, torch.tensor([4.0] * 22 + [64.0] * 3)), 11)
     plain = network().float()
     optimizer = torch.optim.SGD(plain.parameters(), 0.002)
     for batch in [*loader, *loader]:
         optimizer.zero_grad()
-        factor = 64 if batch[2][0] > 21 else 4
-        (factor * F.cross_entropy(plain(batch[0]), batch[1])).backward()
+        (batch[2] * F.cross_entropy(plain(batch[0]), batch[1], reduction="none")).mean().backward()
         optimizer.step()
     model = fit(network().float(), loader, step=step, amp="fp16", lr=0.002, epochs=2)
     torch.testing.assert_close(model.state_dict(), plain.state_dict(), atol=2e-3, rtol=0)
