@@ -8,7 +8,7 @@ from nnlo.errors import OptionsError
 from tests.mpi.bodies import bodies_test
 from tests.support import sequence_streams as streams
 from tests.support.loops import assert_close, running
-from tests.support.sequence_streams import SIZE, Recurrent, compute_loss, load, load_ready, train_plainly
+from tests.support.sequence_streams import SIZE, Recurrent, compute_loss, load, load_ready, step_manually, train_plainly
 
 test = bodies_test(ranks=(3,))
 
@@ -44,14 +44,6 @@ def body_a_loop_refuses_ready_batches_with_as_many_steps_as_samples(comm):
         pytest.raises(OptionsError, match="put the samples first"),
     ):
         train(run, load_ready(SIZE))
-
-
-def step_manually(model, batch, optimizer):
-    loss = compute_loss(model, batch)
-    optimizer.zero_grad()
-    loss.backward()
-    optimizer.step()
-    return loss
 
 
 @pytest.mark.parametrize(("is_manual", "master_trains"), [(False, True), (True, True), (True, False)])

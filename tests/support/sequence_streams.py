@@ -63,3 +63,11 @@ def train_plainly(loader, build=Recurrent):
             compute_loss(model, batch).backward()
             optimizer.step()
     return model.state_dict()
+
+
+def step_manually(model, batch, optimizer):
+    loss = compute_loss(model, batch)
+    optimizer.zero_grad()
+    loss.backward()
+    optimizer.step()
+    return loss
