@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
@@ -45,6 +45,7 @@ from nnlo.manager.provenance import adopt_names
 from nnlo.manager.schedule_check import count_epoch_steps
 from nnlo.manager.setup.agree import Agreement, agree
 from nnlo.manager.setup.collation import plan_training_collation, plan_validation_collation
+from nnlo.manager.setup.division.replay import Recording, WholeGroup
 from nnlo.manager.setup.generator_setup import collate_stream_whole
 from nnlo.manager.setup.lightning import attach_stand_ins, count_optimizer_steps, list_stand_ins, warn_of_hooks
 from nnlo.manager.setup.loss_rule import choose_loss_rule, count_global_batch, plan_gathers, with_one_batch
@@ -74,6 +75,7 @@ from nnlo.model.labels import warn_of_labels_first
 from nnlo.model.local_state import LocalState
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.replica import place_objective
+from nnlo.model.sync_norm import SyncNorms, list_norms
 from nnlo.observer import Observer
 from nnlo.optim import OptimizerSpec, groups_of
 from nnlo.optim.groups import OptimizedModel
@@ -279,6 +281,10 @@ def _probe_part_or_batch(job: Job, state: SavedState, train: TrainingDataPlan) -
         return probe_training(job, state, train.sample, finds_unused)
     except OptionsError as error:
         samples = count_global_batch(job, train)
+        if job.splits_batches and job.syncs_plain_norms and list_norms(state.module, includes_plain=True):
+            # Unlike torch's layer, a synchronised one takes a single row, such as the only flagged row of a part.
+            with suppress(OptionsError), SyncNorms(state.module, WholeGroup(Recording(), samples), True).synchronize():
+                return probe_training(job, state, train.sample, finds_unused)
         whole = repeat_samples(train.sample, state.module, samples) if job.splits_batches else None
         if whole is None:
             raise

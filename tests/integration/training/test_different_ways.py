@@ -169,6 +169,39 @@ def test_a_loss_may_get_the_outputs_of_all_workers():
     assert_exact(model.state_dict(), expected.state_dict())
 
 
+class FlaggedRows(nn.Module):
+    """With `max_norm`, its forward pass changes weights."""
+
+    def __init__(self, max_norm=None):
+        super().__init__()
+        torch.manual_seed(0)
+        self.linear = nn.Linear(6, 3)
+        self.embedding = nn.Embedding(2, 3, max_norm=max_norm)
+        self.norm = nn.BatchNorm1d(3)
+        self.double()
+
+    def forward(self, x):
+        rows = x[:, 5] > 0
+        hidden = self.linear(x) + self.embedding(rows.long())
+        return hidden.index_put((rows,), self.norm(hidden[rows])) if rows.any() else hidden
+
+
+@pytest.mark.parametrize("own_step", [plain_entropy, None])
+def test_the_first_part_may_have_a_single_flagged_row(own_step):
+    x, y = make_arrays()
+    x[1:4, 5] = 0
+    loader = DataLoader(TensorDataset(x, y), BATCH)
+    model = FlaggedRows()
+    fit(model, loader, step=own_step, optimizer="sgd", lr=0.5)
+    assert_exact(model.state_dict(), train_plain(FlaggedRows(), loader, plain_entropy).state_dict())
+
+
+def test_an_attempt_leaves_no_change_in_the_weights():
+    model = FlaggedRows(0.5)
+    fit(model, step=plain_entropy, optimizer="sgd", lr=0.5, gather_loss=False)
+    assert_exact(model.state_dict(), train_plain(FlaggedRows(0.5), make_loader(), plain_entropy).state_dict())
+
+
 class DroppedLayers(nn.Module):
     """Skips each of its blocks at random, or as the `script` says."""
 
