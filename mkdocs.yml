@@ -45,7 +45,6 @@ nav:
   - Python reference: reference/python.md
   - Concepts and glossary: design.md
   - Coming from NNLO: coming-from-nnlo.md
-  - Upgrading: upgrading.md
   - Bring your code:
       - Train with fit: howto/pytorch.md
       - Score a test set: howto/test.md
