@@ -81,8 +81,8 @@ from nnlo.training.metric_monitor import MeasuredNames, find_metric_name
 
 #: Options of TrainingDriver that a search refuses.
 SINGLE_TRAINING_OPTIONS = ("check_data", "report", "save_model", "restore", "keep_best")
-#: Options that are newer than programs which may have parameters of these names for the model.
-LATE_OPTIONS = (
+#: Options whose names models use too, such as `warmup_steps`. A function that takes such a name gets the value alone.
+YIELDING_OPTIONS = (
     "sample_sizes",
     "output_kind",
     "class_axis",
@@ -344,7 +344,7 @@ class SearchConfig:
 
     def _searchable_options(self) -> set[str]:
         """The options that a search space may set."""
-        return model_option_names() - set(LATE_OPTIONS)
+        return model_option_names() - set(YIELDING_OPTIONS)
 
     @property
     def _names(self) -> SearchedNames:

@@ -183,7 +183,7 @@ class ResolvedConfig:
             val = DataPart()
         resolved = cls(
             source, train.files, val.files, dataset_defaults, layers, train.source, val.source, val_names=val_names
-        )._with_released_reading()
+        )._with_chosen_reading()
         return resolved.with_test_names(user_options) if tests_only else resolved
 
     def with_test_names(self, user_options: Values) -> ResolvedConfig:
@@ -205,9 +205,9 @@ class ResolvedConfig:
     def with_options(self, option_set: OptionSet, user_options: Values) -> ResolvedConfig:
         """The same model and data with other options. Raises OptionsError."""
         layers = resolve_layers(option_set, self.source, self.dataset_defaults, user_options)
-        return replace(self, layers=layers)._with_released_reading()
+        return replace(self, layers=layers)._with_chosen_reading()
 
-    def _with_released_reading(self) -> ResolvedConfig:
+    def _with_chosen_reading(self) -> ResolvedConfig:
         options = ChainMap(*map(dict, self.layers))
         train_set = choose_reading(self.train_set, "train_data", options, self._has_indexed_run)
         return replace(self, train_set=train_set, val_set=choose_reading(self.val_set, "val_data", options))

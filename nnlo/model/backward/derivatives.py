@@ -1,8 +1,8 @@
 """Evaluates models and steps that take derivatives themselves, as for forces or the residual of an equation.
 
 Validation and prediction run under `no_grad`, where such a model fails. Autograd for every model would keep all
-activations in memory, and turn off the fast path of torch's transformers. No option says that a model needs it, and
-released programs count on that. So a call is tried without autograd, and repeated with it if it fails for lack of it.
+activations in memory, and turn off the fast path of torch's transformers. No option says that a model needs it.
+So a call is tried without autograd, and repeated with it if it fails for lack of it.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ Only these modules outside `check/` and this package walk the user's objects:
 
 Only these places outside `check/` look into the interpreter, or at the identity of objects:
 
-- `model/inspect/settings.py` reads the names in a function's bytecode, and its closure. Released programs have
+- `model/inspect/settings.py` reads the names in a function's bytecode, and its closure. Users write
   callbacks that assign to globals and closures, which must reach the workers. A resume tells an edited function of a
   scheduler from one whose variables the training has changed.
 - `loop/data/queue.py` reads reference counts. A batch that the script has dropped is freed, and dicts and lists have no

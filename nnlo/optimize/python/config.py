@@ -24,7 +24,7 @@ from nnlo.model.losses import LOSSES
 from nnlo.model.spec import ModelSpec
 from nnlo.model.weight_files import find_provenance, get_trained_names, load_stored_state, set_trained_names
 from nnlo.optimize.arguments import SearchArguments
-from nnlo.optimize.config import LATE_OPTIONS, SearchConfig
+from nnlo.optimize.config import YIELDING_OPTIONS, SearchConfig
 from nnlo.optimize.files import SearchFiles, read_search_to_resume
 from nnlo.optimize.python.keywords import check_costs, check_space, translate_keywords
 from nnlo.optimize.space import Space
@@ -120,7 +120,7 @@ class PythonSearchConfig(SearchConfig):
         self._is_seed_given = keywords.get("seed") is not None
         named = inspect.signature(build).parameters
         is_option = {name: bool(option_set.field(name)) or name in OBJECT_KEYWORDS for name in keywords}
-        is_option |= dict.fromkeys(LATE_OPTIONS, False)
+        is_option |= dict.fromkeys(YIELDING_OPTIONS, False)
         fixed = {name: value for name, value in keywords.items() if name in named and not is_option[name]}
         self._fallbacks = {name: keywords[name] for name in self._given_space.names if keywords.get(name) is not None}
         if twice := [name for name in self._fallbacks if not self._given_space.conditions[name]]:

@@ -1,7 +1,7 @@
 """Decides whether a gathered list holds samples or fields. All workers see the same facts, and so decide alike.
 
 A tuple holds fields, and a `PerSample` samples. A plain list with as many items as every part has samples may hold
-either: released programs rely on the reading that its items suggest, and get a warning if the other one is possible.
+either: nnlo takes the reading that its items suggest, and warns if the other one is possible.
 
 A list that the batch itself holds counts as samples. The exception is a list from your `collate_fn` whose tensors could
 be fields, as when they all have one shape: nnlo joins it as fields and warns, unless an earlier batch has shown
