@@ -21,7 +21,7 @@ from nnlo.errors import OptionsError, TrainingError
 from nnlo.logs import warn_once
 from nnlo.model.global_batch.step_group import StepGroup
 from nnlo.model.sync_norm.statistics import LayerSums, batch_norm
-from nnlo.torch_compat import is_exporting, outside_compiler
+from nnlo.torch_compat import is_compiler_error, is_exporting, outside_compiler
 
 
 def list_norms(module: nn.Module, includes_plain: bool) -> list[Any]:
@@ -62,9 +62,19 @@ class SyncNorms:
             for number, layer in enumerate(list_norms(module, includes_plain), 1)
         ]
 
-    def synchronize(self) -> AbstractContextManager[None]:
+    @contextmanager
+    def synchronize(self) -> Iterator[None]:
         """A context in which the layers use the samples of all workers."""
-        return use_methods(self._methods)
+        try:
+            with use_methods(self._methods):
+                yield
+        except Exception as error:
+            if not (is_compiler_error(error) and SyncForward.__name__ in str(error)):
+                raise
+            raise TrainingError(
+                "torch.compile cannot put a synchronised BatchNorm layer into one graph: drop fullgraph=True, or give "
+                "--no-sync-batchnorm"
+            ) from error
 
 
 @contextmanager

@@ -174,6 +174,16 @@ def test_a_single_micro_batch_updates_a_checkpointed_layer_like_several():
     assert_exact(fit(network("checkpointed"), batches(12, 24), micro_batch=4).state_dict(), expected.state_dict())
 
 
+@pytest.mark.slow
+def test_a_compiled_model_may_break_its_graph_at_the_layers():
+    expected = train_plain(network(), batches(), plain_entropy)
+    step = torch.compile(plain_entropy, backend="aot_eager")
+    assert_exact(fit(network(), step=step).state_dict(), expected.state_dict())
+    torch.compiler.reset()
+    with pytest.raises(TrainingError, match="drop fullgraph=True"):
+        fit(network(), step=torch.compile(plain_entropy, backend="eager", fullgraph=True))
+
+
 def test_a_closure_gets_the_batch_whole(caplog):
     options = {"optimizer": lambda model: torch.optim.LBFGS(model.parameters(), 0.1, max_iter=3), "lr": None}
     expected = fit(network(), comm=None, split_batches=False, **options)
