@@ -30,7 +30,7 @@ from nnlo.manager.setup.probe import repeat_samples
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.placement import copy_samples
-from nnlo.tensors.structure import list_arrays
+from nnlo.tensors.structure import is_array, list_arrays, list_children
 from nnlo.training.job import Job
 
 #: The number of workers that make a trial, side by side.
@@ -142,7 +142,9 @@ class TrialSamples:
     def _choose_keys(self, size: int) -> Any:
         data = self._job.data
         if not isinstance(data, DatasetData):
-            return np.roll(np.arange(len(self._first_samples)), -self._worker * size)[:size]
+            keys = np.roll(np.arange(len(self._first_samples)), -self._worker * size)[:size]
+            # A stream gives only one batch. With its long samples first, the parts are padded differently.
+            return sorted(keys, key=lambda key: -_count_elements(self._first_samples[key]))
         if data.sampler:
             batches = data.sampler.batches(0)
             return batches[self._worker % len(batches)][:size]
@@ -188,3 +190,12 @@ class TrialSamples:
         batch = (repeat_samples(sample, self._module, size) or sample).to_batch(self._dtype)
         is_too_long = batch.samples > size and self.can_cut(batch)
         return take_samples(batch, slice(size), self._make_layout()) if is_too_long else batch
+
+
+def _count_elements(sample: Any) -> int:
+    """Return the numbers and characters in a sample of any structure."""
+    if is_array(sample):
+        return math.prod(sample.shape)
+    if isinstance(sample, str | bytes):
+        return len(sample)
+    return sum(map(_count_elements, list_children(sample) or ())) or 1
