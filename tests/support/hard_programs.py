@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import inspect
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -49,7 +51,7 @@ class Program(NamedTuple):
         for _ in range(epochs):
             total = 0.0
             for batch in self.loader:
-                if self.step.__code__.co_argcount == 3:
+                if "optimizer" in inspect.signature(self.step).parameters:
                     loss = self.step(model, batch, optimizer)
                 else:
                     optimizer.zero_grad()
@@ -81,11 +83,11 @@ def summed(output, labels):
     return F.cross_entropy(output, labels, reduction="sum") + output.square().sum() / 10
 
 
-def clipping_step(model, batch, optimizer):
+def clipping_step(model, batch, optimizer, limit=0.1):
     optimizer.zero_grad()
     loss = plain_step(model, batch)
     loss.backward()
-    nn.utils.clip_grad_norm_(model.parameters(), 0.1)
+    nn.utils.clip_grad_norm_(model.parameters(), limit)
     optimizer.step()
     return loss
 
@@ -234,6 +236,7 @@ PROGRAMS = {
     "memory queue": Program("whole", "buffer '1.rows'", with_layer(Queue)),
     "clipping hook": Program("whole", "gradient of '0.weight'", step=with_hook(lambda part: part.clamp(-0.2, 0.2))),
     "clipping step": Program("whole", "nnlo.average_gradients", step=clipping_step),
+    "late clipping": Program("whole", "nnlo.average_gradients", step=partial(clipping_step, limit=20.0)),
     "fixed size": Program("whole", "fails on a part", with_layer(FixedBatch)),
     "squeeze": Program("whole", "fails on a part", with_layer(Squeezing), samples=SAMPLES[:12], batch=4),
     "mixing and Dice": Program("whole", RELATED, step=step_with(dice), collate=mix),
@@ -245,6 +248,7 @@ PROGRAMS = {
     "collate_fn for full batches": Program("collated", collate=collate_full),
     "padding that is ignored": Program("divided", step=pool_first, collate=pad),
     "BatchNorm": Program("divided", model=with_layer(nn.BatchNorm1d)),
+    "BatchNorm on single samples": Program("divided", model=with_layer(nn.BatchNorm1d), samples=SAMPLES[:12], batch=4),
     "class weights": Program(
         "divided",
         model=with_layer(nn.BatchNorm1d),

@@ -11,9 +11,9 @@ trained state at the end (`manager/setup/instances.py`). That state, like a chec
 inner optimizers (`optim/saved_state.py`) and nested schedulers (`storage/checkpoint/schedulers.py`). A Lightning
 module has a `TrainerStandIn` during the run (`manager/setup/lightning.py`).
 
-A worker's probe and its trials of the loss return to one copy of the model (`SavedState` in `model/inspect/state.py`),
+A worker's probe and its trials return to one copy of the model (`SavedState` in `model/inspect/state.py`),
 and of the variables that its code reads (`manager/setup/reachable.py`). If one of these could not be restored, nnlo
-does not try the loss, and warns. No backward pass runs in eval mode, which cuDNN's recurrent layers refuse
+makes no trial, and logs why. No backward pass runs in eval mode, which cuDNN's recurrent layers refuse
 (`model/inspect/trial_modes.py`). If the probe finds a cross entropy in the loss of a step or a model, the parts of a
 batch count by its divisor (`model/global_batch/divisors.py`).
 The probe's call of a loss function also shows which label its cross entropies
@@ -24,14 +24,16 @@ also shows the metrics that label, and by its shapes which axis has the classes 
 
 - The step (`manager/setup/probe.py`). Passes: one on a few samples; two if the model has buffers or frozen parameters;
   one more for validation. What the step returns and changes decides the layout of messages.
-- A step, or a model's own loss (`manager/setup/loss_trial.py`). Passes: three or four, on up to 32 samples. An average
-  of local batches is right only for a mean. It only decides a warning. Skipped with `gather_loss=False`.
-- A loss function. Passes: six, since it also gets the joined rows of the slices. It decides whether the loss gets the
-  global batch, on which released programs rely. Skipped with `gather_loss=False`, or a known mean.
+- A loss function (`manager/setup/division/joining.py`). Passes: six, on up to 32 samples. It decides whether the loss
+  gets the global batch. Skipped with `gather_loss=False`, or a known mean.
+- A batch and its two parts (`manager/setup/division/trial.py`). Passes: three with a backward pass, the work of two
+  steps; up to three times as many if they differ. It decides whether the parts of split batches are averaged or added,
+  or the batch is collated or computed whole. In other means of gradients, it decides a warning. Skipped with
+  `gather_loss=False`, and in a resumed run that has decided.
 - Logits or probabilities (`model/scores/threshold.py`). Passes: up to 19 each for training and validation, most with
   random weights. It decides the threshold of metrics, on which released programs rely. Skipped with `output_kind`.
 - Values of inf or NaN in the first samples (`manager/setup/non_finite.py`). Passes: one or two before each probe of the
   step or the loss. Values that spoil the loss must not decide what a probe finds. Skipped with finite samples.
-- Lazy layers, `amp`, class weights, a resume, a label's keyword, Keras' added terms. Passes: one or two each; four to
-  eight for Keras. Shapes, unused parameters and errors are known before the ranks connect.
+- Lazy layers, `amp`, class weights, a resume, a label's keyword. Passes: one or two each. Shapes, unused parameters
+  and errors are known before the ranks connect.
 """

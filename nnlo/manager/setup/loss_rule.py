@@ -165,8 +165,9 @@ async def _compare_parts(
     is_decided = (_divides(job) and job.division is not None) or (bool(job.whole_reason) and not _accumulates(job))
     if is_decided or job.config.ranks.gather_loss is False or not (can_compute_whole or _may_warn(gathering, state)):
         return PartsVerdict()
-    if gathering.failure_on_part and not gathering.sees_batch:
-        return PartsVerdict(Relation.FAILURE, gathering.failure_on_part)
+    failure = "" if gathering.sees_batch else gathering.failure_on_part
+    if failure and not _pools_norms(job, state):
+        return PartsVerdict(Relation.FAILURE, failure)
     worker = job.topology.nodes[transport.rank].worker - 1
 
     def try_own_samples() -> list[Any]:
@@ -178,7 +179,8 @@ async def _compare_parts(
 
     found = await run_and_gather(transport, try_own_samples)
     verdicts = [PartsVerdict(Relation(relation), *others) for relation, *others in found]
-    return min(verdicts, key=lambda verdict: (list(Relation).index(verdict.relation), not verdict.detail))
+    verdict = min(verdicts, key=lambda verdict: (list(Relation).index(verdict.relation), not verdict.detail))
+    return PartsVerdict(Relation.FAILURE, failure) if failure and verdict.relation is Relation.UNKNOWN else verdict
 
 
 def _conclude(
@@ -196,7 +198,7 @@ def _conclude(
         reason = _describe_fault(gathering, verdict, cure) if is_whole else ""
         job = _divide(gathering, job.division or Division(verdict.relation is Relation.SUM, collates_whole, reason))
     has_batch = gathering.sees_batch or job.loss_rule.adds_parts or (bool(job.whole_reason) and not _accumulates(job))
-    if gathering.failure_on_part and not has_batch:
+    if gathering.failure_on_part and not (has_batch or _pools_norms(job, state)):
         raise OptionsError(gathering.failure_on_part)
     if not (has_batch and (job.step_batches == 1 or job.data.is_full_batch)):
         is_sum = job.loss.reduction is LossReduction.SUM
@@ -258,6 +260,12 @@ def _can_compute_whole(job: Job, state: SavedState) -> bool:
     """Return whether one worker alone would compute anything else. Whole micro-batches are the same on any worker."""
     has_whole_ones = job.config.ranks.fixed_micro_batches or find_whole_micro_batch(job, state.module)
     return _divides(job) and job.batch_parts > 1 and not has_whole_ones
+
+
+def _pools_norms(job: Job, state: SavedState) -> bool:
+    """Return whether BatchNorm gets the rows of all workers. The probe of a part then fails on one row for nothing."""
+    is_wanted = job.config.ranks.sync_batchnorm is not False and _can_compute_whole(job, state)
+    return is_wanted and bool(list_norms(state.module, includes_plain=True))
 
 
 def _can_collate_whole(job: Job) -> bool:

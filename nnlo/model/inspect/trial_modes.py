@@ -62,6 +62,11 @@ class WithoutNoise(TorchFunctionMode):
         self.epsilon = torch.finfo(torch.float64).eps
         self._draws = 0
 
+    @property
+    def has_16_bits(self) -> bool:
+        """Whether anything with a gradient has been computed in less than float32."""
+        return self.epsilon > torch.finfo(torch.float32).eps
+
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
     ) -> Any:

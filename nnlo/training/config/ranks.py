@@ -42,7 +42,7 @@ class RanksArguments(Options):
         None,
         help="with --split-batches, compute the loss from the outputs and labels of the global batch; by default, "
         "that is done up to 256 MiB unless the loss is known to be a mean. Turn it off for a mean of your own, "
-        "which also skips the trials of the loss",
+        "which also skips the comparison of a batch with its parts",
     )
     sync_batchnorm: bool | None = option(
         None,

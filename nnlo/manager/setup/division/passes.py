@@ -2,14 +2,14 @@
 
 Each pass starts from the saved state, in training mode, without autocast and without torch's noise. Two things could
 hide a difference in a first batch, and are changed: weights that are all zero get small values, and the loss is scaled
-up, so that a hook which clips gradients takes effect.
+up, so that any clipping of gradients takes effect.
 """
 
 from __future__ import annotations
 
 import math
 import pickle
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -20,6 +20,7 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
 from torch.optim import Optimizer
+from torch.overrides import TorchFunctionMode
 
 from nnlo.data.loader import Batch
 from nnlo.manager.setup.division.comparison import Deviations, Outcome, sample_buffer, sample_elements
@@ -205,8 +206,7 @@ class _Pass:
     def _differentiate(self, loss: Tensor) -> None:
         module = self.passes.module
         # In 16 bits, each sample gets the gradient that it has in the whole batch, so that both underflow alike.
-        is_narrow = self._noiseless.epsilon > torch.finfo(torch.float32).eps
-        seed = self.group.seed = self.share if is_narrow else _LOSS_SCALE
+        seed = self.group.seed = self.share if self._noiseless.has_16_bits else _LOSS_SCALE
         module.zero_grad()
         if loss.requires_grad:
             # Given a tensor instead of an edge, torch would leave `WithoutNoise`, which recomputed layers need.
@@ -236,7 +236,7 @@ class _Pass:
 
         for optimizer in listed:
             vars(optimizer)["step"] = partial(take_step, optimizer, optimizer.step)
-        with averaging_by(average, optimizers):
+        with averaging_by(average, optimizers), _ScaledBackward(self._noiseless):
             return trial.function(module, batch, optimizers)
 
     def _note_gradients(self, suffix: str, parameters: Iterable[Tensor], seed: float) -> None:
@@ -248,6 +248,21 @@ class _Pass:
     def _read_buffers(self) -> dict[str, Tensor]:
         tensors = named_tensors(self.passes.module) if self.passes.buffers else {}
         return {name: sample_buffer(tensors[name]) for name in self.passes.buffers if name in tensors}
+
+
+class _ScaledBackward(TorchFunctionMode):
+    """Scales up the losses whose `backward()` a step calls, so that any clipping of their gradients takes effect."""
+
+    def __init__(self, noiseless: WithoutNoise) -> None:
+        super().__init__()
+        self._noiseless = noiseless
+
+    def __torch_function__(
+        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
+    ) -> Any:
+        if func is Tensor.backward and not self._noiseless.has_16_bits:
+            args = [args[0] * _LOSS_SCALE, *args[1:]]
+        return func(*args, **(kwargs or {}))
 
 
 @torch.no_grad()
