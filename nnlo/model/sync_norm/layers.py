@@ -53,14 +53,14 @@ class FrozenNorms:
 
 
 class SyncNorms:
-    """The layers of a worker's model that add up their statistics in `group`; see `list_norms`."""
+    """The layers of a worker's model that add up their statistics in `group`; see `list_norms` and `SyncForward`."""
 
-    def __init__(self, module: nn.Module, group: StepGroup, includes_plain: bool = False) -> None:
+    def __init__(self, module: nn.Module, group: StepGroup, includes_plain: bool = False, warns: bool = True) -> None:
         adapter = adapter_of(module)
-        self._methods = [
-            (layer, adapter.pool_statistics(layer, group, number) or SyncForward(module, layer, group, number).methods)
-            for number, layer in enumerate(list_norms(module, includes_plain), 1)
-        ]
+        self._methods = []
+        for number, layer in enumerate(list_norms(module, includes_plain), 1):
+            of_keras = adapter.pool_statistics(layer, group, number)
+            self._methods.append((layer, of_keras or SyncForward(module, layer, group, number, warns).methods))
 
     @contextmanager
     def synchronize(self) -> Iterator[None]:
@@ -102,12 +102,14 @@ class SyncForward:
         layer: One of its layers.
         group: The workers.
         number: The layer's number among those that are synchronised, from 1.
+        warns: Whether to warn if the layer does not call `F.batch_norm`.
 
     Attributes:
         hidden: The `forward` that the user has put on the layer itself; None if it has that of its class.
     """
 
-    def __init__(self, model: nn.Module, layer: Any, group: StepGroup, number: int) -> None:
+    def __init__(self, model: nn.Module, layer: Any, group: StepGroup, number: int, warns: bool = True) -> None:
+        self._warns = warns
         self._model = model
         self._layer = layer
         self._group = group
@@ -147,7 +149,7 @@ class SyncForward:
             return self.__wrapped__(*arguments, **keywords)
         with without_process_group(self._layer), _GlobalStatistics(self._group, self._number) as mode:
             output = self.__wrapped__(*arguments, **keywords)
-        if not mode.has_seen_call:
+        if self._warns and not mode.has_seen_call:
             warn_once(
                 f"{type(self._layer).__name__} does not call F.batch_norm, so nnlo cannot give it the statistics of "
                 "all workers: call that function, or compute them from nnlo.gather(x)"

@@ -173,7 +173,8 @@ class _Pass:
         device = device_of(module)
         sums = torch.zeros(len(sum_names(loss, ())), dtype=sum_dtype(device), device=device)
         x, y = clone_batch(batch_on_device(self.batch, module))  # a step may change its batch
-        norms = SyncNorms(module, self.group, True).synchronize() if self.passes.syncs_norms else nullcontext()
+        layers = SyncNorms(module, self.group, includes_plain=True, warns=False)
+        norms = layers.synchronize() if self.passes.syncs_norms else nullcontext()
         try:
             with norms, GatherContext(self.group.gather), self._noiseless:
                 value = step(x, y, sums, samples=self.batch.samples)
