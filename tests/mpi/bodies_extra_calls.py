@@ -79,19 +79,19 @@ def step(model, batch):
 OWN_BATCHES = {"split_batches": False, "mode": "allreduce", "master_trains": True}
 #: The options of `fit`, and the most extra forward passes, backward passes, samples and collations on a rank.
 FITS = {
-    "named loss": ({"loss": "CrossEntropyLoss"}, (1, 0, 20, 1)),
+    "named loss": ({"loss": "CrossEntropyLoss"}, (4, 3, 36, 4)),
     "named loss, parameter server": ({"loss": "CrossEntropyLoss", "split_batches": False}, (1, 0, 24, 1)),
-    "named loss, micro-batches": ({"loss": "CrossEntropyLoss", "micro_batch": 2}, (1, 0, 18, 1)),
-    "loss function": ({"loss": loss_function}, (7, 0, 24, 5)),
+    "named loss, micro-batches": ({"loss": "CrossEntropyLoss", "micro_batch": 2}, (4, 3, 22, 4)),
+    "loss function": ({"loss": loss_function}, (10, 3, 40, 8)),
     "loss function, not tried": ({"loss": loss_function, "gather_loss": False}, (1, 0, 20, 1)),
-    "loss function, micro-batches": ({"loss": loss_function, "micro_batch": 2}, (8, 0, 22, 5)),
-    "step": ({"step": step}, (4, 0, 20, 1)),
+    "loss function, micro-batches": ({"loss": loss_function, "micro_batch": 2}, (11, 3, 26, 8)),
+    "step": ({"step": step}, (4, 3, 36, 4)),
     "step, not tried": ({"step": step, "gather_loss": False}, (1, 0, 20, 1)),
     "step, own batches, not tried": ({"step": step, "gather_loss": False, **OWN_BATCHES}, (1, 0, 24, 1)),
-    "own loss": ({}, (4, 3, 20, 1)),
+    "own loss": ({}, (4, 3, 36, 4)),
     "own loss, not tried": ({"gather_loss": False}, (1, 0, 20, 1)),
-    "probabilities": ({"loss": dice, "metrics": ["acc"]}, (24, 0, 24, 5)),
-    "declared probabilities": ({"loss": dice, "metrics": ["acc"], "output_kind": "probabilities"}, (7, 0, 24, 5)),
+    "probabilities": ({"loss": dice, "metrics": ["acc"]}, (27, 3, 40, 8)),
+    "declared probabilities": ({"loss": dice, "metrics": ["acc"], "output_kind": "probabilities"}, (10, 3, 40, 8)),
 }
 #: The same for the options of `nnlo.init`.
 LOOPS = {

@@ -30,7 +30,8 @@ def check(folder, *words, mpi="mpich", **variables):
     [
         ("augmented processes files batchnorm dice gather", 0, "the same: the gradients of 2 steps"),
         ("fit augmented processes files batchnorm mixup collate_whole", 0, "the same:"),
-        ("fit mixup processes", 1, "it begins in the batch"),
+        ("fit mixup processes", 0, "the same:"),
+        ("mixup processes", 1, "it begins in the batch"),
         ("scaled", 1, "it begins in the loop before the model Net"),
         ("fit augmented unseeded processes", 1, "where the generator dataset.noise gives a sample other numbers"),
         ("fit augmented batchnorm unsynchronised", 1, "it begins in the layer 'norm' (BatchNorm1d)"),

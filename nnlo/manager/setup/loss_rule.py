@@ -60,7 +60,7 @@ from nnlo.model.manual.trial import TrialStep
 from nnlo.model.scores.pairing import Pairing
 from nnlo.model.sync_norm import list_norms
 from nnlo.observer import Feature, Observer
-from nnlo.roles.compute.loss_joiner import FOR_MEAN
+from nnlo.roles.compute.loss_joiner import FOR_MEAN, FOR_TOKENS
 from nnlo.roles.plan import ExchangePlan
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.named import parameter_dtype
@@ -72,6 +72,7 @@ _MOST_BYTES = 256 << 20
 
 _GATHER_IN_STEP = "compute the loss from output, labels = nnlo.gather((output, labels))"
 _IN_FORWARD = "let the model take what depends on the batch from nnlo.gather(x)"
+_IN_LAYER = "in a layer, compute add_loss from rows = nnlo.gather(x), and a regulariser as its value / len(rows)"
 _FOR_MASKS = "for a masked mean, a step can return {'loss': loss, 'samples': mask.sum()} instead"
 _GATHER_INPUTS = "or return model(**nnlo.gather(batch)).loss, for which each worker computes the whole batch"
 
@@ -124,7 +125,7 @@ async def choose_loss_rule(
     gathering = await _choose_gathering(transport, job, state, data, facts)
     verdict = await compare(gathering)
     collates_whole = False
-    if verdict.is_fault and verdict.may_be_collation and _can_compute_whole(job, state) and _can_collate_whole(job):
+    if verdict.needs_whole_collation and _can_compute_whole(job, state) and _can_collate_whole(job):
         collated = await _choose_gathering(transport, _with_whole_collation(job), state, data, facts)
         verdict = await compare(collated)
         if collates_whole := not verdict.is_fault:
@@ -179,7 +180,9 @@ async def _compare_parts(
 
     found = await run_and_gather(transport, try_own_samples)
     verdicts = [PartsVerdict(Relation(relation), *others) for relation, *others in found]
-    verdict = min(verdicts, key=lambda verdict: (list(Relation).index(verdict.relation), not verdict.detail))
+    verdict = min(
+        verdicts, key=lambda one: (list(Relation).index(one.relation), not one.has_unequal_rows, not one.detail)
+    )
     return PartsVerdict(Relation.FAILURE, failure) if failure and verdict.relation is Relation.UNKNOWN else verdict
 
 
@@ -196,6 +199,8 @@ def _conclude(
         LOG.info("nnlo cannot compare a batch with its parts, and takes their mean: %s", verdict.detail)
     if _divides(job):
         reason = _describe_fault(gathering, verdict, cure) if is_whole else ""
+        if is_whole and _accumulates(job):
+            reason += "; until then, micro-batches change the result too"
         job = _divide(gathering, job.division or Division(verdict.relation is Relation.SUM, collates_whole, reason))
     has_batch = gathering.sees_batch or job.loss_rule.adds_parts or (bool(job.whole_reason) and not _accumulates(job))
     if gathering.failure_on_part and not (has_batch or _pools_norms(job, state)):
@@ -237,18 +242,21 @@ def _describe_fault(gathering: _Gathering, verdict: PartsVerdict, loss_cure: str
             f"the model's buffer '{verdict.detail}' depends on which samples are computed together: {_IN_FORWARD}, or "
             "derive a layer that calls F.batch_norm from torch's BatchNorm"
         )
+    if verdict.has_unequal_rows:
+        return f"the outputs of the parts differ in more than their first axis, and cannot be gathered: {FOR_TOKENS}"
+    is_loss_right = gathering.sees_batch or (_can_defer(job, steps[0]) and job.loss.reduction is LossReduction.MEAN)
+    cure = f"{loss_cure}; {_FOR_MASKS}" if loss_cure and not is_loss_right else _IN_FORWARD
+    if job.loss.step.reduction is not None and is_loss_right:  # of Keras
+        cure = _IN_LAYER
     if verdict.relation is Relation.GRADIENT:
         is_manual = isinstance(job.loss.step.training, TrialStep)
         clip = "call nnlo.average_gradients(optimizer) first" if is_manual else "give clip_norm or clip_value instead"
         return (
             f"the gradient of {verdict.detail} is not the mean over a batch's parts: if a hook or the step clips it, "
-            f"{clip}; otherwise, {_IN_FORWARD}"
+            f"{clip}; otherwise, {cure}"
         )
-    if gathering.sees_batch or (_can_defer(job, steps[0]) and job.loss.reduction is LossReduction.MEAN):
-        return f"the model relates the samples of a batch to each other: {_IN_FORWARD}"
-    return (
-        f"the loss or the model relates the samples of a batch to each other: {loss_cure or _IN_FORWARD}; {_FOR_MASKS}"
-    )
+    subject = "the model" if is_loss_right else "the loss or the model"
+    return f"{subject} relates the samples of a batch to each other: {cure}"
 
 
 def _divides(job: Job) -> bool:
@@ -412,7 +420,7 @@ def _name_cure(job: Job, facts: StepFacts, findings: Sequence[LossFindings], is_
     elif not (job.splits_batches or job.data.is_full_batch or is_alone):
         cures.append(job.splitting_advice)
     if job.loss.step.reduction is LossReduction.MEAN:  # of Keras, so only an added term can be at fault
-        cures.append("in a layer, add the term of rows = nnlo.gather(x), or else regularizer(rows) / len(rows)")
+        cures.append(_IN_LAYER)
     elif _has_own_loss(job, facts):
         cures.append(f"in a step, {_GATHER_IN_STEP}, {_GATHER_INPUTS}")
     elif not _can_defer(job, facts):

@@ -15,6 +15,10 @@ from nnlo.model.losses import Loss
 from nnlo.tensors.gather.rows import Parts
 
 FOR_MEAN = "for a mean over samples, give --no-gather-loss (gather_loss=False)"
+FOR_TOKENS = (
+    "write a step that returns a mean over tokens with their number as 'samples', or one that gathers only the real "
+    "tokens, as by nnlo.gather((output[mask], labels[mask]))"
+)
 
 
 def describe_unequal_parts(own: Sequence[Tensor], rule: LossRule) -> str:
@@ -22,9 +26,7 @@ def describe_unequal_parts(own: Sequence[Tensor], rule: LossRule) -> str:
     collate_whole = "" if rule.has_sample_sizes else "give --collate-whole (collate_whole=True), or "
     return (
         f"the workers' tensors differ in more than their first axis, here {describe_shapes(own)}: if a collate_fn pads "
-        f"them, {collate_whole}write a step that returns a mean over tokens with their number as 'samples', or one "
-        "that gathers only the real tokens, as by nnlo.gather((output[mask], labels[mask])); if they belong to single "
-        "samples, put them in an nnlo.PerSample"
+        f"them, {collate_whole}{FOR_TOKENS}; if they belong to single samples, put them in an nnlo.PerSample"
     )
 
 

@@ -74,10 +74,10 @@ NO_MEANS = {
     "sum": {"loss": "mse", "term": torch.sum},
     "in training": {"loss": "mse", "term": torch.sum, "only_in_training": True},
     "beside a gathered loss": {"loss": "dice", "term": torch.sum},
-    "as the only loss": {"loss": None, "term": torch.sum},
     "activity": {"loss": "mse", "activity_regularizer": sparsity},
 }
 MEANS = {
+    "a sum as the only loss": {"loss": None, "term": torch.sum},
     "beside a gathered loss": {"loss": "dice", "term": torch.mean},
     "regularisers": {"loss": "mse", "kernel_regularizer": "l2", "activity_regularizer": "l1"},
 }

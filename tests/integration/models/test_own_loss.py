@@ -12,6 +12,7 @@ from torch.utils.data import DataLoader
 
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
+from tests.support.hard_programs import WHOLE
 
 pytest.importorskip("transformers")
 
@@ -37,19 +38,20 @@ EXACT = [
     *sweep(tasks.audio_classification, tasks.audio_frame_classification, tasks.audio_xvector),
     *sweep(tasks.speech_seq_to_seq, tasks.text_to_waveform),
     *sweep(tasks.time_series_classification, tasks.time_series_regression, tasks.time_series_prediction),
+    *sweep(tasks.question_answering_beyond_the_text, tasks.semantic_segmentation_with_void_pixels),
+    *sweep(tasks.ctc_with_a_sum, tasks.transducer),
 ]
 #: The losses that the gathered batch cures. The others have lists of labels, or BatchNorm.
 CURED = [
     tasks.pretraining,
     tasks.masked_image_modeling,
     tasks.experts_with_load_balancing,
-    *sweep(tasks.question_answering_beyond_the_text, tasks.zero_shot_image_classification, tasks.ctc_with_a_sum),
+    *sweep(tasks.zero_shot_image_classification),
 ]
 WARNED = [
     *CURED,
     *sweep(tasks.object_detection, tasks.zero_shot_object_detection, tasks.depth_estimation),
-    *sweep(tasks.image_segmentation, tasks.instance_segmentation, tasks.universal_segmentation),
-    *sweep(tasks.semantic_segmentation_with_void_pixels, tasks.text_to_spectrogram, tasks.transducer),
+    *sweep(tasks.image_segmentation, tasks.instance_segmentation, tasks.text_to_spectrogram),
 ]
 
 
@@ -76,7 +78,7 @@ def train(model, *batches, workers=3, **options):
     options |= {"optimizer": "sgd", "lr": 0.1, "epochs": 1, "mode": "allreduce", "split_batches": True}
     history = nnlo.fit(model, loader, comm=VirtualWorld(1 + workers), verbose=False, **options)
     error = (as_vector(model) - as_vector(plain)).norm() / (as_vector(plain) - start).norm()
-    return float(error), [warning for warning in history.get("warnings", []) if "mean over" in warning]
+    return float(error), [text for text in history.get("warnings", []) if "mean over" in text or WHOLE in text]
 
 
 def assert_exact(model, *batches, **options):
@@ -87,7 +89,7 @@ def assert_exact(model, *batches, **options):
 
 def assert_warned(model, *batches, **options):
     error, warnings = train(model, *batches, **options)
-    assert error > 1e-5
+    assert (error > 1e-5) == ("micro_batch" in options)
     assert len(warnings) == 1
     assert "nnlo.gather((output, labels))" in warnings[0]
 
@@ -103,8 +105,14 @@ def test_a_model_with_batch_norm_is_exact_if_that_is_synchronised():
 
 
 @pytest.mark.parametrize("task", WARNED)
-def test_another_loss_gets_one_warning(task):
+def test_another_loss_is_computed_whole_with_one_warning(task):
     assert_warned(*task())
+
+
+@pytest.mark.sweep
+def test_a_loss_on_random_points_is_computed_whole_too():
+    [warning] = train(*tasks.universal_segmentation())[1]
+    assert WHOLE in warning
 
 
 @pytest.mark.parametrize("task", CURED)

@@ -477,13 +477,14 @@ def sequence_mean(output, labels):
     return (losses * (labels >= 0)).sum(1).mean()
 
 
-def test_parts_that_are_padded_differently_keep_a_mean_right_and_name_the_cure(log):
+def test_parts_that_are_padded_differently_keep_a_mean_right(log):
     loader = DataLoader(SAMPLES, 8, collate_fn=pad)
     model, plain = build(), build()
     fit(3, model, loader, loss=sequence_mean)
     train_plainly(plain, sequence_mean, loader)
     assert_same_model(model, plain)
-    assert log.text.count("give collate_whole=True") == 1
+    assert "each batch is collated whole" in log.text
+    assert "WARNING" not in log.text
     log.clear()
     fit(3, build(), loader, loss=sequence_mean, gather_loss=False)
     assert "collate" not in log.text

@@ -9,7 +9,7 @@ from torch.nn.utils.rnn import pad_sequence
 
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.errors import OptionsError, TrainingError
+from nnlo.errors import OptionsError
 from nnlo.model.global_batch.token_padding import pad_parts
 from nnlo.tensors.gather.joining import Joining
 from nnlo.tensors.gather.rows import Parts
@@ -65,8 +65,10 @@ def test_parts_are_padded_on_the_side_of_collate_fn(loss):
     assert not history.get("warnings")
 
 
-def test_a_shifted_loss_that_reads_outputs_for_the_padding_gets_a_warning():
-    _, history = LeftPadded().fit(VirtualWorld(3), loss=LOSSES["shifted"][0])
+def test_a_shifted_loss_that_reads_outputs_for_the_padding_gets_whole_batches():
+    task = LeftPadded()
+    weights, history = task.fit(VirtualWorld(3), loss=LOSSES["shifted"][0])
+    assert_same_weights(weights, task.train_plainly(LOSSES["shifted"][0])[0])
     assert "differ in more than their first axis" in history["warnings"][0]
 
 
@@ -76,9 +78,9 @@ def test_labels_that_are_padded_with_a_class_get_no_other_padding():
 
     task = Tagging(0)
     task.samples = [*task.samples[6:11], task.samples[1], *task.samples[6:12] * 3]  # one has another length
-    _, history = task.fit(VirtualWorld(3), loss=flat, sample_sizes=None, metrics=[probability])
+    weights, history = task.fit(VirtualWorld(3), loss=flat, sample_sizes=None, metrics=[probability])
     assert 0 < history["epochs"][0]["probability"] < 1
-    assert any("differ in more than their first axis" in warning for warning in history["warnings"])
+    assert_same_weights(weights, task.train_plainly(flat)[0])
 
 
 def with_z_loss(logits, labels):
@@ -109,7 +111,6 @@ def mean_step(model, batch):
         (flat, 0),
         (lambda logits, labels: flat(logits, labels - 1, ignore_index=-1), 0),
         (lambda logits, labels: flat(logits, labels) + flat(logits, labels.clamp(min=0)), -100),
-        (lambda logits, labels: F.mse_loss(logits[labels > 0][:, 0], labels[labels > 0].double(), reduction="sum"), 0),
     ],
 )
 def test_a_loss_that_padding_could_change_gets_cures_that_go_with_sample_sizes(loss, ignored):
@@ -120,14 +121,26 @@ def test_a_loss_that_padding_could_change_gets_cures_that_go_with_sample_sizes(l
     assert "collate_whole" not in warning
 
 
+def test_a_sum_over_parts_that_cannot_be_joined_is_added():
+    def loss(logits, labels):
+        return F.mse_loss(logits[labels > 0][:, 0], labels[labels > 0].double(), reduction="sum")
+
+    task = Tagging(0)
+    weights, history = task.fit(VirtualWorld(3), loss=loss)
+    assert_same_weights(weights, task.train_plainly(loss)[0])
+    assert "warnings" not in history
+
+
 def test_micro_batches_that_are_padded_apart_are_refused_with_such_a_cure():
     with pytest.raises(OptionsError, match="gather only the real tokens"):
         Tagging().fit(VirtualWorld(3), loss=flat, micro_batch=2, fixed_micro_batches=True)
 
 
-def test_without_sample_sizes_collate_whole_is_a_cure_too():
-    with pytest.raises(TrainingError, match="collate_whole=True"):
-        Tagging().fit(VirtualWorld(3), loss=with_z_loss, sample_sizes=None, gather_loss=True)
+def test_without_sample_sizes_such_a_batch_is_collated_whole():
+    task = Tagging()
+    weights, history = task.fit(VirtualWorld(3), loss=with_z_loss, sample_sizes=None, gather_loss=True)
+    assert_same_weights(weights, task.train_plainly(with_z_loss)[0])
+    assert "warnings" not in history
 
 
 @pytest.mark.parametrize(

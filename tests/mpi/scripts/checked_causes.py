@@ -106,7 +106,7 @@ def main():
         model = nn.Sequential(nn.Linear(WIDTH, WIDTH), nn.ZeroPad1d((0, 3000 - WIDTH)))
         nnlo.fit(model, loader, loss=lambda output, y: (output[:, :WIDTH] - y).mean().square(), metrics=[], **options)
     elif "fit" in WORDS:
-        nnlo.fit(Net(), loader, step=compute_loss, **options)
+        nnlo.fit(Net(), loader, step=compute_loss, gather_loss=False, **options)  # which leaves the faults in
     else:
         train_in_loop(Net(), samples, loader, options)
 

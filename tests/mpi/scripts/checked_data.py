@@ -106,7 +106,7 @@ def main():
     model = Net()
     step = make_step()
     if "fit" in WORDS:
-        nnlo.fit(model, loader, step=step, **options, **sizes)
+        nnlo.fit(model, loader, step=step, gather_loss=False, **options, **sizes)  # which leaves the faults in
         return
     run = nnlo.init(**options)
     model, optimizer, loader = run.prepare(model, torch.optim.SGD(model.parameters(), 0.1), loader, **sizes)

@@ -73,7 +73,7 @@ class TrialSamples:
         """Return the sizes of batches to try, each in case that the step cannot take the one before."""
         size = self._step_size // 2 if self._job.amp else self._step_size  # the trial computes in full precision
         first = self._sample.to_batch(self._dtype)
-        elements = sum(math.prod(array.shape) for array in list_arrays([first.x, first.y])) / first.samples
+        elements = max(1, sum(map(_count_elements, list_arrays([first.x, first.y]))) / first.samples)
         is_small = self.most * elements * sum(map(nn.Parameter.numel, self._module.parameters())) <= _SMALL_WORK
         sizes = [self.most] * is_small + [min(self.most, max(size, 2))]
         return [size for size in dict.fromkeys(sizes) if size > 1]
@@ -103,7 +103,7 @@ class TrialSamples:
     @cached_property
     def collates_parts(self) -> bool:
         """Whether the user's code makes each part from its samples."""
-        return self._has_own_collation and not self._job.config.ranks.collate_whole
+        return self.has_own_collation and not self._job.config.ranks.collate_whole
 
     def can_cut(self, batch: Batch) -> bool:
         """Return whether a batch has a row for each sample."""
@@ -121,7 +121,8 @@ class TrialSamples:
         return len({repr(fingerprint(batch)) for batch in batches}) > 1
 
     @property
-    def _has_own_collation(self) -> bool:
+    def has_own_collation(self) -> bool:
+        """Whether the user's code makes the batches from single samples."""
         data = self._job.data
         if isinstance(data, DatasetData):
             return data.takes_batches or not data.stacks_samples
@@ -171,7 +172,7 @@ class TrialSamples:
 
     def _read_whole(self, size: int) -> Batch:
         data = self._job.data
-        if self._has_own_collation:
+        if self.has_own_collation:
             keys = self._choose_keys(size)
             return self._collate(keys, slice(0, len(keys)))
         if isinstance(data, DatasetData):

@@ -54,11 +54,19 @@ class PartsVerdict(NamedTuple):
         relation: What the trial has shown.
         detail: The error, the name of the tensor that differs, or why the trial cannot tell.
         may_be_collation: Whether each part was collated by itself, although the batch can be cut by its rows.
+        has_unequal_rows: Whether the loss has got each part, since the parts' outputs could not be gathered for it.
     """
 
     relation: Relation = Relation.UNKNOWN
     detail: str = ""
     may_be_collation: bool = False
+    has_unequal_rows: bool = False
+
+    @property
+    def needs_whole_collation(self) -> bool:
+        """Whether collating each batch whole may cure a fault, or let the loss get the gathered outputs."""
+        is_local_mean = self.has_unequal_rows and self.relation is Relation.MEAN
+        return self.may_be_collation and (self.is_fault or is_local_mean)
 
     @property
     def is_fault(self) -> bool:
@@ -100,14 +108,14 @@ def _try_size(passes: Passes, samples: TrialSamples, size: int) -> PartsVerdict:
     try:
         batch, read_parts = samples.read(size)
         verdict = _read_and_judge(passes, batch, read_parts, parts)
-        if verdict.relation is not Relation.MEAN and samples.collates_parts:
+        if samples.collates_parts and (verdict.relation is not Relation.MEAN or verdict.has_unequal_rows):
             verdict = verdict._replace(may_be_collation=samples.can_cut(batch))
             if samples.has_random_collation(size):
                 relation = Relation.RANDOM_COLLATION if verdict.may_be_collation else Relation.UNKNOWN
                 return verdict._replace(relation=relation, detail="collate_fn draws random numbers")
     except Exception as error:
         raise_if_io_error("--train-data", error)
-        if batch is None and size < samples.most and samples.collates_parts:  # collate_fn may need a full batch
+        if batch is None and size < samples.most and samples.has_own_collation:  # collate_fn may need a full batch
             return _try_size(passes, samples, samples.most)
         return PartsVerdict(detail=describe_error(error))
     # The parts of the trial may be smaller than any of the training, and the program may need more samples.
@@ -147,7 +155,8 @@ def _judge(passes: Passes, batch: Batch, parts: list[Batch]) -> PartsVerdict:
         if passes.rule.calls_gather or passes.rule.is_required:
             raise _PartError(str(error)) from error
         # Training then calls the loss on each part.
-        return _judge(replace(passes, rule=replace(passes.rule, most_bytes=0)), batch, parts)
+        verdict = _judge(replace(passes, rule=replace(passes.rule, most_bytes=0)), batch, parts)
+        return verdict._replace(has_unequal_rows=True)
     can_add = not (passes.rule.adds_parts or isinstance(passes.loss.step.training, TrialStep))
     if can_add and comparison.may_be_sum:
         adding = replace(passes, rule=replace(passes.rule, adds_parts=True))
