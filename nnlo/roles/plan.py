@@ -94,7 +94,6 @@ class ExchangePlan:
         weight_index: Which of an update's sums is its weight in means; None if that is its number of samples.
         step: How batches lead to new weights.
         syncs_norms: BatchNorm layers normalise with the samples of all workers.
-        has_frozen_norms: The BatchNorm layers are not synchronised, because all of them are frozen.
         calls_gather: The step calls `nnlo.gather` on a part of a batch.
         shares_weights: The workers add up the weights of their labels before each backward pass.
     """
@@ -128,7 +127,6 @@ class ExchangePlan:
     weight_index: int | None = None
     step: StepKind = StepKind.GRADIENT
     syncs_norms: bool = False
-    has_frozen_norms: bool = False
     calls_gather: bool = False
     shares_weights: bool = False
 

@@ -27,15 +27,14 @@ def plan_norms(
     """Return the job and the plan, set up for BatchNorm layers that need the samples of all workers.
 
     The workers add up their statistics at each layer. With micro-batches, each worker takes whole ones instead. If the
-    step cannot wait for other workers, a split batch is computed whole.
+    step cannot wait for other workers, a split batch is computed whole. With split batches, frozen layers are prepared
+    too, since a callback or a step may unfreeze them at any time; they exchange nothing until then.
 
     Raises:
         OptionsError: If `--sync-batchnorm` is given without split batches, and the run cannot synchronise the layers.
     """
-    if not _list_shared_norms(job, module):
+    if not _list_shared_norms(job, module) or _may_leave_frozen_norms(job, module):
         return job, plan
-    if _has_only_frozen_norms(job, module):
-        return job, replace(plan, has_frozen_norms=job.splits_batches)
     if size := find_whole_micro_batch(job, module):
         _keep_micro_batches_whole(job, data, size, warns)
         return job, plan
@@ -43,6 +42,8 @@ def plan_norms(
     if not fixes:
         return job, replace(plan, syncs_norms=not job.kind.is_loop)  # `Run.prepare` sets a loop's layers up
     if job.splits_batches:
+        if _has_only_frozen_norms(job, module):
+            fixes += ", or give --no-sync-batchnorm if all layers stay frozen"
         return compute_whole(job, f"BatchNorm cannot wait for the other workers in this step: {fixes}"), plan
     if job.config.ranks.sync_batchnorm:
         refuse(UNSYNCED_NORMS, fixes=fixes)
@@ -55,8 +56,7 @@ def find_whole_micro_batch(job: Job, module: nn.Module) -> int | None:
     """Return the size of the micro-batches, if BatchNorm needs each of them whole on one worker; else None."""
     cutter = job.loss.step.micro_batching
     size = cutter.most if cutter else job.config.ranks.micro_batch
-    is_needed = size and job.splits_batches and _list_shared_norms(job, module)
-    return size if is_needed and not _has_only_frozen_norms(job, module) else None
+    return size if job.splits_batches and _list_shared_norms(job, module) else None
 
 
 def _list_shared_norms(job: Job, module: nn.Module) -> list[nn.Module]:
@@ -67,10 +67,14 @@ def _list_shared_norms(job: Job, module: nn.Module) -> list[nn.Module]:
     return list_norms(module, job.syncs_plain_norms)
 
 
+def _may_leave_frozen_norms(job: Job, module: nn.Module) -> bool:
+    """Return whether the layers are frozen in a run of `fit` that does not promise the statistics of one process."""
+    promises_statistics = job.splits_batches or job.config.ranks.sync_batchnorm
+    return not (job.kind.is_loop or promises_statistics) and _has_only_frozen_norms(job, module)
+
+
 def _has_only_frozen_norms(job: Job, module: nn.Module) -> bool:
-    """Return whether no layer takes statistics in training. A script may unfreeze layers, and the option says so."""
-    if job.kind.is_loop or job.config.ranks.sync_batchnorm:
-        return False
+    """Return whether no layer takes statistics in training, as the model is now."""
     with nullcontext() if module.training else in_mode(module, training=True):  # as the step does
         return all(map(is_frozen, _list_shared_norms(job, module)))
 

@@ -17,7 +17,7 @@ from torch import nn
 from torch.overrides import TorchFunctionMode
 
 from nnlo.adapter import adapter_of
-from nnlo.errors import OptionsError, TrainingError
+from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
 from nnlo.model.global_batch.step_group import StepGroup
 from nnlo.model.sync_norm.statistics import LayerSums, batch_norm
@@ -33,23 +33,6 @@ def list_norms(module: nn.Module, includes_plain: bool) -> list[Any]:
 def is_frozen(layer: Any) -> bool:
     """Whether a layer uses its running statistics. Without them, it takes those of the batch in eval mode too."""
     return not layer.training and getattr(layer, "running_mean", None) is not None
-
-
-class FrozenNorms:
-    """The layers of a model whose BatchNorm is not synchronised, because all of them were frozen in the set-up."""
-
-    def __init__(self, module: nn.Module) -> None:
-        layers = set(list_norms(module, includes_plain=True))
-        self._layers = {name: layer for name, layer in module.named_modules() if layer in layers}
-
-    def check(self) -> None:
-        """After a step, raise TrainingError if a layer has been unfrozen, and so has seen only a part of the batch."""
-        for name, layer in self._layers.items():
-            if not is_frozen(layer):
-                raise TrainingError(
-                    f"BatchNorm layer '{name}' was frozen when the training began, and trains now: give "
-                    "--sync-batchnorm, so that it gets the statistics of all workers"
-                )
 
 
 class SyncNorms:

@@ -34,7 +34,6 @@ from nnlo.data.datasets.order_digest import OrderComparison
 from nnlo.data.scheduler import BatchSpan
 from nnlo.model.backward.gradient_tracker import split_into_runs
 from nnlo.model.metric_sums import update_weight
-from nnlo.model.sync_norm.layers import FrozenNorms
 from nnlo.observer import Observer
 from nnlo.roles.compute.bucket_queue import find_bucket_obstacle
 from nnlo.roles.compute.engine import ComputeResult
@@ -270,10 +269,6 @@ class CollectiveWorker(PeerWorker):
 
     # One round.
 
-    @cached_property
-    def _frozen_norms(self) -> FrozenNorms | None:
-        return FrozenNorms(self._context.module) if self._plan.has_frozen_norms else None
-
     async def _run_round(self) -> None:
         self._job.collective.begin(self.progress.epoch, self.model.state)
         await super()._run_round()
@@ -323,10 +318,7 @@ class CollectiveWorker(PeerWorker):
             whole = BatchSpan(spans[0].epoch, spans[0].first, sum(span.count for span in spans))
             await self._engine.reassign([whole, *later])
         batches = self._job.algorithm.batches(self.progress.epoch)
-        result = await self._engine.compute(batches, self._before_batch, self._after_batch)
-        if self._frozen_norms and result.samples:
-            self._frozen_norms.check()
-        return result
+        return await self._engine.compute(batches, self._before_batch, self._after_batch)
 
     def _finalize_update(self, result: ComputeResult) -> RoundStats:
         stats = super()._finalize_update(result)

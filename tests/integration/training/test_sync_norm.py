@@ -1,7 +1,6 @@
 """`fit` with `sync_batchnorm`, against plain torch."""
 
 import copy
-import threading
 
 import pytest
 import torch
@@ -11,7 +10,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import nnlo
 from nnlo.comm.virtual.world import VirtualWorld
-from nnlo.errors import OptionsError, TrainingError
+from nnlo.errors import OptionsError
 from nnlo.logs import WARNED_ONCE, warn_once
 from tests.support.norms import LAYERS, Frozen, assert_exact, assert_plain, batches, network, penalize_gradient
 from tests.support.plain_steps import SGD, plain_entropy, train_plain
@@ -108,19 +107,17 @@ def test_torch_func_leads_through_a_layer(derive, caplog):
 
 
 @pytest.mark.parametrize("kind", [Frozen, nn.BatchNorm1d])
-def test_frozen_layers_cost_nothing_and_get_no_warning(kind, caplog):
-    threads = set()
-    model = nn.Sequential(nn.Linear(6, 3), kind(3).eval()).double()
-    model.register_forward_hook(lambda *_: threads.add(threading.current_thread().name))
-    fit(model)
-    assert "nnlo step" not in threads and "batchnorm" not in caplog.text
+def test_frozen_layers_keep_their_statistics_and_the_batches_divided(kind, caplog):
+    model = fit(nn.Sequential(nn.Linear(6, 3), kind(3).eval()).double())
+    assert_exact(dict(model[1].named_buffers()), dict(kind(3).double().named_buffers()))
+    assert "whole" not in caplog.text and "batchnorm" not in caplog.text
 
 
 def test_a_model_that_arrives_in_eval_mode_is_not_taken_for_frozen():
     assert_exact(fit(network().eval()).state_dict(), train_plain(network(), batches(), plain_entropy).state_dict())
 
 
-def test_a_layer_that_is_unfrozen_later_needs_the_option():
+def test_a_layer_that_a_step_unfreezes_sees_the_global_batch():
     def make():
         torch.manual_seed(0)
         model = nn.Sequential(nn.Linear(6, 3), nn.BatchNorm1d(3).eval()).double()
@@ -131,11 +128,31 @@ def test_a_layer_that_is_unfrozen_later_needs_the_option():
         model[1].training = bool(model.steps.add_(1) > 1)
         return plain_entropy(model, batch)
 
-    with pytest.raises(TrainingError, match=r"layer '1' was frozen.*sync.batchnorm"):
-        fit(make(), step=step)
-    assert_exact(
-        fit(make(), step=step, sync_batchnorm=True).state_dict(), train_plain(make(), batches(), step).state_dict()
-    )
+    assert_exact(fit(make(), step=step).state_dict(), train_plain(make(), batches(), step).state_dict())
+
+
+@pytest.mark.parametrize("options", [{}, {"micro_batch": 4}])
+def test_a_layer_that_a_callback_unfreezes_trains_as_in_one_process(options):
+    class Thawing(nn.Sequential):
+        changing_state = ("1",)
+        is_thawed = False
+
+        def forward(self, x):
+            self[1].train(self.training and self.is_thawed)
+            return super().forward(x)
+
+    class Thaw(nnlo.Callback):
+        def on_epoch_end(self, epoch, logs):
+            self.manager.model.is_thawed = True
+
+    def train(**ranks):
+        torch.manual_seed(0)
+        model = Thawing(nn.Linear(6, 3), nn.BatchNorm1d(3).eval()).double()
+        return fit(model, callbacks=[Thaw()], **{"epochs": 3, **options, **ranks}).state_dict()
+
+    alone = train(comm=None)
+    assert alone["1.num_batches_tracked"] > 0
+    assert_exact(train(), alone)
 
 
 def test_the_option_runs_in_one_process():
