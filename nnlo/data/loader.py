@@ -48,6 +48,8 @@ from nnlo.data.order.epoch_starts import EpochStarts
 from nnlo.data.order.first_pass import PassWatcher
 from nnlo.data.order.replay_check import ReplayCheck
 from nnlo.data.scheduler import BatchLocator, BatchSpan
+from nnlo.errors import OptionsError
+from nnlo.logs import LOG
 from nnlo.runtime.rng import RNG_LOCK, RngState, derive_numpy_seed, isolated_rng
 from nnlo.tensors.structure import clone_batch, count_samples, is_array, isolate_batch, map_leaves
 
@@ -212,6 +214,8 @@ class RewindingGeneratorLoader(GeneratorLoader):
 class RowsLoader(BatchLoader):
     """Reads every batch whole, as one process does, and keeps this worker's rows.
 
+    A batch that cannot be cut goes whole to the worker that has its first row.
+
     Args:
         make_whole: Builds the loader of one process from `dtype` and `options`.
         layout: Knows the first batch; None if the batches cannot be cut, and go to the first worker.
@@ -222,6 +226,7 @@ class RowsLoader(BatchLoader):
     ) -> None:
         self._whole = make_whole(dtype, **options)
         self._layout = layout
+        self._warns_of_whole = layout is not None and layout.warns
         self.draws_random_numbers = self._whole.draws_random_numbers
 
     def read(self, epoch: int, k: int) -> Batch | None:
@@ -249,7 +254,13 @@ class RowsLoader(BatchLoader):
             return EMPTY_PART
         if self._layout is None or (self.cut and self.cut.is_whole):
             return whole
-        part = take_samples(whole, rows, self._layout)
+        try:
+            part = take_samples(whole, rows, self._layout)
+        except OptionsError as refusal:  # whatever the rows are, so all workers agree
+            if self._warns_of_whole:
+                self._warns_of_whole = False
+                LOG.warning("one worker computes some batches whole: %s", refusal)
+            return EMPTY_PART if rows.start else whole
         return replace(part, missing=whole.missing) if whole.missing and not rows.start else part
 
     def cancel_read_ahead(self) -> None:

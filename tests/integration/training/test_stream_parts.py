@@ -100,3 +100,30 @@ def test_ready_batches_with_the_time_first_are_computed_whole(steps, options, ca
     (warning,) = history["warnings"]
     assert cause in warning
     assert "put the samples first" in warning
+
+
+def test_a_later_batch_that_cannot_be_cut_is_computed_whole():
+    def load_batches():
+        torch.manual_seed(0)
+        batches = [{"x": torch.randn(8, 2), "table": torch.randn(length)} for length in (8, 8, 8, 5, 8)]
+        return DataLoader(Stream(batches), None)
+
+    def step(model, batch):
+        x, table = batch["x"], batch["table"]
+        return (model(x) - (table[:, None] if len(table) == len(x) else table.sum())).square().mean()
+
+    def make():
+        torch.manual_seed(0)
+        return torch.nn.Linear(2, 1)
+
+    model, expected = make(), make()
+    options = {"step": step, "optimizer": "sgd", "lr": 0.1, "epochs": 1, "batch": 8, "split_batches": True}
+    history = nnlo.fit(model, load_batches(), comm=VirtualWorld(4), **options)
+    optimizer = torch.optim.SGD(expected.parameters(), 0.1)
+    for batch in load_batches():
+        optimizer.zero_grad()
+        step(expected, batch).backward()
+        optimizer.step()
+    torch.testing.assert_close(model.state_dict(), expected.state_dict())
+    (warning,) = history["warnings"]
+    assert "computes some batches whole" in warning
