@@ -11,7 +11,8 @@ two     Two hosts at 1 Gbit/s train the model of `helpers/transformer.py`, here 
 eight   Eight hosts at 100 Mbit/s train a perceptron of 4 MB, whose batches sleep for 10 ms.
 servers Each host has a worker and a parameter server, and they train the models of `helpers/server_job.py`. DDP has
         a job of its own, with a rank on each host. A step is the time in which the workers together take as many
-        batches as there are workers. A deep model's layers sleep in both passes, for 0.6 s in all.
+        batches as there are workers. A deep model's layers sleep in both passes, for 0.6 s in all. The program
+        "default" names no mode: the first host also has the master, and the workers share DDP's global batch.
           shallow   eight hosts at 100 Mbit/s and at 1 Gbit/s; one layer of 4 MB, and batches that sleep for 0.1 s
           deep      four hosts at 500 Mbit/s; six layers, 24 MB
           deep-six  six hosts at 200 Mbit/s; three layers, 12 MB
@@ -114,6 +115,7 @@ WITH_SERVERS = {
     "servers, pipeline": Program(partial(server_job.train_with_servers, pipeline=True)),
     "servers, synchronous": Program(partial(server_job.train_with_servers, synchronous=True)),
 }
+WITH_MASTER = {"default": Program(server_job.train_by_default)}
 WITHOUT_SERVERS = {
     "fit": Program(train_by_fit),
     "custom loop": Program(train_by_loop),
@@ -127,9 +129,9 @@ WITHOUT_SERVERS = {
     "fit, 8 bits": Program(partial(train_by_fit, compress="bins:bits=8")),
     "fit, 8 bits, gloo": Program(partial(train_by_fit, compress="bins:bits=8", collective_backend="torch")),
 }
-PROGRAMS = WITHOUT_SERVERS | WITH_SERVERS
+PROGRAMS = WITHOUT_SERVERS | WITH_MASTER | WITH_SERVERS
 _ONLY_TWO = ("custom loop", "custom loop, fp16", ALONE, "fit, local")
-_ON_DEEP = ["DDP", "fit", *WITH_SERVERS]
+_ON_DEEP = ["DDP", "fit", *WITH_MASTER, *WITH_SERVERS]
 JOBS = {
     "two": Job(2, ["1gbit"], [name for name in WITHOUT_SERVERS if "8 bits" not in name], make_transformer),
     "eight": Job(8, ["100mbit"], [name for name in WITHOUT_SERVERS if name not in _ONLY_TWO], make_perceptron),
@@ -186,17 +188,17 @@ def run_rank(job: str, names: list[str], numbers: list[int], folder: str) -> Non
 def run_round(
     job: str, mpi: str, hosts: Hosts, arguments: argparse.Namespace
 ) -> Iterator[tuple[str, dict[str, float]]]:
-    """One round of a job: an mpirun with one rank on each host, and one with further ranks for the servers."""
+    """One round of a job: an mpirun with one rank on each host, and others that add a master or the servers."""
     chosen = {*arguments.programs, *(PROGRAMS[name].base for name in arguments.programs), "DDP"}
     sizes = Sizes(len(hosts.names), arguments.steps, arguments.layers, arguments.width)
     servers = 1 if JOBS[job].has_one_server else sizes.hosts
-    for ranks, programs in ((sizes.hosts, WITHOUT_SERVERS), (sizes.hosts + servers, WITH_SERVERS)):
+    for further_ranks, programs in ((0, WITHOUT_SERVERS), (1, WITH_MASTER), (servers, WITH_SERVERS)):
         names = [name for name in JOBS[job].programs if name in chosen and name in programs]
         if not names:
             continue
         with tempfile.TemporaryDirectory() as folder:
             program = [PYTHON, __file__, "--rank", json.dumps([job, names, sizes, folder])]
-            command = hosts.mpirun(ranks, program, MPIS[mpi])
+            command = hosts.mpirun(sizes.hosts + further_ranks, program, MPIS[mpi])
             yield from figures(command, GLOO_SOCKET_IFNAME="eth0").items()
 
 

@@ -13,7 +13,8 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import nnlo
-from helpers.programs import Loss, TimedLoss
+from helpers.programs import Loss, TimedLoss, make_optimizer
+from nnlo.comm import world_comm
 
 BATCH = 32
 SLEEP = 0.1
@@ -69,6 +70,12 @@ def train_with_servers(model: nn.Module, data: TensorDataset, batch: int, loss: 
     """
     options = {"mode": "downpour", "synchronous": False, **options}
     nnlo.fit(model, DataLoader(data, batch), loss=loss, optimizer="sgd", epochs=1, verbose=False, **SETTINGS, **options)
+
+
+def train_by_default(model: nn.Module, data: TensorDataset, batch: int, loss: Loss) -> None:
+    """`fit` without a mode. Rank 0 is the master, and each worker's part of a batch has `batch` samples."""
+    loader = DataLoader(data, batch * (world_comm().size - 1))
+    nnlo.fit(model, loader, loss=loss, optimizer=make_optimizer, epochs=1, verbose=False)
 
 
 def seconds_per_batch(times: Iterable[float]) -> float:
