@@ -65,12 +65,13 @@ class Net(torch.nn.Linear):
     def forward(self, x):
         return super().forward(x), self.weight.clone()
 
+factors = iter([1] * 1000)  # with an iterator, fit makes no trial, and divides the batches
+
 def loss(outputs, y):
-    return (outputs[0] - y).norm() + outputs[1].norm()
+    return next(factors) * (outputs[0] - y).norm() + outputs[1].norm()
 
 torch.manual_seed(0)
-nnlo.fit(Net(6, 2), (torch.randn(32, 6), torch.randn(32, 2)), loss=loss, batch=16, split_batches=True,
-         gather_loss=False)
+nnlo.fit(Net(6, 2), (torch.randn(32, 6), torch.randn(32, 2)), loss=loss, batch=16, split_batches=True)
 """
 
 

@@ -11,7 +11,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from nnlo.runtime.rng import global_generators
+from nnlo.runtime.accelerator import global_generators
 
 #: The functions that drop elements, with the position and the name of the probability among their arguments.
 _DROPOUTS: dict[Any, tuple[int, str]] = {

@@ -135,7 +135,7 @@ class Deviations:
         pairs = {place: pair for place, pair in pairs.items() if pair[0].values.shape == pair[1].values.shape}
         wide = [place for place, pair in pairs.items() if all(gap.is_wide for gap in pair)]
         if not (self.is_noisy and wide):
-            return next((place for place in wide if _recurs(*(gap.values for gap in pairs[place]))), None)
+            return next((place for place in wide if _recurs(pairs[place][0].values, pairs[place][1].values)), None)
         # Among many noisy tensors, some would recur by chance.
         first, second = (torch.cat([pairs[place][turn].values for place in wide]) for turn in range(2))
         return wide[0] if _recurs(first, second, is_noisy=True) else None

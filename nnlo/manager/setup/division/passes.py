@@ -241,7 +241,7 @@ class _Pass:
             return trial.function(module, batch, optimizers)
 
     def _note_gradients(self, suffix: str, parameters: Iterable[Tensor], seed: float) -> None:
-        names = {parameter: name for name, parameter in self.passes.module.named_parameters()}
+        names: dict[Tensor, str] = {parameter: name for name, parameter in self.passes.module.named_parameters()}
         for parameter in parameters:
             if parameter.grad is not None and parameter in names:
                 self.gradients[f"'{names[parameter]}'{suffix}"] = sample_elements(parameter.grad) / seed

@@ -66,7 +66,7 @@ class TrialSamples:
         self.most = min(full, cutter.most) if cutter else full
         shares = job.config.ranks.first_shares(job.topology.workers) if job.splits_batches else (1,) * job.batch_parts
         parts = [rows.stop - rows.start for rows in cut_global_batch(full, shares, full, None)]
-        self._least_part = min(filter(None, parts))
+        self._least_part: int = min(filter(None, parts))
         self._step_size = max(self._least_part, len(range(full)[choose_probe_rows(full, shares)]))
 
     def list_sizes(self) -> list[int]:
