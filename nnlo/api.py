@@ -101,11 +101,9 @@ def fit(
 
     These are the twenty options that most trainings need:
 
-    - `split_batches`: True makes `batch` the global batch (the effective batch size). Each rank computes a part of
-      every batch, so any number of ranks takes the steps of one process.
-    - `mode`: How ranks exchange updates, such as "allreduce" or "local". With neither this nor `split_batches`, rank 0
-      is a parameter server, and each worker takes batches of its own. Updates are then asynchronous, but synchronous
-      if you give `lr`, a scheduler or an optimizer object, and with 8 workers or more.
+    - `mode`: How ranks exchange updates. By default, rank 0 is the master, and the workers share each batch and take
+      the steps of one process. In a named mode, such as "downpour" or "local", each worker takes batches of its own.
+    - `split_batches`: True lets rank 0 compute a part of every batch too, with the same result.
     - `epochs`: The passes over the training data; 10 by default.
     - `batch`: The samples in a batch; by default the `batch_size` of a `DataLoader`, or else 100.
     - `micro_batch`: Gradient accumulation: the most samples that the model gets at once.
@@ -189,8 +187,6 @@ def fit(
         manager = build_fit_manager(option_set, values, model, (train_data, val_data), comm, verbose=verbose)
         if "seed" not in values:
             manager.job = replace(manager.job, seeds=replace(seeds, split=split_seed, earlier_fits=earlier_fits))
-        if TrialScope.current is None and not values.keys() & {"split_batches", "mode"}:
-            manager.job = replace(manager.job, explains_mode=True)
         try:
             history = manager.train_in_place(model)
         except KeyboardInterrupt:

@@ -10,7 +10,7 @@ Which mode has which option needs no rule: it follows from the modes' declaratio
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from functools import cache
 from typing import Any, NamedTuple, NoReturn
 
@@ -574,16 +574,29 @@ def describe_option(name: str, value: Any, default: Any) -> Facts:
     }
 
 
-def check_rules(facts: Facts) -> list[str]:
-    """Raises OptionsError for the first rule that refuses these facts; returns the warnings."""
-    warnings = []
+class Conflict(NamedTuple):
+    """A rule that applies, with the terms of its `subjects` and of its `beside` that hold."""
+
+    rule: Rule
+    subject: str
+    other: str
+
+
+def find_conflicts(facts: Facts) -> Iterator[Conflict]:
+    """Yield the rules that refuse these facts or warn of them, in the order of the table."""
     for subject, rule in _list_subjects():
         if not facts.get(subject):
             continue
         others = [term for term in split_terms(rule.beside) if facts.get(term)] if rule.beside else [""]
-        if not others or not all(_is_ruled_out(term, facts) for term in split_terms(rule.without)):
-            continue
-        message = rule.message.format_map({**facts, "subject": subject, "other": others[0]})
+        if others and all(_is_ruled_out(term, facts) for term in split_terms(rule.without)):
+            yield Conflict(rule, subject, others[0])
+
+
+def check_rules(facts: Facts) -> list[str]:
+    """Raises OptionsError for the first rule that refuses these facts; returns the warnings."""
+    warnings = []
+    for rule, subject, other in find_conflicts(facts):
+        message = rule.message.format_map({**facts, "subject": subject, "other": other})
         if not rule.warns:
             raise OptionsError(message)
         warnings.append(message)

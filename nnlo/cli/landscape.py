@@ -104,7 +104,7 @@ def _prepare(argv: Sequence[str] | None) -> tuple[Analysis, Path]:
     option_set = training_options()
     resolved = load_config(option_set, training, None)
     log_overrides(option_set, resolved)
-    manager = build_manager(option_set, training, None, resolved, output=None)
+    manager = build_manager(option_set, training, None, resolved, output=None, split_batches=False)
     manager.close()
     analysis = Analysis(
         manager=manager,

@@ -235,6 +235,8 @@ class ExperimentPlanner:
 
     def _build(self, options: Mapping[str, Any], comm: Any, **changes: Any) -> MPIManager:
         datasets = (self.survey.train, self.survey.validation) if self.survey else None
+        if self.survey:
+            changes["downpour_reason"] = "robots with scans of their own"
         return self._factory.build_manager(options, comm, datasets, output=None, report=False, **changes)
 
     def _graph_option(self, run: RunSpec) -> dict[str, Any]:

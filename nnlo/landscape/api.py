@@ -98,7 +98,7 @@ def analyze(
     if getattr(loss, "reduction", "mean") != "mean":
         raise OptionsError("loss must be the mean over a batch: give it reduction='mean'")
     files = data if names_files(data) else None
-    algo = Algo("sgd", loss=loss)
+    algo = Algo("sgd", mode="allreduce", loss=loss)  # with a mode, the batches are read as they are
     builder = _CopyBuilder(model, step)
     reader = as_data(data, batch)
     manager = MPIManager(None, reader, algo, builder, 1, files, None, val_data=val_data, seed=seed, output=None)

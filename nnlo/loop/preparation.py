@@ -92,7 +92,8 @@ class Preparation:
         loader = loaders[0]
         is_unbatched = loader.batch_sampler is None and type(loader.sampler) in (SequentialSampler, RandomSampler)
         facts = {"--sample-sizes": True, terms.GENERATOR: is_unbatched or isinstance(loader.dataset, IterableDataset)}
-        check_rules(build_options(RanksArguments, self._collectives.options).facts() | facts)
+        ranks = build_options(RanksArguments, self._collectives.options, {"split_batches": False})
+        check_rules(ranks.facts() | facts)
         if Observer.current:
             Observer.current.see_obstacles(Feature.COLLATE_WHOLE, ["drop sample_sizes"])
         sizes = SampleSizes.of(given)

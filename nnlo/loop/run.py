@@ -222,7 +222,7 @@ class Run:
             refuse(TRIAL_GROUP)
         if isinstance(self._world, LocalWorld):  # a notebook may rest for long
             options.setdefault("stall_timeout", 0.0)
-        topology = make_topology(self._world, algo, build_options(RanksArguments, options))
+        topology = make_topology(self._world, algo, build_options(RanksArguments, options, {"split_batches": False}))
         devices = options_for_algorithm(build_options(DeviceArguments, options), algo.algorithm, warns=False)
         self._options = options
         self._keywords = keywords

@@ -53,6 +53,7 @@ def describe_data(data: Data) -> Facts:
         terms.SHUFFLING_LOADER: isinstance(data, DatasetData) and is_loader and data.shuffles and sampler is None,
         "--batch all": data.is_full_batch,
         "--preload-data": data.preloading > 0,
+        "shards_itself": data.makes_batches and data.shards_itself and not isinstance(data, PyDatasetData),
         "data_class": type(data).__name__,
         "sampler": sampler and sampler.name,
     }

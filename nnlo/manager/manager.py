@@ -54,15 +54,16 @@ from nnlo.training.algo import Algo
 from nnlo.training.best_weights import BestWeightsRestorer
 from nnlo.training.callbacks import Callback, CallbackList, weaken_links
 from nnlo.training.config.checkpoint import CheckpointArguments
-from nnlo.training.config.core import OutputArguments, ScheduleArguments, TrainingArguments
+from nnlo.training.config.core import SPLIT_MODE, OutputArguments, ScheduleArguments, TrainingArguments
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.fit_keywords import explain_fit_keywords
 from nnlo.training.config.legacy_manager import LegacyAttributes
 from nnlo.training.config.manager_keywords import name_manager_keywords
-from nnlo.training.config.ranks import SPLIT_MODE, RanksArguments
+from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.run_config import RunConfig
 from nnlo.training.config.tracking import TrackingArguments
+from nnlo.training.default_mode import choose_downpour, settle_mode
 from nnlo.training.history import History
 from nnlo.training.job import Job
 from nnlo.training.recorder import EpochRecorder
@@ -80,8 +81,8 @@ class MPIManager(LegacyAttributes):
     """Trains a model on the ranks of an MPI communicator. Every rank creates a manager and calls its `train()`.
 
     The manager takes the samples from a `Data`, the model from a `ModelBuilder`, and the optimizer and the loss from an
-    `Algo`. By default, rank 0 is a master that holds the centre weights, and the other ranks are workers that send it
-    gradients. With `split_batches`, every rank trains. Afterwards, rank 0 has the trained `model` and the `history`.
+    `Algo`. Rank 0 is the master, and the other ranks are workers. Unless the `Algo` has a mode, the workers share each
+    batch and take the steps of one process. Afterwards, rank 0 has the trained `model` and the `history`.
 
     Creating a manager checks the arguments and starts nothing. An argument that has the name of an option of
     `TrainingDriver` has the same default.
@@ -104,7 +105,7 @@ class MPIManager(LegacyAttributes):
             on; a `nnlo.data.fold.Fold` is the fold to validate on.
         shuffle: False to train on arrays, datasets, files and the batches of a `PyDataset` in their order.
         shuffle_buffer: The number of samples shuffled together; None for all up to 256 MiB, else 32 to 512 MiB.
-        shuffle_shards: With `split_batches`, the number of shards of the shuffle buffer; None for at most 16.
+        shuffle_shards: With split batches, the number of shards of the shuffle buffer; None for at most 16.
         drop_last: Whether to drop the last incomplete training batch of files, arrays or a map-style dataset.
         cycle_data: In "allreduce" and "local", whether a worker begins its shard again when it runs out, so that every
             worker takes `sync_every` batches in every round.
@@ -113,17 +114,18 @@ class MPIManager(LegacyAttributes):
 
     Args: Batches
         split_batches: Makes the batch size refer to the global batch, of which each worker takes a part. Any number of
-            ranks then gives the weights of one process. It implies the mode "allreduce", in which every rank trains.
-        batch_shares: With `split_batches`, each worker's share of a batch, such as [3, 3, 2, 2]; or "auto", to follow
+            ranks then gives the weights of one process. That is the default without a mode; with True, rank 0 trains
+            too. False without a mode means "downpour".
+        batch_shares: With split batches, each worker's share of a batch, such as [3, 3, 2, 2]; or "auto", to follow
             the workers' speeds.
-        sample_sizes: With `split_batches`, the size of each training sample, such as its tokens or atoms: an array, or
+        sample_sizes: With split batches, the size of each training sample, such as its tokens or atoms: an array, or
             the name of a dataset in the files. Each batch is sorted by size, and cut into parts of equal cost.
-        gather_loss: With `split_batches`, whether the loss gets the outputs and labels of the global batch. By default,
+        gather_loss: With split batches, whether the loss gets the outputs and labels of the global batch. By default,
             they are gathered up to 256 MiB, unless the loss is known to be a mean. Give False for a mean of your own.
-        sync_batchnorm: Whether BatchNorm layers normalise over all workers; by default, with `split_batches`.
+        sync_batchnorm: Whether BatchNorm layers normalise over all workers; by default, with split batches.
         collate_whole: Collates the whole batch, and then cuts it by rows into the workers' parts and micro-batches.
         micro_batch: The most samples that the model gets at once. The weights are the same as with whole batches.
-        fixed_micro_batches: With `split_batches`, micro-batches and their random numbers do not depend on the ranks.
+        fixed_micro_batches: With split batches, micro-batches and their random numbers do not depend on the ranks.
 
     Args: Learning rate and averaging
         schedule: The learning rate schedule: a name, a `nnlo.optim.Schedule`, or a function from epoch to factor.
@@ -247,7 +249,7 @@ class MPIManager(LegacyAttributes):
         num_processes: int = RanksArguments.n_processes,
         *,
         synchronous: bool = False,
-        split_batches: bool = False,
+        split_batches: bool | None = None,
         batch_shares: str | Sequence[int] | None = None,
         sample_sizes: Any = None,
         gather_loss: bool | None = None,
@@ -599,9 +601,10 @@ class MPIManager(LegacyAttributes):
         if isinstance(comm, World) and not comm.hosts_coordinator and "--master-trains" in config.default_flags:
             config = replace(config, ranks=replace(config.ranks, master_trains=False))
         self.world = choose_world(comm, config.training.wait, config.training.transport, config.ranks.master_trains)
-        facts = describe_options(config, algo, model_builder.get_scheduler is not None)
-        facts |= describe_world(self.world) | describe_data(data)
+        facts = describe_world(self.world) | describe_data(data)
         facts["--preload-data"] |= config.data_loading.preload_data > 0
+        config, algo = settle_mode(config, algo, facts)
+        facts = describe_options(config, algo, model_builder.get_scheduler is not None) | facts
         config = replace(config, facts=facts)  # which refuses combinations that cannot work
         topology = make_topology(self.world, algo, config.ranks)
         config = replace(config, devices=resolve_devices(self.world, config.devices))
@@ -610,6 +613,7 @@ class MPIManager(LegacyAttributes):
         self.val_list = materialize(val_list)
         self.job = Job.of(config, topology, algo, model_builder, data, val_data)
         weighted_loss(self.job)  # refuses what cannot be weighted
+        self._given_data = data
         self._settings = _recorded_settings(config, algo, data)
         self._unused_optimizer = algo.unused_optimizer
         self.callbacks = _collect_callbacks(config)
@@ -651,7 +655,18 @@ class MPIManager(LegacyAttributes):
             reporting=Reporting(self.callbacks, self.files, self._observation),
             signals=self.signals,
             unused_optimizer=self._unused_optimizer,
+            with_downpour=self._switch_to_downpour,
         )
+
+    def _switch_to_downpour(self, reason: str) -> Session:
+        """Give up shared batches, which nobody has asked for; returns the new session. Raises OptionsError."""
+        job = self.job
+        if job.is_mode_open:  # virtual ranks have one manager, which the first of them changes
+            with self._name_options():
+                config, algo = choose_downpour(job.config, job.algo, reason)
+            self.job = job.with_mode(config, algo, self._given_data)
+            self._settings = _recorded_settings(config, algo, self._given_data)
+        return self._make_session()
 
     def _make_guard(self) -> JobGuard:
         config = self.job.config

@@ -18,7 +18,7 @@ if every process trains, as with split batches, process 0 runs the session twice
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
@@ -28,7 +28,7 @@ from typing import Any, cast
 import torch
 
 from nnlo.adapter import adapter_of
-from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all, run_on_rank_zero
+from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_broadcast, run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport, World
 from nnlo.comm.torch_group import TorchGroup
 from nnlo.comm.unasked_group import UnaskedGroup
@@ -52,7 +52,7 @@ from nnlo.manager.provenance import fingerprint_training_data, with_provenance
 from nnlo.manager.rank_zero import Reporting, RunState, run_rank_zero
 from nnlo.manager.resume.load import is_restart, load_checkpoint, open_checkpoint_folder
 from nnlo.manager.resume.load_hooks import needs_load_hooks, run_hooks_on_all
-from nnlo.manager.resume.take_over import follow_earlier_run
+from nnlo.manager.resume.take_over import earlier_fingerprint, follow_earlier_run
 from nnlo.manager.resume.validation_data import describe_validation
 from nnlo.manager.schedule_check import check_optimizer_schedule, check_scheduler, describe_epoch_steps
 from nnlo.manager.setup.batch_cut import prepare_shares, prepare_sizes
@@ -62,7 +62,7 @@ from nnlo.manager.setup.measured import record_measured
 from nnlo.manager.setup.own_model import collect_local_state
 from nnlo.manager.start_lines import describe_steps
 from nnlo.optim.scheduler_length import SchedulerLength, find_length
-from nnlo.reporting.advice import describe_default_mode, describe_global_batch
+from nnlo.reporting.advice import describe_global_batch
 from nnlo.reporting.devices import describe_carrier, describe_computing
 from nnlo.resume.fingerprint import fingerprint
 from nnlo.roles.context import RankContext
@@ -91,6 +91,7 @@ from nnlo.tensors.flat import Layout
 from nnlo.text.formatting import pluralize
 from nnlo.topology import Role
 from nnlo.training.callbacks import CallbackList
+from nnlo.training.default_mode import NeedsDownpour, find_stored_reason
 from nnlo.training.history import History, begin_history, describe_file_list
 from nnlo.training.job import Job
 from nnlo.training.replay import FOLLOWS_BATCHES, WHOLE_PIPELINE, flatten_settings
@@ -134,6 +135,7 @@ class Session:
         reporting: Where it reports to.
         signals: The signals that preempt the job.
         unused_optimizer: The warning that the mode does not use the model's optimizer; "" if none is due.
+        with_downpour: Given the reason, returns the session of the same job with Downpour in place of shared batches.
     """
 
     world: World
@@ -145,6 +147,7 @@ class Session:
     reporting: Reporting
     signals: SignalCatcher
     unused_optimizer: str
+    with_downpour: Callable[[str], Session]
 
     async def evaluate(
         self, transport: Transport, exports: Mapping[str, Path], is_shared: bool, restores_model: bool = False
@@ -165,6 +168,29 @@ class Session:
         """Set up all ranks and train; returns the result on rank 0."""
         overwrite = self.state.overwrite  # as it is before a restart allows the run to replace its own files
         places, assignment = await self._start(transport)
+        try:
+            await self._check_stored_mode(transport)
+            return await self._set_up_and_run(transport, places, assignment, overwrite)
+        except NeedsDownpour as need:
+            reason = str(need)
+        session = await run_on_all(transport, partial(self.with_downpour, reason))
+        return await session._set_up_and_run(transport, places, assignment, overwrite)
+
+    async def _check_stored_mode(self, transport: Transport) -> None:
+        """Raise NeedsDownpour if the mode is open, and the run to resume or to replay has not split its batches."""
+        config = self.job.config
+        stored = config.checkpoints.source, config.replay.replay
+        if not (self.job.is_mode_open and any(stored)):
+            return
+        if reason := await run_and_broadcast(
+            transport, lambda: find_stored_reason(config, earlier_fingerprint(*stored))
+        ):
+            raise NeedsDownpour(reason)
+
+    async def _set_up_and_run(
+        self, transport: Transport, places: list[Placement], assignment: DeviceAssignment, overwrite: bool
+    ) -> TrainingResult | None:
+        """Run the phases after `_start`, which depend on the mode."""
         job = await self._find_files(transport, transport.rank == 0)
         with CachedFiles(job) as cache, ExitStack() as loan, ExitStack() as connection:
             job, context, scheduler_length = await self._prepare(transport, cache, assignment, loan)
@@ -421,8 +447,6 @@ class Session:
         if not job.config.is_trial:  # a search says it once for all trials
             exchange = self._describe_exchange(job, context.plan, bool(assignment.gpu_models))
             announce(describe_computing(assignment.gpu_models, exchange), job.config.verbose)
-        if job.explains_mode and not isinstance(self.world, LocalWorld):
-            announce(describe_default_mode(job), job.config.verbose)
         LOG.debug("exchange: %s", context.plan)
         log_assignment(self.job.config.devices, assignment)
 

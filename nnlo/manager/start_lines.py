@@ -13,7 +13,8 @@ from nnlo.training.job import Job
 
 def describe_steps(job: Job, context: RankContext, mode: str) -> str:
     """The line for the log. It reads what the set-up has built, and calls no optimizer function of the user's."""
-    parts = [f"mode {mode}", _describe_optimizer(job, context), _describe_rate(job, context)]
+    reason = f" (because of {job.downpour_reason})" if job.downpour_reason else ""
+    parts = [f"mode {mode}{reason}", _describe_optimizer(job, context), _describe_rate(job, context)]
     return "; ".join(filter(None, [", ".join(filter(None, parts)), _describe_batches(job)]))
 
 

@@ -18,6 +18,7 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG, configure_logging
 from nnlo.manager import MPIManager
 from nnlo.manager.devices import options_for_hogwild
+from nnlo.migrations.search_settings import SHARES_BATCHES, has_downpour_trials
 from nnlo.model import load_model
 from nnlo.model.manual.trial import takes_optimizers
 from nnlo.model.spec import ModelSpec
@@ -173,7 +174,7 @@ class SearchConfig:
             self._options = {"model_params": self.source.defaults["model_params"], **self._options}
         self.roles = BlockRoles.of(plain_options(self._options), self.search.n_fold)
         block_size = self.search.block_size if "block_size" in user_options else None
-        self.blocks = divide_ranks(comm, block_size, self.roles.options.split_batches)
+        self.blocks = divide_ranks(comm, block_size, bool(self.roles.options.split_batches))
         self.devices = build_options(DeviceArguments, user_options)
         if self.blocks is not None:
             self.roles.check(self.blocks)
@@ -399,6 +400,8 @@ class SearchConfig:
             *self.space.names,
             *self.trial_options.list_kept_options().values(),
         )
+        if self._has_downpour_trials:
+            overrides["downpour_reason"] = "the resumed search"
         if self.search.n_fold > 1:
             sizes = self._options.get("sample_sizes")
             overrides |= choose_fold_data(self.search, self.resolved, given["train_split"], sizes)
@@ -431,6 +434,11 @@ class SearchConfig:
             if self.folder and self.search.opt_restore and (stored := read_search_to_resume(self.folder)):
                 return stored.settings
         return None
+
+    @property
+    def _has_downpour_trials(self) -> bool:
+        """Whether the search goes on from a journal whose trials without a mode have trained with Downpour."""
+        return self._resumed_settings is not None and has_downpour_trials(self._resumed_settings)
 
     def follow_rank_zero(self, comm: Any) -> None:
         """Adopt the settings of a resumed search, which rank 0 reads. All ranks of `comm` call this."""
@@ -466,6 +474,7 @@ class SearchConfig:
             settings={  # the keys are stored in the journal
                 **{name: to_plain_value(getattr(search, name)) for name in names},
                 "training": self._stored_options(),
+                **({} if self._has_downpour_trials else {SHARES_BATCHES: True}),
                 **({SEED_OF_BUILD: True} if self._takes_seed_of_build() else {}),
                 **({PRUNER_EPOCHS: pruner.epochs} if pruner.epochs != self.resolved.training.epochs else {}),
                 "of the model": to_plain_value(self.source.defaults),

@@ -43,28 +43,15 @@ def describe_global_batch(job: Job, data: TrainingDataPlan) -> str:
     split_batch = job.algorithm.sync_every * batch
     if not job.has_user_rate or global_batch <= split_batch:
         return ""
-    if job.has_teams or job.explains_mode:  # `describe_default_mode` has the advice
+    if job.has_teams or job.downpour_reason:
         return f"global batch {global_batch}"
     return f"global batch {global_batch}, which {_OPTION} would keep at {split_batch} on any number of ranks"
-
-
-def describe_default_mode(job: Job) -> str:
-    """Say how the default mode trains on several ranks, and name the option that gives the result of one process."""
-    if job.topology.workers == 1:
-        method = "only one worker computes gradients"
-    else:
-        steps = "synchronous" if job.algorithm.synchronous else "asynchronous"
-        method = f"{job.topology.workers} workers each take batches of their own, and updates are {steps}"
-    line = f"by default, rank 0 is a parameter server, {method}"
-    if job.has_teams:
-        return line
-    return f"{line}; give split_batches=True to split each batch among all ranks, and get the weights of one process"
 
 
 def advises_splitting_at_start(job: Job) -> bool:
     """Whether the first lines of the log advise split batches, which later lines then do not repeat."""
     has_larger_batch = job.has_user_rate and job.step_batches > job.algorithm.sync_every
-    return (job.explains_mode or has_larger_batch) and not job.has_teams
+    return has_larger_batch and not (job.has_teams or job.downpour_reason)
 
 
 def announce_server_wait(job: Job, waits: Sequence[float], seconds: float, is_validation_long: bool) -> None:

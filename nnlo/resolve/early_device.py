@@ -30,7 +30,7 @@ def take_device_early(comm: Any, layers: Sequence[Mapping[str, Any]]) -> str:
         OptionsError: On every rank, if there are too few ranks or GPUs.
     """
     options = ChainMap(*map(dict, layers))
-    master_trains = options.get("master_trains", options.get("split_batches", False))
+    master_trains = options.get("master_trains", bool(options.get("split_batches")))
     world = choose_world(comm, TrainingArguments.wait, "mpi", master_trains)
     devices = build_options(DeviceArguments, *layers)
     if options.get("hogwild"):

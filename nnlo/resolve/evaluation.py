@@ -66,7 +66,9 @@ def build_evaluation_manager(model: nn.Module, data: Any, keywords: Values, comm
     options = plain_options(values)
     val_batch = options.pop("val_batch", None)  # no mode gets it, even if one has such an option
     resolved = with_objects(ResolvedConfig(source, None, part.files, {}, [options, {}], val_set=part.source), values)
-    config = RunConfig.of(options, val_batch=val_batch, output=None, transport="mpi", scored_set=GIVEN_SET)
+    config = RunConfig.of(
+        options, val_batch=val_batch, split_batches=False, output=None, transport="mpi", scored_set=GIVEN_SET
+    )
     config = replace(config, facts=config.facts | dict.fromkeys((FILES, TRAINING_FILES), part.files is not None))
     reader = _open_reader(resolved, config, warns=getattr(comm, "rank", 0) == 0)
     builder = ModelPytorch(comm, source)

@@ -148,7 +148,7 @@ def build_fit_manager(
     """
     # On virtual ranks, rank 0 does not train.
     has_several_virtual_workers = isinstance(comm, VirtualWorld) and comm.size > 2
-    if has_several_virtual_workers and options.get("split_batches"):
+    if has_several_virtual_workers and options.get("split_batches", "mode" not in options):
         data = read_on_virtual_ranks(data[0]), data[1]
     steps: Values = {"training_step": options.get("step"), "validation_step": options.get("validation_step")}
     source = ModelSpec(type(model).__name__, "fit()", lambda: model, get_datasets=lambda: data, **steps)

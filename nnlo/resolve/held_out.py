@@ -84,7 +84,7 @@ class HeldOutFiles:
         reader = resolved.train_set if val_reader is None and resolved.has_training_files else val_reader
         files = self.options["test_data"] if reader is None else name_files(reader, self.options["test_data"])
         resolved = replace(resolved.with_options(self.option_set, options), val_list=files, val_set=val_reader)
-        return build_manager(self.option_set, options, comm, resolved, verbose=False)
+        return build_manager(self.option_set, options, comm, resolved, verbose=False, split_batches=False)
 
     def _build_job(self, resolved: ResolvedConfig | None = None) -> Job:
         manager = self._build_manager(None, resolved)
@@ -153,7 +153,7 @@ class HeldOutFiles:
         manager = self._build_manager(comm, None, **further)
         manager.close()  # it stays unused if another rank cannot build its own
         manager.signals = SignalCatcher(signals)
-        if self.options.get("split_batches"):
+        if self.options.get("split_batches", self.resolved.algo().is_mode_open):
             rank_batch = manager.job.find_rank_batch(self.workers)
             manager.job = replace(manager.job, tested_rank_batch=rank_batch, kept_val_batch=kept_batch)
         if not isinstance(weights, Path):

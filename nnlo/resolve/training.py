@@ -68,6 +68,8 @@ from nnlo.training.config.core import (
     ScheduleArguments,
     TrainingArguments,
     check_mode_options,
+    find_downpour_setting,
+    find_mode,
     optimizer_settings,
     option_aliases,
     option_names,
@@ -452,14 +454,15 @@ def make_algo(
     model: ModelArguments, training: TrainingArguments, layers: Sequence[Values], objects: Values | None = None
 ) -> Algo:
     """Build the algorithm. Raises OptionsError, also for an option of the user that the mode does not read."""
-    check_mode_options(training.mode, layers[0])
+    mode = find_mode(*layers)
+    check_mode_options(mode, layers[0])
     optimizer = build_options(OptimizerArguments, *layers)
     data = build_options(DataArguments, *layers)
     objects = objects or {}
-    has_optimizer = MODES[training.mode].needs_optimizer
+    has_optimizer = MODES[mode].needs_optimizer
     algo = Algo(
         optimizer.optimizer if has_optimizer else None,
-        mode=training.mode,
+        mode=mode,
         loss=objects.get("loss", model.loss if any("loss" in layer for layer in layers) else None),
         metrics=objects.get("metrics", model.metrics or None),
         output_kind=model.output_kind,
@@ -472,19 +475,21 @@ def make_algo(
         clip_value=optimizer.clip_value if has_optimizer else None,
         fused=optimizer.fused,
         scale=build_options(ScheduleArguments, *layers).scale,
-        mode_options=build_options(MODES[training.mode].options, *layers),
+        mode_options=build_options(MODES[mode].options, *layers),
         **(optimizer_settings(optimizer) if has_optimizer else {}),
     )
     algo.chosen = layers[0]
     algo.is_optimizer_chosen = bool({"optimizer", "worker_optimizer"} & {*layers[0], *layers[-1]})
-    return algo
+    options = ChainMap(*map(dict, layers))
+    return algo if "mode" in options else algo.with_open_mode(find_downpour_setting(options))
 
 
 def _leaves_steps_open(algo: Algo, layers: Sequence[Values]) -> bool:
     """Whether the options name no mode, and nothing that only asynchronous steps can do."""
     if any(name in layer for layer in layers for name in ("mode", "synchronous", *ASYNCHRONOUS_OPTIONS)):
         return False
-    assert isinstance(algo.mode_options, DownpourOptions)
+    if not isinstance(algo.mode_options, DownpourOptions):
+        return False
     replies = algo.mode_options.down
     needs_whole_vector = replies is not None and CODECS[replies.name].scope is Scope.VECTOR
     return not (needs_whole_vector and build_options(RanksArguments, *layers).n_servers > 1)

@@ -24,11 +24,14 @@ from nnlo.optim import OPTIMIZERS, Clip, OptimizerSpec
 from nnlo.optim.spec import MODEL_OPTIMIZER, GivenOptimizer, check_optimizer, optimizer_name
 from nnlo.options import Options, fields_of, flag_of
 from nnlo.training.config.core import (
+    DOWNPOUR,
+    SPLIT_MODE,
     ModelArguments,
     OptimizerArguments,
     ScheduleArguments,
     TrainingArguments,
     check_mode_options,
+    find_downpour_setting,
 )
 from nnlo.training.config.legacy_algo import read_legacy_arguments
 from nnlo.training.metric_monitor import custom_modes
@@ -36,11 +39,10 @@ from nnlo.training.scale import AutoScale, has_rate
 
 
 class _UnchosenName(str):
-    """Marks a default name. Unlike the same name from the user, it gives way to `get_optimizer` or an implied mode."""
+    """Marks a default name. Unlike the same name from the user, it gives way to the model's or the mode's own."""
 
 
-DEFAULT_OPTIMIZER: str = _UnchosenName("sgd")
-_DEFAULT_MODE: str = _UnchosenName(TrainingArguments.mode)
+DEFAULT_OPTIMIZER: str = _UnchosenName(OptimizerArguments.optimizer)
 
 
 class Algo:
@@ -51,9 +53,10 @@ class Algo:
 
     Args:
         optimizer: The name or class of a torch optimizer, or a function from the model to an optimizer. By default, the
-            builder's `get_optimizer` if there is such a method, or else "sgd". In modes with a `worker_optimizer`, it
-            stands for the workers' optimizer. In modes without an optimizer, omit it or give None.
-        mode: The name of the algorithm.
+            builder's `get_optimizer`, a compiled Keras model's own, or else "adam". In modes with a `worker_optimizer`,
+            it stands for the workers' optimizer. In modes without an optimizer, omit it or give None.
+        mode: The name of the algorithm. By default, the workers share each batch and take the steps of one process;
+            a setting that only "downpour" has, such as `pipeline`, names that mode.
         loss: A Keras name, a class of torch.nn, "module:callable" or a function of (output, labels). By default, the
             `loss` in the model's output, or else "categorical_crossentropy".
         metrics: Names, "module:callable", functions of (output, labels), or objects with `update`, `compute` and
@@ -96,7 +99,7 @@ class Algo:
         self,
         optimizer: str | Callable[..., Any] | None = DEFAULT_OPTIMIZER,
         *,
-        mode: str = _DEFAULT_MODE,
+        mode: str | None = None,
         loss: str | Callable[..., Any] | None = DEFAULT_LOSS,
         metrics: Sequence[Any] | Mapping[str, Any] | None = None,
         output_kind: str | None = None,
@@ -115,10 +118,16 @@ class Algo:
         **options: Any,
     ) -> None:
         self.validate_every = _read_validate_every(validate_every)
-        self.mode = str(MODES.canonical(mode))
-        self._has_default_mode = mode is _DEFAULT_MODE
+        self._is_mode_given = mode is not None
+        #: What has named Downpour, in words that can follow "because of"; "" unless `mode` was left to nnlo.
+        self.downpour_reason = ""
+        if mode is None:
+            self.downpour_reason = find_downpour_setting([*options, *_changed_options(mode_options)])
+            if type(mode_options) is MODES[DOWNPOUR].options:
+                self.downpour_reason = self.downpour_reason or "mode_options"
+        self.mode = str(MODES.canonical(mode or (DOWNPOUR if self.downpour_reason else SPLIT_MODE)))
         with RunWarnings() as self.warnings:
-            optimizer, options = read_legacy_arguments(optimizer, self.mode, options)
+            optimizer, options = read_legacy_arguments(optimizer, self.mode if mode else DOWNPOUR, options)
         self._scale = ScheduleArguments(scale=scale).scale
 
         #: The settings that the user has chosen, by name, as opposed to the defaults of a mode or a model.
@@ -146,7 +155,11 @@ class Algo:
         is_settled = workers_have_optimizer and mode_options is not None
         self._accepts_model_optimizer = not (self.is_optimizer_chosen or is_settled)
 
-        given = None if optimizer is None else check_optimizer(optimizer)
+        if optimizer is DEFAULT_OPTIMIZER:
+            mode = MODES[self.mode]
+            given = mode.defaults.get("optimizer", str(optimizer)) if mode.needs_optimizer else None
+        else:
+            given = None if optimizer is None else check_optimizer(optimizer)
         if "worker_optimizer" in options:
             check_optimizer(options["worker_optimizer"])
         elif not _is_default(optimizer) and workers_have_optimizer and mode_options is None:
@@ -200,7 +213,7 @@ class Algo:
         self.optimizer: OptimizerSpec | None = None
         if mode.needs_optimizer:
             self.optimizer = self._make_optimizer(fused)
-        elif given is not None and optimizer_name(given) != DEFAULT_OPTIMIZER:
+        elif given is not None and optimizer_name(given) != "sgd":  # which scripts for NNLO give in any mode
             instead = mode.instead.get("optimizer")
             advice = f"give only {instead}" if instead else "drop it"
             raise OptionsError(f"--optimizer {optimizer_name(given)} is not read by --mode {self.mode}: {advice}")
@@ -269,6 +282,8 @@ class Algo:
 
     def as_synchronous(self) -> Algo:
         """Return an `Algo` with `synchronous=True`. Raises OptionsError if the mode has no synchronous form."""
+        if self.is_mode_open:
+            return self.with_default_mode(DOWNPOUR, "--synchronous").as_synchronous()
         if self.algorithm.synchronous:
             return self
         if not hasattr(self.mode_options, "synchronous"):
@@ -280,20 +295,34 @@ class Algo:
         algo.algorithm = MODES[self.mode].build(algo.mode_options)
         return algo
 
-    def with_default_mode(self, mode: str) -> Algo:
-        """Return an `Algo` in `mode`, unless the user has named a mode.
+    @property
+    def is_mode_open(self) -> bool:
+        """Whether nothing has named a mode so far; see `nnlo.training.default_mode`."""
+        return not (self._is_mode_given or self.downpour_reason)
+
+    def with_default_mode(self, mode: str, downpour_reason: str = "") -> Algo:
+        """Return an `Algo` in `mode`, unless the user has given a mode.
 
         Raises:
             OptionsError: If the user has given a setting that `mode` lacks.
         """
-        if not self._has_default_mode:
+        if self._is_mode_given:
             return self
         settings = _changed_options(self.mode_options)
         check_mode_options(mode, settings)
         algo = copy.copy(self)
         algo.mode = mode
+        algo._is_mode_given = True
+        algo.downpour_reason = downpour_reason
         algo.mode_options = MODES[mode].options(**settings)
         algo.algorithm = MODES[mode].build(algo.mode_options)
+        return algo
+
+    def with_open_mode(self, downpour_reason: str) -> Algo:
+        """Return this `Algo` as if it had been given no mode, and its settings had led to the mode that it has."""
+        algo = copy.copy(self)
+        algo._is_mode_given = False
+        algo.downpour_reason = downpour_reason
         return algo
 
     def for_builder(self, builder: ModelBuilder) -> Algo:
@@ -367,7 +396,7 @@ def _read_validate_every(batches: float | None) -> int | None:
 
 
 def _is_default(optimizer: object) -> bool:
-    """Whether the argument `optimizer` was omitted or None. A "sgd" that the user has written is a choice."""
+    """Whether the argument `optimizer` was omitted or None. An "adam" that the user has written is a choice."""
     return optimizer is DEFAULT_OPTIMIZER or optimizer is None
 
 

@@ -56,6 +56,7 @@ class Job:
     Attributes:
         config: The settings.
         val_data: Reads the validation files; it is the object `data` itself only if the user has given none.
+        algo: What `algorithm`, `optimizer` and the loss were built from, before the set-up adapted them.
         given_loss: The loss with the user's own objects, of which `loss` may hold copies on a device.
         optimizer: The master's; None if the mode has none.
         topology: The roles of the ranks.
@@ -65,7 +66,6 @@ class Job:
         has_default_metrics: The user has named no metrics, so a step or a model with a loss of its own has none.
         is_optimizer_chosen: The user or the model file has named the optimizer.
         has_user_rate: The learning rate is the user's choice.
-        explains_mode: Whether rank 0 says how the default mode trains, since the user has not chosen a mode.
         trains: False if the job only evaluates.
         auto_scale: The request to fit the job to its number of workers; None if there is none.
         scale: What `scaled` has made of it; None if nothing has changed.
@@ -91,6 +91,7 @@ class Job:
     train_files: list[str]
     val_files: list[str]
     builder: ModelBuilder
+    algo: Algo
     algorithm: Algorithm
     optimizer: OptimizerSpec | None
     loss: Loss
@@ -108,7 +109,6 @@ class Job:
     has_default_metrics: bool = False
     is_optimizer_chosen: bool = True
     has_user_rate: bool = False
-    explains_mode: bool = False
     trains: bool = True
     auto_scale: AutoScale | None = None
     scale: Scale | None = None
@@ -157,6 +157,7 @@ class Job:
             train_files=[],
             val_files=[],
             builder=builder,
+            algo=algo,
             algorithm=algo.algorithm,
             optimizer=algo.optimizer,
             loss=loss,
@@ -176,6 +177,19 @@ class Job:
             snapshots_per_epoch=sum(each.per_epoch for each in config.callbacks if isinstance(each, SnapshotKeeper)),
         )
 
+    def with_mode(self, config: RunConfig, algo: Algo, data: Data) -> Job:
+        """The job in the mode of `algo`, with what its caller has changed since `of` was given `data`."""
+        new = Job.of(config, self.topology, algo, self.builder, data, None)
+        return replace(
+            self,
+            config=config,
+            data=new.data,
+            val_data=new.data if self.val_data is self.data else self.val_data,
+            algorithm=new.algorithm,
+            auto_scale=new.auto_scale,
+            algo=algo,
+        )
+
     @property
     def seed(self) -> int:
         """The seed for orders and noise."""
@@ -185,6 +199,16 @@ class Job:
     def split_seed(self) -> int:
         """The seed that divides the samples."""
         return self.seeds.split
+
+    @property
+    def is_mode_open(self) -> bool:
+        """Whether the workers share each batch only by default, so that the set-up may still choose Downpour."""
+        return self.algo.is_mode_open
+
+    @property
+    def downpour_reason(self) -> str:
+        """What has named Downpour, for the log; "" unless the mode was left to nnlo."""
+        return self.algo.downpour_reason
 
     @property
     def has_server(self) -> bool:

@@ -58,6 +58,7 @@ from nnlo.manager.setup.held_generators import HeldStates, choose_evaluation_loa
 from nnlo.runtime.rng import fingerprint_torch_rng, has_random_draws, isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.tensors.structure import list_arrays
+from nnlo.training.default_mode import NeedsDownpour
 from nnlo.training.job import Job
 from nnlo.training.seeds import SeedPurpose, derive_seed
 
@@ -191,6 +192,13 @@ async def plan_generator(
     )
 
 
+async def _reject_own_shards(transport: Transport, job: Job, fault: str) -> None:
+    """Raise NeedsDownpour on every rank, or an OptionsError if the user has asked for split batches."""
+    if job.is_mode_open:
+        raise NeedsDownpour("training data that differ between the workers")
+    await run_on_all(transport, partial(refuse, OWN_SHARDS, fault=fault))
+
+
 async def _plan_split_generator(
     transport: Transport, job: Job, data: Data, worker: int, checks_balance: bool
 ) -> TrainingDataPlan:
@@ -199,7 +207,7 @@ async def _plan_split_generator(
     data, starts = await share_object(transport, job, data)
     unread = HeldStates(find_generators({"data": data}).values())
     if data.shards_itself and not isinstance(data, PyDatasetData):
-        await run_on_all(transport, partial(refuse, OWN_SHARDS, fault="the training data have shards_itself = True"))
+        await _reject_own_shards(transport, job, "the training data have shards_itself = True")
     is_worker = job.topology.nodes[transport.rank].worker
     probe = await _probe_on_workers(transport, job, data)
     await watch_loader(transport, job, starts)
@@ -207,7 +215,7 @@ async def _plan_split_generator(
     first, *others = (by_rank[lead] for lead in job.topology.leads)
     if any(other != first for other in others):
         fault = f"{_OTHER_BATCHES}, as with an unseeded generator"
-        await run_on_all(transport, partial(refuse, OWN_SHARDS, fault=fault))
+        await _reject_own_shards(transport, job, fault)
     samples, _, needs_stream, whole_reason = first
     await _require_samples(transport, data, samples)
     workers = job.topology.workers
@@ -336,7 +344,7 @@ async def follow_torch_group(
     shards = is_sharded(found)
     if shards and job.splits_batches:
         fault = f"{_OTHER_BATCHES}, as with webdataset unless it has nodesplitter=None"
-        await run_on_all(transport, partial(refuse, OWN_SHARDS, fault=fault))
+        await _reject_own_shards(transport, job, fault)
     if shards or (found and job.data.shards_itself and not np.allclose(found, found[0])):
         await run_on_all(transport, lambda: _restart_processes(job.data) if is_member else None)
     if shards:

@@ -90,7 +90,7 @@ class BlockRoles:
     def of(cls, options: Mapping[str, Any], folds: int) -> BlockRoles:
         """The roles by the user's plain `options`. Raises OptionsError."""
         ranks = build_options(RanksArguments, options)
-        return cls(ranks, options.get("master_trains", ranks.split_batches), folds)
+        return cls(ranks, options.get("master_trains", bool(ranks.split_batches)), folds)
 
     def topology(self, ranks: int) -> Topology:
         """The roles of so many ranks in a training. Raises OptionsError if they cannot take them."""

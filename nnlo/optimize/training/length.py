@@ -59,10 +59,12 @@ class TrialLengths:
             return resolved.training.epochs
         if build_options(DataArguments, *resolved.layers).batch == "all":
             return rounds
-        algorithm = build_algo(resolved).algorithm
+        algo = build_algo(resolved)
+        algorithm = algo.algorithm
         ranks = build_options(RanksArguments, *resolved.layers)
         batches = rounds * algorithm.sync_every
-        if (algorithm.synchronous or ranks.n_masters > 1) and not ranks.split_batches:
+        is_synchronous = algorithm.synchronous and not algo.is_mode_open  # shared batches, or asynchronous Downpour
+        if (is_synchronous or ranks.n_masters > 1) and not ranks.split_batches:
             batches *= self._workers
         with suppress(DataError), RngState():  # the trials report a bad file, or skip it
             return self._convert_batches(batches, resolved)

@@ -36,6 +36,7 @@ from nnlo.topology import Blocks
 from nnlo.training.algo import Algo
 from nnlo.training.callbacks import check_callbacks
 from nnlo.training.config.run_config import RunConfig
+from nnlo.training.default_mode import settle_mode
 from nnlo.training.metric_monitor import find_metric_name
 from nnlo.training.stopping import EarlyStopping, TargetMetric
 
@@ -178,7 +179,7 @@ class TrialChecks:
         if isinstance(callbacks := objects.pop("callbacks", None), list | tuple):
             check_callbacks(one for one in callbacks if not is_keras(one, "Callback"))
         config = RunConfig.of(*resolved.layers, **objects | dict(self._overrides))
-        algo = build_algo(resolved)
+        config, algo = settle_mode(config, build_algo(resolved), self._data_facts)
         facts = describe_options(config, algo, resolved.source.get_scheduler is not None)
         config = replace(config, facts=facts | self._data_facts)  # which checks them
         if not (config.training.rounds or config.schedule.is_user_code):

@@ -16,7 +16,7 @@ from nnlo.optim.spec import SETTINGS_WITH_FLAG, takes_setting
 from nnlo.options import build_options, fields_of, flag_of
 from nnlo.runtime.launcher import launched_rank
 from nnlo.topology.graphs import DEFAULT_GRAPH, GRAPH_OF_OPTION
-from nnlo.training.config.core import ScheduleArguments, TrainingArguments, modes_with_option, optimizer_names
+from nnlo.training.config.core import ScheduleArguments, find_mode, modes_with_option, optimizer_names
 
 #: The options that set the steps in modes without --optimizer.
 _OWN_STEPS = ("worker_optimizer", "worker_optimizer_params", "elastic_lr", "gem_lr")
@@ -46,7 +46,7 @@ def warn_of_dropped_optimizer(options: Mapping[str, Any], kept: Mapping[str, Any
         kept: The options of this run. There is no warning if they set the steps of its mode in another way.
     """
     dropped = [name for name in ("optimizer", "lr") if name in options and name not in kept]
-    mode = MODES.canonical(kept.get("mode", TrainingArguments.mode))
+    mode = find_mode(kept)
     instead = MODES[mode].instead
     if dropped and dropped[0] in instead and not kept.keys() & _OWN_STEPS and launched_rank() == 0:
         flags = " and ".join(map(flag_of, dropped))
@@ -78,7 +78,7 @@ def _find_unread(options: Mapping[str, Any]) -> Iterator[tuple[str, str, Any]]:
 
     rest: the settings that it does read.
     """
-    mode = MODES.canonical(options.get("mode", TrainingArguments.mode))
+    mode = find_mode(options)
     unused = set[str]() if MODES[mode].needs_optimizer else optimizer_names()
     unused |= set() if MODES[mode].clips else {"clip_norm", "clip_value"}
     if mode in modes_with_option("graph") and mode not in modes_with_option("cycle_data"):

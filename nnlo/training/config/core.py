@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections import ChainMap
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
@@ -18,6 +19,11 @@ from nnlo.optim.spec import GivenOptimizer
 from nnlo.options import Options, fields_of, flag_of, option
 
 _LOG_LEVELS = ("debug", "info", "warning", "warn", "error")
+
+#: The mode in which the workers can share each batch, as they do by default; see `nnlo.training.default_mode`.
+SPLIT_MODE = "allreduce"
+#: The mode of a run that has no mode, and whose workers cannot share each batch.
+DOWNPOUR = "downpour"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -227,9 +233,10 @@ class TrainingArguments(Options):
     )
     seed: int = option(0, help="seed for all random numbers", metavar="N", at_least=0)
     mode: str = option(
-        "downpour",
-        help="how ranks exchange updates. Begin with --split-batches; try local on a slow network, or downpour if "
-        "workers stall",
+        SPLIT_MODE,
+        help="how ranks exchange updates. Without a mode, rank 0 is the master, and the workers share each batch and "
+        "take the steps of one process; in a named mode, each worker takes batches of its own. Try local on a slow "
+        "network, or downpour if workers stall",
         choices=lambda: MODES,
     )
     wait: str = option(
@@ -375,6 +382,20 @@ class OutputArguments(Options):
 def modes_with_option(name: str) -> list[str]:
     """The modes that have an option of that name; none for one that has nothing to do with modes."""
     return [mode for mode in MODES if name in option_names(MODES[mode].options)]
+
+
+def find_downpour_setting(names: Iterable[str]) -> str:
+    """The flag of the first option in `names` that Downpour has and shared batches lack; "" if there is none."""
+    own = option_names(MODES[DOWNPOUR].options) - option_names(MODES[SPLIT_MODE].options)
+    return next((flag_of(name) for name in names if name in own), "")
+
+
+def find_mode(*layers: Mapping[str, Any]) -> str:
+    """The mode that layers of options name, or else the mode that has their settings."""
+    options = ChainMap(*map(dict, layers))
+    if "mode" in options:
+        return str(MODES.canonical(options["mode"]))
+    return DOWNPOUR if find_downpour_setting(options) else SPLIT_MODE
 
 
 def check_mode_options(mode: str, names: Iterable[str]) -> None:

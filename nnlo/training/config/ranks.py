@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from nnlo.combinations import Facts
 from nnlo.errors import OptionsError
 from nnlo.options import Options, option, split_words
 
-#: The mode of --split-batches.
-SPLIT_MODE = "allreduce"
 _TEAM_BACKENDS = ("mpi", "gloo", "nccl")
 _COLLECTIVE_BACKENDS = ("auto", "mpi", "mpi-native", "torch")
 
@@ -19,39 +17,40 @@ _COLLECTIVE_BACKENDS = ("auto", "mpi", "mpi-native", "torch")
 class RanksArguments(Options):
     """Ranks"""
 
-    split_batches: bool = option(
-        False,
-        help="make --batch the global batch, of which each worker takes a part: any "
-        "number of ranks gives the weights of one process; implies --mode allreduce, and rank 0 trains too",
+    split_batches: bool | None = option(
+        None,
+        help="make --batch the global batch, of which each worker takes a part: any number of ranks gives the weights "
+        "of one process. That is the default without --mode; with this flag, rank 0 trains too. --no-split-batches "
+        "without --mode means --mode downpour",
     )
     batch_shares: str | None = option(
         None,
-        help="with --split-batches, each worker's share of a batch, such as 3,3,2,2; or auto, to follow the workers' "
+        help="with split batches, each worker's share of a batch, such as 3,3,2,2; or auto, to follow the workers' "
         "speeds; by default, the shares are equal",
         metavar="SHARES",
         or_numbers=True,
     )
     sample_sizes: str | None = option(
         None,
-        help="with --split-batches, the dataset or column in the training files that holds each sample's size, such "
+        help="with split batches, the dataset or column in the training files that holds each sample's size, such "
         "as its tokens or atoms: each batch is sorted by size, and cut into parts of equal cost. fit() also takes an "
         "array",
         metavar="NAME",
     )
     gather_loss: bool | None = option(
         None,
-        help="with --split-batches, compute the loss from the outputs and labels of the global batch; by default, "
+        help="with split batches, compute the loss from the outputs and labels of the global batch; by default, "
         "that is done up to 256 MiB unless the loss is known to be a mean. Turn it off for a mean of your own, "
         "which also skips the comparison of a batch with its parts",
     )
     sync_batchnorm: bool | None = option(
         None,
         help="in --mode allreduce, let BatchNorm layers normalise over the samples of all workers; the default with "
-        "--split-batches",
+        "split batches",
     )
     collate_whole: bool = option(
         False,
-        help="collate the whole batch, and then cut it by rows into the parts of --split-batches and into "
+        help="collate the whole batch, and then cut it by rows into the parts of split batches and into "
         "micro-batches; for a collate_fn that mixes or pads the samples",
     )
     micro_batch: int | None = option(
@@ -63,7 +62,7 @@ class RanksArguments(Options):
     )
     fixed_micro_batches: bool = option(
         False,
-        help="with --split-batches, cut the global batch into the same micro-batches on any number of ranks, so that "
+        help="with split batches, cut the global batch into the same micro-batches on any number of ranks, so that "
         "dropout gives the same weights too",
     )
     share_validation: bool | None = option(
@@ -115,6 +114,12 @@ class RanksArguments(Options):
                 f"--batch-shares must be auto or whole numbers above 0, such as 3,3,2,2, not {self.batch_shares!r}"
             )
 
+    def facts(self) -> Facts:
+        facts = super().facts()
+        if self.split_batches is None:  # its rules wait until the mode is settled
+            del facts["--split-batches"]
+        return facts
+
     @property
     def has_automatic_shares(self) -> bool:
         """Whether the shares of a batch follow the workers' speeds."""
@@ -131,6 +136,7 @@ class RanksArguments(Options):
 
     def recorded(self) -> dict[str, Any]:
         omitted = {
+            ("split_batches", None),
             ("split_batches", False),
             ("batch_shares", None),
             ("sample_sizes", None),
@@ -145,10 +151,3 @@ class RanksArguments(Options):
             ("collective_backend", "auto"),
         }
         return {name: value for name, value in super().recorded().items() if (name, value) not in omitted}
-
-
-def with_implied_mode(options: Mapping[str, Any]) -> dict[str, Any]:
-    """The user's options with the mode that `split_batches` implies, unless they name a mode."""
-    if options.get("split_batches"):
-        return {"mode": SPLIT_MODE, **options}
-    return dict(options)

@@ -86,6 +86,7 @@ class RunConfig:
         arguments: Further entries for the arguments that the history records.
         facts: What is known of the run, for the rules of `nnlo.combinations`.
         default_flags: The options whose values are not the user's choice, but that of a model or a data set.
+        downpour_reason: What names Downpour, apart from the options, if they name no mode; "" if nothing does.
     """
 
     training: TrainingArguments
@@ -120,6 +121,7 @@ class RunConfig:
     arguments: Mapping[str, Any]
     facts: Facts
     default_flags: frozenset[str]
+    downpour_reason: str
 
     def __post_init__(self) -> None:
         check_callbacks(self.callbacks)
@@ -155,6 +157,7 @@ class RunConfig:
             raise OptionsError(f"callbacks must be a list: give [{type(callbacks).__name__}()]")
         verbose = overrides.pop("verbose", False)  # the flag of this name sets the log level instead
         is_trial = overrides.pop("is_trial", False)
+        downpour_reason = overrides.pop("downpour_reason", "")
         scored_set = overrides.pop("scored_set", VALIDATION_SET)
         scheduler = overrides.pop("scheduler", None)
         delay = overrides.pop("delay", None)
@@ -213,6 +216,7 @@ class RunConfig:
             scored_set=scored_set,
             delay=delay,
             arguments=arguments,
+            downpour_reason=downpour_reason,
         )
 
 
