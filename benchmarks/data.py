@@ -126,7 +126,8 @@ def rank(listed: str) -> None:
     """Runs on each rank of a launch: one epoch. Rank 0 prints the results."""
     from mpi4py import MPI
 
-    first, algo, model = FirstUpdateTimer(), nnlo.Algo("sgd", lr=RATE), nnlo.ModelPytorch(None, MNIST.model)
+    first, model = FirstUpdateTimer(), nnlo.ModelPytorch(None, MNIST.model)
+    algo = nnlo.Algo("sgd", mode="downpour", lr=RATE)
     data, options = nnlo.H5Data(BATCH), {"callbacks": [first], "output": None}
     history = nnlo.MPIManager(MPI.COMM_WORLD, data, algo, model, 1, listed, None, **options).train()
     if history is not None:

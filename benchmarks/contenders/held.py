@@ -59,7 +59,11 @@ def main() -> None:
     parser.add_argument("--unpack", action="store_true", help="read the features of each file once per epoch, too")
     parser.add_argument("folder", type=Path, help="of the counters")
     arguments = parser.parse_args()
-    algo, model, data = Algo("sgd", lr=RATE), ModelPytorch(None, "mnist"), Held(arguments.list, arguments.unpack)
+    algo, model, data = (
+        Algo("sgd", mode="downpour", lr=RATE),
+        ModelPytorch(None, "mnist"),
+        Held(arguments.list, arguments.unpack),
+    )
     count_samples(arguments.folder)
     MPIManager(world_comm(), data, algo, model, ENDLESS, None, None, output=None).train()
 

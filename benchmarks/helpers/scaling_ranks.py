@@ -37,7 +37,7 @@ class Setting:
         return int(self.options.get("sync_every", 1))
 
     def algo(self) -> Algo:
-        return Algo("sgd", lr=0.01, loss="mse", metrics=(), **self.options)
+        return Algo("sgd", lr=0.01, loss="mse", metrics=(), **{"mode": "downpour"} | self.options)
 
     def command(self, workers: int) -> Command:
         told, ranks = json.dumps([self.parameters, dict(self.options), self.masters]), workers + self.masters

@@ -66,7 +66,7 @@ def write_data() -> None:
 def train(epochs: int, lr: float = 0.01, **options: Any) -> float:
     """Train for epochs of two batches; returns the last validation loss."""
     model = ModelPytorch(None, "mlp", inputs=8, classes=2)
-    algo = Algo("sgd", lr=lr)
+    algo = Algo("sgd", mode="downpour", lr=lr)
     history = MPIManager(
         None, H5Data(20), algo, model, epochs, "data.list", "data.list", output=None, **options
     ).train()

@@ -73,7 +73,16 @@ def run_rank(contender: str, seconds: float, batches: int, meeting: str) -> None
     if contender == DDP:
         train_with_ddp(model, x, y, comm.rank, meeting)
     else:
-        nnlo.fit(model, (x, y), optimizer="adam", batch=BATCH, epochs=EPOCHS, transport=contender, verbose=False)
+        nnlo.fit(
+            model,
+            (x, y),
+            mode="downpour",
+            optimizer="adam",
+            batch=BATCH,
+            epochs=EPOCHS,
+            transport=contender,
+            verbose=False,
+        )
     if gathered := comm.gather(TIMES):
         times = [moment for of_rank in gathered for moment in of_rank]
         print(json.dumps({"rate": EPOCHS * len(x) / (max(times) - min(times))}))

@@ -115,7 +115,7 @@ def measure(world: Any, arguments: argparse.Namespace, name: str, slowness: floa
     if takes_part and name == DDP:
         train_ddp(comm, arguments, delay)
     elif takes_part:
-        algo = Algo("sgd", lr=RATE, loss="mse", metrics=(), **options)
+        algo = Algo("sgd", lr=RATE, loss="mse", metrics=(), **{"mode": "downpour"} | options)
         alarm = Alarm(arguments.seconds, (WARM_UP + 2) * arguments.workers)
         given = {"num_servers": servers, "delay": delay, "callbacks": [alarm], "output": None}
         MPIManager(comm, Batches(), algo, MeanBuilder(arguments.parameters), 1, None, None, **given).train()

@@ -104,7 +104,7 @@ def schedule(number: int) -> tuple[str, VirtualWorld, int, set[int]]:
 def run_with_faults(number: int) -> tuple[str, int, str | None]:
     """The mode, the number of lost workers, and what is wrong; None if nothing is."""
     mode, world, masters, struck = schedule(number)
-    algo = Algo(**{"optimizer": None, "loss": "mae", "metrics": (), "scale": "off", **MODES[mode]})
+    algo = Algo(**{"mode": "downpour", "optimizer": None, "loss": "mae", "metrics": (), "scale": "off", **MODES[mode]})
     given = {"num_masters": masters, "num_servers": count_servers(mode), "stall_timeout": STALL, "output": None}
     manager = MPIManager(world, Samples(BATCH), algo, Builder(), EPOCHS, ["all"], None, **given)
     try:

@@ -62,6 +62,7 @@ def forecast(given: argparse.Namespace, options: dict[str, Any]) -> float:
     hosts = [Host(tuple(range(here)), here), Host(tuple(range(here, size)), size - here)]
     world = VirtualWorld(size, hosts=hosts, costs=costs)
     steady = Steady(world, COUNTED * turn, 2 * COUNTED * turn)
+    rest = {"mode": "downpour", **rest}
     algo = Algo(
         None if local else "sgd", loss="mse", metrics=(), **({"scale": "off"} if local else {"lr": 0.01}), **rest
     )

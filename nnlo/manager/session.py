@@ -182,9 +182,8 @@ class Session:
         stored = config.checkpoints.source, config.replay.replay
         if not (self.job.is_mode_open and any(stored)):
             return
-        if reason := await run_and_broadcast(
-            transport, lambda: find_stored_reason(config, earlier_fingerprint(*stored))
-        ):
+        reason = await run_and_broadcast(transport, lambda: find_stored_reason(config, earlier_fingerprint(*stored)))
+        if reason:
             raise NeedsDownpour(reason)
 
     async def _set_up_and_run(

@@ -44,6 +44,7 @@ def manager(
     epochs, val = options.pop("epochs", 1), options.pop("val", None)
     options = {"output": None, **options}
     builder = Built(model or linear())
+    options.setdefault("split_batches", False)  # Downpour, unless `algo` has a mode
     return MPIManager(comm, data, algo or Algo("sgd", lr=0.1), builder, epochs, files, val, **options)
 
 

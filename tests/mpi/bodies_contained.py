@@ -58,7 +58,7 @@ class Hook(Callback):
 def trained(comm: MPI.Comm, world: TrialWorld, way: dict[str, Any], step: int | None = None, **given: Any) -> Any:
     """What a training with a step of 0.1 ends with, on rank 0; the model is the same everywhere."""
     torch.manual_seed(0)
-    algo = Algo("sgd", lr=0.1, **way)
+    algo = Algo("sgd", lr=0.1, **{"mode": "downpour"} | way)
     data = given.pop("data", None) or Rows(*labelled(400), 5)
     manager = MPIManager(comm, data, algo, Built(lambda: Raises(step)), 3, ["a"], None, output=None, **given)
     world.transport = manager.world.transport
@@ -131,7 +131,7 @@ class Unbuildable(ModelBuilder):
 def body_a_model_that_one_rank_cannot_build(comm: MPI.Comm) -> None:
     world = TrialWorld(comm)
     for transport in ("shm", "mpi"):
-        data, algo = Rows(*labelled(400), 5), Algo("sgd", lr=0.1)
+        data, algo = Rows(*labelled(400), 5), Algo("sgd", mode="downpour", lr=0.1)
         manager = MPIManager(comm, data, algo, Unbuildable(comm), 3, ["a"], None, output=None, transport=transport)
         world.transport, manager.world = transport, world
         all_fail(comm, "rank 1 failed: ArithmeticError: no such layer", manager.train)

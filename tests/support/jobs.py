@@ -112,7 +112,11 @@ def train(
     val: Data | None = None,
     **options: Any,
 ) -> Run | None:
-    """Train over `comm`; a Run on rank 0, None elsewhere. `val` holds Rows or Batches to validate on."""
+    """Train over `comm`; a Run on rank 0, None elsewhere. `val` holds Rows or Batches to validate on.
+
+    An `algo` without a mode trains with Downpour, unless `split_batches` is given; None gives nnlo's default.
+    """
+    options.setdefault("split_batches", False)
     if hasattr(comm, "Ibarrier"):
         meet(comm)
     delays = Delays()

@@ -42,6 +42,7 @@ class Numbers(Data):
 def trained(comm, data, files, epochs=2, **options):
     notes: dict[bool, list[list[int]]] = {True: [], False: []}
     algo = Algo("sgd", lr=0.01, loss="mse", metrics=())
+    options.setdefault("split_batches", False)  # Downpour
     manager = MPIManager(comm, data, algo, Built(lambda: Noted(notes)), epochs, files, None, output=None, **options)
     history = manager.train()
     return history, [sorted(one for batch in notes[mode] for one in batch) for mode in (True, False)]

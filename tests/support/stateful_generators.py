@@ -174,6 +174,7 @@ class Builder(nnlo.ModelBuilder):
 
 def make_manager(comm, data, val_list, **options):
     algo = nnlo.Algo("sgd", lr=0.1)
+    options.setdefault("split_batches", False)  # Downpour
     return nnlo.MPIManager(comm, data, algo, Builder(), 2, FILES, val_list, output=None, verbose=False, **options)
 
 

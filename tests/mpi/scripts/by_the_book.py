@@ -142,7 +142,9 @@ def side_by_side() -> str:
     """Every second rank trains in a group of its own."""
     group = COMM.Split(COMM.rank % 2)
     settings = {"val_data": Loads(7), "output": None}
-    manager = MPIManager(group, InTurn(7), Algo("adam"), Builder(group), EPOCHS, [], VALIDATE, 1, 1, **settings)
+    manager = MPIManager(
+        group, InTurn(7), Algo("adam", mode="downpour"), Builder(group), EPOCHS, [], VALIDATE, 1, 1, **settings
+    )
     history = manager.train()
     assert (history is None) == (group.rank != 0)
     assert history is None or len(history["epochs"]) == EPOCHS

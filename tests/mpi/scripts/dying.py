@@ -91,6 +91,7 @@ def main() -> None:
         die_inside()
     algo = Algo(**{"loss": "mae", "metrics": ()} | (SETTINGS["algo"] or {"optimizer": "sgd", "lr": BATCH}))
     given = {"num_epochs": 2, "output": None, "callbacks": [Last()]} | SETTINGS["manager"]
+    given.setdefault("split_batches", False)  # Downpour, unless `algo` has a mode
     manager = MPIManager(COMM, Samples(BATCH), algo, Builder(COMM), train_list=["all"], val_list=None, **given)
     history = manager.train()
     if history is not None and manager.model is not None:

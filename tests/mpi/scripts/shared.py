@@ -25,6 +25,7 @@ Seen = list[list[int]]
 def manager_of(data: Data, algo: Algo | None = None, builder: Any = None, **settings: Any) -> MPIManager:
     """A manager with the settings that most scenarios share."""
     given = {"num_epochs": EPOCHS, "train_list": TRAIN, "val_list": VALIDATE, "output": None} | settings
+    given.setdefault("split_batches", False)  # Downpour, unless `algo` has a mode
     return MPIManager(COMM, data, algo or Algo("adam", lr=0.05), builder or Builder(COMM), **given)
 
 

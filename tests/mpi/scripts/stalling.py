@@ -53,6 +53,7 @@ class Builder(ModelBuilder):
 
 def main(**options: Any) -> None:
     comm, algo = MPI.COMM_WORLD, Algo("sgd", loss="mse")
+    options.setdefault("split_batches", False)  # Downpour
     manager = MPIManager(comm, Samples(8), algo, Builder(comm), 2, ["all"], None, output=None, **options)
     history = manager.train()
     if history is not None:
