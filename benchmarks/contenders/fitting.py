@@ -23,7 +23,6 @@ def main() -> None:
     nnlo.fit(
         workload.build(),
         TensorDataset(*in_memory(Path(listed))),
-        mode="downpour",
         loss=nn.CrossEntropyLoss(),
         optimizer=workload.optimizer,
         lr=RATE,

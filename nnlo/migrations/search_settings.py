@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-#: The setting of a search whose trials share their batches if they have no mode.
-SHARES_BATCHES = "shares_batches"
 #: These entries told the rules of the releases apart.
 _MARKS = {
     "synchronous_recipes",
@@ -18,11 +16,6 @@ _MARKS = {
 }
 
 
-def has_downpour_trials(stored: Mapping[str, Any]) -> bool:
-    """Whether trials without a mode have trained with Downpour, as they did up to version 0.14.0."""
-    return SHARES_BATCHES not in stored
-
-
 def upgrade_settings(stored: Mapping[str, Any], current: Mapping[str, Any]) -> dict[str, Any]:
     """The `stored` settings in the form of the `current` settings, with which they are to be compared."""
     settings = {name: value for name, value in stored.items() if name not in _MARKS}
@@ -32,6 +25,6 @@ def upgrade_settings(stored: Mapping[str, Any], current: Mapping[str, Any]) -> d
     if is_old and (checksum := current.get("training", {}).get("sample_sizes")):
         settings["training"] = settings["training"] | {"sample_sizes": checksum}
     # Three ready-made models have gained the mode that their trials had anyway.
-    if has_downpour_trials(stored) and current.get("of the model", {}).get("mode") == "downpour":
+    if "shares_batches" not in stored and current.get("of the model", {}).get("mode") == "downpour":
         settings["of the model"] = {"mode": "downpour", **settings.get("of the model", {})}
     return settings

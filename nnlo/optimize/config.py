@@ -18,7 +18,6 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG, configure_logging
 from nnlo.manager import MPIManager
 from nnlo.manager.devices import options_for_hogwild
-from nnlo.migrations.search_settings import SHARES_BATCHES, has_downpour_trials
 from nnlo.model import load_model
 from nnlo.model.manual.trial import takes_optimizers
 from nnlo.model.spec import ModelSpec
@@ -49,6 +48,7 @@ from nnlo.optimize.training.stored import (
     JOB_OPTIONS,
     PRUNER_EPOCHS,
     SEED_OF_BUILD,
+    SHARES_BATCHES,
     describe_provenance,
     summarize_data_files,
 )
@@ -417,6 +417,8 @@ class SearchConfig:
             ranks = len(fold_groups(range(size), self.search.n_fold, self.roles.topology)[0].ranks)
         if "output" in self._options:
             overrides["output"] = to_plain_value(self._options["output"])
+        if self._has_downpour_trials and "split_batches" not in self._options:
+            overrides["split_batches"] = False
         return build_trial_command(trial, self.trial_options, self._stored_options(), overrides, ranks)
 
     # The whole search.
@@ -438,7 +440,7 @@ class SearchConfig:
     @property
     def _has_downpour_trials(self) -> bool:
         """Whether the search goes on from a journal whose trials without a mode have trained with Downpour."""
-        return self._resumed_settings is not None and has_downpour_trials(self._resumed_settings)
+        return self._resumed_settings is not None and SHARES_BATCHES not in self._resumed_settings
 
     def follow_rank_zero(self, comm: Any) -> None:
         """Adopt the settings of a resumed search, which rank 0 reads. All ranks of `comm` call this."""

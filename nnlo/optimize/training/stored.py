@@ -24,6 +24,7 @@ from nnlo.training.config.weights import ScoreArguments
 #: Settings that a journal has only where they apply, and that a resumed search takes from there.
 SEED_OF_BUILD = "seed_of_build"
 PRUNER_EPOCHS = "pruner_epochs"
+SHARES_BATCHES = "shares_batches"  # without it, trials that have no mode train with Downpour
 #: Options that no trial's result depends on. They are not stored, and may differ when a search is resumed.
 JOB_OPTIONS = {
     name
