@@ -211,7 +211,8 @@ class _Pass:
         module.zero_grad()
         if loss.requires_grad:
             # Given a tensor instead of an edge, torch would leave `WithoutNoise`, which recomputed layers need.
-            torch.autograd.backward([get_gradient_edge(loss)], [torch.full_like(loss, seed)])
+            # Given the seed as a gradient, it would import sympy, which takes a third of a second.
+            torch.autograd.backward([get_gradient_edge(loss * seed)])
         self._note_gradients("", module.parameters(), seed)
 
     def _run_manual_step(self, trial: TrialStep, module: nn.Module, batch: Any, optimizers: Any) -> Any:
