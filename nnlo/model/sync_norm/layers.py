@@ -17,7 +17,7 @@ from torch import nn
 from torch.overrides import TorchFunctionMode
 
 from nnlo.adapter import adapter_of
-from nnlo.errors import OptionsError
+from nnlo.errors import OptionsError, TrainingError
 from nnlo.logs import warn_once
 from nnlo.model.global_batch.step_group import StepGroup
 from nnlo.model.sync_norm.statistics import LayerSums, batch_norm
@@ -33,6 +33,10 @@ def list_norms(module: nn.Module, includes_plain: bool) -> list[Any]:
 def is_frozen(layer: Any) -> bool:
     """Whether a layer uses its running statistics. Without them, it takes those of the batch in eval mode too."""
     return not layer.training and getattr(layer, "running_mean", None) is not None
+
+
+class FullGraphError(TrainingError):
+    """The user's code is compiled into one graph, which cannot wait for the other workers at a layer."""
 
 
 class SyncNorms:
@@ -54,7 +58,7 @@ class SyncNorms:
         except Exception as error:
             if not (is_compiler_error(error) and SyncForward.__name__ in str(error)):
                 raise
-            raise TrainingError(
+            raise FullGraphError(
                 "torch.compile cannot put a synchronised BatchNorm layer into one graph: drop fullgraph=True, or give "
                 "--no-sync-batchnorm"
             ) from error

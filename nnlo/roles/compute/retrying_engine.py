@@ -9,7 +9,7 @@ divided again.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -19,9 +19,11 @@ from torch import Tensor
 from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.data.loader import EMPTY_PART, Batch
 from nnlo.logs import LOG
+from nnlo.model.manual.step import ManualStep
 from nnlo.model.sync_norm import list_norms
+from nnlo.model.sync_norm.layers import FullGraphError
 from nnlo.roles.compute.engine import BatchHook, ComputeResult
-from nnlo.roles.compute.pausing_engine import PausingEngine
+from nnlo.roles.compute.pausing_engine import PausingEngine, T
 from nnlo.roles.compute.step_calls import CallsDiffer, NormCalls
 from nnlo.roles.context import RankContext
 from nnlo.runtime.rng import RngState
@@ -76,6 +78,7 @@ class RetryingEngine(PausingEngine):
         self._layers = list_norms(context.module, job.syncs_plain_norms)
         self._batches = self._whole_batches = 0
         self._has_warned = False
+        self._is_eager = False
 
     def connect(self, workers: CollectiveTransport) -> None:
         super().connect(workers)
@@ -96,12 +99,31 @@ class RetryingEngine(PausingEngine):
         self._batches += 1
         start = self._save_start()
         with suppress(CallsDiffer):
-            await self._attempt(batch, before, after)
+            await self._attempt_in_any_graph(batch, before, after, start)
             return
         await self._wait(self._note_difference)
         await self._wait(self.undo_exchange)
         self._restore(start)
         await self._compute_whole(batch, before, after)
+
+    async def _attempt_in_any_graph(self, batch: Batch, before: BatchHook, after: BatchHook, start: _Start) -> None:
+        """Attempt a batch. If the user's code has to compile into one graph, run it uncompiled from now on.
+
+        The workers need not agree on that: if the repetition gives them different calls, the batch is computed whole.
+        """
+        try:
+            await self._attempt(batch, before, after)
+        except FullGraphError as error:
+            if self._is_eager or isinstance(self._step, ManualStep):  # whose optimizers may have stepped
+                raise
+            self._is_eager = True
+            self._warn(f"the step runs uncompiled, since {error}")
+            self._restore(start)
+            await self._attempt(batch, before, after)
+
+    def _run_with_norms(self, work: Callable[[], T]) -> T:
+        with torch.compiler.set_stance("force_eager") if self._is_eager else nullcontext():
+            return super()._run_with_norms(work)
 
     async def _attempt(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
         """Compute a batch. Its gradient reaches `after` only once it is known that all workers made the same calls."""

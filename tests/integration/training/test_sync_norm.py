@@ -192,13 +192,14 @@ def test_a_single_micro_batch_updates_a_checkpointed_layer_like_several():
 
 
 @pytest.mark.slow
-def test_a_compiled_model_may_break_its_graph_at_the_layers():
+def test_a_compiled_model_may_break_its_graph_at_the_layers(caplog):
     expected = train_plain(network(), batches(), plain_entropy)
     step = torch.compile(plain_entropy, backend="aot_eager")
     assert_exact(fit(network(), step=step).state_dict(), expected.state_dict())
     torch.compiler.reset()
-    with pytest.raises(TrainingError, match="drop fullgraph=True"):
-        fit(network(), step=torch.compile(plain_entropy, backend="eager", fullgraph=True))
+    step = torch.compile(plain_entropy, backend="eager", fullgraph=True)
+    assert_exact(fit(network(), step=step).state_dict(), expected.state_dict())
+    assert "drop fullgraph=True" in caplog.text
 
 
 def test_a_closure_gets_the_batch_whole(caplog):
