@@ -36,12 +36,15 @@ class Slow(nn.Sequential):
         return super().forward(x)
 
 
-@pytest.mark.parametrize(("transport", "mode"), [("auto", {"synchronous": True}), ("mpi", {"mode": "allreduce"})])
+@pytest.mark.parametrize(
+    ("transport", "mode"), [("auto", {"synchronous": True}), ("mpi", {"mode": "allreduce"}), ("auto", {})]
+)
 def body_the_bits_do_not_depend_on_who_validates(comm: MPI.Intracomm, transport, mode) -> None:
     def trained(**options: Any) -> Run | None:
         algo = Algo("sgd", metrics=["acc", "auc"], **mode)
         val = Rows(*labelled(8000, seed=1), 256)
-        return train(comm, Rows(*labelled(32), 8), algo, Slow, epochs=2, val=val, transport=transport, **options)
+        options |= {"transport": transport, "split_batches": None}
+        return train(comm, Rows(*labelled(32), 8), algo, Slow, epochs=2, val=val, **options)
 
     Slow.batches = 0
     shared = trained()

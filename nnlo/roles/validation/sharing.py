@@ -1,7 +1,8 @@
 """Which workers take part in a validation, and why others do not.
 
 Workers of a collective can all wait for a validation, and score it with their own weights: these are *helpers*; see
-`collective`. In other modes, an *assistant* takes pieces if it happens to wait; see `pieces`.
+`collective`. Without `share_validation`, and in other modes, an *assistant* takes pieces if it happens to wait; see
+`pieces`. With `split_batches=True`, there are no assistants, so that a hook on rank 0 sees all batches.
 
 Assistants need at least `MIN_BATCHES` batches of files, arrays or a map-style dataset, and processors that round alike.
 There are none with a GPU, `--master-trains`, Keras' metrics, `micro_batch`, random numbers in validation, or a metric
@@ -43,7 +44,8 @@ def find_fixed_obstacle(transport: Transport, job: Job, context: RankContext) ->
         return "there are no validation data"
     if ranks.share_validation is False:
         return "--no-share-validation (share_validation=False) says so"
-    if ranks.split_batches and not job.shares_validation:
+    has_master = job.is_mode_open and not ranks.master_trains  # whose waiting workers assist it, as in other modes
+    if ranks.split_batches and not (has_master or job.shares_validation):
         return SHARING_IS_OFF
     if data.samples and not data.batches:
         return "the other ranks cannot read its files: put them on all hosts"
