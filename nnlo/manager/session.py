@@ -62,7 +62,7 @@ from nnlo.manager.setup.measured import record_measured
 from nnlo.manager.setup.own_model import collect_local_state
 from nnlo.manager.start_lines import describe_steps
 from nnlo.optim.scheduler_length import SchedulerLength, find_length
-from nnlo.reporting.advice import describe_global_batch
+from nnlo.reporting.advice import describe_global_batch, describe_repeated_reading
 from nnlo.reporting.devices import describe_carrier, describe_computing
 from nnlo.resume.fingerprint import fingerprint
 from nnlo.roles.context import RankContext
@@ -446,6 +446,8 @@ class Session:
         if not job.config.is_trial:  # a search says it once for all trials
             exchange = self._describe_exchange(job, context.plan, bool(assignment.gpu_models))
             announce(describe_computing(assignment.gpu_models, exchange), job.config.verbose)
+            if reading := describe_repeated_reading(job, context.train_data):
+                announce(reading, job.config.verbose)
         LOG.debug("exchange: %s", context.plan)
         log_assignment(self.job.config.devices, assignment)
 

@@ -48,6 +48,16 @@ def describe_global_batch(job: Job, data: TrainingDataPlan) -> str:
     return f"global batch {global_batch}, which {_OPTION} would keep at {split_batch} on any number of ranks"
 
 
+def describe_repeated_reading(job: Job, data: TrainingDataPlan) -> str:
+    """Say that Downpour would divide the reading, if by default each worker reads all data; else empty."""
+    if not (job.is_mode_open and data.is_replicated and job.batch_parts > 1):
+        return ""
+    gain = "divides the files among the workers"
+    if not job.train_files:
+        gain = "lets a stream shard itself by nnlo.get_worker_info()" if job.data.makes_batches else "divides the data"
+    return f'each worker reads all training data for its part of each batch: --mode downpour (mode="downpour") {gain}'
+
+
 def advises_splitting_at_start(job: Job) -> bool:
     """Whether the first lines of the log advise split batches, which later lines then do not repeat."""
     has_larger_batch = job.has_user_rate and job.step_batches > job.algorithm.sync_every
