@@ -46,6 +46,10 @@ class Observer(ABC):
         """The options to use in the place of all those of a training."""
 
     @abstractmethod
+    def adapt_ranks(self, splits_batches: bool) -> dict[str, Any]:
+        """The options of the ranks to change once the mode is known, unless all ranks are to split batches anyway."""
+
+    @abstractmethod
     def see_obstacles(self, feature: Feature, fixes: Sequence[str]) -> None:
         """The job would refuse this feature, unless the user makes these changes."""
 

@@ -18,7 +18,7 @@ from nnlo.version import __version__
 PROG = "nnlo check"
 _EXAMPLE = f"mpirun -np 3 {PROG} train.py --lr 0.1"
 _DESCRIPTION = (
-    "Tell whether a script with split_batches trains the same on several ranks as in one process. Start it as you "
+    "Tell whether a script with split batches trains the same on several ranks as in one process. Start it as you "
     f"would start the training, with '{PROG}' in the place of 'python': {_EXAMPLE}. SCRIPT is a Python file, "
     "-m MODULE or TrainingDriver. It runs in one process and then on all ranks, each time for a few steps, in float64 "
     "and with unequal parts. Dropout and each sample's noise are taken out, but not draws for the whole batch. If the "

@@ -144,26 +144,34 @@ class Recorder(Observer):
         if self._ranks == 1:  # which exchanges nothing
             options.pop("collective_backend", None)
         if options.get("split_batches"):
-            options["stall_timeout"] = 0.0
-        if options.get("split_batches") and not self._draws.leaves_all:
-            shares = range(2 * self._ranks, self._ranks, -1)  # falling, so that the last workers get any padding
-            options["batch_shares"] = ",".join(map(str, shares))
+            options |= {"stall_timeout": 0.0, **self._choose_shares()}
         return options
+
+    def _choose_shares(self) -> dict[str, Any]:
+        if self._draws.leaves_all:
+            return {}
+        shares = range(2 * self._ranks, self._ranks, -1)  # falling, so that the last workers get any padding
+        return {"batch_shares": ",".join(map(str, shares))}
+
+    @_own_code
+    def adapt_ranks(self, splits_batches: bool) -> dict[str, Any]:
+        if not splits_batches:
+            fix = "name no mode; in a custom loop or for a ready-made model, give split_batches=True or --split-batches"
+            self.end(f"trains without split batches, so more ranks take other steps: {fix}", is_wrong_use=True)
+        # The steps do not depend on the number of workers, so the master trains too, and every rank has a record.
+        return {"split_batches": True, "master_trains": True, **self._choose_shares()}
 
     @_own_code
     def begin_training(self, options: dict[str, Any]) -> dict[str, Any]:
         if options.pop("is_trial"):
             self.end("searches hyperparameters: check one training instead", is_wrong_use=True)
-        if not options.get("split_batches"):
-            fix = "give split_batches=True or --split-batches"
-            self.end(f"trains without split batches, so more ranks take other steps: {fix}", is_wrong_use=True)
         self.record.options = {name for name in _RECORDED if options.get(name)}
         if options.get("sync_batchnorm") is not False:
             self.record.options.add("sync_batchnorm")
         self.record.fixed_size = options.get("micro_batch") if options.get("fixed_micro_batches") else None
         self._micro_batch = options.get("micro_batch") or 1
         generators.find_own()
-        return self.adapt_options(options) | {"output": None}
+        return self.adapt_options(options) | {"output": None, "stall_timeout": 0.0}
 
     def see_obstacles(self, feature: Feature, fixes: Sequence[str]) -> None:
         if fixes:

@@ -598,6 +598,10 @@ class MPIManager(LegacyAttributes):
         check_split(config.train_split, val_list, val_data)
 
         algo = algo.with_model_metrics(model_builder.model_metrics).for_builder(model_builder)
+        if Observer.current and not (config.ranks.split_batches and config.ranks.master_trains):
+            settled, _ = settle_mode(config, algo, describe_data(data))
+            changes = Observer.current.adapt_ranks(bool(settled.ranks.split_batches))
+            config = replace(settled, ranks=replace(settled.ranks, **changes))
         if isinstance(comm, World) and not comm.hosts_coordinator and "--master-trains" in config.default_flags:
             config = replace(config, ranks=replace(config.ranks, master_trains=False))
         self.world = choose_world(comm, config.training.wait, config.training.transport, config.ranks.master_trains)

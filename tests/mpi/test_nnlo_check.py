@@ -122,6 +122,30 @@ def test_the_driver_is_checked(mpi, tmp_path, tmp_path_factory):
     assert (result.code, result.stdout.partition(":")[0]) == (0, "the same"), result
 
 
+DEFAULT_SCRIPT = """
+import torch, nnlo
+torch.manual_seed(0)
+model = torch.nn.Sequential(torch.nn.Linear(6, 4), torch.nn.BatchNorm1d(4), torch.nn.Dropout())
+nnlo.fit(model, (torch.randn(48, 6), torch.randint(4, (48,))), batch=16, epochs=2, {options})
+"""
+
+
+@pytest.mark.parametrize(
+    ("options", "code", "text"),
+    [
+        ("", 0, "the same:"),
+        ("split_batches=True, master_trains=False", 0, "the same:"),
+        ("sync_batchnorm=False", 1, "it begins in the layer '1' (BatchNorm1d)"),
+        ("synchronous=True", 2, "name no mode"),
+    ],
+)
+def test_a_script_with_a_master(options, code, text, tmp_path_factory):
+    script = tmp_path_factory.mktemp("script") / "train.py"
+    script.write_text(DEFAULT_SCRIPT.format(options=options))
+    result = check(tmp_path_factory.mktemp("work"), script)
+    assert result.code == code and text in result.stdout + result.stderr, result
+
+
 @pytest.mark.quick
 def test_a_script_without_split_batches_is_wrong_use(tmp_path):
     result = check(tmp_path, SCRIPT, "whole")
