@@ -50,9 +50,7 @@ from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.config.weights import ScoreArguments
 
 PROG = "OptimizationDriver"
-DESCRIPTION = (
-    "Search a model's hyperparameters on several ranks: mpirun -np 5 OptimizationDriver --block-size 1 --split-batches"
-)
+DESCRIPTION = "Search a model's hyperparameters on several ranks: mpirun -np 5 OptimizationDriver --block-size 1"
 NOTES = (
     "Options of training apply to every trial, except those that are searched. The results go to the folder "
     "MODEL_search in --output, to MODEL_NAME_search with --trial-name NAME, or to the folder of --checkpoint."

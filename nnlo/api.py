@@ -125,7 +125,7 @@ def fit(
 
     `restore_best_weights=True` ends with the weights of the best validation, which `nnlo.evaluate` can then test.
 
-    If samples differ in size, add `sample_sizes` to `split_batches`: a number for each training sample, such as its
+    If samples differ in size, give `sample_sizes`: a number for each training sample, such as its
     tokens or atoms. Each batch is then sorted by size, and cut into parts of equal cost, which pad less.
 
     Args:
@@ -165,7 +165,7 @@ def fit(
         >>> model = torch.nn.Linear(8, 2)
         >>> x = torch.randn(200, 8)
         >>> data = torch.utils.data.TensorDataset(x, (x.sum(1) > 0).long())
-        >>> history = nnlo.fit(model, data, split_batches=True, batch=20, epochs=3, lr=0.01, train_split=0.8)
+        >>> history = nnlo.fit(model, data, batch=20, epochs=3, lr=0.01, train_split=0.8)
         >>> [epoch["samples"] for epoch in history["epochs"]]
         [160, 320, 480]
     """

@@ -88,7 +88,7 @@ def search(
         >>> x = torch.randn(200, 8)
         >>> data = x, (x.sum(1) > 0).long()
         >>> space = {"width": [16, 32], "lr": (1e-3, 1e-1, "log")}
-        >>> result = nnlo.search(build, space, data, split_batches=True, train_split=0.8, trials=3, epochs=2)
+        >>> result = nnlo.search(build, space, data, train_split=0.8, trials=3, epochs=2)
         >>> sorted(result.best_params), len(result.trials)
         (['lr', 'width'], 3)
         >>> result.best_model(x).shape

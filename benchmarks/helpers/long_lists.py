@@ -136,7 +136,7 @@ def measure_on_ranks(folder: Path, has_norm: bool) -> None:
         rows = len(file["labels"])
     results: dict[str, Any] = {"split": measure_fit(files, rows, has_norm, split_batches=True)}
     if world_comm().size == 1:
-        results["unsplit"] = measure_fit(files, rows, has_norm)
+        results["unsplit"] = measure_fit(files, rows, has_norm, mode="downpour")
         results["loop"] = time_loop(files, rows, has_norm)
     if world_comm().rank == 0:
         print(json.dumps(results), flush=True)

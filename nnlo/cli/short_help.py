@@ -29,11 +29,11 @@ SHORT_HELP = {
         """\
 Examples:
   # a ready-made model on the included digits; three ranks split each batch
-  mpirun -np 3 TrainingDriver --model mlp --data digits --split-batches
+  mpirun -np 3 TrainingDriver --model mlp --data digits
 
   # your own model and files; the same line resumes after an interruption
   mpirun -np 5 TrainingDriver --model net.py --train-data train/ \\
-      --val-data val/ --split-batches --checkpoint checkpoints --restore auto
+      --val-data val/ --checkpoint checkpoints --restore auto
 
 TrainingDriver --help-all also lists the options for each mode, schedules,
 compression, fault tolerance, logging and more.
@@ -45,7 +45,7 @@ compression, fault tolerance, logging and more.
 Examples:
   # ten trials of a ready-made model, four at a time: one for each GPU
   mpirun -np 5 OptimizationDriver --model mlp --data digits \\
-      --block-size 1 --split-batches --num-iterations 10
+      --block-size 1 --num-iterations 10
 
   # your own model, files and search space, on two blocks of three ranks
   mpirun -np 7 OptimizationDriver --model net.py --train-data train/ \\

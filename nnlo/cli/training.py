@@ -7,9 +7,7 @@ from nnlo.resolve.training import training_sections
 from nnlo.version import __version__
 
 PROG = "TrainingDriver"
-DESCRIPTION = (
-    "Train a PyTorch or Keras model on several ranks: mpirun -np 3 TrainingDriver --model mnist --split-batches"
-)
+DESCRIPTION = "Train a PyTorch or Keras model on several ranks: mpirun -np 3 TrainingDriver --model mnist"
 NOTES = "A model or a ready-made data set can have defaults of its own, which take precedence over those shown here."
 #: NNLO's form of the command line.
 BY_POSITION = {"model": "MODEL", "train_data": "TRAIN.list", "val_data": "VAL.list"}

@@ -261,6 +261,10 @@ def _with_optimizers(job: Job, model: Any) -> Job:
     if getattr(model, "optimizer", None) is not None and job.builder.get_optimizer is None:
         job = replace(job, builder=copy.copy(job.builder))
         job.builder.get_optimizer = CompiledOptimizer.shared(model.optimizer)
+        algo = job.algo.for_builder(job.builder)  # which is another one if an `Algo` has no optimizer
+        if algo is not job.algo and job.torch_optimizer and not isinstance(job.loss.step.training, TrialStep):
+            earlier = job.auto_scale.earlier if job.auto_scale else None
+            job = replace(job.with_algo(algo), is_optimizer_chosen=True).scaled(earlier)
     if job.torch_optimizer and (compiled := find_compiled_optimizer(job)):
         compiled.switch_on(job.torch_optimizer.settings)
     if not any(variable.constraint for variable in model.trainable_weights):

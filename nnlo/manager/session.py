@@ -363,7 +363,8 @@ class Session:
     def _describe_run(self, job: Job, context: RankContext, ranks: int, threads: list[int]) -> dict[str, Any]:
         """The header that --record stores, and --replay compares."""
         device_options = self.job.config.devices.recorded()
-        header = flatten_settings({name: value for name, value in self.settings.items() if name not in device_options})
+        settings = {**self.settings, **job.algo.recorded()}  # the set-up may have chosen the optimizer
+        header = flatten_settings({name: value for name, value in settings.items() if name not in device_options})
         header |= {"ranks": ranks, "threads": threads, "checkpoints": str(context.checkpointing)}
         if job.is_pipelined and job.keeps_pipeline:
             header[WHOLE_PIPELINE] = True
@@ -421,6 +422,8 @@ class Session:
             ranks = "one process (for more: mpirun -np 3 ...)"
         elif self.world.hosts_coordinator:
             ranks = f"{job.topology.size - 1} ranks, which all train"
+        elif job.is_mode_open:
+            ranks = str(job.topology)
         else:
             ranks = job.topology.describe(job.has_server, all_train=False)
             if job.has_server:
@@ -467,7 +470,8 @@ class Session:
         self, job: Job, peers: list[int], context: RankContext, hosts: list[str], threads: list[int], devices: list[str]
     ) -> History:
         files = self.reporting.files
-        arguments = {**self.job.config.arguments, **self.settings, **job.kind.describe_arguments()}
+        arguments = {**self.job.config.arguments, **self.settings, **job.algo.recorded()}
+        arguments |= job.kind.describe_arguments()
         if job.data.awaits_batch_size:
             arguments["batch"] = job.data.requested_batch
         if job.seeds.is_from_script:

@@ -15,7 +15,7 @@ from nnlo.supervisor.restarts import PROG, Supervisor
 from nnlo.version import __version__
 
 DESCRIPTION = "Run a job, and start it again from its last checkpoint when a rank or a host fails."
-_EXAMPLE = f"{PROG} --checkpoint cp -- mpirun -np 3 TrainingDriver --split-batches --checkpoint cp --restore auto"
+_EXAMPLE = f"{PROG} --checkpoint cp -- mpirun -np 3 TrainingDriver --checkpoint cp --restore auto"
 _NOTES = (
     f"The job's command follows --, as in: {_EXAMPLE}. With --hosts or in a Slurm allocation, {{hostfile}}, {{hosts}}, "
     "{nodes} and {ranks} in it stand for the hosts that answer: a file, their names, their number and their ranks."

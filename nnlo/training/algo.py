@@ -325,6 +325,18 @@ class Algo:
         algo.downpour_reason = downpour_reason
         return algo
 
+    def with_stored_optimizer(self, name: str | None) -> Algo:
+        """Return an `Algo` that goes on with the SGD of a stored run, unless the user has chosen an optimizer."""
+        if name != "sgd" or self.optimizer is None or not self._accepts_model_optimizer:
+            return self
+        if self._given_optimizer == MODEL_OPTIMIZER:
+            return self
+        algo = copy.copy(self)
+        algo._accepts_model_optimizer = False
+        algo._given_optimizer = name
+        algo.optimizer = algo._make_optimizer(self.optimizer.fused)
+        return algo
+
     def for_builder(self, builder: ModelBuilder) -> Algo:
         """Return an `Algo` that uses the builder's `get_optimizer`, unless the user has chosen an optimizer.
 

@@ -179,15 +179,21 @@ class Job:
 
     def with_mode(self, config: RunConfig, algo: Algo, data: Data) -> Job:
         """The job in the mode of `algo`, with what its caller has changed since `of` was given `data`."""
-        new = Job.of(config, self.topology, algo, self.builder, data, None)
+        data = Job.of(config, self.topology, algo, self.builder, data, None).data
+        val_data = data if self.val_data is self.data else self.val_data
+        return replace(self, config=config, data=data, val_data=val_data).with_algo(algo)
+
+    def with_algo(self, algo: Algo) -> Job:
+        """The job with the mode and the optimizer of `algo`, not yet scaled."""
+        has_scheduler = bool(self.config.scheduler or self.builder.get_scheduler)
         return replace(
             self,
-            config=config,
-            data=new.data,
-            val_data=new.data if self.val_data is self.data else self.val_data,
-            algorithm=new.algorithm,
-            auto_scale=new.auto_scale,
             algo=algo,
+            algorithm=algo.algorithm,
+            optimizer=algo.optimizer,
+            has_user_rate=has_scheduler or algo.has_user_rate,
+            auto_scale=algo.auto_scale(has_scheduler, self.config.has_warmup),
+            scale=None,
         )
 
     @property

@@ -51,6 +51,8 @@ async def follow_earlier_run(transport: Transport, job: Job, cleanup: ExitStack)
     seeds = JobSeeds(**first_seeds) if job.seeds.is_from_script else job.seeds
     job = replace(job, seeds=seeds.continuing(earlier) if earlier else seeds)
     if earlier:
+        if (algo := job.algo.with_stored_optimizer(earlier.get("optimizer"))) is not job.algo:
+            job = job.with_algo(algo)
         loss_rule = replace(job.loss_rule, decision=earlier.get("loss_gets", "none"))
         is_unseeded = isinstance(job.data, PyDatasetData) and SEEDED_BATCHES not in earlier
         job = replace(job, stored_digest=earlier.get("digest"), loss_rule=loss_rule, has_unseeded_order=is_unseeded)

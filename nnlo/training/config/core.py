@@ -116,7 +116,8 @@ class DataArguments(Options):
     )
     batch: int | Literal["all"] = option(
         100,
-        help="samples per batch and worker; with --split-batches, the effective batch size; all: all training samples",
+        help="samples per batch, which the workers share; in a named --mode without --split-batches, samples per "
+        "batch and worker; all: all training samples",
         metavar="N",
         at_least=1,
     )
@@ -133,14 +134,14 @@ class DataArguments(Options):
     shuffle_buffer: int | None = option(
         None,
         help="number of samples to shuffle together (default all if they fit into 256 MiB, else 32 MiB of them, or up "
-        "to 512 MiB for large chunks or files, or for long reads with --split-batches); a worker holds up to twice "
+        "to 512 MiB for large chunks or files, or for long reads with split batches); a worker holds up to twice "
         "as many",
         metavar="N",
         at_least=1,
     )
     shuffle_shards: int | None = option(
         None,
-        help="with --split-batches, number of shards of the shuffle buffer; up to this many workers read the files "
+        help="with split batches, number of shards of the shuffle buffer; up to this many workers read the files "
         "about once in an epoch (default at most 16)",
         metavar="N",
         at_least=1,

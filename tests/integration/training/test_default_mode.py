@@ -1,70 +1,182 @@
-"""On several ranks, `fit` tells a user who has chosen neither `split_batches` nor `mode` how it trains."""
+"""Without a mode, the workers share each batch; some options, data and stored runs name Downpour instead."""
 
 import pytest
 import torch
+import torch.nn.functional as F
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
 
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
+from nnlo.errors import OptionsError
+from nnlo.model import load_model
+from nnlo.resolve.training import ResolvedConfig, training_options
 
-DATA = torch.ones(32, 2), torch.ones(32, 1)
-OPTIONS = {"loss": "mse", "batch": 2, "epochs": 1}
+_GENERATOR = torch.Generator().manual_seed(0)
+X = torch.randn(44, 6, generator=_GENERATOR, dtype=torch.float64)
+Y = X[:, :3].argmax(1)
+BATCH = 11
 
 
-def build():
-    return torch.nn.Linear(2, 1)
+def network():
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(6, 5), nn.Tanh(), nn.Linear(5, 3)).double()
 
 
-def read_explanations(capsys):
-    return [line for line in capsys.readouterr().err.splitlines() if "by default, rank 0" in line]
+def loader():
+    return DataLoader(TensorDataset(X, Y), BATCH)
+
+
+class Builder(nnlo.ModelBuilder):
+    def build_model(self):
+        return network()
+
+
+def fit(ranks=4, data=None, **options):
+    model = network()
+    comm = VirtualWorld(ranks) if ranks > 1 else None
+    return model, nnlo.fit(model, data or loader(), comm=comm, **{"epochs": 2, "verbose": False} | options)
+
+
+def manage(algo, data=None, epochs=2, **options):
+    data = data or loader()
+    manager = nnlo.MPIManager(VirtualWorld(4), data, algo, Builder(None), epochs, None, None, output=None, **options)
+    manager.train()
+    return manager
+
+
+def plain_loop():
+    model = network()
+    optimizer = torch.optim.Adam(model.parameters())
+    for _ in range(2):
+        for x, y in loader():
+            optimizer.zero_grad()
+            F.cross_entropy(model(x), y).backward()
+            optimizer.step()
+    return model
+
+
+def assert_same(model, expected):
+    torch.testing.assert_close(model.state_dict(), expected.state_dict(), rtol=0, atol=1e-12)
+
+
+@pytest.mark.parametrize("ranks", [1, 2, 4])
+def test_fit_takes_the_steps_of_a_plain_loop_with_adam(ranks):
+    assert_same(fit(ranks)[0], plain_loop())
+
+
+def test_an_empty_algo_trains_as_fit_does():
+    assert_same(manage(nnlo.Algo()).model, plain_loop())
+
+
+def test_shuffled_samples_have_one_order_on_any_ranks():
+    assert_same(fit(4, (X, Y), batch=BATCH)[0], fit(1, (X, Y), batch=BATCH)[0])
 
 
 @pytest.mark.parametrize(
-    ("workers", "options", "updates"),
+    "options", [{"sync_every": 2}, {"bucket_mib": 1}, {"batch_shares": [3, 2, 1]}, {"scale": "off"}]
+)
+def test_options_that_shared_batches_can_take_name_no_mode(options):
+    arguments = fit(**options)[1]["arguments"]
+    assert (arguments["mode"], arguments["split_batches"]) == ("allreduce", True)
+
+
+@pytest.mark.parametrize(
+    "options",
     [
-        (2, {}, "asynchronous"),
-        (2, {"lr": 0.001}, "synchronous"),
-        (2, {"synchronous": True}, "synchronous"),
-        (2, {"lr": 0.001, "synchronous": False}, "asynchronous"),
-        (2, {"mode": None, "split_batches": None}, "asynchronous"),
-        (8, {}, "synchronous"),
+        {"split_batches": False},
+        {"synchronous": True},
+        {"synchronous": False},
+        {"pipeline": True},
+        {"n_servers": 2},
+        {"n_masters": 3},
+        {"n_processes": 2},
+        {"scale": "auto"},
+        {"data_split": "even"},
+    ],
+    ids=str,
+)
+def test_an_option_names_downpour_and_the_log_says_which(options, capfd):
+    model, history = fit(5, verbose=True, **options)
+    printed = "".join(capfd.readouterr())
+    assert history["arguments"]["mode"] == "downpour"
+    assert_same(model, fit(5, mode="downpour", **options)[0])
+    reason = printed.partition("mode downpour (because of ")[2].partition(")")[0]
+    assert next(iter(options)) in reason.replace("-", "_")
+
+
+@pytest.mark.parametrize(
+    ("algo", "options"), [({"pipeline": True}, {}), ({}, {"synchronous": True}), ({}, {"num_servers": 2})]
+)
+def test_the_manager_names_downpour_as_fit_does(algo, options):
+    keywords = {name.replace("num_", "n_"): value for name, value in options.items()}
+    assert_same(manage(nnlo.Algo(**algo), **options).model, fit(mode="downpour", **algo, **keywords)[0])
+
+
+def test_options_of_both_algorithms_are_refused_with_the_reason():
+    with pytest.raises(OptionsError, match=r"batch_shares.*because of `?n_servers"):
+        fit(n_servers=2, batch_shares=[1, 2])
+
+
+class Shards(nnlo.Data):
+    shards_itself = True
+
+    def generate_data(self):
+        yield from [(X[:BATCH] + self.worker, Y[:BATCH])] * 2
+
+
+def test_data_that_shard_themselves_name_downpour_unless_batches_must_be_split():
+    assert manage(nnlo.Algo(), Shards(BATCH)).history["arguments"]["mode"] == "downpour"
+    with pytest.raises(OptionsError, match="shards_itself"):
+        manage(nnlo.Algo(), Shards(BATCH), split_batches=True)
+
+
+@pytest.mark.parametrize("first", [{}, {"mode": "downpour", "scale": "off"}])
+def test_a_checkpoint_names_its_algorithm(first, tmp_path):
+    expected = fit(epochs=1, checkpoint=tmp_path, **first)[1]["arguments"]["mode"]
+    history = fit(checkpoint=tmp_path, restore="auto")[1]
+    assert (history["arguments"]["mode"], len(history["epochs"])) == (expected, 2)
+
+
+def test_an_empty_algo_goes_on_with_the_sgd_of_a_checkpoint(tmp_path):
+    manage(nnlo.Algo("sgd"), epochs=1, checkpoint=tmp_path)
+    resumed = manage(nnlo.Algo(), checkpoint=tmp_path, restore="auto")
+    assert resumed.history["arguments"]["optimizer"]["name"] == "sgd"
+    assert_same(resumed.model, manage(nnlo.Algo("sgd")).model)
+
+
+@pytest.mark.parametrize("name", ["mnist", "cifar10", "topclass"])
+@pytest.mark.parametrize(
+    ("options", "mode"),
+    [
+        ({}, "downpour"),
+        ({"lr": 0.1}, "allreduce"),
+        ({"optimizer": "sgd"}, "allreduce"),
+        ({"split_batches": True}, "allreduce"),
     ],
 )
-def test_one_line_says_how_the_weights_were_updated(workers, options, updates, capsys):
-    history = nnlo.fit(build(), DATA, comm=VirtualWorld(1 + workers), **OPTIONS, **options)
-    (line,) = read_explanations(capsys)
-    assert f"{workers} workers each take batches of their own, and updates are {updates}; " in line
-    assert "give split_batches=True" in line
-    assert (history["epochs"][-1]["staleness"]["max"] > 0) == (updates == "asynchronous")
+def test_ready_made_models_name_downpour_only_for_their_own_optimizer(name, options, mode):
+    resolved = ResolvedConfig(load_model(name), None, None, {}, []).with_options(training_options(), options)
+    assert resolved.algo().mode == mode
 
 
-def test_two_ranks_have_only_one_worker(capsys):
-    nnlo.fit(build(), DATA, comm=VirtualWorld(2), **OPTIONS)
-    (line,) = read_explanations(capsys)
-    assert "only one worker computes gradients" in line
+@pytest.mark.slow
+def test_an_empty_algo_takes_the_optimizer_of_a_compiled_keras_model():
+    keras = pytest.importorskip("keras")
+    x, y = X.float().numpy(), X[:, :1].float().numpy()
 
+    def build():
+        model = keras.Sequential([keras.Input((6,)), keras.layers.Dense(1, kernel_initializer="ones")])
+        model.compile(keras.optimizers.RMSprop(0.05), "mse")
+        return model
 
-@pytest.mark.parametrize(
-    "options", [{"split_batches": True}, {"split_batches": False}, {"mode": "downpour"}, {"verbose": False}]
-)
-def test_a_user_who_has_chosen_is_not_told(options, capsys):
-    nnlo.fit(build(), DATA, comm=VirtualWorld(3), **OPTIONS, **options)
-    assert read_explanations(capsys) == []
+    class Compiled(nnlo.ModelBuilder):
+        def build_model(self):
+            return build()
 
-
-def test_a_single_process_is_not_told(capsys):
-    nnlo.fit(build(), DATA, **OPTIONS)
-    assert read_explanations(capsys) == []
-
-
-def test_the_trials_of_a_search_are_not_told(capsys):
-    result = nnlo.search(build, {"lr": [0.01]}, DATA, DATA, trials=1, comm=VirtualWorld(3), **OPTIONS)
-    assert result.best_params == {"lr": 0.01}
-    assert read_explanations(capsys) == []
-
-
-def test_a_fit_within_a_trial_is_not_told(capsys):
-    def objective(trial):
-        return nnlo.fit(build(), DATA, comm=VirtualWorld(3), **OPTIONS, **trial.params)["epochs"][-1]["loss"]
-
-    assert nnlo.search(objective, {"lr": [0.01]}, trials=1).best_params == {"lr": 0.01}
-    assert read_explanations(capsys) == []
+    expected = build()
+    expected.fit(x, y, BATCH, epochs=2, shuffle=False, verbose=0)
+    data = DataLoader(TensorDataset(torch.tensor(x), torch.tensor(y)), BATCH)
+    manager = nnlo.MPIManager(VirtualWorld(4), data, nnlo.Algo(), Compiled(None), 2, None, None, output=None)
+    assert manager.train()["arguments"]["optimizer"]["name"] == "get_optimizer"
+    torch.testing.assert_close(manager.model(torch.tensor(x)), expected(x))
