@@ -117,9 +117,7 @@ class ServerOptions(SyncEveryOptions):
 
     synchronous: bool = option(
         False,
-        help="combine one update from every worker in each step, instead of applying each update on arrival; without "
-        "--mode, a learning rate, scheduler or optimizer of your own gets such steps, which do not wait for slow "
-        "workers",
+        help="combine one update from every worker in each step, instead of applying each update on arrival",
     )
 
 

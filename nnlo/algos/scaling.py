@@ -12,10 +12,10 @@ SGD makes up for them, up to n-fold. `nnlo.algos.local_scaling` has the rules fo
 
 The rate rises linearly from the base rate during a tenth of the run, and for at most the 5 epochs of Goyal et al.
 
-Asynchronous Downpour does not bear the staleness of many workers, least of all with momentum (Mitliagkas et al. 2016,
-arXiv 1605.09774), so its steps become synchronous (Chen et al. 2016, arXiv 1604.00981). Where they cannot, each
-combines K = M / 2 updates, and the rate is divided by the staleness M / K (Zhang et al. 2016, arXiv 1511.05950).
-Optimizers other than SGD then get the cautious sqrt K of You et al. 2020, arXiv 1904.00962.
+Asynchronous Downpour does not bear the staleness of many workers. So each step combines K = M / 2 updates, for which no
+worker waits, and the rate is divided by the staleness M / K (Zhang et al. 2016, arXiv 1511.05950). Optimizers other
+than SGD get the cautious sqrt K of You et al. 2020, arXiv 1904.00962. SGD with momentum keeps its rate, since staleness
+adds to the momentum (Mitliagkas et al. 2016, arXiv 1605.09774).
 
 Neither the extra growth for a short run nor local steps with the model's Adam raise the rate above
 min(0.03, 5 / sqrt N), where the largest layer other than an embedding has N weights. A warning before training says how
@@ -26,12 +26,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from nnlo.algos.base import SyncEveryOptions
 from nnlo.algos.downpour import DownpourOptions
-from nnlo.errors import OptionsError
 from nnlo.optim import OptimizerSpec
 
 #: From this number of workers on, asynchronous steps are too stale.
@@ -75,7 +74,7 @@ class Situation:
         batch: The samples in a batch of one of them.
         is_sgd: Whether `--optimizer` is SGD, with or without momentum.
         given: The options of the mode that the user has set.
-        keeps_steps: Whether asynchronous steps have to stay so, since something counts them or a run goes on.
+        has_momentum: Whether `--optimizer` has a setting `momentum` other than 0.
         batches: The batches of an epoch; infinite until they are known.
         epochs: The length of the run.
         rounds: Its steps of the centre weights, if it goes by those instead.
@@ -89,7 +88,7 @@ class Situation:
     batch: int
     is_sgd: bool = False
     given: Collection[str] = ()
-    keeps_steps: bool = False
+    has_momentum: bool = False
     batches: float = math.inf
     epochs: float = math.inf
     rounds: int | None = None
@@ -152,18 +151,8 @@ def scale_downpour(options: DownpourOptions, situation: Situation) -> Adaptation
         return Adaptation(_synchronous_growth(workers - options.backup_workers, options, situation))
     if options.hogwild or (options.aggregate is None and workers < MANY_WORKERS):
         return Adaptation()
-    if _may_become_synchronous(options, situation):
-        return replace(scale_gradients(options, situation), options={"synchronous": True})
     updates = options.aggregate or workers // 2
     rate = _growth(updates, options, situation, ROOT) / max(1.0, workers / updates)
+    if situation.is_sgd and situation.has_momentum:
+        rate = 1.0
     return Adaptation(max(1.0, rate), {} if options.aggregate else {"aggregate": updates})
-
-
-def _may_become_synchronous(options: DownpourOptions, situation: Situation) -> bool:
-    if situation.keeps_steps or "synchronous" in situation.given or options.aggregate or options.pipeline:
-        return False
-    try:
-        replace(options, synchronous=True)
-    except OptionsError:  # the user has chosen how to treat stale updates
-        return False
-    return True

@@ -18,11 +18,11 @@ from torch import Tensor
 from nnlo.errors import ProtocolError
 from nnlo.tensors.flat import HEADER_BYTES, Arena
 
-FORMAT = struct.Struct("<HHHHqqqifqqq")
+FORMAT = struct.Struct("<HHHHqqqi4xqqq")
 MAGIC = 0x4E02  # "N" and the version of this format
 assert FORMAT.size == HEADER_BYTES
-#: The bits that a header has for `share`.
-SHARE_MASK = 0xFFFF
+#: The bits that a header has for `order_digest`.
+DIGEST_MASK = 0xFFFF
 
 
 class Kind(IntEnum):
@@ -70,7 +70,6 @@ class Flag:
     SIGNALLED = 32  # the sender has caught a signal that asks the job to stop
     UNREAD = 64  # the update's batch could not be read, so there is no vector
     CONTROL = 128  # rank 0: receive new settings before you process this
-    REASSIGN = 256  # master: this span of batches replaces all that you have
     FINISHED = 512  # with FULL_REPORT: this round has completed the last epoch or round; with SAVE: all epochs are done
     STOPPING = 1024  # master, with SAVE: training ends with this checkpoint, and no further update is applied
     WAIT = 2048  # master, with the weights for an update: ask again before you compute the update after it
@@ -90,9 +89,7 @@ class Header:
     size of the whole message. `epoch`, `first` and `count` are the span of batches that an update covers or a reply
     assigns. `busy_us` is the time that the sender spent on computing the update, in microseconds.
 
-    Two fields are for workers that may differ in speed (see `roles.server.pacer`). `seconds` is the time that an update
-    has taken, with the reading of its batches. A reply's `share` multiplies the number of batches in the next update.
-    An update with `Flag.EXHAUSTED` has the low 16 bits of the digest of its epoch's order in `share`.
+    An update with `Flag.EXHAUSTED` has the low 16 bits of the digest of its epoch's order in `order_digest`.
     """
 
     kind: Kind
@@ -104,8 +101,7 @@ class Header:
     first: int = 0
     count: int = 0
     busy_us: int = 0
-    seconds: float = 0.0
-    share: int = 1
+    order_digest: int = 0
 
     @property
     def has_payload(self) -> bool:
@@ -114,19 +110,19 @@ class Header:
 
     def write(self, memory: memoryview | bytearray) -> None:
         FORMAT.pack_into(
-            memory, 0, MAGIC, self.kind, self.flags, self.share, self.version, self.samples,
-            self.nbytes, self.epoch, self.seconds, self.first, self.count, self.busy_us,
+            memory, 0, MAGIC, self.kind, self.flags, self.order_digest, self.version, self.samples,
+            self.nbytes, self.epoch, self.first, self.count, self.busy_us,
         )  # fmt: skip
 
     @classmethod
     def read(cls, memory: memoryview | bytes) -> Header:
         fields = FORMAT.unpack_from(memory)
-        magic, kind, flags, share, version, samples, nbytes, epoch, seconds, first, count, busy_us = fields
+        magic, kind, flags, order_digest, version, samples, nbytes, epoch, first, count, busy_us = fields
         if magic != MAGIC:
             raise ProtocolError(f"a message opens with {magic:#x}, not {MAGIC:#x}: do all ranks run the same nnlo?")
         if kind not in KINDS or flags > Flag.ALL:
             raise ProtocolError(f"a message that this nnlo does not know ({kind}, {flags}): update it on all ranks")
-        return cls(KINDS[kind], flags, version, samples, nbytes, epoch, first, count, busy_us, seconds, share)
+        return cls(KINDS[kind], flags, version, samples, nbytes, epoch, first, count, busy_us, order_digest)
 
 
 NUMBER = torch.float64.itemsize

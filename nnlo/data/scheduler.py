@@ -272,17 +272,6 @@ class BatchScheduler:
                 return
         raise ValueError(f"worker {worker} was not assigned {covered}")
 
-    def transfer(self, giver: int, taker: int, count: int) -> None:
-        """Assign the last `count` batches of one worker to another."""
-        spans = self.assigned[giver]
-        while count:
-            last = spans.pop()
-            moved = min(count, last.count)
-            if moved < last.count:
-                spans.append(BatchSpan(last.epoch, last.first, last.count - moved))
-            self._add_assignment(taker, BatchSpan(last.epoch, last.stop - moved, moved))
-            count -= moved
-
     def mark_exhausted(self, worker: int, epoch: int) -> None:
         """Note that a worker's own generator has no more batches in `epoch`."""
         self.assigned[worker] = [span for span in self.assigned[worker] if span.epoch != epoch]

@@ -113,7 +113,7 @@ class ResultsRecorder(NodeCallback):
         job = self._view.job
         rounds = self.rounds[logs["samples"]]
         every = job.validate_every or 1
-        is_due = not rounds or rounds * job.round_batches // every > (rounds - 1) * job.round_batches // every
+        is_due = not rounds or rounds * job.step_batches // every > (rounds - 1) * job.step_batches // every
         self._last = logs
         if is_due and not self._is_solo:
             self._record([name for name in self._options.metrics if not self._is_only_at_end(name)])

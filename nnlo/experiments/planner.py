@@ -277,7 +277,7 @@ class ExperimentPlanner:
             manager.job = replace(manager.job, val_data=copy.copy(manager.job.val_data))
             manager.job.val_data.batch_size = val_batch
         if "validate_every" not in run.options and manager.job.config.training.validation_freq is None:
-            interval = options.batches_between(manager.job.round_batches)
+            interval = options.batches_between(manager.job.step_batches)
             manager.job = replace(manager.job, validate_every=interval)
         return manager
 

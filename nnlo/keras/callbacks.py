@@ -273,7 +273,7 @@ class KerasCallbacks(ScoreKeeper):
         variables = self._optimizer.variables
         steps = self.manager.recorder.total_steps
         if job.algorithm.worker_optimizer is not None:
-            steps = steps * job.round_batches // job.topology.workers
+            steps = steps * job.step_batches // job.topology.workers
         values = (self._compiled and self._compiled.stepped) or [variable._value for variable in variables]
         owners = [self._optimizer, *list_parts(self._optimizer)]
         state = {}

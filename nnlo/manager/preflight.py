@@ -324,7 +324,6 @@ async def build_rank(
     job = apply_whole(job, train_data, warns=transport.rank == 0)
     plan = await run_on_all(transport, partial(plan_gathers, job, plan))
     plan = await run_on_all(transport, partial(plan_shared_weights, job, plan))
-    plan = replace(plan, may_pace=_may_pace(job, train_data) and not transport.is_one_process)
     leader = transport.peers[node.team[0]] if node.team else transport.id
     numbers = map(job.topology.rank_with_one_server, (transport.id, leader))
     own_seed, team_seed = (derive_seed(job.seed, SeedPurpose.RANK, number) for number in numbers)
@@ -372,18 +371,6 @@ def _check_algorithm(job: Job, uses_devices: bool) -> ExchangePlan:
     return ExchangePlan.of(job.algorithm, job.topology.workers)
 
 
-def _may_pace(job: Job, train_data: TrainingDataPlan) -> bool:
-    """Whether nnlo has made the steps synchronous, and nothing needs them to wait for every worker.
-
-    An aggregator waits for its workers, a record holds no times, and nobody can take over a worker's own data.
-    """
-    if job.scale is None or not job.scale.options.get("synchronous"):
-        return False
-    is_ordered = job.config.replay.record is not None or job.config.replay.replay is not None
-    shares_batches = len(train_data.epoch_batches) < job.topology.workers
-    return shares_batches and job.topology.masters == 1 and not is_ordered
-
-
 def _check_mixed_devices(job: Job) -> None:
     if job.algorithm.pattern is Pattern.COLLECTIVE and job.collective.draws_in_merge:
         raise OptionsError("CPUs and GPUs would decide tied votes differently: give all workers the same --device")
@@ -423,7 +410,6 @@ async def _with_shared_store(context: RankContext, job: Job) -> RankContext:
     plan = context.plan
     layout = context.layout
     gains = job.config.scheduler_interval == "epoch"  # else the master has to see every step anyway
-    gains &= not (job.counts_batches and job.rounds)
     if group is None or not (plan.is_in_place or (gains and _can_use_shared_store(group, job, plan))):
         return context
     optimizer_bytes = 0

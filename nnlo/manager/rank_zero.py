@@ -26,11 +26,9 @@ from nnlo.manager.resume.old_scores import review_old_scores, warn_of_fresh_star
 from nnlo.manager.setup.instances import keep_trained_state, log_separate_states
 from nnlo.manager.setup.lightning import list_stand_ins
 from nnlo.manager.setup.own_model import collect_local_state
-from nnlo.manager.start_lines import find_rate
 from nnlo.model.local_state import LocalState
 from nnlo.reporting.advice import announce_server_wait
 from nnlo.reporting.data_advice import advise_on_reading
-from nnlo.reporting.few_steps import warn_of_few_steps
 from nnlo.reporting.files import OutputFiles
 from nnlo.reporting.loggers.run_log import RunLogger
 from nnlo.reporting.profiling.session import ProfilingSession
@@ -157,7 +155,6 @@ async def _train(
         guard.verify()
         coordinator.failure = coordinator.failure or (None if job.kind.is_loop else _untrained_error(history))
         _record_outcome(coordinator, state, history)
-        _warn_if_still_learning(coordinator, context, history)
         restore_best = None
         # Not after a preemption or a lost rank, from which a restart goes on.
         rescues_best = bool(best and best.state_dict()) and type(coordinator.failure) is TrainingError
@@ -282,19 +279,6 @@ def _record_outcome(coordinator: Coordinator, state: RunState, history: History)
         history["stop_reason"] = state.stop_reason or "a callback"
     if stopped and not (state.stop_at_once or coordinator.failure):
         coordinator.validation.close_partial_epoch(coordinator)
-
-
-def _warn_if_still_learning(coordinator: Coordinator, context: RankContext, history: History) -> None:
-    """Warn if a run with fewer steps than one process has used up its epochs while its loss was falling."""
-    curve = coordinator.recorder.loss_curve
-    epochs = history["epochs"]
-    if curve is None or history["outcome"] != "done" or not curve.is_falling([entry["loss"] for entry in epochs]):
-        return
-    job = coordinator.job
-    spec = job.torch_optimizer
-    optimizer = context.optimized.optimizer_name or (spec.name if spec else "")
-    rate = max(find_rate(job, context), *(entry["lr"] or 0.0 for entry in epochs), 0.0)
-    warn_of_few_steps(job, coordinator.recorder.total_steps, coordinator.batches_done, optimizer, rate)
 
 
 async def _complete_weights(

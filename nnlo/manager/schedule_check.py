@@ -1,6 +1,6 @@
-"""Warns of a learning rate schedule that does not end when the training does.
+"""Counts the steps of a run for the log, and warns of a learning rate schedule that does not end with them.
 
-A resumed run is not checked.
+The schedule of a resumed run is not checked.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ import math
 
 from nnlo.algos import Pattern
 from nnlo.data.plan import TrainingDataPlan
+from nnlo.data.scheduler import UNBOUNDED
 from nnlo.logs import LOG
 from nnlo.optim.scheduler_length import SchedulerLength
 from nnlo.text.formatting import pluralize
@@ -28,16 +29,48 @@ def has_known_steps(job: Job) -> bool:
 
 def count_epoch_steps(job: Job, data: TrainingDataPlan) -> int:
     """The steps of an epoch that a scheduler can go by."""
-    return _divide_epoch(job, data, job.round_batches)
+    return _divide_epoch(job, data, job.step_batches)
 
 
 def describe_epoch_steps(job: Job, data: TrainingDataPlan) -> str:
     """The steps of an epoch, for the log."""
-    counted = count_epoch_steps(job, data)
-    taken = _divide_epoch(job, data, job.step_batches) if job.counts_batches else counted
-    if counted != taken and job.config.scheduler_interval == "step":
-        return f"{counted} steps an epoch for the scheduler, {taken} for the optimizer"
-    return f"{pluralize(taken, 'step')} an epoch"
+    return f"{pluralize(count_epoch_steps(job, data), 'step')} an epoch"
+
+
+def describe_fewer_steps(job: Job, data: TrainingDataPlan) -> str:
+    """The line for the log if the workers take fewer steps than one process with the same options; else ""."""
+    if job.topology.workers == 1 or job.splits_batches or job.data.is_full_batch or job.rounds is not None:
+        return ""
+    batches, epochs = job.kind.count_epoch() if job.kind.count_epoch else (data.batches, job.epochs)
+    has_local_steps = _has_local_steps(job)
+    plain = math.ceil(batches / (1 if has_local_steps else job.algorithm.sync_every))
+    step_batches = _count_step_batches(job)
+    steps = math.ceil(batches / step_batches) if job.kind.is_loop else _divide_epoch(job, data, step_batches)
+    if steps >= plain or batches >= UNBOUNDED:
+        return ""
+
+    def describe(epoch_steps: int) -> str:
+        if epochs is None:
+            return f"{pluralize(epoch_steps, 'step')} an epoch"
+        return pluralize(epochs * epoch_steps, "step") + (f" ({epoch_steps:,} an epoch)" if epochs > 1 else "")
+
+    subject = "each worker" if has_local_steps else "this run"
+    about = "" if has_known_steps(job) and not data.generated_batches else "about "
+    counts = f"{subject} takes {about}{describe(steps)}, where one process takes {describe(plain)}"
+    return f"with {job.topology.workers} workers, {counts}"
+
+
+def _has_local_steps(job: Job) -> bool:
+    """Whether each worker steps weights of its own after each of its batches."""
+    algorithm = job.algorithm
+    return job.optimizer is None or algorithm.worker_optimizer is not None or algorithm.pattern is Pattern.GOSSIP
+
+
+def _count_step_batches(job: Job) -> int:
+    """The batches that all workers compute for one step of an optimizer."""
+    if _has_local_steps(job):
+        return job.topology.workers
+    return job.step_batches if job.algorithm.synchronous else job.step_batches * job.server.aggregate
 
 
 def _divide_epoch(job: Job, data: TrainingDataPlan, step_batches: int) -> int:
@@ -56,7 +89,7 @@ def _divide_epoch(job: Job, data: TrainingDataPlan, step_batches: int) -> int:
 def _count_steps(job: Job, data: TrainingDataPlan, step_batches: int) -> tuple[int, int]:
     """The steps of the run, if each takes `step_batches` batches; and how many of them have fewer batches."""
     if job.rounds is not None:
-        return math.ceil(job.rounds * job.round_batches / step_batches), 0
+        return math.ceil(job.rounds * job.step_batches / step_batches), 0
     has_remainder = data.batches > step_batches and data.batches % step_batches
     return job.epochs * _divide_epoch(job, data, step_batches), job.epochs if has_remainder else 0
 
@@ -65,7 +98,7 @@ def check_scheduler(job: Job, data: TrainingDataPlan, length: SchedulerLength | 
     """Warn if the scheduler that rank 0 steps has a length that does not fit the run."""
     if length is None:
         return
-    steps, rounding = _count_steps(job, data, job.round_batches)
+    steps, rounding = _count_steps(job, data, job.step_batches)
     if job.config.scheduler_interval == "step":
         if has_known_steps(job) and not length.fits(steps, rounding):
             LOG.warning("%s, and this run has %d: %s", length, steps, length.advise(steps))
@@ -81,13 +114,6 @@ def check_optimizer_schedule(job: Job, data: TrainingDataPlan, length: Scheduler
     """Warn if a schedule within the optimizer, which counts the optimizer's own steps, does not fit the run."""
     if length is None or not has_known_steps(job):
         return
-    algorithm = job.algorithm
-    if algorithm.worker_optimizer is not None or algorithm.pattern is Pattern.GOSSIP:
-        step_batches = job.topology.workers
-    elif algorithm.synchronous:
-        step_batches = job.step_batches
-    else:
-        step_batches = job.step_batches * job.server.aggregate
-    steps, rounding = _count_steps(job, data, step_batches)
+    steps, rounding = _count_steps(job, data, _count_step_batches(job))
     if not length.fits(steps, rounding):
         LOG.warning("%s, and this run has %d: %s", length, steps, length.advise(steps))

@@ -54,7 +54,12 @@ from nnlo.manager.resume.load import is_restart, load_checkpoint, open_checkpoin
 from nnlo.manager.resume.load_hooks import needs_load_hooks, run_hooks_on_all
 from nnlo.manager.resume.take_over import earlier_fingerprint, follow_earlier_run
 from nnlo.manager.resume.validation_data import describe_validation
-from nnlo.manager.schedule_check import check_optimizer_schedule, check_scheduler, describe_epoch_steps
+from nnlo.manager.schedule_check import (
+    check_optimizer_schedule,
+    check_scheduler,
+    describe_epoch_steps,
+    describe_fewer_steps,
+)
 from nnlo.manager.setup.batch_cut import prepare_shares, prepare_sizes
 from nnlo.manager.setup.generator_setup import follow_torch_group
 from nnlo.manager.setup.instances import keep_trained_state
@@ -451,6 +456,8 @@ class Session:
             announce(describe_computing(assignment.gpu_models, exchange), job.config.verbose)
             if reading := describe_repeated_reading(job, context.train_data):
                 announce(reading, job.config.verbose)
+        if fewer_steps := describe_fewer_steps(job, context.train_data):
+            announce(fewer_steps, job.config.verbose)
         LOG.debug("exchange: %s", context.plan)
         log_assignment(self.job.config.devices, assignment)
 
@@ -499,10 +506,11 @@ class Session:
         if attempts := self.state.guard.list_attempts():
             history["attempts"] = attempts
         if job.scale:
-            announce(job.scale.describe(), job.config.verbose)
+            keeps_rate = job.auto_scale is not None and job.auto_scale.keeps_rate
+            announce(f"{'as in the saved run' if keeps_rate else '--scale auto'}: {job.scale}", job.config.verbose)
             history["scale"] = job.scale.recorded()
             history["arguments"] |= job.scale.options
-            if not job.scale.keeps_recipe:
+            if not keeps_rate:
                 history["arguments"]["scale"] = "auto"
         elif job.auto_scale and job.auto_scale.is_explicit:
             LOG.info("--scale auto: nothing to change for this mode and number of workers")

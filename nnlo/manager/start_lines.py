@@ -30,7 +30,7 @@ def _describe_optimizer(job: Job, context: RankContext) -> str:
 
 
 def _describe_rate(job: Job, context: RankContext) -> str:
-    rate = find_rate(job, context)
+    rate = _find_rate(job, context)
     if math.isnan(rate):
         return ""
     if job.scale and job.scale.rate != 1:
@@ -38,7 +38,7 @@ def _describe_rate(job: Job, context: RankContext) -> str:
     return f"learning rate {rate:g}"
 
 
-def find_rate(job: Job, context: RankContext) -> float:
+def _find_rate(job: Job, context: RankContext) -> float:
     """The first group's rate, before any schedule; NaN if the optimizer has none."""
     model = context.optimized
     if job.kind.initial_rate is not None:

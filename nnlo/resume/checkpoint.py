@@ -11,6 +11,7 @@ from typing import Any
 
 from nnlo.data.order.replay_check import Orders
 from nnlo.errors import DataError
+from nnlo.migrations.chosen_steps import upgrade_version
 from nnlo.migrations.master_state import add_score_rules, upgrade_master
 from nnlo.resume.state import MasterState, RunRecord, WorkerState
 from nnlo.storage.checkpoint.serialize import Tree, read_outline
@@ -21,12 +22,18 @@ from nnlo.training.job import Job
 
 
 class RestoredCheckpoint:
-    """A checkpoint to resume from. Rank 0's part is read, given today's form and parsed once, here."""
+    """A checkpoint to resume from. Rank 0's part is read, given today's form and parsed once, here.
 
-    def __init__(self, saved: SavedCheckpoint) -> None:
+    Args:
+        saved: The files.
+        counts_updates: `Job.counts_updates` of the job that resumes.
+    """
+
+    def __init__(self, saved: SavedCheckpoint, counts_updates: bool = False) -> None:
         master = saved.read_tree(MASTER_FILE)
         record = saved.read_tree(RECORD_FILE)
         upgrade_master(master, record["history"])
+        self._version_growth = upgrade_version(master, record["history"]) if counts_updates else 0
         add_score_rules(record)
         self.checkpoint = saved
         self.master = MasterState(master)
@@ -34,7 +41,7 @@ class RestoredCheckpoint:
         self.history = self.record.history
         self.num_epochs = len(self.history["epochs"])
         self.provenance: Provenance = saved.provenance
-        self.rounds: int = saved.manifest.get("rounds", 0)
+        self.rounds: int = saved.manifest.get("rounds", 0) + self._version_growth
         self.is_over = bool(saved.manifest["over"])  # whether the training has ended with this checkpoint
         self.ranks: int = self.history["ranks"]
         self.worker_numbers = list(filter(self.has_worker, range(1, self.ranks)))  # of the saved states
@@ -81,19 +88,13 @@ class RestoredCheckpoint:
         epoch = self.checkpoint.manifest["epoch"]  # 0 throughout a loop that only counts steps
         return f"{self.checkpoint.folder}: " + (f"epoch {epoch:.4g}, step {step}" if epoch else f"step {step}")
 
-    def count_rounds(self, job: Job) -> int:
-        """The steps so far, as the job's `rounds` and schedulers count them."""
-        if job.counts_batches and self.master.applied_batches is not None:
-            return self.master.applied_batches // job.round_batches
-        return self.rounds
-
     def finished_reason(self, job: Job) -> str | None:
         """Why nothing is left to train with the job's epochs or rounds and its stopping rules; None if something is."""
         epochs = job.epochs
         if job.kind.has_all_steps(self.master.loop_step):
             return "all steps are done: give run.steps() more to go on"
         if job.rounds is not None:
-            if job.is_last_step(self.count_rounds(job)):
+            if job.is_last_step(self.rounds):
                 return f"all {job.rounds} rounds are done: ask for more --rounds to go on"
         elif self.master.epochs_closed >= epochs:
             return f"all {epochs} epochs are done: ask for more --epochs to go on"
@@ -117,7 +118,10 @@ class RestoredCheckpoint:
 
     def read_worker(self, number: int) -> WorkerState:
         """Read the state of worker `number`. Raises DataError if it is damaged."""
-        return WorkerState(self.checkpoint.read_tree(worker_file(number)))
+        tree = self.checkpoint.read_tree(worker_file(number))
+        if self._version_growth:
+            tree["version"] += self._version_growth
+        return WorkerState(tree)
 
     def has_local_state(self) -> bool:
         """Whether `read_local_state` gives anything; this reads no tensor. Raises DataError."""

@@ -75,8 +75,6 @@ def fingerprint(
     """What a checkpoint or a record stores to recognise the job that wrote it; `as_earlier`, to compare them."""
     algorithm = job.algorithm
     classes = job.config.data_loading.classes or "all"
-    # The steps of a single worker are not stale, so its recipe may go on with synchronous steps of several.
-    is_undecided = job.auto_scale and job.auto_scale.is_for_recipe and job.topology.workers == 1 and not job.scale
     has_own_order = job.config.facts[OWN_ORDER] or job.has_unseeded_order
     may_gather_loss = not job.kind.own_loss and (job.splits_batches or job.data.is_full_batch)
     return {
@@ -85,7 +83,7 @@ def fingerprint(
         **_mode_fingerprint(algorithm),
         "amp": job.amp and str(job.amp).removeprefix("torch."),
         "pipeline": job.is_pipelined,
-        **({} if is_undecided else {"synchronous": algorithm.synchronous}),
+        "synchronous": algorithm.synchronous,
         "feedback": algorithm.codec is not None and algorithm.feedback,
         "exchange": algorithm.pattern.value,
         "graph": algorithm.pattern is Pattern.GOSSIP and job.gossip.is_tied_to_graph and str(job.gossip.graph),

@@ -52,7 +52,7 @@ def has_trained_rates(job: Job, restored: RestoredCheckpoint, use: OptimizerUse,
     have_moved = _have_rates_moved(control)
     if not (have_moved or may_change_rates):
         return False
-    return not use.has_scripts_rates(first, restored.count_rounds(job), have_moved)
+    return not use.has_scripts_rates(first, restored.rounds, have_moved)
 
 
 def _have_rates_moved(control: Tree) -> bool:
@@ -187,6 +187,6 @@ def _count_steps(job: Job, restored: RestoredCheckpoint, batches: int) -> int:
     history = restored.history
     ranks = {part["ranks"] for part in (history, *history.get("restored", ()))}
     if job.rounds is not None or job.splits_batches or job.data.is_full_batch or ranks == {job.topology.size}:
-        return restored.count_rounds(job)
+        return restored.rounds
     within_epoch = max(0, restored.master.batches_done - restored.master.epochs_closed * batches)
-    return restored.master.epochs_closed * math.ceil(batches / job.round_batches) + within_epoch // job.round_batches
+    return restored.master.epochs_closed * math.ceil(batches / job.step_batches) + within_epoch // job.step_batches

@@ -48,7 +48,6 @@ class MasterState:
         self.attributes: dict[str, str] = tree.get("control", {}).get("attributes", {})  # that callbacks have set
         self.initial_rates: list[Any] = tree.get("control", {}).get("initial_lrs", [])
         self.step_log: Tree = tree.get("step_log")
-        self.loss_curve: Tree = tree.get("loss_curve")
         self.deferred_validation: Tree = tree.get("validation")
 
         # With a parameter server.
@@ -57,8 +56,6 @@ class MasterState:
         self.has_deltas = bool(self.store and self.store.get("moves"))
         self.scheduler: Tree = tree.get("dealer")
         self.awaiting_weights: list[int] = tree["owed"] if self.store else []
-        self.has_unequal_speeds: bool | None = tree.get("unequal")  # None without a pacer
-        self.applied_batches: int | None = tree.get("applied_batches")
 
         self.workers: int = (tree["dealer"] if self.store else tree)["workers"]
         self.peer_steps: int = 0 if self.store else tree["steps"]

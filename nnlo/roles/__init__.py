@@ -6,9 +6,6 @@ Some jobs differ from the plain exchange with a parameter server:
   weights itself. It appends to a journal (`roles/shared_store.py`), from which the master counts the step.
   The optimizer's state is shared too. With the user's own optimizer class or step hooks, workers send their gradients
   to the master instead.
-- Paced steps, if `training/scale.py` has made the steps synchronous and the `SpeedMonitor` finds that workers differ.
-  The `Pacer` (`roles/server/pacer.py`) gives each worker a share of the step by its speed, and late updates are
-  discarded.
 - Several servers. A `ShardedChannel` cuts the update into slices, and joins those of the reply. Rank 0's `LeadStore`
   orders the other servers to repeat each of its steps and replies.
 - Gossip. A `NeighbourExchange` brings the neighbours' vectors, which the algorithm mixes. Statistics and decisions

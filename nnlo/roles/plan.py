@@ -79,7 +79,6 @@ class ExchangePlan:
         reply: What a reply holds.
         backend: How an update reaches the centre weights.
         backup_workers: The number of updates that a synchronous step does not wait for.
-        may_pace: Synchronous steps stop waiting for all workers if these differ in speed; see `roles.server.pacer`.
         idles_at_sync_points: `Flag.EXHAUSTED` says that a worker waits for a sync point, as under a custom loop.
         reply_into_weights: A reply may arrive in the memory that the model computes with.
         weights_stay_fixed: A worker leaves its weights as the last reply has set them.
@@ -110,7 +109,6 @@ class ExchangePlan:
     reply: ReplyContent = ReplyContent.WEIGHTS
     backend: Backend = Backend.MESSAGES
     backup_workers: int = 0
-    may_pace: bool = False
     idles_at_sync_points: bool = False
     reply_into_weights: bool = False
     weights_stay_fixed: bool = False

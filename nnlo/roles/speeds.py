@@ -1,4 +1,4 @@
-"""The speeds of workers: whether they differ, and how many updates each should compute in a synchronous step."""
+"""The speeds of workers, and whether they differ."""
 
 from __future__ import annotations
 
@@ -7,8 +7,6 @@ import statistics
 from collections import defaultdict, deque
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
-
-import numpy as np
 
 #: A worker's time is the median of this many recent times, so that one stall or one short batch does not count.
 _RECENT_TIMES = 3
@@ -20,14 +18,6 @@ _LEAST_NOISE = 0.1
 _TOLERANCE = 1.5
 #: Workers are unequal once a worker's evidence adds up to this multiple of the noise.
 _THRESHOLD = 7.0
-#: The norm of this order estimates the longest of several times that vary by 10 %.
-_NORM_ORDER = 18
-#: The number of lengths of a step to choose from.
-_CANDIDATES = 48
-#: A step has at most so many updates more than there are workers: fewer and larger steps would cost accuracy.
-_MOST_EXTRA_UPDATES = 4
-#: The critical batch size, in updates, is taken to be the number of workers, but at least this number.
-_LEAST_CRITICAL_UPDATES = 16
 
 
 class Patience(NamedTuple):
@@ -61,11 +51,6 @@ class SpeedMonitor:
         self._deviations: dict[int, float] = {}  # in the last step
         self._noises: deque[float] = deque(maxlen=16)
         self._evidence: dict[tuple[int, int], tuple[float, float]] = {}  # its sum and seconds, by worker and sign
-
-    @property
-    def seem_equal(self) -> bool:
-        """Whether the workers have been compared in some steps, and were not found to differ."""
-        return len(self._noises) >= _RECENT_TIMES and not self.are_unequal
 
     @property
     def noise(self) -> float:
@@ -111,51 +96,3 @@ class SpeedMonitor:
                 # Evidence that has fallen to 0 is forgotten with its seconds. The cap lets it fade soon after a stall.
                 if total > 0:
                     self._evidence[worker, sign] = (min(total, 1.0), seconds)
-
-
-class StepPlan(NamedTuple):
-    """How long a step is expected to take, and each worker's number of updates in it: 0 for one too slow."""
-
-    seconds: float
-    shares: dict[int, int]
-
-
-def plan_step(times: Mapping[int, float], keeps_size: bool = False) -> StepPlan:
-    """Choose the length of a step with which training advances fastest.
-
-    A step of K updates gains K / (K + C) of what one with infinitely many would, where C updates make the critical
-    batch size (McCandlish et al. 2018, arXiv 1812.06162).
-
-    A short step leaves out the slow workers, and in a long step the fast workers compute several updates. Each length
-    between the fastest and the slowest worker's time is rated by its gain per second.
-
-    Args:
-        times: The seconds that each worker needs for an update.
-        keeps_size: Whether a step is to have about as many updates as there are workers, and no more. At a fixed rate,
-            larger steps would learn less in an epoch, and smaller ones would be noisier.
-    """
-    seconds = np.array(list(times.values()))
-    shortest = seconds.min()
-    relative = seconds / shortest
-    # All candidates are rated at once: `shares` has a row for each length and a column for each worker. The margin
-    # keeps rounding from taking an update that fits exactly, such as the slowest worker's in the longest step.
-    lengths = np.geomspace(1, relative.max(), _CANDIDATES) * (1 + 1e-6)
-    shares = np.floor(lengths[:, None] / relative)
-
-    # Every worker that keeps up has its first update. Further ones are cut in proportion, to fit the step's limit.
-    extra = np.maximum(shares - 1, 0)
-    shares -= extra
-    most_updates = len(times) if keeps_size else len(times) + _MOST_EXTRA_UPDATES
-    room = most_updates - shares.sum(axis=1, keepdims=True)
-    shares += np.floor(extra * room / np.maximum(room, extra.sum(axis=1, keepdims=True)).clip(min=1))
-
-    # A step ends with its last worker, and the more workers are busy until the end, the later that is by chance. So a
-    # norm stands for the maximum. It is taken of fractions of the length, whose high powers cannot overflow.
-    durations = lengths * np.linalg.norm(shares * relative / lengths[:, None], _NORM_ORDER, axis=1)
-    updates = shares.sum(axis=1)
-    best = np.argmax(updates / (updates + max(len(times), _LEAST_CRITICAL_UPDATES)) / durations)
-
-    # A step without the slow workers has fewer updates. To keep its size, the others compute their shares again.
-    repeats = most_updates // updates[best] if keeps_size else 1
-    by_worker = dict(zip(times, map(int, repeats * shares[best]), strict=True))
-    return StepPlan(float(repeats * durations[best] * shortest), by_worker)

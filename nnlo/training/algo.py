@@ -8,8 +8,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from torch.optim import SGD
-
 from nnlo import combinations as terms
 from nnlo.algos import MODES, Algorithm, Mode, Pattern, ServerAlgorithm
 from nnlo.algos.worker_optimizer import WorkerOptimizerOptions
@@ -371,17 +369,11 @@ class Algo:
             has_scheduler: Whether the user gives a scheduler, which then sets the learning rate.
             has_warmup: Whether the user gives a warm-up, so that nnlo adds none.
         """
-        gives_rate = has_scheduler or self.has_user_rate
-        is_for_recipe = False
-        if self.recipe_defaults is not None:
-            is_for_recipe = gives_rate or _is_sgd_with_momentum(self.optimizer)
-        keeps_rate = gives_rate and not self._scale
-        if self._scale == "off" or (keeps_rate and not is_for_recipe):
+        if self._scale == "off":
             return None
+        keeps_rate = (has_scheduler or self.has_user_rate) and not self._scale
         given = {name for name, value in self.chosen.items() if value is not None}
-        return AutoScale(
-            MODES[self.mode], self.mode_options, given, self._scale == "auto", not has_warmup, is_for_recipe, keeps_rate
-        )
+        return AutoScale(MODES[self.mode], self.mode_options, given, self._scale == "auto", not has_warmup, keeps_rate)
 
     def recorded(self) -> dict[str, Any]:
         """Return the settings as plain values, for the history."""
@@ -417,12 +409,6 @@ def brings_rate(optimizer: GivenOptimizer | None) -> bool:
     if not callable(optimizer):
         return optimizer == MODEL_OPTIMIZER
     return not (isinstance(optimizer, type) and optimizer.__module__.startswith("torch.optim."))
-
-
-def _is_sgd_with_momentum(optimizer: OptimizerSpec | None) -> bool:
-    if optimizer is None or optimizer.kind is None:
-        return False
-    return issubclass(optimizer.kind.torch_class, SGD) and bool(optimizer.settings.get("momentum"))
 
 
 def _changed_options(options: Options | None) -> dict[str, Any]:

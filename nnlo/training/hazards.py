@@ -34,10 +34,10 @@ def estimate_staleness(job: Job) -> float:
     return updates / (options.aggregate or 1)
 
 
-def _advise_synchronous(job: Job) -> str:
-    """What to write to make a job's asynchronous steps synchronous."""
+def _advise_fresh_gradients(job: Job) -> str:
+    """What to leave out, so that the workers share each batch."""
     flags = [flag for flag in map(flag_of, ASYNCHRONOUS_OPTIONS) if job.config.facts.get(flag)]
-    return "give --synchronous" + (f" in place of {' and '.join(flags)}" if flags else "")
+    return f"leave out {' and '.join(['--mode downpour', *flags])}, so that the workers take the steps of one process"
 
 
 def warn_of_stale_momentum(job: Job, group: Mapping[str, Any], is_resumed: bool) -> None:
@@ -53,7 +53,7 @@ def warn_of_stale_momentum(job: Job, group: Mapping[str, Any], is_resumed: bool)
         limit *= _DIVISOR_GAIN
     if not momentum or staleness * momentum < limit * (1 - momentum):
         return
-    cure = _advise_synchronous(job)
+    cure = _advise_fresh_gradients(job)
     if is_resumed:
         cure = f"start a new run from these --weights, and {cure}"
     LOG.warning(

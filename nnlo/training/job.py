@@ -276,6 +276,14 @@ class Job:
         """The number of centre steps to train for; None to go by epochs."""
         return self.config.training.rounds
 
+    @property
+    def counts_updates(self) -> bool:
+        """Whether the job's length, schedule or moving average goes by steps, and every worker's update is a step."""
+        config = self.config
+        counts_steps = self.rounds is not None or config.ema is not None or config.scheduler_interval == "step"
+        counts_steps |= (config.warmup_steps or 0) >= 1
+        return counts_steps and not self.algorithm.synchronous and self.topology.masters == 1
+
     def scaled(
         self,
         earlier: Mapping[str, Any] | None,
@@ -301,15 +309,11 @@ class Job:
             return self
         kind = self.optimizer.kind if self.optimizer else None
         is_sgd = kind is not None and issubclass(kind.torch_class, torch.optim.SGD)
-        counts_steps = (
-            self.rounds is not None or self.config.ema is not None or self.config.scheduler_interval == "step"
-        )
-        counts_steps |= (self.config.warmup_steps or 0) >= 1
         situation = Situation(
             self.topology.workers,
             self.data.batch_size,
             is_sgd,
-            keeps_steps=counts_steps,
+            has_momentum=bool(self.optimizer and self.optimizer.settings.get("momentum")),
             batches=batches,
             epochs=self.epochs,
             rounds=self.rounds,
@@ -395,7 +399,7 @@ class Job:
             factor = self.config.schedule.factor(epoch, epochs)
         else:
             epoch_steps = self.rounds / epochs if self.rounds else self.epoch_steps
-            in_full_steps = self.epoch_steps * self.round_batches * self.data.batch_size
+            in_full_steps = self.epoch_steps * self.step_batches * self.data.batch_size
             has_long_step = samples > in_full_steps and not self.data.makes_batches  # a generator has its own sizes
             factor = factor_by_steps(
                 self.config.schedule, self.config.warmup_steps, epoch, epochs, epoch_steps, has_long_step
@@ -432,22 +436,12 @@ class Job:
             if self.config.schedule.is_user_code and samples and not self.data.is_full_batch:
                 self.config.schedule.checked(self.epochs, self.step_batches * self.data.batch_size / samples)
             return self
-        span = self.rounds * self.round_batches * self.data.batch_size / samples
+        span = self.rounds * self.step_batches * self.data.batch_size / samples
         span = self.rounds if self.data.is_full_batch else span
         epochs = math.ceil(span)
         self.algorithm.check(self.topology.workers, epochs)
         self.config.schedule.checked(span, span / self.rounds)
         return replace(self, epochs=epochs, rounds_in_epochs=span, scale=self.scale and self.scale.within(span))
-
-    @property
-    def round_batches(self) -> int:
-        """The most batches behind one centre step, as `rounds`, a scheduler and the moving average count steps."""
-        return self.algorithm.sync_every if self.counts_batches else self.step_batches
-
-    @property
-    def counts_batches(self) -> bool:
-        """Whether a synchronous step counts as the asynchronous steps that it replaces, so that a recipe still fits."""
-        return self.scale is not None and self.scale.is_for_recipe and self.topology.masters == 1
 
     @property
     def step_batches(self) -> int:

@@ -53,6 +53,7 @@ class TrainingKind:
     # A custom loop has a method of each of these names. It takes the place of the code that is named for `fit`.
     prepare_rank: Callable[..., Any] | None = None  # in manager/preflight.py
     describe_length: Callable[[], str] | None = None  # `describe_epoch_steps` in manager/schedule_check.py
+    count_epoch: Callable[[], tuple[int, int | None]] | None = None  # `_count_epoch` there
     make_peer_coordinator: Callable[..., Any] | None = None  # `PeerCoordinator` or `GossipCoordinator`
     make_peer_worker: Callable[..., Any] | None = None  # a `PeerWorker`
     make_engine: Callable[..., Any] | None = None  # a `GradientEngine`

@@ -10,7 +10,6 @@ from typing import Any
 
 from nnlo.model.metric_sums import compute_means, has_weights, with_unit_weights
 from nnlo.model.tracker import MetricTracker
-from nnlo.training.loss_trend import LossTrend
 
 Entry = dict[str, Any]
 
@@ -60,11 +59,9 @@ class EpochRecorder:
 
     Attributes:
         total_steps: The steps of all epochs.
-        loss_curve: Gets the loss of each update in all epochs; None if nothing asks for them.
     """
 
     total_steps = 0
-    loss_curve: LossTrend | None = None
 
     def __init__(
         self, metric_names: Sequence[str], clock: Callable[[], float], tracker: MetricTracker | None = None
@@ -147,9 +144,6 @@ class EpochRecorder:
             totals[index] += sums[index]
         delays = self._staleness_counts
         delays[delay] = delays.get(delay, 0) + 1
-        if self.loss_curve:
-            end = self._state_start
-            self.loss_curve.add(compute_means(self.metric_names[:end], sums[:end], samples)["loss"])
 
     def step_logs(self, position: Mapping[str, float], samples: int, sums: Sequence[float]) -> Entry:
         """The logs of a step for callbacks: the entries of `position`, and the means of `sums` over its `samples`."""

@@ -25,6 +25,7 @@ from typing import Any, BinaryIO
 from nnlo.errors import DataError
 from nnlo.io_errors import read_file
 from nnlo.logs import LOG
+from nnlo.migrations.chosen_steps import upgrade_record
 from nnlo.options import Options, option, to_plain_value
 from nnlo.storage.io.atomic import catch_write_errors
 from nnlo.text.redaction import redact
@@ -129,6 +130,7 @@ def read_recorded_run(path: Path) -> RecordedRun:
         raise DataError(f"--replay {path}: cannot read ({error.strerror}): name what --record has written") from None
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
         raise DataError(f"--replay {path}: not a recorded run: name what --record has written") from None
+    about = upgrade_record(about)
     codes = array("H", body[: len(body) // 2 * 2])
     if len(codes) > _DIGEST_CODES and codes[-_DIGEST_CODES - 1] == _END_CODE:
         return RecordedRun(about, codes[: -_DIGEST_CODES - 1], body[-2 * _DIGEST_CODES :])

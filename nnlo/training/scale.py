@@ -1,7 +1,6 @@
 """Fits a run to its number of workers; it keeps the result when it is resumed.
 
-`--scale auto` applies the rules of `nnlo.algos.scaling`. A recipe, which is a rate, a scheduler or an optimizer of the
-user's, or SGD with momentum, was tuned without stale gradients. So it gets synchronous steps, unless a mode is named.
+`--scale auto` applies the rules of `nnlo.algos.scaling`.
 """
 
 from __future__ import annotations
@@ -19,6 +18,8 @@ _RATES = frozenset(("lr", "learning_rate", "local_lr", "elastic_lr", "gem_lr", "
 _SETTINGS = ("optimizer_params", "worker_optimizer_params")
 #: The options that a checkpoint's state depends on, so that a resumed run keeps them with any number of workers.
 _LASTING = ("synchronous", "worker_optimizer", "worker_optimizer_params", "gem_adaptive", "gem_lr")
+#: The options that say which updates make a step. Only the scale of an earlier release has the first.
+_STEPS = ("synchronous", "aggregate")
 _WARMUP_SHARE = 0.1
 _LONGEST_WARMUP = 5.0
 
@@ -41,19 +42,12 @@ class Scale:
         rate: The factor of all learning rates.
         warmup: The epochs in which that factor rises from 1.
         options: Options of the mode, by name.
-        is_for_recipe: Whether the steps are synchronous for the sake of a recipe; stored only if true.
     """
 
     workers: int
     rate: float
     warmup: float
     options: dict[str, Any] = field(default_factory=dict)
-    is_for_recipe: bool = False
-
-    @property
-    def keeps_recipe(self) -> bool:
-        """Whether the steps are those of DDP with a recipe's own rate."""
-        return self.is_for_recipe and self.rate == 1
 
     @property
     def takes_model_optimizer(self) -> bool:
@@ -62,18 +56,7 @@ class Scale:
 
     def recorded(self) -> dict[str, Any]:
         """The attributes to store."""
-        return {name: value for name, value in asdict(self).items() if value is not False}
-
-    def describe(self) -> str:
-        """The line for the log."""
-        if not self.is_for_recipe:
-            return f"--scale auto: {self}"
-        if not self.keeps_recipe:
-            return f"--scale auto: {self}; --no-synchronous applies each gradient on arrival"
-        return (
-            "steps are synchronous, as in DDP, and use your learning rate unchanged: --scale auto raises it for 3 "
-            "workers or more, and --no-synchronous takes a step for every batch"
-        )
+        return asdict(self)
 
     def factor(self, epoch: float) -> float:
         """The factor of the learning rate at this epoch, which has a fraction."""
@@ -111,7 +94,6 @@ class AutoScale:
         given: Those of them that the user has set.
         is_explicit: Whether the user has asked for it.
         warms_up: False if the user has set the warm-up.
-        is_for_recipe: Whether the run has a recipe, and leaves it to nnlo how updates are combined.
         keeps_rate: Whether the rate is the user's and is not to be scaled.
         earlier: The fingerprint of the run that this one resumes or repeats, if any.
     """
@@ -121,7 +103,6 @@ class AutoScale:
     given: Collection[str]
     is_explicit: bool
     warms_up: bool = True
-    is_for_recipe: bool = False
     keeps_rate: bool = False
     earlier: Mapping[str, Any] | None = None
 
@@ -132,18 +113,14 @@ class AutoScale:
         """
         earlier = self.earlier or {}
         saved = Scale(**earlier["scale"]) if earlier.get("scale") else None
-        is_undecided = "synchronous" not in earlier and situation.workers > 1
-        if self.is_for_recipe and (is_undecided or (saved and saved.is_for_recipe)):
-            return self._choose_for_recipe(situation, saved)
         if self.keeps_rate:
-            return None
+            return saved and self._keep_steps(saved)
         kept: dict[str, Any] = {}
         if self.earlier is not None:
             if not self.is_explicit or (saved and saved.workers == situation.workers):
                 return saved and self._resume(saved, situation)
             if saved:
                 kept = self._unset({name: saved.options[name] for name in _LASTING if name in saved.options})
-            situation = replace(situation, keeps_steps=True)
             if kept.keys() <= {"synchronous"}:  # the workers go on with the optimizer that they had
                 situation = replace(situation, optimizer=None)
         rate = 1.0
@@ -164,20 +141,10 @@ class AutoScale:
             options = self.mode.refit(self.options, replace(situation, given=self.given), options)
         return replace(saved, options=options)
 
-    def _choose_for_recipe(self, situation: Situation, saved: Scale | None) -> Scale:
-        """Synchronous steps, at the user's rate or else at the rate that `--synchronous` would get."""
-        steps: dict[str, Any] = {"synchronous": True}
-        unscaled = Scale(situation.workers, 1.0, 0.0, steps, is_for_recipe=True)
-        if self.keeps_rate:
-            return unscaled
-        if self.earlier and not self.is_explicit:
-            return saved or unscaled
-        if saved and saved.workers == situation.workers and not saved.keeps_recipe:
-            return saved
-        request = replace(self, options=replace(self.options, **steps), is_for_recipe=False, earlier=None)
-        rounds = situation.rounds and -(-situation.rounds // situation.workers)
-        scale = request.choose(replace(situation, rounds=rounds))
-        return replace(unscaled, rate=scale.rate, warmup=scale.warmup) if scale else unscaled
+    def _keep_steps(self, saved: Scale) -> Scale | None:
+        """The earlier run's steps at the user's own rate; None if its scale has left the steps alone."""
+        steps = self._unset({name: saved.options[name] for name in _STEPS if name in saved.options})
+        return Scale(saved.workers, 1.0, 0.0, steps) if steps else None
 
     def _unset(self, options: Mapping[str, Any]) -> dict[str, Any]:
         """Those of these options that the mode has and the user has left alone; the user's settings join theirs."""

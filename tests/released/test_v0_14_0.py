@@ -1,16 +1,22 @@
 """Checkpoints, records, searches and experiments of version 0.14.0 open whole, and train on."""
 
+import math
+
 import numpy as np
 import pytest
 
 from tests.released import commands, v0_14_0
-from tests.released.trainings import assert_close, assert_trains_on, needs_mpich, unpack_run
+from tests.released.trainings import assert_close, assert_trains_on, needs_mpich, read_adam_steps, unpack_run
 from tests.released.v0_14_0 import FOLDER
 
 pytestmark = pytest.mark.usefixtures("inputs")
 
 #: Version 0.14.0 normalised each part of a batch by itself unless it was told otherwise. A resume names its choice.
 RELEASED_DEFAULTS = {"split": {"sync_batchnorm": False}, "train_split_of_files": {"sync_batchnorm": False}}
+#: These runs counted each update as a step of their scheduler, and go on with `aggregate`.
+COUNTING = [name for name in v0_14_0.FITS if name.startswith("scheduler")]
+#: The steps of this run did not wait for its slow worker, and now do.
+PACED = "rate_with_slow_worker"
 
 
 def assert_goes_on(found, expected):
@@ -30,11 +36,32 @@ def test_preempted_run_opens_whole_and_trains_on_the_samples_that_were_left(name
     assert_goes_on(v0_14_0.fit(name), expected)
 
 
-@pytest.mark.parametrize("name", v0_14_0.FITS)
+@pytest.mark.parametrize("name", [name for name in v0_14_0.FITS if name not in (*COUNTING, PACED)])
 def test_preempted_run_has_the_state_of_its_optimizer_its_schedule_and_its_rules(name):
     """The weights and rates after the resume depend on that state."""
     expected = unpack_run(FOLDER, "fits", name)
     assert_close(v0_14_0.fit(name, **RELEASED_DEFAULTS.get(name, {}))["result"], expected["result"])
+
+
+@pytest.mark.parametrize("name", COUNTING)
+def test_run_whose_scheduler_counted_updates_keeps_its_schedule_and_its_optimizer(name):
+    """Its steps wait for no worker, so the weights are only close to those of the release."""
+    expected = unpack_run(FOLDER, "fits", name)["result"]
+    stored_steps = read_adam_steps()
+    result = v0_14_0.fit(name)["result"]
+    assert result["lr"] == pytest.approx(expected["lr"], rel=1e-9)
+    ranks, options = v0_14_0.FITS[name]
+    batches_left = (expected["samples"][-1] - expected["restored_at"][0]) // options["batch"]
+    assert read_adam_steps() == stored_steps + math.ceil(batches_left / (ranks - 1))
+    assert result["weights"] == pytest.approx(expected["weights"], abs=0.02)
+
+
+def test_run_that_did_not_wait_for_a_slow_worker_keeps_its_rate_and_its_optimizer():
+    expected = unpack_run(FOLDER, "fits", PACED)["result"]
+    assert read_adam_steps() > 0
+    result = v0_14_0.fit(PACED)["result"]
+    assert result["lr"] == expected["lr"]
+    assert read_adam_steps() == sum(result["updates"])
 
 
 @pytest.mark.parametrize("name", v0_14_0.FITS)

@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from tests.released import v0_1_0_third
-from tests.released.trainings import assert_close, assert_trains_on, needs_mpich, unpack_run
+from tests.released.trainings import assert_close, assert_trains_on, needs_mpich, read_adam_steps, unpack_run
 
 pytestmark = pytest.mark.usefixtures("inputs")
 
@@ -26,10 +26,19 @@ def assert_loop_went_on(name, expected):
     assert state["lr"] == [0.02 * 0.5**3]
 
 
-@pytest.mark.parametrize("name", v0_1_0_third.FITS)
+@pytest.mark.parametrize("name", [name for name in v0_1_0_third.FITS if name != "paced"])
 def test_fit_resumes_to_the_released_result(name):
     expected = unpack_run(v0_1_0_third.FOLDER, "fits", name)
     assert_close(v0_1_0_third.fit(name), expected)
+
+
+def test_fit_that_did_not_wait_for_a_slow_worker_keeps_its_optimizer():
+    """Its steps now wait for all workers, so the weights are only close to those of the release."""
+    expected = unpack_run(v0_1_0_third.FOLDER, "fits", "paced")
+    result = v0_1_0_third.fit("paced")
+    assert_trains_on(result, expected)
+    assert read_adam_steps() == sum(result["updates"])
+    assert result["weights"] == pytest.approx(expected["weights"], abs=0.02)
 
 
 @pytest.mark.slow

@@ -20,6 +20,7 @@ import pytest
 from nnlo import Algo, Callback, H5Data, ModelPytorch, MPIManager
 from nnlo.comm.costs import Costs, Host
 from nnlo.comm.virtual import VirtualWorld
+from nnlo.storage.checkpoint.store import MASTER_FILE, find_latest_checkpoint
 from tests.mpi.launch import available
 from tests.support.loops import warnings_of_nnlo
 
@@ -180,6 +181,14 @@ def warns_once_of_another_version():
         yield
     (warning,) = warnings
     assert "begun by another version" in warning
+
+
+def read_adam_steps():
+    """The steps that the master's optimizer has counted, in the latest checkpoint of the folder `stored`."""
+    saved = find_latest_checkpoint(Path("stored")).read_tree(MASTER_FILE)["stepper"]["algorithm"]["optimizer"]
+    (optimizer,) = saved.get("optimizers", [saved])
+    (steps,) = {int(state["step"]) for state in optimizer["state"].values()}
+    return steps
 
 
 def read_released(folder, kind, name):

@@ -55,6 +55,7 @@ ALIASES = {
     "nnlo.training.loggers": "reporting",
     "nnlo.migrations.__init__": "errors",
     "nnlo.migrations.search_settings": "errors",
+    "nnlo.migrations.chosen_steps": "errors",
     "nnlo.migrations.digests": "tensors",
     "nnlo.migrations.keras_names": "tensors",
     "nnlo.migrations.pickled_data": "tensors",
@@ -73,6 +74,8 @@ READERS = {
     "nnlo.loop.data.shards": {"load_state_dict"},
     "nnlo.loop.objects": {"load_late_objects"},
     "nnlo.loop.resume.script_states": {"__init__", "load_script_state"},
+    "nnlo.manager.resume.load": {"load_checkpoint"},
+    "nnlo.manager.resume.take_over": {"follow_earlier_run"},
     "nnlo.manager.setup.agree": {"_agree_on_layout"},  # the layout of the stored weights
     "nnlo.model.weight_files": {"_read_twin_provenance"},
     "nnlo.optimize.plan": {"_list_differences"},  # from the stored journal
@@ -80,6 +83,7 @@ READERS = {
     "nnlo.resume.checkpoint": {"__init__"},
     "nnlo.roles.coordinator.controller": {"resume"},
     "nnlo.roles.server.pipelined_worker": {"_restore_batches"},
+    "nnlo.training.replay": {"read_recorded_run"},
 }
 """The functions that read or load a stored file of an earlier release. No others may use `nnlo.migrations`."""
 

@@ -209,6 +209,11 @@ class LoopRoles(TrainingKind):
             return "" if self.length.steps == OPEN_END else pluralize(self.length.steps, "step")
         return f"{pluralize(self.epoch_steps, 'step')} an epoch" if self.batches else ""
 
+    def count_epoch(self) -> tuple[int, int | None]:
+        """The batches of an epoch, 0 if unknown; and the epochs, None if the loop does not state them."""
+        batches = self.batches if self.length.steps is None else 0
+        return batches, None if self.length.epochs == OPEN_END else self.length.epochs
+
     def describe_arguments(self) -> dict[str, Any]:
         return {"batch": self.batch_size or None}
 

@@ -11,6 +11,7 @@ from nnlo.manager.rank_zero import RunState
 from nnlo.manager.result import load_result
 from nnlo.manager.resume.old_scores import warn_of_outdated_stop
 from nnlo.manager.setup.instances import keep_finished_state
+from nnlo.migrations.chosen_steps import upgrade_steps
 from nnlo.reporting.files import OutputFiles
 from nnlo.resume.checkpoint import RestoredCheckpoint, catch_malformed_checkpoint
 from nnlo.resume.fingerprint import check_fingerprint, fingerprint
@@ -78,8 +79,8 @@ def load_checkpoint(
     own = fingerprint(job, context.layout, context.train_data, context.provenance, as_earlier=True)
     own["shuffle_buffer"] = job.config.data.shuffle_buffer  # to compare with the settings of the stored order
     with catch_malformed_checkpoint(saved.folder):
-        check_fingerprint(source, saved.fingerprint, own, job.algorithm)
-        restored = RestoredCheckpoint(saved)
+        check_fingerprint(source, upgrade_steps(saved.fingerprint, job.counts_updates), own, job.algorithm)
+        restored = RestoredCheckpoint(saved, job.counts_updates)
     state.warnings.prepend(restored.read_warnings())
     if reason := restored.finished_reason(job):
         warn_of_outdated_stop(restored, context.provenance)

@@ -19,6 +19,7 @@ from nnlo.data.datasets.batches import PyDatasetData, find_batch_source
 from nnlo.data.datasets.seeded_order import find_sampler_generator
 from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.io_errors import suppress_bad_file
+from nnlo.migrations.chosen_steps import upgrade_steps
 from nnlo.model.global_batch.gathered_loss import Division
 from nnlo.resume.fingerprint import SEEDED_BATCHES
 from nnlo.storage.checkpoint.store import SavedCheckpoint, list_checkpoints
@@ -53,6 +54,7 @@ async def follow_earlier_run(transport: Transport, job: Job, cleanup: ExitStack)
     if earlier:
         if (algo := job.algo.with_stored_optimizer(earlier.get("optimizer"))) is not job.algo:
             job = job.with_algo(algo)
+        earlier = upgrade_steps(earlier, job.counts_updates)
         loss_rule = replace(job.loss_rule, decision=earlier.get("loss_gets", "none"))
         is_unseeded = isinstance(job.data, PyDatasetData) and SEEDED_BATCHES not in earlier
         job = replace(job, stored_digest=earlier.get("digest"), loss_rule=loss_rule, has_unseeded_order=is_unseeded)

@@ -83,8 +83,8 @@ async def _follows_batches(transport: Transport, job: Job) -> bool:
         return False
     if record := job.config.replay.replay:
         return bool(await run_and_broadcast(transport, lambda: FOLLOWS_BATCHES in read_recorded_run(record).job_info))
-    has_chosen_steps = job.scale is not None and bool(job.scale.options.get("synchronous"))
-    return job.algorithm.follows_batches or has_chosen_steps
+    # Only a stored run has a scale with synchronous steps. Its statistics go on as they have begun.
+    return job.algorithm.follows_batches or (job.scale is not None and "synchronous" in job.scale.options)
 
 
 def warn_of_metrics(job: Job, training: Sequence[StepFacts], validation: Sequence[StepFacts]) -> None:

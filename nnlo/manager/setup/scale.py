@@ -23,7 +23,7 @@ from nnlo.training.job import Job
 
 def fit_scale(job: Job, data: TrainingDataPlan, module: nn.Module) -> Job:
     """Return the job with `--scale auto` resolved for its batch count and its model. Raises OptionsError."""
-    if job.auto_scale is None:
+    if job.auto_scale is None or job.auto_scale.keeps_rate:
         return job
     return job.scaled(job.auto_scale.earlier, data.batches, _find_model_optimizer(job, module), _measure_width(module))
 

@@ -11,7 +11,6 @@ from nnlo.adapter import adapter_of
 from nnlo.comm.base import Transport
 from nnlo.errors import NnloError
 from nnlo.logs import LOG, announce
-from nnlo.reporting.few_steps import takes_few_steps
 from nnlo.resume.checkpoint import RestoredCheckpoint, catch_malformed_checkpoint, describe_resume
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.controller import TrainingController
@@ -26,7 +25,6 @@ from nnlo.tensors.flat import Arena
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.history import History
 from nnlo.training.job import Job
-from nnlo.training.loss_trend import LossTrend
 
 
 class Observers(NamedTuple):
@@ -89,10 +87,6 @@ class Coordinator(ABC):
         seconds = self._stopwatch.seconds
         parts = find_parts(context)
         self.recorder = parts.recorder(job.sum_names, seconds, job.loss.step.tracker)
-        # A curve without its beginning cannot be judged, so a resumed run has one only if its checkpoint has.
-        saved_curve = context.restored.master.loss_curve if context.restored else {}
-        if saved_curve is not None and takes_few_steps(job):
-            self.recorder.loss_curve = LossTrend(**saved_curve)
         self._step_recorder = parts.step_recorder(self.recorder, callbacks, self._epoch_samples)
         self._step_recorder.counts_samples = job.loss.step.counts_terms and job.loss.weighs_batches
         self._failure_detector = parts.failure_detector(
@@ -208,17 +202,17 @@ class Coordinator(ABC):
         rate = self.controller.find_rate(self._lr_samples())
         if self._rate_schedule:
             rate = self._rate_schedule(self._count_optimizer_steps())
-        place = restored.describe_place(restored.count_rounds(self.job))
+        place = restored.describe_place(restored.rounds)
         announce(describe_resume(place, restored.master.rate, rate), self.job.config.verbose)
 
-    def _end_step(self, rounds: int) -> None:
+    def _end_step(self, is_applied: bool) -> None:
         """After a step of a stepwise training, update the moving average and the controller.
 
-        The step counts `rounds` times; see `Job.counts_batches`. That is 0 if all its updates were rejected.
+        A step whose updates were all rejected is not applied, and does not count.
         """
-        if rounds and self.job.config.ema is not None:
-            self._update_average(self.job.config.ema**rounds)
-        self.controller.end_step(rounds)
+        if is_applied and self.job.config.ema is not None:
+            self._update_average(self.job.config.ema)
+        self.controller.end_step(is_applied)
 
     def _update_average(self, decay: float) -> None:
         self.validation.model.update_average(self.arena.vector, decay)
@@ -239,9 +233,7 @@ class Coordinator(ABC):
     def state_dict(self) -> Tree:
         """Rank 0's part of a checkpoint. The keys are part of the file format."""
         step_log = self._step_recorder.step_log
-        loss_curve = self.recorder.loss_curve
         return {
-            **({"loss_curve": loss_curve.state_dict()} if loss_curve else {}),
             **({"step_log": step_log.state_dict()} if step_log else {}),
             "clock": self.samples_done,
             "batches": self.batches_done,

@@ -163,12 +163,11 @@ class TrainingController:
         rate: float | None = self.control.groups[0]["lr"] if self.control.groups else self._schedule["rates"][0]
         return rate and rate * self.control.factor_at(self._job, lr_samples, self._epoch_samples)
 
-    def end_step(self, rounds: int) -> None:
-        """Prepare for the next step of a stepwise training; the last one counts as so many `rounds`, perhaps 0."""
-        for _ in range(rounds):
-            for config in self.schedulers:
-                if config.interval == "step":
-                    self._step_scheduler(config)
+    def end_step(self, is_applied: bool) -> None:
+        """Prepare for the next step of a stepwise training. Schedulers count the last step only if it `is_applied`."""
+        for config in self.schedulers:
+            if is_applied and config.interval == "step":
+                self._step_scheduler(config)
         self.publish()
 
     def end_epoch(self) -> None:
@@ -453,7 +452,7 @@ class TrainingController:
         else:
             self.load_state_dict(state)
         if changes := changes + fit_schedule.find_formula_changes(self._job, restored, self._schedule):
-            outcome = f"the new schedule goes on from step {restored.count_rounds(self._job)}"
+            outcome = f"the new schedule goes on from step {restored.rounds}"
             if self.schedulers and self._watches_callbacks:
                 outcome += ", without any change that a callback has made to the rate until then"
             LOG.warning("--restore: %s: %s", describe_changes(changes), outcome)

@@ -216,7 +216,7 @@ class PeerCoordinator(Coordinator):
             trace = self.transport.trace
             trace.add("step", trace.now(), self._steps, len(updates), sum(samples.values()))
         if self.controller.is_stepwise:
-            self._end_step(1 if samples and not dropped else 0)
+            self._end_step(is_applied=bool(samples and not dropped))
 
         ends_by_samples = self.job.cycles_data  # one such round may be longer than the run
         if not ends_by_samples and self._sync_points.is_runaway(self.samples_done):

@@ -23,7 +23,6 @@ from nnlo.roles.coordinator.parts import find_parts
 from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.server.device_store import DeviceStore
 from nnlo.roles.server.links import WorkerLink, open_links
-from nnlo.roles.server.pacer import Pacer
 from nnlo.roles.server.phase import MasterPhase, StopCause
 from nnlo.roles.server.replies import Reply, ReplyQueue
 from nnlo.roles.server.store import MasterStore
@@ -101,14 +100,10 @@ class Master(Coordinator):
             count_batches=context.train_data.locator.count_batches,
         )
         self._orders = OrderComparison()
-        self._counts_batches = job.counts_batches
-        self._applied_batches = 0  # counted only with `_counts_batches`
-        self._pacer = self._make_pacer()
-        self._rate_ratio = 1.0  # of the last step, which may have had fewer updates than there are workers
         sender = ControlSender(transport)
         self._phase = phase = MasterPhase(transport, workers, self._failure_detector, context)
         self._replies = ReplyQueue(
-            plan, phase, self._scheduler, self._store, self.recorder, self._links, self.controller, sender, self._pacer
+            plan, phase, self._scheduler, self._store, self.recorder, self._links, self.controller, sender
         )
         self._pending: dict[int, Header] = {}
         self._deferred: dict[int, Header] = {}
@@ -140,53 +135,29 @@ class Master(Coordinator):
         shared_weights = context.shared.weights if context.shared else None
         return MasterStore(job.server, plan, wire, init, transport.alloc, shared_weights)
 
-    def _make_pacer(self) -> Pacer | None:
-        if not self.plan.may_pace:
-            return None
-        assert self.job.scale is not None
-        pacer = Pacer(self.transport, self.job.scale, self._scheduler, self.job.config.verbose)
-        if self._restored:
-            pacer.resume(bool(self._restored.master.has_unequal_speeds))
-        return pacer
-
     @property
     def arena(self) -> Arena:
         return self._store.arena
 
     @property
     def finished(self) -> bool:
-        return self._scheduler.is_finished or self.job.is_last_step(self._rounds)
-
-    @property
-    def _rounds(self) -> int:
-        """The steps so far, as --rounds, a scheduler and the moving average count them."""
-        return self._applied_batches // self.plan.sync_every if self._counts_batches else self._store.version
-
-    @property
-    def _batches_left(self) -> int:
-        """The batches that are still to be applied, if --rounds counts batches."""
-        if self._counts_batches and self.job.rounds:
-            return self.job.rounds * self.plan.sync_every - self._applied_batches
-        return NEVER
+        return self._scheduler.is_finished or self.job.is_last_step(self._store.version)
 
     def _scheduled_rate(self) -> float:
-        return self._store.learning_rate / self._rate_ratio
+        return self._store.learning_rate
 
     def algorithm_report(self) -> dict[str, Any]:
         return self.job.algorithm.report(self._store.state)
 
     def _lr_samples(self) -> int:
-        return self.job.schedule_clock(self.samples_done, self._rounds, self._epoch_samples)
+        return self.job.schedule_clock(self.samples_done, self._store.version, self._epoch_samples)
 
     def _begin_step(self, lr_samples: int, updates: Sequence[ReceivedUpdate] = ()) -> None:
         if updates and (groups := self.job.kind.read_loop_settings(updates[0].sums)) is not None:
             self.controller.follow_loop(groups)
         if not self._phase.is_stopping:  # in shared memory, a step may be reported after the stop
             self.controller.check_step()
-        if self._pacer and self._pacer.is_active:
-            epoch = self.job.schedule_epoch(lr_samples, self._epoch_samples)
-            self._rate_ratio = self._pacer.rate_ratio(epoch, sum(update.header.count for update in updates))
-        self._store.configure(self.controller.control, self.controller.begin_step(lr_samples) * self._rate_ratio)
+        self._store.configure(self.controller.control, self.controller.begin_step(lr_samples))
 
     # The event loop.
 
@@ -208,8 +179,6 @@ class Master(Coordinator):
                     self._receive(link)
                     await self._step_and_reply()
                     link.stash()
-            if not ready and self._pacer and self._pacer.stop_waiting_if_overdue():
-                await self._step_and_reply()
             if self.transport.clock() >= self._failure_detector.next_check:
                 self._check_timeouts(channels)
         if not (self.finished or self._phase.is_stopping):
@@ -220,22 +189,15 @@ class Master(Coordinator):
             await self._run_sync_point()
 
     async def _wait(self, sources: Sequence[Waitable], began: Mark) -> list[Waitable]:
-        """Wait for a message, the end of a validation or the `_deadline`."""
-        ready = await self.transport.wait(sources, self._deadline)
+        """Wait for a message, the end of a validation or the next check of timeouts."""
+        ready = await self.transport.wait(sources, self._failure_detector.next_check)
         self.transport.trace.add("idle", began)
         return ready
-
-    @property
-    def _deadline(self) -> float:
-        """The time of the next check of timeouts, or that at which a paced step stops waiting."""
-        if self._pacer:
-            return min(self._failure_detector.next_check, self._pacer.deadline)
-        return self._failure_detector.next_check
 
     async def _step_and_reply(self) -> None:
         """Take the steps and send the replies that the last message allows."""
         while self._pending and (senders := self._next_step()):
-            await self._take_step(self._within_rounds(senders) if self._counts_batches else senders)
+            await self._take_step(senders)
             if self._deferred:
                 for peer in self._deferred.keys() - self._pending.keys():
                     self._on_message(peer, self._deferred.pop(peer))
@@ -307,13 +269,10 @@ class Master(Coordinator):
         samples, batches = request.samples, request.count
         if self.plan.is_synchronous:
             samples, batches = 0, self.job.topology.workers * self.plan.sync_every
-        is_last = self.job.is_last_step(self._rounds + 1)
+        is_last = self.job.is_last_step(self._store.version + 1)
         return self._sync_points.is_due(self.samples_done + samples, self.batches_done + batches, is_last)
 
     def _on_update(self, peer: int, header: Header) -> None:
-        if self._pacer and not self._pacer.receive(peer, header):
-            self._discard_update(peer, header)
-            return
         self._pending[peer] = header
         if self.plan.is_synchronous and header.has_payload:
             self._store.decode_ahead(peer, self._links[peer].arena(peer))
@@ -328,23 +287,15 @@ class Master(Coordinator):
             self._scheduler.mark_done(peer, BatchSpan(header.epoch, header.first, header.count))
         if header.flags & Flag.EXHAUSTED:
             self._scheduler.mark_exhausted(peer, header.epoch)
-            self._orders.add(header.epoch, header.share)
-
-    def _discard_update(self, peer: int, header: Header) -> None:
-        """Drop an update whose batches do not count as done; its worker gets the current weights."""
-        self.recorder.record_late(peer, 0, header.busy_us * 1e-6)
-        self._links[peer].release(peer)
-        self._replies.awaiting_reply[peer] = self._replies.after_step
+            self._orders.add(header.epoch, header.order_digest)
 
     # Steps.
 
     def _next_step(self) -> list[int]:
         """The senders of the next step's updates; empty if it has to wait."""
         senders: list[int] = []
-        if self._phase.is_stopping or self._batches_left <= 0:  # these updates are dropped, so they wait for no others
+        if self._phase.is_stopping:  # these updates are dropped, so they wait for no others
             return sorted(self._pending)
-        if self._pacer and self._pacer.is_active:
-            return [] if self._pacer.is_waiting else sorted(self._pending)
         if self.plan.backup_workers:  # stale updates come first: they are rejected without waiting for others
             infos = [self._store.describe(peer, header) for peer, header in self._pending.items()]
             senders = [info.sender for info in infos if not self._store.is_fresh(info)]
@@ -356,15 +307,6 @@ class Master(Coordinator):
         arenas = {id(self._all_links[peer].arena(peer)) for peer in senders}
         others = (peer for peer in self._pending if peer not in senders)
         return senders + [peer for peer in others if id(self._all_links[peer].arena(peer)) in arenas]
-
-    def _within_rounds(self, senders: list[int]) -> list[int]:
-        """The first of these senders, as many as --rounds still has room for; training stops after their step."""
-        left = self._batches_left
-        for number, peer in enumerate(senders, 1):
-            left -= self._pending[peer].count
-            if left <= 0:
-                return senders[:number]
-        return senders
 
     async def _take_step(self, senders: Sequence[int]) -> None:
         """Apply the pending updates of these workers, as far as they are admitted, and reply."""
@@ -422,11 +364,8 @@ class Master(Coordinator):
 
     async def _finish_step(self, applied: Sequence[ReceivedUpdate], replies: Mapping[int, Reply | None]) -> None:
         """Record a step. Its replies are sent before that, unless training may then change or stop."""
-        rounds = self._count_rounds(applied)
         at_sync_point = self._sync_points.is_due(self.samples_done, self.batches_done, self.finished)
         is_stepwise = self.controller.is_stepwise
-        if self._pacer:
-            self._pacer.end_step([update.info.sender for update in applied])
         if not (at_sync_point or is_stepwise):
             self._reply_to_step(replies)
         self._store.finish_step()
@@ -435,21 +374,13 @@ class Master(Coordinator):
         if applied:
             self._step_recorder.record(applied, self._store.version - 1, self.samples_done)
         if is_stepwise:
-            self._end_step(rounds)
+            self._end_step(is_applied=bool(applied))
         if at_sync_point:
             await self._run_sync_point()
             self._begin_checkpoint_if_due()
             self._queue_replies(replies)
         elif is_stepwise:
             self._reply_to_step(replies)
-
-    def _count_rounds(self, applied: Sequence[ReceivedUpdate]) -> int:
-        """Count a step with these updates; returns what it adds to `_rounds`."""
-        if not self._counts_batches:
-            return 1 if applied else 0
-        before = self._rounds
-        self._applied_batches += sum(update.header.count for update in applied)
-        return self._rounds - before
 
     def _reply_to_step(self, replies: Mapping[int, Reply | None]) -> None:
         self._begin_checkpoint_if_due()
@@ -493,8 +424,6 @@ class Master(Coordinator):
     def _flush_replies(self) -> None:
         """Send the replies that need not wait longer; in a synchronous mode, none before all have registered."""
         if self._replies.awaiting_reply and not (self._unregistered and self.plan.is_synchronous):
-            if self._pacer:
-                self._pacer.batches_left = self._batches_left
             self._replies.flush(self._lr_samples(), self._pending)
 
     # Failures.
@@ -541,8 +470,6 @@ class Master(Coordinator):
         self._replies.remove_worker(peer)
         self._phase.paused.discard(peer)
         self._scheduler.remove_worker(peer)
-        if self._pacer:
-            self._pacer.remove_worker(peer)
 
     # Checkpoints.
 
@@ -584,17 +511,12 @@ class Master(Coordinator):
         phase.end_checkpoint()
 
     def state_dict(self) -> Tree:
-        state = {
+        return {
             **super().state_dict(),
             "stepper": self._store.state_dict(self._phase.numbers),
             "dealer": self._scheduler.state_dict(),
             "owed": [self._phase.numbers[peer] for peer in self._replies.pending_weights],
         }
-        if self._pacer:
-            state["unequal"] = self._pacer.speeds.are_unequal
-        if self._counts_batches:
-            state["applied_batches"] = self._applied_batches
-        return state
 
     def _load_pattern_state(self, restored: RestoredCheckpoint) -> bool:
         state = restored.master
@@ -602,8 +524,6 @@ class Master(Coordinator):
         self._needs_weights = {peers[number] for number in state.awaiting_weights if number in peers}
         self.controller.control.configure(self._store.state)  # its settings decide which state an optimizer has
         self._store.load_state_dict(state.store, peers)
-        applied = state.applied_batches
-        self._applied_batches = self._store.version * self.plan.sync_every if applied is None else applied
         # Only what the workers need is kept, since the rest may now be copied once more, into shared memory.
         state.store = None
         state.weights.clear()

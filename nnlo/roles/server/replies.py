@@ -14,7 +14,6 @@ from nnlo.roles.control import Control, ControlSender
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.server.links import WorkerLink
-from nnlo.roles.server.pacer import Assignment, Pacer
 from nnlo.roles.server.phase import MasterPhase
 from nnlo.roles.server.send_buffers import SendBuffer
 from nnlo.roles.server.store import MasterStore
@@ -76,7 +75,6 @@ class ReplyQueue:
         links: The links of the workers that are present; the master keeps this up to date.
         controller: Has the settings that workers are to follow.
         control_sender: Sends them.
-        pacer: Decides who computes what, if workers may turn out to differ in speed.
 
     Attributes:
         awaiting_reply: The reply that each waiting worker is to get.
@@ -93,7 +91,6 @@ class ReplyQueue:
     links: Mapping[int, WorkerLink]
     controller: TrainingController
     control_sender: ControlSender
-    pacer: Pacer | None
 
     def __post_init__(self) -> None:
         self._low_water_mark = low_water_mark(self.plan)
@@ -147,12 +144,6 @@ class ReplyQueue:
         if plan.pulls_first and plan.is_synchronous and not self.phase.is_collecting and self._awaits_request(pending):
             return
         stopping = self.phase.is_stopping or self.scheduler.is_finished
-        pacer = self.pacer
-        if pacer and pacer.speeds.are_unequal and len(self.awaiting_reply) == len(self.links):
-            pacer.is_active = True
-        if pacer and pacer.is_active and (self.phase.is_collecting or not stopping):
-            self._flush_paced(pacer, lr_samples, pending)
-            return
         outbox: _Outbox = {}
         repeat = True
         while repeat:  # in lockstep, workers without a batch get their reply once another has one
@@ -164,24 +155,6 @@ class ReplyQueue:
         last_on_link = dict(outbox.keys())
         for (link, reply), headers in outbox.items():
             self._send(link, reply, headers, Flag.NONE if reply is last_on_link[link] else Flag.MORE)
-
-    def _flush_paced(self, pacer: Pacer, lr_samples: int, pending: Collection[int]) -> None:
-        """Ask the waiting workers for their states, or begin a step with them unless one is under way."""
-        if self.phase.is_collecting:
-            assignments = {peer: Assignment(1, pacer.restate_span(peer)) for peer in self.awaiting_reply}
-        elif pacer.is_waiting or pending:
-            return
-        else:
-            assignments = pacer.begin_step(self.awaiting_reply)
-        for peer, (share, span) in assignments.items():
-            reply = self.awaiting_reply.pop(peer)
-            if reply is _BATCHES_ONLY:  # it may have waited for several steps
-                reply = self.after_step
-            flags = Flag.SAVE if self.phase.is_collecting else Flag.NONE
-            if span is not None:
-                flags |= Flag.REASSIGN
-            header = replace(self._header(peer, reply, flags, lr_samples, span or NO_BATCHES), share=share)
-            self._send(self.links[peer], reply, {peer: header}, Flag.NONE)
 
     def _awaits_request(self, pending: Container[int]) -> bool:
         """Whether a worker has yet to ask for its share of an epoch: shares go by rank, not by who asks first."""

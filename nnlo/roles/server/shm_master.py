@@ -59,7 +59,7 @@ class SharedMemoryMaster(Master):
         self._reply_bytes = HEADER_BYTES if self.plan.is_in_place else wire.reply_bytes
 
     async def _wait(self, sources: Sequence[Waitable], began: Mark) -> list[Waitable]:
-        deadline = min(self._deadline, self.transport.clock() + JOURNAL_POLL_SECONDS)
+        deadline = min(self._failure_detector.next_check, self.transport.clock() + JOURNAL_POLL_SECONDS)
         ready = await self.transport.wait(sources, deadline)
         self.transport.trace.add("idle", began)
         await self._drain_journal()
@@ -120,9 +120,7 @@ class SharedMemoryMaster(Master):
             version = min(version, self._store.version + 1)
         due = (version, samples, batches)
         self._shared.announce_control(self.controller.control.number)
-        # Paced steps are taken by the master, and so are the first, of which the journal would tell it too late.
-        may_pace = self._pacer is not None and not self._pacer.speeds.seem_equal
-        self._shared.set_control(self._phase.is_stopping, self._phase.is_collecting or may_pace, len(self._links), due)
+        self._shared.set_control(self._phase.is_stopping, self._phase.is_collecting, len(self._links), due)
         super()._flush_replies()
 
     def _remove_worker(self, peer: int) -> None:

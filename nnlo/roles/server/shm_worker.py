@@ -299,7 +299,7 @@ class SyncSharedMemoryWorker(SharedMemoryWorker):
             is_last = joined and barrier.is_complete
             stepped = is_last and self._try_step_for_all()
         if joined and not is_last:
-            self._prepare_next_batch()
+            self._engine.prefetcher.assemble_next()
             began = self.transport.trace.now()
             stepped = await self._wait_at_barrier()
         else:

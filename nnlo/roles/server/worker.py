@@ -11,7 +11,7 @@ from torch import Tensor
 
 from nnlo.comm import tags
 from nnlo.comm.base import Channel, SendRequest, Transport
-from nnlo.comm.messages import SHARE_MASK, Flag, Header, Kind
+from nnlo.comm.messages import DIGEST_MASK, Flag, Header, Kind
 from nnlo.comm.trace import Mark
 from nnlo.compress import Compressor
 from nnlo.data.scheduler import BatchSpan
@@ -27,12 +27,10 @@ from nnlo.roles.plan import Order, ReplyContent
 from nnlo.roles.server.early_parts import EarlyParts
 from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.shards.channel import ShardedChannel
-from nnlo.runtime.work_clock import WorkClock
 from nnlo.storage.blob_channel import BlobChannel
 from nnlo.storage.checkpoint.serialize import algorithm_state_dict, load_algorithm_state, split_replicated
 from nnlo.tensors.flat import HEADER_BYTES, Arena, is_all_finite
-from nnlo.tensors.missing import mark_missing
-from nnlo.tensors.ops import divide_by_samples, flag_finite, samples_per_unit
+from nnlo.tensors.ops import flag_finite
 from nnlo.tensors.staging import Staging
 from nnlo.training.job import Job
 from nnlo.training.kind import Groups
@@ -144,10 +142,6 @@ class Worker:
         self._control_receiver = ControlReceiver(transport, context.layout)
         self._held_reply: Header | None = None  # one that a pipelined worker processes only after a checkpoint
         self._needs_version = False
-        self._work_clock = WorkClock(transport.clock, context.shares_cores) if plan.may_pace else None
-        self._share = 1  # the next update has so many times `sync_every` batches
-        self._gradient_sum: Tensor | None = None  # of an update's batches so far, if the algorithm keeps none
-        self._summed_weight = 0.0
         if plan.reply is not ReplyContent.MERGED_UPDATE:  # else it repeats the master's steps exactly
             self._engine.pass_settings_to(self._follow_loop)
 
@@ -224,35 +218,15 @@ class Worker:
     # Updates.
 
     async def _compute_update(self) -> Header:
-        """Compute an update, and time that if the master has to know; returns its header."""
-        if self._work_clock is None:
-            return await self._compute_batches()
-        with self._work_clock:
-            header = await self._compute_batches()
-        return replace(header, seconds=self._work_clock.take_seconds())
-
-    def _prepare_next_batch(self) -> None:
-        """Use the wait for a reply to assemble the next batch, which counts towards the time of the next update."""
-        if self._work_clock is None:
-            self._engine.prefetcher.assemble_next()
-            return
-        with self._work_clock:
-            self._engine.prefetcher.assemble_next()
-
-    async def _compute_batches(self) -> Header:
-        """Compute an update from at most `_share` times `sync_every` batches of one span; returns its header.
+        """Compute an update from at most `sync_every` batches of one span; returns its header.
 
         If the update depends on weights that have to be pulled first, the caller finalizes it.
         """
         if not self._engine.has_batches:  # in lockstep, workers without a batch take part too
             return Header(Kind.UPDATE, version=self._version)
-        result = await self._engine.compute(self._share * self._plan.sync_every, self._before_batch, self._after_batch)
+        result = await self._engine.compute(self._plan.sync_every, self._before_batch, self._after_batch)
         if self._engine.norms and result.samples:
             self._engine.norms.take(self._send_arena.effect)
-        if self._gradient_sum is not None and self._summed_weight:
-            self._gradient.copy_(self._gradient_sum)
-            divide_by_samples(self._gradient, self._summed_weight)
-            self._summed_weight = 0.0
         if result.samples and result.unread and self._plan.weight_index is None:  # the master divides by both
             self._sums.mul_(1 + result.unread / result.samples)
         flags = Flag.NONE
@@ -272,7 +246,7 @@ class Worker:
             busy_us=round(1e6 * result.busy),
         )
         if result.exhausted:
-            header = replace(header, share=(self._digest_order(result.epoch) or 0) & SHARE_MASK)
+            header = replace(header, order_digest=(self._digest_order(result.epoch) or 0) & DIGEST_MASK)
         if result.samples and not self._plan.pulls_first:
             return self._finalize_update(header)
         return header
@@ -291,19 +265,6 @@ class Worker:
             self._engine.batch_gradient.gradients.unmark_written()
         with self.transport.trace.span("optimizer"):
             self._algorithm.local(self.x, self._gradient, samples, self._state)
-        if self._share > 1 and self._plan.gradient_is_update:
-            self._add_to_gradient_sum(samples)
-
-    def _add_to_gradient_sum(self, weight: float) -> None:
-        """Keep a gradient that lies in the memory of the update, where that of the next batch will replace it."""
-        if self._download:
-            self._download.cancel()
-        if self._gradient_sum is None:
-            self._gradient_sum = torch.empty_like(self._gradient)
-        if not self._summed_weight:
-            mark_missing(self._gradient_sum)
-        self._gradient_sum.add_(self._gradient, alpha=weight / samples_per_unit(self._gradient))
-        self._summed_weight += weight
 
     def _finalize_update(self, header: Header) -> Header:
         """Put the update into the memory that is sent. If it is not finite, the header says so and is sent alone."""
@@ -378,7 +339,7 @@ class Worker:
         with self.transport.trace.span("send wait"):
             send = self._start_send(header)
         self._channel.post_recv()
-        self._prepare_next_batch()
+        self._engine.prefetcher.assemble_next()
         return await self._await_reply(PendingRequest(header, send, self.transport.trace.now()))
 
     async def _send(self, header: Header) -> None:
@@ -419,9 +380,6 @@ class Worker:
                 self._staging.upload(self._reply_arena.body, encoded.body)
         if reply.flags & Flag.CONTROL:
             self._adopt_control(await self._control_receiver.receive())
-        self._share = reply.share
-        if reply.flags & Flag.REASSIGN:
-            await self._replace_batches(reply)
         trace.add("exchange", request.began, request.header.nbytes, request.header.version, reply.version)
         return reply
 
@@ -442,14 +400,8 @@ class Worker:
                 self._receive_weights(self._decoded_reply)
         self._accept_batches(reply)
 
-    async def _replace_batches(self, reply: Header) -> None:
-        """Drop all batches for those of a reply. The time spent on reading them ahead says nothing about speed."""
-        await self._engine.reassign([BatchSpan(reply.epoch, reply.first, reply.count)] if reply.count else [])
-        if self._work_clock:
-            self._work_clock.take_seconds()
-
     def _accept_batches(self, reply: Header) -> None:
-        if reply.count and not reply.flags & Flag.REASSIGN:
+        if reply.count:
             self._engine.assign(BatchSpan(reply.epoch, reply.first, reply.count))
 
     def _receive_weights(self, vector: Tensor) -> None:

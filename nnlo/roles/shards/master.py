@@ -70,11 +70,6 @@ class ShardedMaster(Master):
             self.recorder.record_received(peer, self._update_bytes - header.nbytes)  # the other slices
         super()._on_update(peer, header)
 
-    def _discard_update(self, peer: int, header: Header) -> None:
-        if header.has_payload:
-            self._store.order(OrderKind.DISCARD, [peer])
-        super()._discard_update(peer, header)
-
     async def _take_step(self, senders: Sequence[int]) -> None:
         store = self._store
         sent = [self._as_update(peer, self._pending[peer]) for peer in senders if self._pending[peer].has_payload]

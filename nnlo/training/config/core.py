@@ -328,7 +328,7 @@ class ScheduleArguments(Options):
         None,
         help="auto: fit the learning rate, its warm-up and how updates are combined to the number of workers, for 3 "
         "workers or more; off: change nothing (default auto; your own learning rate, scheduler or get_optimizer is "
-        "kept, and without --mode gets synchronous steps)",
+        "kept; steps never become synchronous)",
         choices=lambda: ("auto", "off"),
     )
     scheduler_interval: str = option(

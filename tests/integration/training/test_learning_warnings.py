@@ -24,11 +24,11 @@ def fit_briefly(workers, **options):
 @pytest.mark.parametrize(
     ("workers", "options", "cure"),
     [
-        (2, MOMENTUM, "give `synchronous`"),
-        (4, {"optimizer": lambda model: torch.optim.SGD(model.parameters(), 0.1, 0.9)}, "give `synchronous`"),
-        (4, {**MOMENTUM, "pipeline": True}, "give `synchronous` in place of `pipeline`"),
-        (7, {"optimizer": "adamw", "lr": 0.01}, "give `synchronous`"),
-        (8, {"optimizer": "adam", "lr": 0.001}, "give `synchronous`"),
+        (2, MOMENTUM, "leave out mode='downpour'"),
+        (4, {"optimizer": lambda model: torch.optim.SGD(model.parameters(), 0.1, 0.9)}, "leave out mode='downpour'"),
+        (4, {**MOMENTUM, "pipeline": True}, "leave out mode='downpour' and `pipeline`"),
+        (7, {"optimizer": "adamw", "lr": 0.01}, "leave out mode='downpour'"),
+        (8, {"optimizer": "adam", "lr": 0.001}, "leave out mode='downpour'"),
         (1, MOMENTUM, None),
         (4, {**MOMENTUM, "synchronous": True}, None),
         (4, {**MOMENTUM, "mode": None}, None),
@@ -39,7 +39,8 @@ def fit_briefly(workers, **options):
 )
 def test_stale_gradients_with_momentum_get_one_line(workers, options, cure, caplog):
     fit_briefly(workers, **options)
-    assert [line.rpartition(": ")[2] for line in said(caplog, "staleness")] == ([cure] if cure else [])
+    cures = [f"{cure}, so that the workers take the steps of one process"] if cure else []
+    assert [line.rpartition(": ")[2] for line in said(caplog, "staleness")] == cures
 
 
 @pytest.mark.parametrize(("workers", "lines"), [(2, 0), (4, 1)])

@@ -27,6 +27,7 @@ from tests.support.dyadic import integers, linear
 from tests.support.jobs import Batches, Built, Rows, Run, cut, labelled, on_one_host, same_bits, train_here
 
 SYNCHRONOUS = {"synchronous": True}
+DOWNPOUR = {"mode": "downpour", "optimizer": "sgd"}
 
 
 def manager_of(workers: int, algo: Algo, batch: int = 100, epochs: int = 10, **options: Any) -> MPIManager:
@@ -48,18 +49,21 @@ def fitted(manager: MPIManager, batches: int = 600, dtype: torch.dtype = torch.f
 @pytest.mark.parametrize(
     ("workers", "settings", "rate", "options"),
     [
-        (16, {}, 16, SYNCHRONOUS),
-        (27, {"optimizer": "adam"}, 9, SYNCHRONOUS),
-        (8, {"optimizer": torch.optim.Adam}, 4, SYNCHRONOUS),
-        (64, {"optimizer": "adam", "sync_every": 10}, round(8.192 ** (2 / 3), 12), SYNCHRONOUS),
-        (16, {"lr": 0.5, "scale": "auto"}, 16, SYNCHRONOUS),
-        (128, {}, 81.92, SYNCHRONOUS),
-        (16, {"sync_every": 8}, 10.24, SYNCHRONOUS),
+        (16, DOWNPOUR, 4, {"aggregate": 8}),
+        (16, {**DOWNPOUR, "momentum": 0.9}, 1, {"aggregate": 8}),
+        (16, {**DOWNPOUR, "optimizer": "momentum"}, 1, {"aggregate": 8}),
+        (8, {**DOWNPOUR, "optimizer": torch.optim.Adam}, 1, {"aggregate": 4}),
+        (16, {**DOWNPOUR, "lr": 0.5, "scale": "auto"}, 4, {"aggregate": 8}),
+        (16, {**DOWNPOUR, **SYNCHRONOUS}, 16, {}),
+        (27, {"optimizer": "adam", **SYNCHRONOUS}, 9, {}),
+        (64, {"optimizer": "adam", "sync_every": 10, **SYNCHRONOUS}, round(8.192 ** (2 / 3), 12), {}),
+        (128, {**DOWNPOUR, **SYNCHRONOUS}, 81.92, {}),
+        (16, {**DOWNPOUR, "sync_every": 8, **SYNCHRONOUS}, 10.24, {}),
         (32, {"optimizer": "adam", "synchronous": False}, 2, {"aggregate": 16}),
-        (32, {"max_staleness": 99}, 8, {"aggregate": 16}),
-        (32, {"aggregate": 32}, 32, {}),
-        (5, {"synchronous": True, "backup_workers": 1}, 4, {}),
-        (3, {"mode": "allreduce"}, 3, {}),
+        (32, {**DOWNPOUR, "max_staleness": 99}, 8, {"aggregate": 16}),
+        (32, {**DOWNPOUR, "aggregate": 32}, 32, {}),
+        (5, {**DOWNPOUR, **SYNCHRONOUS, "backup_workers": 1}, 4, {}),
+        (3, {"mode": "allreduce", "optimizer": "sgd"}, 3, {}),
         (9, {"mode": "sign"}, 3, {}),
         (9, {"mode": "gem", "gem_momentum": 0.5}, 3, {}),
         (36, {"mode": "local", "sync_every": 4, "worker_optimizer": "sgd"}, 3, {}),
@@ -69,7 +73,7 @@ def fitted(manager: MPIManager, batches: int = 600, dtype: torch.dtype = torch.f
     ],
 )
 def test_the_rules(workers: int, settings: dict[str, Any], rate: float, options: dict[str, Any]) -> None:
-    assert chosen(workers, Algo(**settings)) == Scale(workers, rate, 1.0, options)
+    assert chosen(workers, Algo(**settings)) == Scale(workers, rate, 0.0 if rate == 1 else 1.0, options)
 
 
 @pytest.mark.parametrize(
@@ -95,27 +99,25 @@ def test_the_rules(workers: int, settings: dict[str, Any], rate: float, options:
     ],
 )
 def test_what_stays_as_it_is(workers: int, settings: dict[str, Any]) -> None:
-    assert chosen(workers, Algo(**settings)) is None
+    assert chosen(workers, Algo(**{"mode": "downpour", **settings})) is None
 
 
 def test_the_rest_of_the_run_has_a_say() -> None:
-    assert chosen(8, Algo(), epochs=90) == Scale(8, 8, 5.0, SYNCHRONOUS)
-    assert chosen(8, Algo(), schedule=Schedule.of(warmup=2)) == Scale(8, 8, 0.0, SYNCHRONOUS)
-    assert chosen(8, Algo(), ema=0.9) == Scale(8, 2, 1.0, {"aggregate": 4})
-    assert chosen(8, Algo(), scheduler=partial(torch.optim.lr_scheduler.StepLR, step_size=1)) is None
-    job = manager_of(8, Algo(), rounds=40).job.scaled(None).with_rounds_in_epochs(200)
+    assert chosen(8, Algo(**DOWNPOUR), epochs=90) == Scale(8, 2, 5.0, {"aggregate": 4})
+    assert chosen(8, Algo(**DOWNPOUR), schedule=Schedule.of(warmup=2)) == Scale(8, 2, 0.0, {"aggregate": 4})
+    assert chosen(8, Algo(**DOWNPOUR), scheduler=partial(torch.optim.lr_scheduler.StepLR, step_size=1)) is None
+    job = manager_of(8, Algo(**DOWNPOUR), rounds=40).job.scaled(None).with_rounds_in_epochs(200)
     assert job.scale == Scale(8, 2, 2.0, {"aggregate": 4})
 
 
 @pytest.mark.parametrize(
     ("flags", "expected"),
     [
-        ("", Scale(8, 4, 1.0, SYNCHRONOUS)),
-        ("--warmup 0", Scale(8, 4, 0.0, SYNCHRONOUS)),
-        ("--no-synchronous", Scale(8, 1, 0.0, {"aggregate": 4})),
-        ("--lr 0.001", Scale(8, 1, 0.0, SYNCHRONOUS, is_for_recipe=True)),
+        ("--synchronous", Scale(8, 4, 1.0)),
+        ("--synchronous --warmup 0", Scale(8, 4, 0.0)),
+        ("--mode downpour", Scale(8, 1, 0.0, {"aggregate": 4})),
         ("--lr 0.001 --mode downpour", None),
-        ("--optimizer-params lr=0.001", Scale(8, 1, 0.0, SYNCHRONOUS, is_for_recipe=True)),
+        ("--optimizer-params lr=0.001 --mode downpour", None),
         ("--mode gem --gem-lr 0.01", None),
         ("--scale off", None),
     ],
@@ -142,7 +144,8 @@ def test_a_models_rate_is_the_base_and_a_flags_is_given(flags: str, expected: Sc
     ],
 )
 def test_the_rate_goes_by_the_batches_of_a_step_and_the_steps_of_the_run(settings, batches, epochs, rate) -> None:
-    assert chosen(32, Algo(**settings), batches, epochs=epochs).rate == rate
+    scale = chosen(32, Algo(**DOWNPOUR | SYNCHRONOUS | settings), batches, epochs=epochs)
+    assert (scale.rate if scale else 1) == rate
 
 
 def adam(lr: float = 0.001, beta_1: float = 0.5, **more: float) -> dict[str, Any]:
@@ -222,7 +225,7 @@ def test_a_model_in_float16_keeps_sgd() -> None:
     ],
 )
 def test_too_few_data_get_one_line(workers, batches, epochs, said, caplog: pytest.LogCaptureFixture) -> None:
-    warn_of_few_batches(manager_of(workers, Algo(), epochs=epochs).job, batches)
+    warn_of_few_batches(manager_of(workers, Algo(**DOWNPOUR), epochs=epochs).job, batches)
     assert caplog.messages == ([f"the data are too few for {said}, or lower --batch"] if said else [])
 
 
@@ -230,7 +233,7 @@ def test_too_few_data_get_one_line(workers, batches, epochs, said, caplog: pytes
 def test_idle_workers_do_not_raise_the_rate(kind: str, caplog: pytest.LogCaptureFixture) -> None:
     x, y = labelled(12)
     data = Rows(x, y, 4) if kind == "files" else Batches(cut(x, y, [4] * 3))
-    run = train_here(VirtualWorld(6), data, Algo(mode="allreduce"), partial(nn.Linear, 8, 4))
+    run = train_here(VirtualWorld(6), data, Algo("sgd", mode="allreduce"), partial(nn.Linear, 8, 4))
     assert run.history["scale"]["rate"] == 3
     assert sum("too few for 5 workers: an epoch has 3 batches" in message for message in caplog.messages) == 1
 
@@ -240,7 +243,8 @@ def test_idle_workers_do_not_raise_the_rate(kind: str, caplog: pytest.LogCapture
 )
 def test_it_trains_as_a_loop_with_the_larger_batch_and_rate(world: Any, mode: str) -> None:
     x, y = integers(8 * 2 * 30)
-    run = train_here(world(9), Batches(cut(x, y, [2] * 240)), Algo(mode=mode, loss="mse"), linear)
+    algo = Algo("sgd", mode=mode, loss="mse", **(SYNCHRONOUS if mode == "downpour" else {}))
+    run = train_here(world(9), Batches(cut(x, y, [2] * 240)), algo, linear)
     module = linear()
     for step, (features, labels) in enumerate(cut(x, y, [16] * 30)):
         optimizer = torch.optim.SGD(module.parameters(), lr=0.01 * (1 + 7 * min(1, step / 3)))
@@ -252,18 +256,26 @@ def test_it_trains_as_a_loop_with_the_larger_batch_and_rate(world: Any, mode: st
 
 
 def test_fit_the_log_the_history_and_the_dry_run_say_it(caplog: pytest.LogCaptureFixture) -> None:
-    said = "for 8 workers, --synchronous and 4 times the learning rate after a warm-up of 0.1 epochs"
+    said = "for 8 workers, --aggregate 4 and 2 times the learning rate after a warm-up of 0.1 epochs"
+    options = {"epochs": 1, "batch": 5, "verbose": False, **DOWNPOUR}
     with caplog.at_level(logging.INFO, "nnlo"):
-        history = nnlo.fit(nn.Linear(8, 4), labelled(80), epochs=1, batch=5, comm=VirtualWorld(9), verbose=False)
-    assert caplog.messages.count("scale='auto': " + said.replace("--synchronous", "`synchronous`")) == 1
-    assert history["scale"] == {"workers": 8, "rate": 4, "warmup": 0.1, "options": SYNCHRONOUS}
-    assert history["arguments"]["synchronous"]
-    assert said in str(manager_of(8, Algo("adam"), batch=5, epochs=1).rehearse())
+        history = nnlo.fit(nn.Linear(8, 4), labelled(80), comm=VirtualWorld(9), **options)
+    assert caplog.messages.count("scale='auto': " + said.replace("--aggregate 4", "aggregate=4")) == 1
+    assert history["scale"] == {"workers": 8, "rate": 2, "warmup": 0.1, "options": {"aggregate": 4}}
+    assert (history["arguments"]["aggregate"], history["arguments"]["synchronous"]) == (4, False)
+    assert said in str(manager_of(8, Algo(**DOWNPOUR), batch=5, epochs=1).rehearse())
+
+
+@pytest.mark.parametrize("workers", [2, 8])
+@pytest.mark.parametrize("options", [{}, {"lr": 0.02}, {"momentum": 0.5}, {"lr": 0.02, "scale": "auto"}], ids=str)
+def test_downpour_stays_asynchronous(workers: int, options: dict[str, Any]) -> None:
+    assert learn(workers, DOWNPOUR | options).last["staleness"]["max"] > 0
 
 
 def learn(workers: int, settings: dict[str, Any], **options: Any) -> Run:
     make = partial(nn.Linear, 8, 4)
-    return train_here(VirtualWorld(workers + 1), Rows(*labelled(64), 4), Algo(**settings), make, **options)
+    algo = Algo(**(settings if "mode" in settings else DOWNPOUR | settings))
+    return train_here(VirtualWorld(workers + 1), Rows(*labelled(64), 4), algo, make, **options)
 
 
 @pytest.mark.slow
@@ -273,7 +285,7 @@ def test_a_resumed_run_keeps_what_was_chosen(tmp_path: Path) -> None:
     assert same_bits(learn(8, {}, epochs=2, restore=first).state, whole.state)
     assert learn(2, {}, epochs=3, restore=tmp_path).history["scale"] == whole.history["scale"]
     anew = learn(4, {"scale": "auto"}, epochs=3, restore=tmp_path)
-    assert (anew.history["scale"]["options"], anew.last["lr"]) == (SYNCHRONOUS, pytest.approx(0.04))
+    assert ("scale" in anew.history, anew.last["lr"]) == (False, pytest.approx(0.01))
 
 
 @pytest.mark.slow

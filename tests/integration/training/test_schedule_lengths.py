@@ -105,16 +105,6 @@ def test_a_resumed_run_gets_no_warning(tmp_path, caplog):
     assert not read_advice(caplog)
 
 
-@pytest.mark.parametrize(
-    ("interval", "ending"),
-    [("step", "12 steps an epoch for the scheduler, 4 for the optimizer"), ("epoch", "4 steps an epoch")],
-)
-def test_the_first_line_tells_counted_steps_from_those_of_the_optimizer(interval, ending, caplog):
-    caplog.set_level(logging.INFO, "nnlo")
-    fit(partial(schedulers.LambdaLR, lr_lambda=lambda step: 1), scheduler_interval=interval, comm=VirtualWorld(4))
-    assert next(text for text in caplog.messages if "parameters" in text).endswith(ending)
-
-
 def test_the_first_line_has_the_steps_of_an_epoch(caplog):
     caplog.set_level(logging.INFO, "nnlo")
     fit(partial(schedulers.LambdaLR, lr_lambda=lambda step: 1), mode="allreduce", comm=VirtualWorld(4))

@@ -306,7 +306,6 @@ def test_a_team_is_not_advised_to_split_batches(caplog: pytest.LogCaptureFixture
     with caplog.at_level(logging.INFO, "nnlo"):
         fit(Running(), DataLoader(make_samples(), 4), 2, workers=2, verbose=True)
     said = caplog.text + "".join(capsys.readouterr())
-    assert "by default, rank 0 is a parameter server" in said
     assert "global batch 8" in said
     assert "split_batches" not in said
 

@@ -15,9 +15,8 @@ from nnlo.tensors.flat import HEADER_BYTES
 NUMBER = st.integers(-(1 << 63), (1 << 63) - 1)
 FLAGS = st.integers(0, Flag.ALL)
 EPOCH = st.integers(0, (1 << 31) - 1)
-SECONDS = st.floats(0, width=32)
-SHARE = st.integers(0, (1 << 16) - 1)
-HEADERS = st.builds(Header, st.sampled_from(Kind), FLAGS, *[NUMBER] * 3, EPOCH, *[NUMBER] * 3, SECONDS, SHARE)
+DIGEST = st.integers(0, (1 << 16) - 1)
+HEADERS = st.builds(Header, st.sampled_from(Kind), FLAGS, *[NUMBER] * 3, EPOCH, *[NUMBER] * 3, DIGEST)
 
 
 @given(HEADERS)
@@ -31,12 +30,12 @@ def test_header_goes_through_64_bytes(header: Header) -> None:
 
 @given(HEADERS)
 def test_fields_lie_where_other_programs_may_look(header: Header) -> None:
-    """Little-endian: four numbers of 2 bytes, three of 8, two of 4, and three of 8."""
+    """Little-endian: four numbers of 2 bytes, three of 8, one of 4 and 4 unused bytes, and three of 8."""
     memory = bytearray(HEADER_BYTES)
     header.write(memoryview(memory))
-    assert struct.unpack("<4H3qif3q", memory) == (
-        MAGIC, header.kind, header.flags, header.share, header.version, header.samples, header.nbytes,
-        header.epoch, header.seconds, header.first, header.count, header.busy_us,
+    assert struct.unpack("<4H3qi4x3q", memory) == (
+        MAGIC, header.kind, header.flags, header.order_digest, header.version, header.samples, header.nbytes,
+        header.epoch, header.first, header.count, header.busy_us,
     )  # fmt: skip
 
 
