@@ -231,6 +231,8 @@ async def _plan_split_generator(
         warn_of_nested_lists(data, probe.sample)
     watchers = watch_count(transport, job, data, probe.sample, [samples])
     replay_check = ReplayCheck()
+    if probe.layout:
+        probe.layout.warns = worker == 0  # the probe's copy of the data takes every worker for the first
     is_cut_by_rows = bool(probe.layout or whole_reason)
     whole_loader: Callable[..., GeneratorLoader] = RewindingGeneratorLoader
     if _has_own_collation(data):

@@ -102,7 +102,7 @@ def test_ready_batches_with_the_time_first_are_computed_whole(steps, options, ca
     assert "put the samples first" in warning
 
 
-def test_a_later_batch_that_cannot_be_cut_is_computed_whole():
+def test_a_later_batch_that_cannot_be_cut_is_computed_whole(caplog):
     def load_batches():
         torch.manual_seed(0)
         batches = [{"x": torch.randn(8, 2), "table": torch.randn(length)} for length in (8, 8, 8, 5, 8)]
@@ -127,3 +127,4 @@ def test_a_later_batch_that_cannot_be_cut_is_computed_whole():
     torch.testing.assert_close(model.state_dict(), expected.state_dict())
     (warning,) = history["warnings"]
     assert "computes some batches whole" in warning
+    assert caplog.text.count("computes some batches whole") == 1
