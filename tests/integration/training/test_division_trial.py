@@ -18,6 +18,7 @@ from torch.utils.data import DataLoader, IterableDataset
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.manager.setup import loss_rule
 from nnlo.manager.setup.division import samples
+from tests.conformance.layouts.kinds import LAYERS
 from tests.support.batch_losses import SAMPLES, X, Y, assert_same_model, build, dice
 from tests.support.hard_programs import PROGRAMS, WHOLE, Program, pad, plain_step, pool_all, step_with, summed
 
@@ -280,3 +281,16 @@ def test_a_step_that_cannot_be_undone_is_divided_without_a_trial(log):
     assert_same_model(model, program.train_plainly()[0])
     assert "the iterator step.factors could not be undone" in log.text
     assert "warnings" not in history
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", LAYERS)
+def test_a_layer_with_further_state_stays_divided(kind, log):
+    def make():
+        layer = LAYERS[kind](4, 3).double()
+        if kind == "pruned":  # virtual ranks copy the model, which torch refuses while this weight has a graph
+            layer.weight = layer.weight.detach()
+        return layer
+
+    Program("divided", model=make).fit(VirtualWorld(4), epochs=1)
+    assert read_way(log) == "divided"
