@@ -55,7 +55,7 @@ def describe_repeated_reading(job: Job, data: TrainingDataPlan) -> str:
     gain = "divides the files among the workers"
     if not job.train_files:
         gain = "lets a stream shard itself by nnlo.get_worker_info()" if job.data.makes_batches else "divides the data"
-    return f'each worker reads all training data for its part of each batch: --mode downpour (mode="downpour") {gain}'
+    return f"each worker reads all training data for its part of each batch: --mode downpour {gain}"
 
 
 def advises_splitting_at_start(job: Job) -> bool:

@@ -63,6 +63,8 @@ from nnlo.training.job import Job
 from nnlo.training.seeds import SeedPurpose, derive_seed
 
 _OTHER_BATCHES = "the training data yield other batches on each worker"
+#: How often a generator of files begins again, if the set-up does not read a whole pass.
+_RESTARTS = 4
 _GROUP_ADVICE = "let it yield all samples (in webdataset, nodesplitter=None), or give --collective-backend mpi"
 _SEED_ADVICE = "write random.seed(0); np.random.seed(0); torch.manual_seed(0) before you create the dataset"
 
@@ -562,6 +564,15 @@ def _count_epoch(data: Data, probe: _GeneratorProbe, count: Callable[[Any, Any],
     probe.order = digest.value
 
 
+def _digest_restarts(data: Data, order: int | None) -> int:
+    """Add the first batches of further passes to `order`: workers with unseeded orders may begin with the same file."""
+    digest = OrderDigest()
+    for _ in range(_RESTARTS):
+        if sample := read_first_batch(data):
+            digest.update(sample.x, sample.y)
+    return (order or 0) ^ digest.value
+
+
 def _find_full_batch(data: Data, probe: _GeneratorProbe) -> BatchLayout:
     """Return the layout of the first batch of full size, which becomes `probe.sample`, if an early batch has that size.
 
@@ -655,6 +666,8 @@ def _inspect_generator(job: Job, data: Data, probe: _GeneratorProbe) -> None:
         probe.team_warning = _check_time_first(data, probe.sample)
     if job.splits_batches and probe.sample:
         _plan_parts(job, data, probe)
+        if job.is_mode_open and has_own_count(data) and data.reads_files and len(job.train_files) > 1:
+            probe.order = _digest_restarts(data, probe.order)
         return
     if probe.sample:
         _require_rows(job, data, probe.sample)

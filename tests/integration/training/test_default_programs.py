@@ -1,6 +1,7 @@
 """Programs without a mode keep their history and hooks, survive a lost worker, and learn of repeated reading."""
 
 from collections import Counter
+from itertools import count
 
 import pytest
 import torch
@@ -69,4 +70,26 @@ def test_a_lost_worker_leaves_the_weights_of_one_process(lost):
 def test_one_line_says_that_downpour_divides_the_files(ranks, splits, lines, capsys):
     options = {"split_batches": splits, "output": None, "verbose": True}
     nnlo.MPIManager(VirtualWorld(ranks), Batches(12), nnlo.Algo(), Built(build), 2, FILES, None, **options).train()
-    assert capsys.readouterr().err.count('mode="downpour") divides the files') == lines
+    assert capsys.readouterr().err.count("mode='downpour' divides the files") == lines
+
+
+def test_files_in_an_order_of_each_worker_are_divided_though_the_first_is_the_same():
+    passes = count()
+
+    class Unseeded(Batches):
+        is_first_pass = True
+
+        def generate_data(self):
+            turn = 0 if self.is_first_pass else next(passes) % 3
+            self.is_first_pass = False
+            names = self.file_names
+            for first in map(int, names[turn:] + names[:turn]):
+                yield tuple(part[first : first + 12].numpy() for part in DATA)
+
+        def count_data(self):
+            return 12 * len(self.file_names)
+
+    manager = nnlo.MPIManager(VirtualWorld(3), Unseeded(12), nnlo.Algo(), Built(build), 1, FILES, None, output=None)
+    history = manager.train()
+    assert history["arguments"]["mode"] == "downpour"
+    assert history["epochs"][-1]["samples"] == 48
