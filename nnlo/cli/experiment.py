@@ -98,7 +98,7 @@ class TrainingRunFactory(RunFactory):
         self, options: Mapping[str, Any], comm: Any, datasets: tuple[Any, Any] | None = None, **changes: Any
     ) -> MPIManager:
         config = datasets and replace(self._without_data(options), train_set=datasets[0], val_set=datasets[1])
-        return build_manager(self._option_set, options, comm, config, keeps_mode=True, **changes)
+        return build_manager(self._option_set, options, comm, config, **changes)
 
     def find_test_files(self, options: Mapping[str, Any]) -> HeldOutFiles | None:
         options = with_test_files(options)

@@ -484,6 +484,15 @@ class MPIManager(LegacyAttributes):
             manager._set_up(config, comm, data, algo, model_builder, train_list, val_list, val_data)
         return manager
 
+    def switch_to_downpour(self, reason: str) -> None:
+        """Internal. Train with Downpour because of `reason`, unless a mode is named. Raises OptionsError."""
+        job = self.job
+        if job.is_mode_open:
+            with self._name_options():
+                config, algo = choose_downpour(job.config, job.algo, reason)
+            self.job = job.with_mode(config, algo, self._given_data)
+            self._settings = _recorded_settings(config, algo, self._given_data)
+
     def train_in_place(self, model: nn.Module) -> History:
         """Internal, for `nnlo.fit`. Train `model`, the object that the builder returns; every rank gets the history.
 
@@ -659,17 +668,11 @@ class MPIManager(LegacyAttributes):
             reporting=Reporting(self.callbacks, self.files, self._observation),
             signals=self.signals,
             unused_optimizer=self._unused_optimizer,
-            with_downpour=self._switch_to_downpour,
+            with_downpour=self._make_downpour_session,
         )
 
-    def _switch_to_downpour(self, reason: str) -> Session:
-        """Give up shared batches, which nobody has asked for; returns the new session. Raises OptionsError."""
-        job = self.job
-        if job.is_mode_open:  # virtual ranks have one manager, which the first of them changes
-            with self._name_options():
-                config, algo = choose_downpour(job.config, job.algo, reason)
-            self.job = job.with_mode(config, algo, self._given_data)
-            self._settings = _recorded_settings(config, algo, self._given_data)
+    def _make_downpour_session(self, reason: str) -> Session:
+        self.switch_to_downpour(reason)
         return self._make_session()
 
     def _make_guard(self) -> JobGuard:

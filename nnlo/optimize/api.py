@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from nnlo.errors import OptionsError
+from nnlo.errors import DataError, OptionsError
 from nnlo.logs import SearchWarnings
 from nnlo.manager import MPIManager
 from nnlo.optimize.arguments import SearchArguments
-from nnlo.optimize.files import SearchFiles
+from nnlo.optimize.files import SearchFiles, read_search_to_resume
 from nnlo.optimize.first_points import read_points
 from nnlo.optimize.launch import divide_ranks, launch_search
 from nnlo.optimize.objective import DEFAULT_OBJECTIVE, FigureOfMerit, choose_objectives
@@ -21,6 +22,7 @@ from nnlo.optimize.searchers import SEARCHERS
 from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import as_space
 from nnlo.optimize.training.allocation import Allocation
+from nnlo.optimize.training.stored import SHARES_BATCHES
 from nnlo.optimize.trial import Parameters
 from nnlo.options import build_options, to_python_number
 from nnlo.topology.blocks import DEFAULT_SIZE
@@ -39,7 +41,7 @@ def optimize(
     space: Space | Mapping[str, Any] | Sequence[Any],
     *,
     block_size: int = _DEFAULT_SIZE,
-    split_batches: bool = False,
+    split_batches: bool | None = None,
     iterations: int = 10,
     searcher: str = "bayesian",
     figure: str = DEFAULT_OBJECTIVE,
@@ -68,7 +70,7 @@ def optimize(
         space: A dict as in a `--search-space` file, or a list of named scikit-optimize dimensions.
         block_size: The ranks that train each trial. By default 2, or 1 if pairs do not fit. For a block of one rank,
             `build` gets None as `comm`.
-        split_batches: Gives this option to each manager, by way of `build`. The blocks may then be unequal.
+        split_batches: Gives this option to each manager, by way of `build`. With True, blocks may be unequal.
         iterations: The number of trials, or of generations for the genetic searcher.
         searcher: The name of the search method.
         figure: The metric to optimize and its direction, such as "val_acc,max".
@@ -95,7 +97,7 @@ def optimize(
         OptionsError: On every rank, for settings that cannot work.
         TrainingError: On every rank, if all trials fail, or too many in a row.
     """
-    blocks = divide_ranks(comm, None if block_size is _DEFAULT_SIZE else block_size, split_batches)
+    blocks = divide_ranks(comm, None if block_size is _DEFAULT_SIZE else block_size, bool(split_batches))
     checked = build_options(SearchArguments, {"rank_by": rank_by, "objectives": objectives})
     named = {} if figure == DEFAULT_OBJECTIVE else {"figure_of_merit": figure}
     objective = choose_objectives({**named, "objectives": checked.objectives}, figure, FigureOfMerit.of)
@@ -104,6 +106,8 @@ def optimize(
     method = SEARCHERS[searcher](as_space(space), seed, iterations, **settings)
     method.try_first(read_points(points_to_evaluate, method.space))
     path = None if folder is None else Path(folder)
+    has_downpour_trials = restore and _has_downpour_trials(path, None if blocks is None else comm)
+    stored = {"searcher": searcher, "pruner": pruner, "seed": seed}
     allocation = None
     if blocks is not None:
         allocation = Allocation("search", blocks, range(1, blocks.ranks) if split_batches or blocks.size == 1 else None)
@@ -115,7 +119,7 @@ def optimize(
         folder=path,
         restore=restore,
         overwrite=overwrite,
-        settings={"searcher": searcher, "pruner": pruner, "seed": seed},
+        settings=stored if has_downpour_trials else {**stored, SHARES_BATCHES: True},
         files=None if path is None else SearchFiles(path, "search"),
         verbose=verbose,
         folds=folds,
@@ -124,9 +128,11 @@ def optimize(
     )
 
     def build_trial(block: Any, parameters: Parameters, **options: Any) -> MPIManager:
-        if split_batches:
-            options["split_batches"] = True
+        if split_batches is not None:
+            options["split_batches"] = split_batches
         manager = build(block, method.space.decode(parameters), **options)
+        if has_downpour_trials:
+            manager.switch_to_downpour("the resumed search")
         prunes_by_validation = type(plan.pruner) is not Pruner and objective.needs_validation
         if prunes_by_validation and manager.job.config.training.validation_freq not in (None, 1):
             raise OptionsError("the pruner does not know the manager's validation_freq: drop one, or use nnlo.search")
@@ -134,3 +140,13 @@ def optimize(
 
     with SearchWarnings():
         return launch_search(comm, blocks, plan, build_trial, plan.checkpoint_folder(checkpoints))
+
+
+def _has_downpour_trials(folder: Path | None, comm: Any) -> bool:
+    """Whether the trials without a mode of the search in `folder` have trained with Downpour. Rank 0 reads that."""
+    has_such_trials = False
+    if folder is not None and getattr(comm, "rank", 0) == 0:
+        with suppress(DataError):  # which the dispatcher reports
+            journal = read_search_to_resume(folder)
+            has_such_trials = journal is not None and SHARES_BATCHES not in journal.settings
+    return has_such_trials if comm is None else bool(comm.bcast(has_such_trials))

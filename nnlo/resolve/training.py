@@ -12,10 +12,7 @@ from torch.utils.data import DataLoader
 
 from nnlo.adapter import adapter_of, is_keras
 from nnlo.algos import MODES, SHARED
-from nnlo.algos.downpour import ASYNCHRONOUS_OPTIONS, DownpourOptions
 from nnlo.combinations import FILES, TRAINING_FILES
-from nnlo.compress import CODECS
-from nnlo.compress.base import Scope
 from nnlo.data import Data, H5Data
 from nnlo.data.base import BatchSize
 from nnlo.data.batches.own_iterators import choose_reading
@@ -355,7 +352,6 @@ def build_manager(
     comm: Any,
     resolved: ResolvedConfig | None = None,
     is_batch_searched: bool = False,
-    keeps_mode: bool = False,
     build_ahead_on: str | None = None,
     **changes: Any,
 ) -> MPIManager:
@@ -367,7 +363,6 @@ def build_manager(
         comm: The communicator to train on.
         resolved: The model and its data, if the options do not name them.
         is_batch_searched: Whether this is a trial whose batch size is meant to replace that of a DataLoader.
-        keeps_mode: Whether the default mode stays asynchronous for a recipe, as if it were named.
         build_ahead_on: The device that this rank has taken, if the model is to be built now. The training then gets
             the optimizer of a Keras model's `compile()`.
         changes: Arguments of `MPIManager` that override the options; `callbacks` add to them.
@@ -430,8 +425,6 @@ def build_manager(
     algo = resolved.algo()
     defaults = model_defaults(option_set, resolved.source)
     algo.unused_optimizer = describe_unused_defaults(algo, resolved.source, defaults, ChainMap(*map(dict, layers)))
-    if not keeps_mode and _leaves_steps_open(algo, layers):
-        algo.recipe_defaults = {} if resolved.source.is_ready_made else layers[-1]
     return MPIManager.from_config(config, comm, data, algo, builder, resolved.train_list, resolved.val_list, val_data)
 
 
@@ -482,17 +475,6 @@ def make_algo(
     algo.is_optimizer_chosen = bool({"optimizer", "worker_optimizer"} & {*layers[0], *layers[-1]})
     options = ChainMap(*map(dict, layers))
     return algo if "mode" in options else algo.with_open_mode(find_downpour_setting(options))
-
-
-def _leaves_steps_open(algo: Algo, layers: Sequence[Values]) -> bool:
-    """Whether the options name no mode, and nothing that only asynchronous steps can do."""
-    if any(name in layer for layer in layers for name in ("mode", "synchronous", *ASYNCHRONOUS_OPTIONS)):
-        return False
-    if not isinstance(algo.mode_options, DownpourOptions):
-        return False
-    replies = algo.mode_options.down
-    needs_whole_vector = replies is not None and CODECS[replies.name].scope is Scope.VECTOR
-    return not (needs_whole_vector and build_options(RanksArguments, *layers).n_servers > 1)
 
 
 def make_data(

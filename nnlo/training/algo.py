@@ -132,8 +132,6 @@ class Algo:
         self.chosen: Mapping[str, Any] = {**_changed_options(mode_options), **options}
         #: Whether the user has named an optimizer, for the centre weights or for the workers.
         self.is_optimizer_chosen = not _is_default(optimizer) or "worker_optimizer" in self.chosen
-        #: The defaults in the user's model file; None unless nnlo may make the steps synchronous for a recipe.
-        self.recipe_defaults: Mapping[str, Any] | None = None
         #: The warning that the mode does not use the model's optimizer; "" if none is due.
         self.unused_optimizer = ""
 
@@ -358,9 +356,9 @@ class Algo:
 
     @property
     def has_user_rate(self) -> bool:
-        """Whether the user's options, optimizer or model file set the learning rate."""
+        """Whether the user's options or optimizer set the learning rate."""
         name = getattr(self.mode_options, "worker_optimizer", self._given_optimizer)
-        return has_rate(self.chosen) or brings_rate(name) or has_rate(self.recipe_defaults or {})
+        return has_rate(self.chosen) or brings_rate(name)
 
     def auto_scale(self, has_scheduler: bool, has_warmup: bool) -> AutoScale | None:
         """Return what `--scale auto` may fit to the number of workers; None if nothing is to be scaled.

@@ -10,6 +10,7 @@ import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.model import load_model
+from nnlo.optimize import optimize
 from nnlo.resolve.training import ResolvedConfig, training_options
 
 _GENERATOR = torch.Generator().manual_seed(0)
@@ -180,3 +181,32 @@ def test_an_empty_algo_takes_the_optimizer_of_a_compiled_keras_model():
     manager = nnlo.MPIManager(VirtualWorld(4), data, nnlo.Algo(), Compiled(None), 2, None, None, output=None)
     assert manager.train()["arguments"]["optimizer"]["name"] == "get_optimizer"
     torch.testing.assert_close(manager.model(torch.tensor(x)), expected(x))
+
+
+@pytest.mark.parametrize(("is_old", "expected"), [(False, "allreduce"), (True, "downpour")])
+@pytest.mark.parametrize("has_managers", [False, True])
+def test_a_resumed_search_names_the_algorithm_of_its_trials(has_managers, is_old, expected, tmp_path):
+    modes = []
+
+    class NoteMode(nnlo.Callback):
+        def on_train_begin(self, logs=None):
+            modes.append(self.manager.job.algo.mode)
+
+    def build(comm, parameters, callbacks=(), **options):
+        options |= {"callbacks": [*callbacks, NoteMode()], "val_data": loader()}
+        return nnlo.MPIManager(comm, loader(), nnlo.Algo(**parameters), Builder(None), 1, None, None, **options)
+
+    def search(trials, resumes):
+        space = {"lr": (0.01, 0.1)}
+        if has_managers:
+            optimize(None, build, space, iterations=trials, folder=tmp_path, restore=resumes, verbose=False)
+        else:
+            options = {"output": tmp_path, "opt_restore": resumes, "callbacks": [NoteMode()], "verbose": False}
+            nnlo.search(network, space, loader(), loader(), trials=trials, epochs=1, **options)
+
+    search(1, False)
+    [journal] = tmp_path.rglob("trials.jsonl")
+    if is_old:
+        journal.write_text(journal.read_text().replace(', "shares_batches": true', ""))
+    search(2, True)
+    assert modes == ["allreduce", expected]
