@@ -114,7 +114,7 @@ def describe_large_shards(choices: OrderChoices, choice: OrderChoice) -> str:
 
 def _has_too_few_shards(choices: OrderChoices, choice: OrderChoice) -> bool:
     config = choices.job.config
-    reads_own_shards = config.ranks.split_batches and config.sample_sizes is None
+    reads_own_shards = bool(config.ranks.split_batches) and config.sample_sizes is None
     return reads_own_shards and choices.job.topology.workers > choice.streams
 
 

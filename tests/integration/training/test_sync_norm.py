@@ -248,5 +248,5 @@ def test_a_layer_with_statistics_of_its_own_is_warned_of(caplog):
 
     warn_once.cache_clear()
     WARNED_ONCE.clear()
-    fit(nn.Sequential(nn.Linear(6, 3), Centred(3)).double())
+    fit(nn.Sequential(nn.Linear(6, 3), Centred(3)).double(), gather_loss=False)  # else it is computed whole
     assert caplog.text.count("Centred does not call F.batch_norm") == 1
