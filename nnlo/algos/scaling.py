@@ -13,9 +13,8 @@ SGD makes up for them, up to n-fold. `nnlo.algos.local_scaling` has the rules fo
 The rate rises linearly from the base rate during a tenth of the run, and for at most the 5 epochs of Goyal et al.
 
 Asynchronous Downpour does not bear the staleness of many workers. So each step combines K = M / 2 updates, for which no
-worker waits, and the rate is divided by the staleness M / K (Zhang et al. 2016, arXiv 1511.05950). Optimizers other
-than SGD get the cautious sqrt K of You et al. 2020, arXiv 1904.00962. SGD with momentum keeps its rate, since staleness
-adds to the momentum (Mitliagkas et al. 2016, arXiv 1605.09774).
+worker waits, and a gradient is only about two steps old (Zhang et al. 2016, arXiv 1511.05950). Its rate does not grow:
+with stale gradients, higher rates diverged on MNIST with 8 and 16 workers.
 
 Neither the extra growth for a short run nor local steps with the model's Adam raise the rate above
 min(0.03, 5 / sqrt N), where the largest layer other than an embedding has N weights. A warning before training says how
@@ -74,7 +73,6 @@ class Situation:
         batch: The samples in a batch of one of them.
         is_sgd: Whether `--optimizer` is SGD, with or without momentum.
         given: The options of the mode that the user has set.
-        has_momentum: Whether `--optimizer` has a setting `momentum` other than 0.
         batches: The batches of an epoch; infinite until they are known.
         epochs: The length of the run.
         rounds: Its steps of the centre weights, if it goes by those instead.
@@ -88,7 +86,6 @@ class Situation:
     batch: int
     is_sgd: bool = False
     given: Collection[str] = ()
-    has_momentum: bool = False
     batches: float = math.inf
     epochs: float = math.inf
     rounds: int | None = None
@@ -116,11 +113,11 @@ class Adaptation:
     options: dict[str, Any] = field(default_factory=dict)
 
 
-def _growth(updates: int, options: SyncEveryOptions, situation: Situation, law: _Law = _ADAPTIVE) -> float:
-    """The factor of the rate for steps with the mean of so many gradients; `law` is for optimizers other than SGD."""
+def _growth(updates: int, options: SyncEveryOptions, situation: Situation) -> float:
+    """The factor of the rate for steps with the mean of so many gradients."""
     if situation.is_sgd:
         return _LINEAR.growth(updates, options, situation)
-    return law.growth(updates, options, situation)
+    return _ADAPTIVE.growth(updates, options, situation)
 
 
 def scale_gradients(options: SyncEveryOptions, situation: Situation) -> Adaptation:
@@ -145,14 +142,10 @@ def scale_by_root(options: SyncEveryOptions, situation: Situation) -> Adaptation
 
 
 def scale_downpour(options: DownpourOptions, situation: Situation) -> Adaptation:
-    """Bound the staleness if there are many workers, and fit the rate to the updates in a step."""
+    """Fit the rate to the updates in a synchronous step, or bound the staleness of many asynchronous workers."""
     workers = situation.workers
     if options.synchronous:
         return Adaptation(_synchronous_growth(workers - options.backup_workers, options, situation))
-    if options.hogwild or (options.aggregate is None and workers < MANY_WORKERS):
+    if options.hogwild or options.aggregate or workers < MANY_WORKERS:
         return Adaptation()
-    updates = options.aggregate or workers // 2
-    rate = _growth(updates, options, situation, ROOT) / max(1.0, workers / updates)
-    if situation.is_sgd and situation.has_momentum:
-        rate = 1.0
-    return Adaptation(max(1.0, rate), {} if options.aggregate else {"aggregate": updates})
+    return Adaptation(options={"aggregate": workers // 2})

@@ -313,7 +313,6 @@ class Job:
             self.topology.workers,
             self.data.batch_size,
             is_sgd,
-            has_momentum=bool(self.optimizer and self.optimizer.settings.get("momentum")),
             batches=batches,
             epochs=self.epochs,
             rounds=self.rounds,

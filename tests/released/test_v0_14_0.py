@@ -49,8 +49,9 @@ def test_run_whose_scheduler_counted_updates_keeps_its_schedule_and_its_optimize
     expected = unpack_run(FOLDER, "fits", name)["result"]
     stored_steps = read_adam_steps()
     result = v0_14_0.fit(name)["result"]
-    assert result["lr"] == pytest.approx(expected["lr"], rel=1e-9)
     ranks, options = v0_14_0.FITS[name]
+    last_updates = [samples // options["batch"] - 1 for samples in expected["samples"][1:]]
+    assert result["lr"][1:] == pytest.approx([0.02 * 0.98**update for update in last_updates], rel=1e-9)
     batches_left = (expected["samples"][-1] - expected["restored_at"][0]) // options["batch"]
     assert read_adam_steps() == stored_steps + math.ceil(batches_left / (ranks - 1))
     assert result["weights"] == pytest.approx(expected["weights"], abs=0.02)

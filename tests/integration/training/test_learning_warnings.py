@@ -6,8 +6,8 @@ from torch import nn
 
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
-from tests.support.recipes import MOMENTUM
 
+MOMENTUM = {"optimizer": "sgd", "lr": 0.05, "momentum": 0.9}
 DILOCO = {"mode": "local", "optimizer": "adamw", "outer_lr": 0.7, "outer_momentum": 0.9, "nesterov_outer": True}
 
 

@@ -49,19 +49,16 @@ def fitted(manager: MPIManager, batches: int = 600, dtype: torch.dtype = torch.f
 @pytest.mark.parametrize(
     ("workers", "settings", "rate", "options"),
     [
-        (16, DOWNPOUR, 4, {"aggregate": 8}),
-        (16, {**DOWNPOUR, "momentum": 0.9}, 1, {"aggregate": 8}),
-        (16, {**DOWNPOUR, "optimizer": "momentum"}, 1, {"aggregate": 8}),
+        (16, DOWNPOUR, 1, {"aggregate": 8}),
         (8, {**DOWNPOUR, "optimizer": torch.optim.Adam}, 1, {"aggregate": 4}),
-        (16, {**DOWNPOUR, "lr": 0.5, "scale": "auto"}, 4, {"aggregate": 8}),
+        (16, {**DOWNPOUR, "lr": 0.5, "scale": "auto"}, 1, {"aggregate": 8}),
         (16, {**DOWNPOUR, **SYNCHRONOUS}, 16, {}),
         (27, {"optimizer": "adam", **SYNCHRONOUS}, 9, {}),
         (64, {"optimizer": "adam", "sync_every": 10, **SYNCHRONOUS}, round(8.192 ** (2 / 3), 12), {}),
         (128, {**DOWNPOUR, **SYNCHRONOUS}, 81.92, {}),
         (16, {**DOWNPOUR, "sync_every": 8, **SYNCHRONOUS}, 10.24, {}),
-        (32, {"optimizer": "adam", "synchronous": False}, 2, {"aggregate": 16}),
-        (32, {**DOWNPOUR, "max_staleness": 99}, 8, {"aggregate": 16}),
-        (32, {**DOWNPOUR, "aggregate": 32}, 32, {}),
+        (32, {"optimizer": "adam", "synchronous": False}, 1, {"aggregate": 16}),
+        (32, {**DOWNPOUR, "max_staleness": 99}, 1, {"aggregate": 16}),
         (5, {**DOWNPOUR, **SYNCHRONOUS, "backup_workers": 1}, 4, {}),
         (3, {"mode": "allreduce", "optimizer": "sgd"}, 3, {}),
         (9, {"mode": "sign"}, 3, {}),
@@ -84,6 +81,7 @@ def test_the_rules(workers: int, settings: dict[str, Any], rate: float, options:
         (16, {"scale": "off"}),
         (16, {"learning_rate": 0.01}),
         (16, {"aggregate": 1}),
+        (32, {"aggregate": 32}),
         (16, {"hogwild": True}),
         (16, {"sync_every": 2, "local_lr": 0.1}),
         (16, {"optimizer": partial(torch.optim.Adam, lr=0.1)}),
@@ -103,11 +101,12 @@ def test_what_stays_as_it_is(workers: int, settings: dict[str, Any]) -> None:
 
 
 def test_the_rest_of_the_run_has_a_say() -> None:
-    assert chosen(8, Algo(**DOWNPOUR), epochs=90) == Scale(8, 2, 5.0, {"aggregate": 4})
-    assert chosen(8, Algo(**DOWNPOUR), schedule=Schedule.of(warmup=2)) == Scale(8, 2, 0.0, {"aggregate": 4})
-    assert chosen(8, Algo(**DOWNPOUR), scheduler=partial(torch.optim.lr_scheduler.StepLR, step_size=1)) is None
-    job = manager_of(8, Algo(**DOWNPOUR), rounds=40).job.scaled(None).with_rounds_in_epochs(200)
-    assert job.scale == Scale(8, 2, 2.0, {"aggregate": 4})
+    algo = Algo(**DOWNPOUR, **SYNCHRONOUS)
+    assert chosen(8, algo, epochs=90) == Scale(8, 8, 5.0)
+    assert chosen(8, algo, schedule=Schedule.of(warmup=2)) == Scale(8, 8, 0.0)
+    assert chosen(8, algo, scheduler=partial(torch.optim.lr_scheduler.StepLR, step_size=1)) is None
+    job = manager_of(8, algo, rounds=1).job.scaled(None).with_rounds_in_epochs(200)
+    assert job.scale == Scale(8, 8, 0.4)
 
 
 @pytest.mark.parametrize(
@@ -256,12 +255,12 @@ def test_it_trains_as_a_loop_with_the_larger_batch_and_rate(world: Any, mode: st
 
 
 def test_fit_the_log_the_history_and_the_dry_run_say_it(caplog: pytest.LogCaptureFixture) -> None:
-    said = "for 8 workers, --aggregate 4 and 2 times the learning rate after a warm-up of 0.1 epochs"
+    said = "for 8 workers, --aggregate 4"
     options = {"epochs": 1, "batch": 5, "verbose": False, **DOWNPOUR}
     with caplog.at_level(logging.INFO, "nnlo"):
         history = nnlo.fit(nn.Linear(8, 4), labelled(80), comm=VirtualWorld(9), **options)
     assert caplog.messages.count("scale='auto': " + said.replace("--aggregate 4", "aggregate=4")) == 1
-    assert history["scale"] == {"workers": 8, "rate": 2, "warmup": 0.1, "options": {"aggregate": 4}}
+    assert history["scale"] == {"workers": 8, "rate": 1, "warmup": 0, "options": {"aggregate": 4}}
     assert (history["arguments"]["aggregate"], history["arguments"]["synchronous"]) == (4, False)
     assert said in str(manager_of(8, Algo(**DOWNPOUR), batch=5, epochs=1).rehearse())
 

@@ -11,8 +11,8 @@ from nnlo.cli.training import command
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.resolve.training import build_manager
-from tests.support.recipes import MOMENTUM
 
+MOMENTUM = {"optimizer": "sgd", "lr": 0.05, "momentum": 0.9}
 BATCHES = 14
 X = torch.tensor([[1.0, -2.0]], dtype=torch.float64).repeat(BATCHES, 1)
 Y = torch.ones(BATCHES, 1, dtype=torch.float64)
