@@ -10,7 +10,7 @@ _SCHEDULER_STATISTICS = Path("/proc/thread-self/schedstat")
 
 
 class WorkClock:
-    """A context manager that adds up the seconds spent in it.
+    """A clock for timing a worker's batches.
 
     Args:
         clock: Gives the time.
@@ -21,8 +21,6 @@ class WorkClock:
     def __init__(self, clock: Callable[[], float], shares_cores: bool) -> None:
         self._clock = clock
         self._skips_waiting = shares_cores and _SCHEDULER_STATISTICS.exists()
-        self._began = 0.0
-        self._seconds = 0.0
 
     def now(self) -> float:
         """The time, without what does not count."""
@@ -34,18 +32,6 @@ class WorkClock:
             waited_before, waited = waited, _seconds_without_core()
             if waited == waited_before:
                 return now - waited
-
-    def __enter__(self) -> None:
-        self._began = self.now()
-
-    def __exit__(self, *_: object) -> None:
-        self._seconds += self.now() - self._began
-
-    def take_seconds(self) -> float:
-        """The seconds since the last call."""
-        seconds = self._seconds
-        self._seconds = 0.0
-        return seconds
 
 
 def _seconds_without_core() -> float:

@@ -331,7 +331,7 @@ def test_what_cannot_work_is_refused(algo: dict[str, Any], options: dict[str, An
 
 
 def test_scale_auto_counts_the_workers_and_aggregates_on_every_slice() -> None:
-    run = learn(3, 8, {"optimizer": "sgd", "lr": 0.1, "scale": "auto", "pipeline": True, "clip_norm": 1.0})
+    run = learn(3, 8, {"optimizer": "sgd", "lr": 0.2, "scale": "auto", "pipeline": True, "clip_norm": 1.0})
     assert run.history["scale"]["workers"] == 8
     assert run.history["scale"]["options"] == {"aggregate": 4}
     assert run.last["samples"] == EPOCHS * SAMPLES

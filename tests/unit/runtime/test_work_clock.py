@@ -7,7 +7,7 @@ import pytest
 from nnlo.runtime import work_clock
 
 
-@pytest.mark.parametrize(("shares_cores", "expected"), [(False, 6.0), (True, 2.0)])
+@pytest.mark.parametrize(("shares_cores", "expected"), [(False, 3.0), (True, 1.0)])
 def test_waiting_for_a_shared_core_does_not_count(shares_cores, expected, tmp_path, monkeypatch) -> None:
     statistics = tmp_path / "schedstat"
     monkeypatch.setattr(work_clock, "_SCHEDULER_STATISTICS", statistics)
@@ -19,10 +19,7 @@ def test_waiting_for_a_shared_core_does_not_count(shares_cores, expected, tmp_pa
 
     advance(0.0, 0)
     clock = work_clock.WorkClock(lambda: times[-1], shares_cores)
-    with clock:
-        advance(3.0, 2)
     advance(10.0, 5)
-    with clock:
-        advance(13.0, 7)
-    assert clock.take_seconds() == pytest.approx(expected)
-    assert clock.take_seconds() == 0
+    began = clock.now()
+    advance(13.0, 7)
+    assert clock.now() - began == pytest.approx(expected)
