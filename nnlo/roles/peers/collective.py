@@ -57,13 +57,15 @@ from nnlo.roles.peers.reducers import (
     CompressedAllReduce,
     Exchange,
     FusedStatsMean,
+    LoneMean,
     Reducer,
     SharedMemoryMean,
     Sum,
     wait_for,
 )
-from nnlo.roles.peers.stats import RoundStats, StatsAllGather, StatsInLastCall, StatsWithBuffers
+from nnlo.roles.peers.stats import LoneStats, RoundStats, StatsAllGather, StatsInLastCall, StatsWithBuffers
 from nnlo.roles.peers.worker import PeerWorker
+from nnlo.roles.plan import StepKind
 from nnlo.runtime.memory import discard_shared_pages
 from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
 
@@ -113,6 +115,8 @@ class CollectiveWorker(PeerWorker):
         is_between_cpu_hosts = not (self._link or self._workers.has_shared_memory)
         arguments = self._workers, len(self._job.sum_names), self.model.full_report.sums
         self._stats_end_calls = False
+        if self._is_alone:
+            return LoneStats(*arguments)
         if self._cut and is_between_cpu_hosts and 0 < buffers.numel() <= _MOST_BUFFERS_IN_STATS:
             return StatsWithBuffers(*arguments, buffers)
         if self._may_end_calls:
@@ -121,6 +125,14 @@ class CollectiveWorker(PeerWorker):
         if self._is_update_short:
             return StatsInLastCall(*arguments, StepCalls(self._workers))
         return super()._make_stats_gather()
+
+    @property
+    def _is_alone(self) -> bool:
+        """Whether this is the job's only worker, and nothing but the end of a round would need a collective."""
+        has_calls = self._job.kind.is_loop or isinstance(self._engine, PausingEngine)
+        return (
+            self._job.topology.workers == 1 and self._plan.step is StepKind.GRADIENT and not (has_calls or self._link)
+        )
 
     @property
     def _may_end_calls(self) -> bool:
@@ -163,6 +175,8 @@ class CollectiveWorker(PeerWorker):
             return BucketedAllReduce(CpuLink(self._bucket_group, model.staging), layout, self._bucket_source())
         if compressor:
             return CompressedAllReduce(workers, compressor, self._add_up)
+        if self._is_alone:
+            return LoneMean()
         if self._is_update_short and isinstance(self._stats_gather, StatsInLastCall):
             return FusedStatsMean(workers, layout)
         if workers.shared:

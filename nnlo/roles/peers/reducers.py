@@ -2,6 +2,7 @@
 
 `CollectiveWorker._make_reducer` chooses the `Reducer` by the gradient:
 
+- The gradient of a job's only worker is its own mean (`LoneMean`).
 - A small gradient travels with the round's statistics, in one collective (`FusedStatsMean`).
 - Of a large gradient on one host, each rank averages a slice in shared memory (`SharedMemoryMean`).
 - A large gradient between hosts is summed by MPI (`AllReduceMean`, `BucketedAllReduce`). A long sum goes round a ring
@@ -114,6 +115,16 @@ class Reducer(Exchange, ABC):
         Returns:
             The result, shape (n,).
         """
+
+
+class LoneMean(Reducer):
+    """The mean of a job with one worker: its update as it is, without a collective or a pass over the vector."""
+
+    def may_apply(self, merged: Tensor) -> bool:
+        return True  # `submit` has found it finite
+
+    async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
+        return vector
 
 
 class AllReduceMean(Reducer):

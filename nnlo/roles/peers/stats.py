@@ -104,6 +104,20 @@ class StatsAllGather:
         return [RoundStats.from_row(row) for row in self.table.tolist()]
 
 
+class _Done(Waitable):
+    """An exchange that needs no wait."""
+
+    ready = True
+
+
+class LoneStats(StatsAllGather):
+    """The statistics of a job's only worker, which need no collective."""
+
+    def start(self, stats: RoundStats) -> Waitable:
+        self.table.numpy()[0] = stats.to_row()
+        return _Done()
+
+
 class StatsInLastCall(StatsAllGather):
     """Sends the statistics, and perhaps a short vector, with the call by which a worker ends the round's `calls`."""
 
