@@ -29,7 +29,7 @@ def has_known_steps(job: Job) -> bool:
 
 def count_epoch_steps(job: Job, data: TrainingDataPlan) -> int:
     """The steps of an epoch that a scheduler can go by."""
-    return _divide_epoch(job, data, job.step_batches)
+    return _divide_epoch(job, data, job.round_batches)
 
 
 def describe_epoch_steps(job: Job, data: TrainingDataPlan) -> str:
@@ -89,7 +89,7 @@ def _divide_epoch(job: Job, data: TrainingDataPlan, step_batches: int) -> int:
 def _count_steps(job: Job, data: TrainingDataPlan, step_batches: int) -> tuple[int, int]:
     """The steps of the run, if each takes `step_batches` batches; and how many of them have fewer batches."""
     if job.rounds is not None:
-        return math.ceil(job.rounds * job.step_batches / step_batches), 0
+        return math.ceil(job.rounds * job.round_batches / step_batches), 0
     has_remainder = data.batches > step_batches and data.batches % step_batches
     return job.epochs * _divide_epoch(job, data, step_batches), job.epochs if has_remainder else 0
 
@@ -98,7 +98,7 @@ def check_scheduler(job: Job, data: TrainingDataPlan, length: SchedulerLength | 
     """Warn if the scheduler that rank 0 steps has a length that does not fit the run."""
     if length is None:
         return
-    steps, rounding = _count_steps(job, data, job.step_batches)
+    steps, rounding = _count_steps(job, data, job.round_batches)
     if job.config.scheduler_interval == "step":
         if has_known_steps(job) and not length.fits(steps, rounding):
             LOG.warning("%s, and this run has %d: %s", length, steps, length.advise(steps))

@@ -26,7 +26,13 @@ def upgrade_steps(fingerprint: Mapping[str, Any], counts_updates: bool) -> dict[
 
 def upgrade_record(job_info: Mapping[str, Any]) -> dict[str, Any]:
     """The settings of a record. A run with a single worker has left open whether its steps are synchronous."""
-    return {"synchronous": False, **upgrade_steps(job_info, counts_updates=False)}
+    return {"synchronous": False, **job_info}
+
+
+def keep_recorded_steps(fingerprint: Mapping[str, Any], job_info: Mapping[str, Any]) -> dict[str, Any]:
+    """The fingerprint with the unconverted scale of a record of such a run, which `counted_steps.py` replays."""
+    scale = job_info.get("scale") or {}
+    return {**fingerprint, "scale": scale} if _MARK in scale else dict(fingerprint)
 
 
 def upgrade_version(master: dict[str, Any], history: Mapping[str, Any]) -> int:

@@ -26,7 +26,7 @@ class RestoredCheckpoint:
 
     Args:
         saved: The files.
-        counts_updates: `Job.counts_updates` of the job that resumes.
+        counts_updates: Whether the job that resumes `counts_updates` or `counts_batches`.
     """
 
     def __init__(self, saved: SavedCheckpoint, counts_updates: bool = False) -> None:

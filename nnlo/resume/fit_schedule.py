@@ -189,4 +189,4 @@ def _count_steps(job: Job, restored: RestoredCheckpoint, batches: int) -> int:
     if job.rounds is not None or job.splits_batches or job.data.is_full_batch or ranks == {job.topology.size}:
         return restored.rounds
     within_epoch = max(0, restored.master.batches_done - restored.master.epochs_closed * batches)
-    return restored.master.epochs_closed * math.ceil(batches / job.step_batches) + within_epoch // job.step_batches
+    return restored.master.epochs_closed * math.ceil(batches / job.round_batches) + within_epoch // job.round_batches

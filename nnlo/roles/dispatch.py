@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from nnlo.algos import Pattern
 from nnlo.comm.base import Transport
+from nnlo.migrations.counted_steps import CountingMaster, ShardedCountingMaster
 from nnlo.roles.compute.team_engine import TeamMember
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Coordinator, Observers
@@ -44,9 +45,9 @@ def make_coordinator(job: Job, context: RankContext, observers: Observers) -> Co
     elif plan.pattern is Pattern.COLLECTIVE:
         role = job.kind.make_peer_coordinator or PeerCoordinator
     elif context.slices:
-        role = ShardedMaster
+        role = ShardedCountingMaster if job.counts_batches else ShardedMaster
     elif plan.backend is Backend.MESSAGES:
-        role = Master
+        role = CountingMaster if job.counts_batches else Master
     else:
         role = SharedMemoryMaster
     return role(context.exchange_group, job, context, observers)

@@ -398,7 +398,7 @@ class Job:
             factor = self.config.schedule.factor(epoch, epochs)
         else:
             epoch_steps = self.rounds / epochs if self.rounds else self.epoch_steps
-            in_full_steps = self.epoch_steps * self.step_batches * self.data.batch_size
+            in_full_steps = self.epoch_steps * self.round_batches * self.data.batch_size
             has_long_step = samples > in_full_steps and not self.data.makes_batches  # a generator has its own sizes
             factor = factor_by_steps(
                 self.config.schedule, self.config.warmup_steps, epoch, epochs, epoch_steps, has_long_step
@@ -435,12 +435,22 @@ class Job:
             if self.config.schedule.is_user_code and samples and not self.data.is_full_batch:
                 self.config.schedule.checked(self.epochs, self.step_batches * self.data.batch_size / samples)
             return self
-        span = self.rounds * self.step_batches * self.data.batch_size / samples
+        span = self.rounds * self.round_batches * self.data.batch_size / samples
         span = self.rounds if self.data.is_full_batch else span
         epochs = math.ceil(span)
         self.algorithm.check(self.topology.workers, epochs)
         self.config.schedule.checked(span, span / self.rounds)
         return replace(self, epochs=epochs, rounds_in_epochs=span, scale=self.scale and self.scale.within(span))
+
+    @property
+    def counts_batches(self) -> bool:
+        """Whether the job replays a record whose steps count by their batches; see `migrations/counted_steps.py`."""
+        return self.scale is not None and self.scale.is_for_recipe
+
+    @property
+    def round_batches(self) -> int:
+        """The most batches behind one step, as `rounds`, a scheduler and the moving average count steps."""
+        return self.algorithm.sync_every if self.counts_batches else self.step_batches
 
     @property
     def step_batches(self) -> int:

@@ -42,12 +42,14 @@ class Scale:
         rate: The factor of all learning rates.
         warmup: The epochs in which that factor rises from 1.
         options: Options of the mode, by name.
+        is_for_recipe: True only in a replay that `Job.counts_batches`; stored only if true.
     """
 
     workers: int
     rate: float
     warmup: float
     options: dict[str, Any] = field(default_factory=dict)
+    is_for_recipe: bool = False
 
     @property
     def takes_model_optimizer(self) -> bool:
@@ -56,7 +58,7 @@ class Scale:
 
     def recorded(self) -> dict[str, Any]:
         """The attributes to store."""
-        return asdict(self)
+        return {name: value for name, value in asdict(self).items() if value is not False}
 
     def factor(self, epoch: float) -> float:
         """The factor of the learning rate at this epoch, which has a fraction."""
@@ -144,7 +146,7 @@ class AutoScale:
     def _keep_steps(self, saved: Scale) -> Scale | None:
         """The earlier run's steps at the user's own rate; None if its scale has left the steps alone."""
         steps = self._unset({name: saved.options[name] for name in _STEPS if name in saved.options})
-        return Scale(saved.workers, 1.0, 0.0, steps) if steps else None
+        return replace(saved, rate=1.0, warmup=0.0, options=steps) if steps else None
 
     def _unset(self, options: Mapping[str, Any]) -> dict[str, Any]:
         """Those of these options that the mode has and the user has left alone; the user's settings join theirs."""

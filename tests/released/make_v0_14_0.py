@@ -1,6 +1,6 @@
 """Writes v0_14_0/. It was run with commit 7867d752, version 0.14.0, and only that commit may write these files:
 
-python -m tests.released.make_v0_14_0 [fits] [finished] [records] [loops] [searches] [experiments]
+python -m tests.released.make_v0_14_0 [fits] [finished] [records] [counting_records] [loops] [searches] [experiments]
 """
 
 import shutil
@@ -42,6 +42,18 @@ def record(name):
     v0_14_0.train_exactly(name, record="stored/run.record")
 
 
+def record_counting(name):
+    Path("stored").mkdir()
+    if name == "resumed":
+        v0_14_0.train_counting(name, rounds=22, checkpoint="stored/first", restore=None)
+    v0_14_0.train_counting(name, record="stored/run.record")
+
+
+def replay_counting(name):
+    shutil.rmtree("checkpoints", ignore_errors=True)
+    return v0_14_0.train_counting(name, replay="stored/run.record")
+
+
 def begin_loop(name):
     """Forked ranks would have the nnlo of the tests' own tree."""
     job = v0_14_0.launch_loop(name, is_first_job=True, forks=False)
@@ -73,6 +85,7 @@ PARTS = {
     "fits": (v0_14_0.FITS, preempt_fit, resume_fit),
     "finished": (v0_14_0.FITS, v0_14_0.fit, reopen_and_extend),
     "records": (v0_14_0.RECORDS, record, partial(v0_14_0.train_exactly, replay="stored/run.record")),
+    "counting_records": (v0_14_0.COUNTING_RECORDS, record_counting, replay_counting),
     "loops": (v0_14_0.LOOPS, begin_loop, resume_loop),
     "searches": (v0_14_0.SEARCHES, begin_search, lambda name: v0_14_0.search()),
     "experiments": (v0_14_0.EXPERIMENTS, begin_experiment, lambda name: commands.experiment_result()),

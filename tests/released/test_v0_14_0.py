@@ -80,6 +80,23 @@ def test_record_replays_to_the_weights_and_the_running_statistics_that_it_ended_
     assert_close(result, expected)
 
 
+@pytest.mark.parametrize("name", v0_14_0.COUNTING_RECORDS)
+def test_record_whose_steps_counted_their_updates_replays_with_its_length_its_rates_and_its_average(name):
+    """The replay itself raises an error unless the master's weights have the recorded bits."""
+    expected = unpack_run(FOLDER, "counting_records", name)
+    result = v0_14_0.train_counting(name, replay="stored/run.record")
+    assert result["lr"] == expected["lr"]
+    assert_close(result, expected)
+
+
+def test_checkpoint_of_such_a_replay_goes_on_from_the_rounds_that_it_has_counted():
+    unpack_run(FOLDER, "counting_records", "resumed")
+    v0_14_0.train_counting("resumed", replay="stored/run.record")
+    result = v0_14_0.train_counting("resumed", rounds=54, restore="checkpoints")
+    assert result["samples"][-1] == 54 * 8
+    assert result["lr"][-1] == 2.0**-5 * 0.5 ** (53 // 11)
+
+
 @pytest.mark.slow
 @needs_mpich
 @pytest.mark.parametrize("name", v0_14_0.LOOPS)

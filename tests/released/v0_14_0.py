@@ -61,6 +61,24 @@ RECORDS = {
     "asynchronous": (5, v0_13_0.ASYNCHRONOUS),
 }
 
+HALVING = {
+    "scheduler": lambda optimizer: torch.optim.lr_scheduler.StepLR(optimizer, 11, 0.5),
+    "scheduler_interval": "step",
+}
+#: Records without a mode whose synchronous steps counted as one step for each update: further options of `fit`.
+#: An epoch has 18 batches for 4 workers, so its last step is short. The rounds end within a step.
+#: Each rate has few binary digits, and each step has 1, 2 or 4 updates, so that no CPU has to round the weights.
+COUNTING_RECORDS = {
+    "rounds": {"rounds": 24},
+    "scheduler": HALVING,
+    "warmup": {"warmup_steps": 32},
+    "ema": {"ema": 0.5},
+    "rounds_with_warmup": {"rounds": 24, "warmup_steps": 16},
+    "sync_every": {**HALVING, "rounds": 14, "sync_every": 2},
+    "servers": {**HALVING, "rounds": 24, "ema": 0.5, "n_servers": 2},
+    "resumed": {**HALVING, "rounds": 42, "checkpoint": "checkpoints", "restore": "stored/first"},
+}
+
 #: The number of ranks, options of `init`, and the steps of the second epoch after which the first job exits with 85.
 #: A pass has 6 steps. With 0, the job does not exit early, and is stored finished.
 LOOPS = {
@@ -137,6 +155,18 @@ def extend(name):
 def train_exactly(name, **files):
     ranks, options = RECORDS[name]
     return v0_13_0.train(v0_13_0.ExactNetwork(), ranks, epochs=2, seed=7, **options, **files)
+
+
+def train_counting(name, **changes):
+    options = {**EXACT, "batch": 8, "seed": 7, **COUNTING_RECORDS[name], **changes}
+    if "rounds" not in options:
+        options["epochs"] = 2
+    (features, labels), val_data = read_data()
+    model = v0_13_0.ExactNetwork()
+    world = v0_13_0.build_world(4 + options.get("n_servers", 1), False, 2)
+    common = {key: value for key, value in COMMON.items() if key != "epochs"}
+    history = nnlo.fit(model, (features[:144], labels[:144]), val_data, comm=world, **{**common, **options})
+    return {**describe_model(model), **summarize(history), "lr": [entry["lr"] for entry in history["epochs"]]}
 
 
 def launch_loop(name, is_first_job=False, **launch_options):

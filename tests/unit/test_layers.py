@@ -60,6 +60,7 @@ ALIASES = {
     "nnlo.migrations.keras_names": "tensors",
     "nnlo.migrations.pickled_data": "tensors",
     "nnlo.migrations.master_state": "resume",
+    "nnlo.migrations.counted_steps": "roles",
     "nnlo.migrations.schedules": "roles",
     "nnlo.migrations.unsent_updates": "roles",
     "nnlo.migrations.added_parameters": "loop",
@@ -82,6 +83,7 @@ READERS = {
     "nnlo.resolve.stored_model": {"_find_layout"},
     "nnlo.resume.checkpoint": {"__init__"},
     "nnlo.roles.coordinator.controller": {"resume"},
+    "nnlo.roles.dispatch": {"make_coordinator"},  # the master that replays a record
     "nnlo.roles.server.pipelined_worker": {"_restore_batches"},
     "nnlo.training.replay": {"read_recorded_run"},
 }

@@ -80,7 +80,7 @@ def load_checkpoint(
     own["shuffle_buffer"] = job.config.data.shuffle_buffer  # to compare with the settings of the stored order
     with catch_malformed_checkpoint(saved.folder):
         check_fingerprint(source, upgrade_steps(saved.fingerprint, job.counts_updates), own, job.algorithm)
-        restored = RestoredCheckpoint(saved, job.counts_updates)
+        restored = RestoredCheckpoint(saved, job.counts_updates or job.counts_batches)
     state.warnings.prepend(restored.read_warnings())
     if reason := restored.finished_reason(job):
         warn_of_outdated_stop(restored, context.provenance)

@@ -19,7 +19,7 @@ from nnlo.data.datasets.batches import PyDatasetData, find_batch_source
 from nnlo.data.datasets.seeded_order import find_sampler_generator
 from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.io_errors import suppress_bad_file
-from nnlo.migrations.chosen_steps import upgrade_steps
+from nnlo.migrations.chosen_steps import keep_recorded_steps, upgrade_steps
 from nnlo.model.global_batch.gathered_loss import Division
 from nnlo.resume.fingerprint import SEEDED_BATCHES
 from nnlo.storage.checkpoint.store import SavedCheckpoint, list_checkpoints
@@ -59,15 +59,12 @@ async def follow_earlier_run(transport: Transport, job: Job, cleanup: ExitStack)
         is_unseeded = isinstance(job.data, PyDatasetData) and SEEDED_BATCHES not in earlier
         job = replace(job, stored_digest=earlier.get("digest"), loss_rule=loss_rule, has_unseeded_order=is_unseeded)
         job = replace(job, division=Division(**earlier["division"]) if "division" in earlier else None)
-    if job.config.replay.replay and job.is_pipelined:
-        keeps_pipeline = await run_and_broadcast(transport, partial(_has_whole_pipeline, job.config.replay.replay))
-        job = replace(job, keeps_pipeline=keeps_pipeline)
+    if record := job.config.replay.replay:
+        recorded = await run_and_broadcast(transport, lambda: read_recorded_run(record).job_info)
+        job = replace(job, keeps_pipeline=WHOLE_PIPELINE in recorded or not job.is_pipelined)
+        earlier = keep_recorded_steps(earlier, recorded)
     job = await _align_generators(transport, job, earlier, cleanup)
     return await run_on_all(transport, partial(job.scaled, earlier))
-
-
-def _has_whole_pipeline(record: Path) -> bool:
-    return WHOLE_PIPELINE in read_recorded_run(record).job_info
 
 
 async def _align_generators(

@@ -471,7 +471,7 @@ def _check_idle_option(job: Job, facts: StepFacts, warns: bool) -> None:
 
 
 def _averages(job: Job) -> bool:
-    return job.step_batches > 1 or job.batch_parts > 1 or _accumulates(job)
+    return job.round_batches > 1 or job.batch_parts > 1 or _accumulates(job)
 
 
 def _accumulates(job: Job) -> bool:

@@ -141,7 +141,12 @@ class Master(Coordinator):
 
     @property
     def finished(self) -> bool:
-        return self._scheduler.is_finished or self.job.is_last_step(self._store.version)
+        return self._scheduler.is_finished or self.job.is_last_step(self._rounds)
+
+    @property
+    def _rounds(self) -> int:
+        """The steps so far, as --rounds and schedules count them."""
+        return self._store.version
 
     def _scheduled_rate(self) -> float:
         return self._store.learning_rate
@@ -150,7 +155,7 @@ class Master(Coordinator):
         return self.job.algorithm.report(self._store.state)
 
     def _lr_samples(self) -> int:
-        return self.job.schedule_clock(self.samples_done, self._store.version, self._epoch_samples)
+        return self.job.schedule_clock(self.samples_done, self._rounds, self._epoch_samples)
 
     def _begin_step(self, lr_samples: int, updates: Sequence[ReceivedUpdate] = ()) -> None:
         if updates and (groups := self.job.kind.read_loop_settings(updates[0].sums)) is not None:
@@ -269,7 +274,7 @@ class Master(Coordinator):
         samples, batches = request.samples, request.count
         if self.plan.is_synchronous:
             samples, batches = 0, self.job.topology.workers * self.plan.sync_every
-        is_last = self.job.is_last_step(self._store.version + 1)
+        is_last = self.job.is_last_step(self._rounds + 1)
         return self._sync_points.is_due(self.samples_done + samples, self.batches_done + batches, is_last)
 
     def _on_update(self, peer: int, header: Header) -> None:
