@@ -142,8 +142,8 @@ def open_message_order(job: Job, settings: Mapping[str, Any]) -> MessageOrder:
     recorded = read_recorded_run(job.config.replay.replay)
     for name, value in {**settings, "scale": settings.get("scale")}.items():
         before = recorded.job_info.get(name)
-        # The order has been built from the recorded settings, which records up to version 0.9.0 lack.
-        if name not in ("provenance", ORDER_SETTINGS) and not equal_but_for_secrets(before, value):
+        # The job has taken over the record's order and its division of batches. Older records lack these keys.
+        if name not in ("provenance", ORDER_SETTINGS, "division") and not equal_but_for_secrets(before, value):
             raise OptionsError(f"{source}: {name} was {before} then and is {value} now: give the same value")
     check_provenance(source, recorded.job_info.get("provenance", {}), settings.get("provenance", {}))
     return ReplayOrder(recorded, source)

@@ -198,12 +198,12 @@ def test_a_preempted_job_has_recorded_until_then(tmp_path: Path) -> None:
 
 
 def test_what_was_not_written_yet_is_written_when_it_is_closed(tmp_path: Path) -> None:
-    record = RecordedRunWriter(tmp_path / "r", {"ranks": 3})
+    about = {"ranks": 3, "synchronous": True}
+    record = RecordedRunWriter(tmp_path / "r", about)
     record.add(1, 2, 3)
     record.close()
-    assert list(read_recorded_run(tmp_path / "r").codes) == [1, 2, 3] and read_recorded_run(
-        tmp_path / "r"
-    ).job_info == {"ranks": 3}
+    recorded = read_recorded_run(tmp_path / "r")
+    assert (list(recorded.codes), recorded.job_info) == ([1, 2, 3], about)
 
 
 def test_no_record_is_replaced(tmp_path: Path) -> None:
