@@ -177,7 +177,9 @@ class ProgressEngine:
         if self.host is not None:
             self.host.wait(0)
         has_ended = self._test()
-        while has_ended and self.pipelines and self._test():  # the next steps may find their segments there already
+        # MPICH does not look for arrivals in a test that finds a complete request, such as a short send. And the next
+        # steps of a pipeline may find their segments there already.
+        while has_ended and self._test():
             pass
         return has_ended
 
