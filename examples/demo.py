@@ -10,7 +10,7 @@ import torch
 
 # LeNet has no dropout and no ReLU, and SGD does not divide by small gradients as Adam does. So rounding errors stay
 # small, whatever the CPU. A GPU may round its convolutions to fewer digits than float32 has.
-TRAINING = "TrainingDriver --model lenet --data digits --optimizer momentum --lr 0.05 --epochs 10 --split-batches"
+TRAINING = "TrainingDriver --model lenet --data digits --optimizer momentum --lr 0.05 --epochs 10"
 OUTPUT = "--device cpu --output demo --overwrite"
 # Rounding moves the weights by about 1e-6 of their norm.
 TOLERANCE = 1e-4

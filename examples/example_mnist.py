@@ -1,6 +1,6 @@
 """A Keras model for handwritten digits.
 
-    mpirun -np 3 TrainingDriver --model examples/example_mnist.py --split-batches
+    mpirun -np 3 TrainingDriver --model examples/example_mnist.py
 
 Without --train-data it trains on MNIST if GetData has prepared it, else on scikit-learn's digits.
 Add --restore-best-weights --test-data FILES to end with a test score.

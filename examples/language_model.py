@@ -65,9 +65,7 @@ def compare_with_plain_loop(trained):
 
 model = load_model()
 loader = DataLoader(PROVERBS, batch_size=BATCH, collate_fn=collate)
-history = nnlo.fit(
-    model, loader, loader, optimizer=torch.optim.AdamW, lr=arguments.lr, split_batches=True, epochs=EPOCHS
-)
+history = nnlo.fit(model, loader, loader, optimizer=torch.optim.AdamW, lr=arguments.lr, epochs=EPOCHS)
 
 if nnlo.rank() == 0:
     first, *_, last = (epoch["val_loss"] for epoch in history["epochs"])

@@ -27,7 +27,7 @@ class SmallNetwork(ModelBuilder):
 algo = Algo("adam", lr=0.003, loss="sparse_categorical_crossentropy")
 manager = MPIManager(
     MPI.COMM_WORLD, Spirals(batch_size=50), algo, SmallNetwork(), num_epochs=20,
-    train_list=["1", "2", "3", "4"], val_list=["5"], split_batches=True, output=None,
+    train_list=["1", "2", "3", "4"], val_list=["5"], output=None,
 )  # fmt: skip
 history = manager.train()
 if history:  # on rank 0, which alone has the trained model

@@ -43,9 +43,7 @@ def build(comm: MPI.Comm, parameters: dict[str, Any], **options: Any) -> MPIMana
     algo = Algo(parameters["optimizer"], lr=parameters["lr"], loss="categorical_crossentropy")
     files = [str(seed) for seed in range(8)]
     network = Network(comm, parameters["width"])
-    return MPIManager(
-        comm, Spirals(25), algo, network, 8, files, ["100", "101"], split_batches=True, output=None, **options
-    )
+    return MPIManager(comm, Spirals(25), algo, network, 8, files, ["100", "101"], output=None, **options)
 
 
 if __name__ == "__main__":

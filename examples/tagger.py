@@ -144,7 +144,6 @@ def main():
         optimizer=torch.optim.AdamW(model.parameters(), arguments.lr),
         metrics=metrics,
         epochs=arguments.epochs,
-        split_batches=True,
         sample_sizes=[len(sample["input_ids"]) for sample in training],
         checkpoint=arguments.output / "checkpoints",
         restore="auto",

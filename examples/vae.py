@@ -40,7 +40,6 @@ history = nnlo.fit(
     lr=0.002,
     batch=50,
     epochs=20,
-    split_batches=True,
     share_validation=True,
 )
 

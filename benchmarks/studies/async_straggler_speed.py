@@ -1,9 +1,9 @@
-"""Samples per second on real ranks, of which one is slow: the default `nnlo.fit` against DistributedDataParallel.
+"""Samples per second on real ranks, of which one is slow: asynchronous Downpour against DistributedDataParallel.
 
     python benchmarks/studies/async_straggler_speed.py --rounds 3
 
 The batches of a small perceptron sleep, so that few cores are enough for all workers. The time runs from the first
-batch of any worker to the end of the last, so it includes the steps in which nnlo finds out that workers differ.
+batch of any worker to the end of the last.
 """
 
 from __future__ import annotations
@@ -73,16 +73,7 @@ def run_rank(contender: str, seconds: float, batches: int, meeting: str) -> None
     if contender == DDP:
         train_with_ddp(model, x, y, comm.rank, meeting)
     else:
-        nnlo.fit(
-            model,
-            (x, y),
-            mode="downpour",
-            optimizer="adam",
-            batch=BATCH,
-            epochs=EPOCHS,
-            transport=contender,
-            verbose=False,
-        )
+        nnlo.fit(model, (x, y), mode="downpour", batch=BATCH, epochs=EPOCHS, transport=contender, verbose=False)
     if gathered := comm.gather(TIMES):
         times = [moment for of_rank in gathered for moment in of_rank]
         print(json.dumps({"rate": EPOCHS * len(x) / (max(times) - min(times))}))

@@ -1,4 +1,4 @@
-"""The time to an accuracy with workers of unequal speed, on the virtual clock, with the default command.
+"""The time to an accuracy with workers of unequal speed, on the virtual clock, with each mode's defaults.
 
     python benchmarks/studies/async_time_to_accuracy.py --source ../shared/data/mnist
     python benchmarks/studies/async_time_to_accuracy.py --source ../shared/data/mnist \\

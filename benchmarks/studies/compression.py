@@ -73,11 +73,11 @@ EXCHANGES = {
 }
 #: The same for MNIST, with the model's default, Adam, unless they set another optimizer.
 TRAININGS = {
-    BASE: "",
+    BASE: "--mode downpour",
     "dense, allreduce": "--mode allreduce",
-    "fp16, both ways": "--compress fp16 --compress-down fp16",
-    "topk 1 %, both ways": "--compress topk:ratio=0.01 --compress-down topk:ratio=0.01",
-    "sign codec, both ways": "--compress sign --compress-down sign",
+    "fp16, both ways": "--mode downpour --compress fp16 --compress-down fp16",
+    "topk 1 %, both ways": "--mode downpour --compress topk:ratio=0.01 --compress-down topk:ratio=0.01",
+    "sign codec, both ways": "--mode downpour --compress sign --compress-down sign",
     "sign votes, 1 bit": "--mode sign --zero plus --vote-momentum 0.9",
     "binned votes, 3 bits": "--mode vote --rand-zero",
     "powersgd, allreduce": "--mode allreduce --compress powersgd",

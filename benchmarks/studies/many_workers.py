@@ -50,7 +50,7 @@ ROWS = {
     "--mode gem": COLUMNS,
     "--mode local": _MANY,
     "--mode easgd --sync-every 4": _MANY,
-    "--scale off": _MANY,
+    "--mode downpour --scale off": _MANY,
     "--mode sign": _FEW,
     "--mode vote": _FEW,
     "--mode dsgd": _FEW,

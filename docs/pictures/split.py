@@ -23,11 +23,11 @@ def draw() -> Picture:
     picture.named(LEFT, MEAN, whole, HEIGHT, "their mean: the gradient of all 96 samples")
     for top, words in ((PARTS + 9, "split"), (MEAN, "all-reduce"), (STEPS, "step")):
         picture.text(16, top + 20, words, "left strong")
-    for rank, colour in enumerate(COLOURS):
-        left = LEFT + rank * (COLUMN + GAP)
+    for column, colour in enumerate(COLOURS):
+        left = LEFT + column * (COLUMN + GAP)
         middle = left + COLUMN / 2
         picture.box(left, PARTS, COLUMN, 48, colour)
-        picture.text(middle, PARTS + 20, f"rank {rank}: gradient", "middle on")
+        picture.text(middle, PARTS + 20, f"rank {column + 1}: gradient", "middle on")
         picture.text(middle, PARTS + 38, "of 32 samples", "middle on")
         picture.named(left, STEPS, COLUMN, HEIGHT, "the same weights", colour)
         for top in (PARTS, MEAN, STEPS):

@@ -11,7 +11,7 @@
 set -eu
 VENV=${VENV:-.venv}            # where nnlo is installed
 SEARCH=${SEARCH:-search}       # the search's own folder: results, and where it goes on
-BLOCK=${BLOCK:-1}              # ranks that train one trial; with more than one, also pass --split-batches
+BLOCK=${BLOCK:-1}              # ranks that train one trial; with more than one, --split-batches lets all train
 PMI=${PMI:-}                   # one of `srun --mpi=list`; if empty, `nnlo pmi` names the one that fits your MPI
 LAUNCH=${LAUNCH:-}             # in the place of srun, such as mpirun -np 7, with Open MPI --bind-to none too
 
