@@ -48,6 +48,6 @@ def build(comm: MPI.Comm, parameters: dict[str, Any], **options: Any) -> MPIMana
 
 if __name__ == "__main__":
     torch.set_num_threads(1)
-    search = optimize(MPI.COMM_WORLD, build, SPACE, block_size=2, iterations=12, verbose=True)
+    search = optimize(MPI.COMM_WORLD, build, SPACE, block_size=1, iterations=12, verbose=True)
     if search is not None and search.best is not None:
         print(f"validation loss {search.best.figure:.3f} with {search.best.parameters}")
