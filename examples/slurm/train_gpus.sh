@@ -1,6 +1,6 @@
 #!/bin/bash
 # Train on all GPUs of several nodes, with one rank for each GPU and NCCL between them. From the checkout:
-#   sbatch --nodes=2 examples/slurm/train_gpus.sh --model cifar10 --split-batches --epochs 20
+#   sbatch --nodes=2 examples/slurm/train_gpus.sh --model cifar10 --epochs 20
 #SBATCH --job-name=nnlo
 #SBATCH --nodes=2              # or give that to sbatch
 #SBATCH --ntasks-per-node=4    # as many ranks as a node has GPUs
@@ -17,8 +17,10 @@ PMI=${PMI:-}                   # one of `srun --mpi=list`; if empty, `nnlo pmi` 
 source "$VENV/bin/activate"    # load the site's MPI, CUDA and Python modules before it
 
 # Rank 0 trains too, unless the mode makes it a parameter server. One GPU is then idle; train_servers.sh uses all.
-flags=(--mode allreduce --master-trains)
-if [[ " $* " =~ \ --mode[\ =](downpour|sgd|easgd|gem)\  ]]; then
+flags=(--master-trains)
+if [[ ! " $* " =~ \ --mode[\ =] ]]; then
+    flags=(--split-batches)
+elif [[ " $* " =~ \ --mode[\ =](downpour|sgd|easgd|gem)\  ]]; then
     flags=()
 elif [[ " $* " =~ \ --mode[\ =](sign|vote)\  && ! " $* " =~ \ --(exchange[\ =]collective|config) ]]; then
     flags=()                   # a server counts the votes, unless --exchange or a file of options says otherwise

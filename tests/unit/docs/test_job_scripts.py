@@ -126,15 +126,19 @@ def test_each_node_gets_a_server_and_a_worker_with_all_its_gpus(nodes: str, gpus
         ("--mode sgd", True),
         ("--mode sign --exchange collective", False),
         ("--mode vote --config collective.yaml", False),
-        ("--split-batches", False),
     ],
 )
 def test_rank_zero_of_the_script_for_gpus_trains_unless_it_is_a_server(
     arguments: str, has_server: bool, tmp_path: Path
 ) -> None:
     said = run_at_a_site(EXAMPLES / "slurm" / "train_gpus.sh", tmp_path, *arguments.split())
-    flags = "" if has_server else "--mode allreduce --master-trains "
+    flags = "" if has_server else "--master-trains "
     assert said.endswith(f" TrainingDriver --device cuda {flags}--trial-name 7 --output results {arguments}\n")
+
+
+def test_the_script_for_gpus_splits_batches_unless_a_mode_is_named(tmp_path: Path) -> None:
+    said = run_at_a_site(EXAMPLES / "slurm" / "train_gpus.sh", tmp_path, "--model", "cifar10")
+    assert said.endswith(" --device cuda --split-batches --trial-name 7 --output results --model cifar10\n")
 
 
 @pytest.mark.parametrize(("nodes", "ranks"), [(3, 13), (1, 5)])
