@@ -74,7 +74,6 @@ def _parameter_range() -> list[Any]:
 
 
 get_model.defaults = {  # type: ignore[attr-defined]
-    "mode": "downpour",  # unless the user gives a rate or an optimizer
     "optimizer": "adam",
     "lr": 1e-3,
     "loss": "categorical_crossentropy",

@@ -49,7 +49,6 @@ def _parameter_range() -> list[Any]:
 
 
 get_model.defaults = {  # type: ignore[attr-defined]
-    "mode": "downpour",  # unless the user gives a rate or an optimizer
     "optimizer": "adam",
     "lr": 2e-3,
     "loss": "categorical_crossentropy",

@@ -24,7 +24,4 @@ def upgrade_settings(stored: Mapping[str, Any], current: Mapping[str, Any]) -> d
     is_old = isinstance(sizes, list) or (isinstance(sizes, str) and sizes.endswith(")"))
     if is_old and (checksum := current.get("training", {}).get("sample_sizes")):
         settings["training"] = settings["training"] | {"sample_sizes": checksum}
-    # Three ready-made models have gained the mode that their trials had anyway.
-    if "shares_batches" not in stored and current.get("of the model", {}).get("mode") == "downpour":
-        settings["of the model"] = {"mode": "downpour", **settings.get("of the model", {})}
     return settings

@@ -17,7 +17,7 @@ from nnlo.training.algo import brings_rate
 from nnlo.training.config.applicable import drop_conflicting_defaults, drop_inapplicable
 from nnlo.training.config.core import OptimizerArguments, find_mode, model_option_names, optimizer_settings
 from nnlo.training.config.legacy import DUMMY_LOSS
-from nnlo.training.default_mode import drop_ready_made_mode, with_implied_mode
+from nnlo.training.default_mode import with_implied_mode
 
 #: Default options that hold only for the optimizer that they come with.
 _OPTIMIZER_SETTINGS = ("lr", "momentum", "optimizer_params")
@@ -58,8 +58,6 @@ def resolve_layers(
         user_options = {name: value for name, value in user_options.items() if name != "loss"}
     user_options = with_implied_mode(user_options)
     of_model = model_defaults(option_set, source)
-    if source.is_ready_made:
-        of_model = drop_ready_made_mode(of_model, user_options)
     mode = find_mode(user_options, dataset_defaults, of_model)
     # A rate alone is refused: it would seem to be for the optimizer in the model's defaults, and be for SGD.
     names_optimizer = source.get_optimizer or user_options.keys() & {"optimizer", "worker_optimizer"}

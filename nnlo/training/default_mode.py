@@ -22,7 +22,6 @@ from nnlo.errors import OptionsError
 from nnlo.training.algo import Algo
 from nnlo.training.config.core import DOWNPOUR, SPLIT_MODE
 from nnlo.training.config.run_config import RunConfig
-from nnlo.training.scale import has_rate
 
 _SPLIT = "--split-batches"
 
@@ -39,17 +38,6 @@ def with_implied_mode(options: Mapping[str, Any]) -> dict[str, Any]:
     if options.get("split_batches"):
         return {"mode": SPLIT_MODE, **options}
     return dict(options)
-
-
-def drop_ready_made_mode(defaults: Mapping[str, Any], user_options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a ready-made model's defaults, without Downpour if the user has given a rate or an optimizer.
-
-    Downpour is known to train such a model well only with the model's own optimizer, whose rate nnlo may scale.
-    """
-    has_own_steps = has_rate(user_options) or "optimizer" in user_options
-    if has_own_steps and defaults.get("mode") == DOWNPOUR:
-        return {name: value for name, value in defaults.items() if name != "mode"}
-    return dict(defaults)
 
 
 def settle_mode(config: RunConfig, algo: Algo, facts: Facts) -> tuple[RunConfig, Algo]:

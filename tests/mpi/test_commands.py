@@ -47,11 +47,9 @@ def test_the_literal_line_learns_the_digits_and_leaves_its_files(mpi: str, home:
     assert history["outcome"] == "done"
     assert history["ranks"] == 3
     assert [entry["epoch"] for entry in history["epochs"]] == list(range(1, 21))
-    passed = [entry["samples"] - 1437 * entry["epoch"] for entry in history["epochs"]]
-    assert all(0 <= late < 50 for late in passed)  # an epoch ends with the batch of 50 that passes its end
-    assert passed[-1] == 0
+    assert all(entry["samples"] == 1437 * entry["epoch"] for entry in history["epochs"])
     assert history["epochs"][-1]["val_acc"] >= 0.97
-    assert sum(history["epochs"][-1]["staleness"]["histogram"]) == history["epochs"][-1]["updates"] > 0
+    assert all(entry["updates"] == 29 for entry in history["epochs"])  # the steps of one process
     for path in re.findall(r"^ +(\S+)$", result.stdout, re.MULTILINE):
         assert (tmp_path / path).stat().st_size > 0
     check_weights(tmp_path)

@@ -147,18 +147,10 @@ def test_an_empty_algo_goes_on_with_the_sgd_of_a_checkpoint(tmp_path):
 
 
 @pytest.mark.parametrize("name", ["mnist", "cifar10", "topclass"])
-@pytest.mark.parametrize(
-    ("options", "mode"),
-    [
-        ({}, "downpour"),
-        ({"lr": 0.1}, "allreduce"),
-        ({"optimizer": "sgd"}, "allreduce"),
-        ({"split_batches": True}, "allreduce"),
-    ],
-)
-def test_ready_made_models_name_downpour_only_for_their_own_optimizer(name, options, mode):
-    resolved = ResolvedConfig(load_model(name), None, None, {}, []).with_options(training_options(), options)
-    assert resolved.algo().mode == mode
+def test_ready_made_models_share_each_batch(name):
+    """With Downpour, 8 workers end far below the score of one process."""
+    resolved = ResolvedConfig(load_model(name), None, None, {}, []).with_options(training_options(), {})
+    assert resolved.algo().mode == "allreduce"
 
 
 @pytest.mark.slow
