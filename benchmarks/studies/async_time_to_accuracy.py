@@ -103,7 +103,7 @@ def main() -> None:
     parser.add_argument("--source", type=Path, help="folder of MNIST's IDX files")
     parser.add_argument("--problems", nargs="+", choices=PROBLEMS, default=["pooled", "teacher"])
     parser.add_argument("--modes", nargs="+", default=["downpour", "allreduce"], help="the first gives the accuracy")
-    parser.add_argument("--workers", type=int, default=32)
+    parser.add_argument("--workers", type=int, default=4, help="with many, Downpour misses the targets")
     parser.add_argument("--seeds", type=int, default=2)
     parser.add_argument("--speeds", type=int, default=len(SPEEDS), help="take only so many of the patterns of speeds")
     arguments = parse_with_quick(parser, problems=["digits"], workers=8, seeds=1, speeds=1)

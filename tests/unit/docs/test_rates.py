@@ -20,10 +20,8 @@ PAGE = (Path(__file__).parents[3] / "docs" / "reference" / "rates.md").read_text
 #: The formulas as the page spells them, for m workers that train on t batches each.
 FORMULAS: dict[str, Callable[[int, int], float]] = {
     "M": lambda m, t: m,
-    "M/4": lambda m, t: m / 4,
     "M^⅔": lambda m, t: m ** (2 / 3),
     "√M": lambda m, t: math.sqrt(m),
-    "√(M/8)": lambda m, t: math.sqrt(m / 8),
     "min(√M, 4)": lambda m, t: min(math.sqrt(m), 4),
     "max(M^0.8, 1000/T)": lambda m, t: max(m**0.8, 1000 / t),
     "max(M^⅔, 1000/(T ∛M))": lambda m, t: max(m ** (2 / 3), 1000 / (t * m ** (1 / 3))),
@@ -31,20 +29,14 @@ FORMULAS: dict[str, Callable[[int, int], float]] = {
 #: The options of the rows that name more than a mode.
 OPTIONS: dict[str, dict[str, Any]] = {
     "synchronous `downpour`": {"mode": "downpour", "synchronous": True},
-    "asynchronous `downpour`": {"mode": "downpour", "synchronous": False},
 }
-FROM_8_WORKERS = ", from 8 workers on"
 
 
 def read_table() -> dict[str, dict[str, str]]:
     """The cells by mode and heading. A row that names two modes counts for both."""
     table = next(block for block in PAGE.split("\n\n") if block.startswith("| mode | factor"))
     headings, _, *rows = ([cell.strip() for cell in line.strip("|").split("|")] for line in table.splitlines())
-    return {
-        mode: dict(zip(headings, row, strict=True))
-        for row in rows
-        for mode in row[0].removesuffix(FROM_8_WORKERS).split(", ")
-    }
+    return {mode: dict(zip(headings, row, strict=True)) for row in rows for mode in row[0].split(", ")}
 
 
 TABLE = read_table()
@@ -79,9 +71,8 @@ def test_every_mode_that_is_scaled_has_a_row() -> None:
 @pytest.mark.parametrize(("optimizer", "heading"), [("adam", "factor with Adam"), ("sgd", "factor with plain SGD")])
 def test_the_formulas(mode: str, optimizer: str, heading: str) -> None:
     formula = FORMULAS[TABLE[mode][heading]]
-    least_workers = 8 if TABLE[mode]["mode"].endswith(FROM_8_WORKERS) else 3
     for workers, batches_each in itertools.product((2, 3, 4, 8, 16, 32), (50, 100, 1000, 10_000)):
-        expected = formula(workers, batches_each) if workers >= least_workers else 1
+        expected = formula(workers, batches_each) if workers >= 3 else 1
         # The code rounds the outer momentum to two digits.
         assert choose_factor(mode, optimizer, workers, batches_each) == pytest.approx(expected, rel=0.02)
 
@@ -96,3 +87,9 @@ def test_the_examples(mode: str, batches_each: int) -> None:
 @pytest.mark.parametrize("mode", ["`easgd`", "`gem`", "`local`"])
 def test_the_highest_factor_of_a_short_run(mode: str) -> None:
     assert f"a higher factor, up to {choose_factor(mode, 'adam', 4, 10, rate=1e-4):g}**" in PAGE
+
+
+@pytest.mark.parametrize("optimizer", ["adam", "sgd"])
+def test_asynchronous_downpour_keeps_its_rate(optimizer: str) -> None:
+    assert "- With asynchronous `downpour`, " in PAGE
+    assert [choose_factor("`downpour`", optimizer, workers, 1000) for workers in (4, 8, 32)] == [1, 1, 1]
