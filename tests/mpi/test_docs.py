@@ -42,7 +42,7 @@ def test_the_commands_of_the_readme_run(home: Path, tmp_path: Path) -> None:
     reader = Reader(tmp_path, {"NNLO_DATA": str(home), MARKER: uuid.uuid4().hex}, [forking_prefix() / "bin"])
     readme = DOCS.with_name("README.md").read_text()
     blocks = [block for block in blocks_of(readme) if block.language == "sh" or block.title]
-    by_default, from_lists, script, from_script, split, search = (block for block in blocks if block.mark != "not run")
+    split, downpour, from_lists, script, from_script, search = (block for block in blocks if block.mark != "not run")
 
     def train(block: Block) -> list[dict[str, float]]:
         """Run the block, and return the last epoch of each history that it has written."""
@@ -52,7 +52,7 @@ def test_the_commands_of_the_readme_run(home: Path, tmp_path: Path) -> None:
         return [json.loads(path.read_text())["epochs"][-1] for path in sorted(written)]
 
     reader.do(script, f"README.md:{script.line}", {})
-    for block in (by_default, from_lists, from_script):
+    for block in (downpour, from_lists, from_script):
         (epoch,) = train(block)
         assert epoch["val_acc"] > 0.8, block.text
 
