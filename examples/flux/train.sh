@@ -28,7 +28,7 @@ fi
 code=0
 flux run --nodes="$NODES" --tasks-per-node="$RANKS" $ask_for_gpus --signal="USR1@$WARNING" \
     TrainingDriver --trial-name "$RUN" --output "$OUTPUT" $device \
-    --checkpoint "checkpoints/$RUN" --checkpoint-every 30m --restore auto $TRAIN || code=$?
+    --checkpoint "checkpoints/$RUN" --restore auto $TRAIN || code=$?
 # Without --parent, the next part would be queued within this job, and end with it.
 if [ $code = 85 ]; then RUN=$RUN flux --parent batch examples/flux/train.sh; fi
 exit $code

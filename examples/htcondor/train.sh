@@ -14,4 +14,4 @@ source "$VENV/bin/activate"    # load the site's MPI and Python modules before i
 # With exec, mpirun gets HTCondor's signal, and HTCondor gets the exit code.
 exec mpirun -np "$RANKS" --bind-to none \
     TrainingDriver --trial-name "$RUN" --output "$OUTPUT" \
-    --checkpoint "$CHECKPOINT" --checkpoint-every 30m --restore auto $TRAIN
+    --checkpoint "$CHECKPOINT" --restore auto $TRAIN

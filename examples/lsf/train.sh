@@ -33,4 +33,4 @@ source "$VENV/bin/activate"    # load the site's MPI (Spectrum MPI) and Python m
 exec jsrun --nrs "$NODES" --rs_per_host 1 --tasks_per_rs "$RANKS" \
     --cpu_per_rs ALL_CPUS --gpu_per_rs ALL_GPUS --bind none --smpiargs="-disable_gpu_hooks" \
     env -u OMP_NUM_THREADS TrainingDriver --trial-name "$LSB_JOBID" --output "$OUTPUT" --device "$DEVICE" \
-    --checkpoint "$CHECKPOINT" --checkpoint-every 30m --restore auto $TRAIN
+    --checkpoint "$CHECKPOINT" --restore auto $TRAIN

@@ -34,7 +34,7 @@ code=0
 timeout --foreground --preserve-status "$STOP_AFTER" nnlo supervise --checkpoint "checkpoints/$RUN" -- \
     mpiexec -n $((nodes * RANKS)) --ppn "$RANKS" --depth "$CORES" --cpu-bind depth \
     env -u OMP_NUM_THREADS TrainingDriver --trial-name "$RUN" --output "$OUTPUT" \
-    --checkpoint "checkpoints/$RUN" --checkpoint-every 30m --restore auto $TRAIN || code=$?
+    --checkpoint "checkpoints/$RUN" --restore auto $TRAIN || code=$?
 # No exit code requeues a job, and only operators may call qrerun. After qdel, whose SIGTERM ends this shell, none follows.
 if [ $code = 85 ]; then qsub -W "depend=afterany:$PBS_JOBID" -v "RUN=$RUN" examples/pbs/train.sh; fi
 exit $code

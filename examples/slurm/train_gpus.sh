@@ -7,6 +7,7 @@
 #SBATCH --gpus-per-node=4      # not --gpus-per-task: NCCL fails if a rank cannot see the other GPUs of its node
 #SBATCH --cpus-per-task=8      # cores for each rank, and for its loader processes
 #SBATCH --time=01:00:00        # no longer than this
+#SBATCH --signal=USR1@90       # save a checkpoint 90 s before that; the log says how to resume
 #SBATCH --open-mode=append     # a job that Slurm queues again keeps its log
 #SBATCH --output=%x-%j.log     # %x is the job's name, %j its number
 set -eu

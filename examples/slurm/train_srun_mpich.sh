@@ -5,6 +5,7 @@
 #SBATCH --ntasks=4             # ranks: begin with one for each socket or NUMA domain of your nodes
 #SBATCH --cpus-per-task=16     # the cores of one socket or NUMA domain (see lscpu), for the rank's threads
 #SBATCH --time=01:00:00        # no longer than this
+#SBATCH --signal=USR1@90       # save a checkpoint 90 s before that; the log says how to resume
 #SBATCH --open-mode=append     # a job that Slurm queues again keeps its log
 #SBATCH --output=%x-%j.log     # %x is the job's name, %j its number
 set -eu

@@ -73,7 +73,8 @@ class PlainLoop(EpochPolicy):
             self._state.begin_phase(progress.phases)
             progress.phases += 1
         if stage is Stage.SETUP:
-            progress.keep_buffers(partial(_start_at_loss, progress, Length(self._epochs or OPEN_END), iterator))
+            length = Length(self._epochs or OPEN_END, is_plain_range=True)
+            progress.keep_buffers(partial(_start_at_loss, progress, length, iterator))
         elif stage is Stage.DONE:
             self._return_to_pass()
         elif stage is Stage.SYNC_POINT and (self._handover.is_over or (iterator and progress.ended_passes)):

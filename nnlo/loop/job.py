@@ -6,6 +6,7 @@ model and the options of an ordinary training, although the script itself reads 
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -72,6 +73,11 @@ def build_loop_manager(
         # The result is dropped: a state that cannot be saved is to fail now, and not at the first checkpoint.
         with user_code("checkpoint: state_dict() of a prepared object"):
             SerializedTree(split_shards(objects.state_dict(), {}))
+    elif options.get("output"):
+        with suppress(Exception):  # a state that cannot be saved fails only the rescue checkpoint
+            if not options.get("restore"):
+                objects.note_schedulers()
+            state.values.begin_training()
 
     data = None
     if first is not None:

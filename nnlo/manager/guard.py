@@ -12,16 +12,20 @@ import uuid
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
+from pathlib import Path
 from types import TracebackType
 from typing import Any
 
 from nnlo.comm import excepthook
-from nnlo.comm.agreement import all_gather_object, run_on_rank_zero
+from nnlo.comm.agreement import all_gather_object, run_and_broadcast, run_on_rank_zero
 from nnlo.comm.base import Transport
 from nnlo.comm.shutdown import ULFM_VARIABLE
-from nnlo.errors import Finished, OptionsError, PreemptedWithoutCheckpoint, Superseded
-from nnlo.logs import warn_once
+from nnlo.comm.virtual.transport import VirtualTransport
+from nnlo.errors import Finished, OptionsError, Preempted, PreemptedWithoutCheckpoint, Superseded
+from nnlo.logs import LOG, warn_once
+from nnlo.observer import Observer
 from nnlo.reporting.files import OutputFiles
+from nnlo.reporting.rescue import RescueFolder
 from nnlo.roles.coordinator.base import Coordinator
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.reservation import LOCK_FILE, Reservation
@@ -41,6 +45,7 @@ from nnlo.runtime.watchdog import MIN_SECONDS, VALIDATION, Watchdog
 from nnlo.storage.io.atomic import unwritable_folder_error
 from nnlo.storage.io.reserved_names import reserve_stem
 from nnlo.training.config.checkpoint import CheckpointArguments
+from nnlo.training.job import Job
 from nnlo.training.signals import SignalCatcher
 
 
@@ -53,7 +58,7 @@ class JobGuard:
     Args:
         checkpoints: The options for checkpoints.
         stall_timeout: The limit of the watchdog in seconds; 0 for none.
-        signals: Catches the signals, if there is a checkpoint folder.
+        signals: Catches the signals, if there is a checkpoint folder or a rescue checkpoint.
         is_trial: Whether the training is a trial, whose checkpoints lie in a folder that the search has reserved.
 
     Attributes:
@@ -79,6 +84,9 @@ class JobGuard:
         self._reservations: list[Reservation] = []
         self._contexts = ExitStack()
         self._ending: dict[str, Any] = {}  # how the training has ended, while the test is still to come
+        self._rescue: RescueFolder | None = None
+        self._rescue_signals = ExitStack()
+        self._has_results = False  # on rank 0, whether the training is complete and has written its files
         self.has_test = False
         self.watchdog = Watchdog(stall_timeout, f"rank {launched_rank()} on {socket.gethostname()}")
 
@@ -93,6 +101,7 @@ class JobGuard:
     def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
         self._signals.note_ending(error)
         with self._contexts:
+            self.end_rescue(error)
             has_succeeded = error is None or isinstance(error, Finished)
             if has_succeeded and self._files is not None and self.is_writer():
                 self._files.finish()
@@ -128,6 +137,48 @@ class JobGuard:
                 self._supervised = supervised_status()
             watch_supervisor()
             self._status = StatusFile.current = StatusFile(self._options.checkpoint, job)
+
+    async def begin_rescue(self, transport: Transport, job: Job) -> RescueFolder | None:
+        """Catch signals from now on if the run saves a rescue checkpoint, and return its folder; every rank calls this.
+
+        Call this at the end of the set-up. Until then there is no work to save, so a signal ends the job at once.
+        """
+        if self._options.checkpoint is not None:
+            return None
+
+        def choose() -> tuple[str, str, bool] | None:
+            is_repeated = Observer.current or job.config.replay.replay  # as by `nnlo check`; a replay cannot pause
+            if self._files is None or self._is_trial or is_repeated or not job.kind.can_resume():
+                return None
+            rescue = self._rescue or RescueFolder.choose(self._files, self._options.source, self._job, self._contexts)
+            return str(rescue.path), rescue.stem, rescue.is_unnamed
+
+        # Ranks in one process share this guard, and a message would shift the times of a simulation.
+        chosen = choose() if isinstance(transport, VirtualTransport) else await run_and_broadcast(transport, choose)
+        if chosen and self._rescue is None:
+            path, stem, is_unnamed = chosen
+            self._rescue = RescueFolder(Path(path), stem, is_unnamed)
+            self._signals.keeps_handlers = True
+            self._rescue_signals.enter_context(self._signals)
+        return self._rescue
+
+    def end_rescue(self, error: BaseException | None = None) -> None:
+        """Stop catching signals, and remove the rescue checkpoint if the training has written its results."""
+        rescue = self._rescue
+        self._rescue = None
+        if rescue is None:
+            return
+        with self._rescue_signals:
+            if isinstance(error, Preempted):
+                excepthook.install()
+            if self._files is None or not self.is_writer():
+                return
+            if error is None and self._has_results:
+                rescue.remove()
+                return
+            rescue.remove_if_empty()
+            if rescue.path.exists() and not isinstance(error, Preempted):
+                LOG.warning("a checkpoint of this training is kept: --restore %s goes on from there", rescue.path)
 
     def _reserve(self, files: OutputFiles | None) -> None:
         folder = self._options.checkpoint
@@ -188,6 +239,8 @@ class JobGuard:
 
     def report(self, **fields: Any) -> None:
         """Change fields of status.json, if there is a checkpoint folder."""
+        if "state" in fields:
+            self._has_results = fields["state"] in COMPLETE
         if self._status is None:
             return
         if self.has_test and fields.get("state") in COMPLETE:
@@ -199,7 +252,7 @@ class JobGuard:
     def report_checkpoint(self, name: str, samples: int, seconds: float) -> None:
         """Say that a checkpoint is complete; for a supervisor, that of a trial in a subfolder is progress too."""
         self.report(checkpoint=name, samples=samples, seconds=seconds, has_saved=True)
-        if self._supervised and not read_status(self._supervised.folder).get("has_saved"):
+        if self._supervised and not self._rescue and not read_status(self._supervised.folder).get("has_saved"):
             self._supervised.update(has_saved=True)
 
     @contextmanager

@@ -166,7 +166,7 @@ class MPIManager(LegacyAttributes):
 
     Args: Checkpoints
         checkpoint: The folder for checkpoints.
-        checkpoint_interval: The epochs between two checkpoints.
+        checkpoint_interval: The epochs between two checkpoints; by default one, unless saving would take too long.
         checkpoint_every: Writes checkpoints after this time too, for example "10m".
         keep: The number of latest checkpoints to keep.
         keep_best: Keeps the best checkpoint too, for example by ("val_acc", "max").
@@ -296,7 +296,7 @@ class MPIManager(LegacyAttributes):
         on_bad_file: str = FaultToleranceArguments.on_bad_file,
         stall_timeout: float = FaultToleranceArguments.stall_timeout,
         checkpoint: str | Path | None = None,
-        checkpoint_interval: int = CheckpointArguments.checkpoint_interval,
+        checkpoint_interval: int | None = CheckpointArguments.checkpoint_interval,
         checkpoint_every: str | None = None,
         keep: int = CheckpointArguments.keep,
         keep_best: str | Sequence[str] = (),
@@ -577,6 +577,7 @@ class MPIManager(LegacyAttributes):
                 keep_freed_memory()
             with freeze_heap(), skip_compiler_import():
                 yield self._make_session()
+            self.guard.end_rescue()
         weaken_links(self)
         if Observer.current:
             Observer.current.end_training()

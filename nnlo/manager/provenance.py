@@ -91,7 +91,7 @@ def with_provenance(
         "mutations": [slot.name for slot in layout.mutations],
         **({"validation": validation} if validation else {}),
     }
-    loader = LoaderState.find(job.data) if job.config.checkpoints.is_used else None
+    loader = LoaderState.find(job.data) if job.config.may_checkpoint else None
     if loader and loader.first is not None:
         for_checkpoints["loader_state"] = zlib.crc32(serialize(loader.first))
     return replace(context, provenance=provenance | for_checkpoints)

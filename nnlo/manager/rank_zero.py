@@ -338,6 +338,7 @@ async def _write_results(
         if writer:
             other_errors = writer.write_other_files(history, spans, failed)
         write_error: DataError | None = merge_write_errors([weights_error, *other_errors])
-        if files and not failed and not files.selection.weights:  # so that only the last checkpoint holds them
+        is_only_copy = files and not files.selection.weights and coordinator.checkpointer.has_folder
+        if is_only_copy and not failed:  # only the last checkpoint holds the weights
             write_error = write_error or coordinator.checkpointer.fault
     return write_error

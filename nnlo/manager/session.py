@@ -8,8 +8,8 @@
 - `_read_saved` reads the checkpoint to resume from (see `nnlo.resume`).
 - `_plan_batches` chooses the order of the samples, and each worker's part of a batch.
 - `_try_exports` tries each format of `--export` on rank 0.
-- `_connect` sets the threads, opens the file of `--record` or `--replay`, chooses the route of the collectives, and
-  connects a custom loop.
+- `_connect` sets the threads, opens the file of `--record` or `--replay`, chooses the route of the collectives,
+  prepares the rescue checkpoint, and connects a custom loop.
 
 Rank 0, the coordinator, then goes on to `_run_rank_zero`, and the others to `_run_other_rank`. A rank here is a role:
 if every process trains, as with split batches, process 0 runs the session twice, as the coordinator and as rank 1.
@@ -308,7 +308,9 @@ class Session:
         await start_replay_check(transport, job, context)
         await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=False)
         await self._gather_warnings(transport)
-        context = await job.kind.connect(transport, job, context)
+        rescue = await self.state.guard.begin_rescue(transport, job)
+        sends_states = bool(context.checkpointing or rescue or job.config.replay.replay)
+        context = await job.kind.connect(transport, job, replace(context, sends_states=sends_states, rescue=rescue))
         transport.is_starting = False
         self.reporting.observation.end_setup(transport)
         return context, threads

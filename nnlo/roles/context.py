@@ -16,6 +16,7 @@ from nnlo.data.plan import TrainingDataPlan, ValidationDataPlan
 from nnlo.logs import RunWarnings
 from nnlo.model.local_state import LocalState
 from nnlo.optim.groups import OptimizedModel
+from nnlo.reporting.rescue import RescueFolder
 from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.roles.common_weights import CommonWeights
 from nnlo.roles.plan import ExchangePlan
@@ -50,7 +51,9 @@ class RankContext:
         local_state: The buffers and frozen parameters that are not exchanged.
         shared: The memory of the centre weights, if workers apply their updates themselves.
         barrier: Collects the updates of a synchronous step in shared memory.
-        checkpointing: Whether rank 0 and the workers exchange states, to save or to restore a checkpoint.
+        checkpointing: Whether the user has asked to save or to restore checkpoints.
+        sends_states: Whether rank 0 and the workers may exchange states: for those, for a rescue, or in a replay.
+        rescue: Where a run without a checkpoint folder saves a rescue checkpoint; None if it saves none.
         resuming: Whether training resumes from a checkpoint.
         restored: On rank 0, the checkpoint that training resumes from.
         signals: The signals that preempt the job.
@@ -83,6 +86,8 @@ class RankContext:
     shared: SharedStoreMemory | None = None
     barrier: StepBarrier | None = None
     checkpointing: bool = False
+    sends_states: bool = False
+    rescue: RescueFolder | None = None
     resuming: bool = False
     restored: RestoredCheckpoint | None = None
     signals: SignalCatcher = field(default_factory=SignalCatcher)

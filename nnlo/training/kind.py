@@ -62,6 +62,10 @@ class TrainingKind:
         """The last step of the set-up; returns the `RankContext` for the roles of the `Job`."""
         return context
 
+    def can_resume(self) -> bool:
+        """Whether the same program could go on from a checkpoint of this training."""
+        return True
+
     def describe_arguments(self) -> dict[str, Any]:
         """The entries of the history's "arguments" that differ from the job's options."""
         return {}

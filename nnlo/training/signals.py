@@ -95,6 +95,10 @@ def _list_watched_signals() -> list[signal.Signals]:
     return watched
 
 
+def _has_default_handler(number: signal.Signals) -> bool:
+    return signal.getsignal(number) in (signal.SIG_DFL, signal.default_int_handler, _ignore_copy)
+
+
 def _script_uses_alarm() -> bool:
     """Whether the script handles or ignores SIGALRM, or has started a timer that is to end the process."""
     handler = signal.getsignal(signal.SIGALRM)
@@ -116,6 +120,9 @@ class SignalCatcher:
 
     Args:
         parent: An enclosing context, which catches the signals for both.
+
+    Attributes:
+        keeps_handlers: Whether the signals that the script handles itself are left to it.
     """
 
     def __init__(self, parent: SignalCatcher | None = None) -> None:
@@ -127,6 +134,7 @@ class SignalCatcher:
         self._native_handlers: dict[signal.Signals, Callable[[], object]] = {}
         self._parent_only: ParentOnly | None = None
         self._is_entered = False
+        self.keeps_handlers = False
 
     @property
     def caught(self) -> str | None:
@@ -145,6 +153,8 @@ class SignalCatcher:
         self._is_entered = True
         if self._parent is None and threading.current_thread() is threading.main_thread():
             watched = _list_watched_signals()
+            if self.keeps_handlers:
+                watched = list(filter(_has_default_handler, watched))
             self._native_handlers = {number: _save_native_handler(number) for number in watched}
             self._previous_handlers = {number: signal.signal(number, self._handle) for number in watched}
             self._parent_only = ParentOnly(self._give_up)

@@ -1,4 +1,4 @@
-"""Ctrl-C at mpirun: every rank ends, one line says so, callbacks are closed, and no weights are left."""
+"""Ctrl-C at mpirun: every rank ends, one line says how to resume, callbacks are closed, and no weights are left."""
 
 from __future__ import annotations
 
@@ -32,13 +32,11 @@ def test_ctrl_c_ends_all_ranks_with_one_line(tmp_path: Path) -> None:
         job.wait_until((tmp_path / "trains").exists)
         job.send_signal(signal.SIGINT)
         result = job.finish(timeout=15)
-    assert result.code != 0
-    assert result.stderr.count("interrupted") == 1, result
+    assert result.code == 85, result
     assert "Traceback" not in result.stderr
-    # The history so far is left or, if mpirun was quicker, the hidden file that has reserved its name.
-    left = set((tmp_path / "out").glob("*")) - set((tmp_path / "out").glob(".*.lock"))
-    assert all(json.loads(path.read_text())["outcome"] == "failed: KeyboardInterrupt" for path in left)
-    assert len(left) <= 1
+    folder, history = sorted((tmp_path / "out").iterdir())
+    assert result.stderr.count(f"--restore {folder} goes on from there") == 1, result
+    assert json.loads(history.read_text())["outcome"] == "preempted"
     assert (tmp_path / "closed").exists()
 
 

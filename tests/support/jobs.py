@@ -117,13 +117,14 @@ def train(
     An `algo` without a mode trains with Downpour, unless `split_batches` is given; None gives nnlo's default.
     """
     options.setdefault("split_batches", False)
+    options.setdefault("output", None)
     if hasattr(comm, "Ibarrier"):
         meet(comm)
     delays = Delays()
     files = [] if data.makes_batches else list(train_list or ["all"])
     manager = MPIManager(
         comm, data, algo, Built(make), epochs, files, ["all"] if val and not val.makes_batches else None,
-        val_data=val, output=None, callbacks=[delays, *options.pop("callbacks", ())], **options,
+        val_data=val, callbacks=[delays, *options.pop("callbacks", ())], **options,
     )  # fmt: skip
     history = manager.train()
     if history is None or manager.model is None:

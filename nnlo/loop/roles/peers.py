@@ -17,10 +17,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from nnlo.comm.agreement import all_gather_object
+from nnlo.comm.agreement import all_gather_object, raise_on_all
 from nnlo.comm.torch_group import TorchGroup, count_group_ranks
 from nnlo.data.cut import ShareSchedule
 from nnlo.data.scheduler import BatchSpan
+from nnlo.errors import DataError, describe_error
 from nnlo.loop.data.shards import WorkerRank
 from nnlo.loop.distributed.checkpoints import save_shards
 from nnlo.loop.handover import Handover
@@ -371,12 +372,13 @@ class AllreduceWorker(LoopCollectiveWorker):
 
         If the optimizers' states differ between workers, as torch.distributed allows, each worker saves its own.
         """
-        state = await super()._state_dict()
+        state = await self._read_own_state()
         computing = state["computing"]
         if not computing:
             return state
         objects = self._state.objects
-        if objects.distributed.mesh is not None and (base := self._job.config.checkpoints.checkpoint):
+        base = self._context.rescue.path if self._context.rescue else self._job.config.checkpoints.checkpoint
+        if objects.distributed.mesh is not None and base:
             computing["loop"], self.shard_drafts = await save_shards(self._workers, base, objects, computing["loop"])
         if count_group_ranks():
             norms = await all_gather_object(self._workers, objects.measure_optimizer_states())
@@ -385,6 +387,18 @@ class AllreduceWorker(LoopCollectiveWorker):
         if self._workers.rank and not computing["loop"].get("has_own_optimizers"):
             for name in LARGE_ENTRIES:
                 computing["loop"]["objects"].pop(name, None)
+        return state
+
+    async def _read_own_state(self) -> dict[str, Any]:
+        """Return `PeerWorker`'s state. Training outlives a failed rescue checkpoint, so all workers fail it alike."""
+        if not (self._context.rescue and count_group_ranks()):
+            return await super()._state_dict()
+        try:
+            state = await super()._state_dict()
+        except Exception as error:
+            await raise_on_all(self._workers, DataError(describe_error(error)))
+            raise
+        await raise_on_all(self._workers, None)
         return state
 
     async def _join(self, group: NewGroup) -> None:

@@ -195,7 +195,7 @@ class LoopCheckpointer(Checkpointer):
 
     @property
     def allows_stop(self) -> bool:
-        return not self.is_enabled
+        return not self.has_folder
 
     def plan(self, is_resumable: bool, over: bool, signalled: bool) -> CheckpointStatus:
         """Decide, while all workers are paused, whether a checkpoint is saved now, is still wanted, or is not due."""
@@ -234,15 +234,15 @@ class LoopCheckpointer(Checkpointer):
         self._status = CheckpointStatus.NONE
         self._about["epoch"] = self.validation.clock.locate(samples)
 
-    def commit(self, tree: Tree, preempting: bool) -> None:
+    def commit(self, read_state: Callable[[], Tree], preempting: bool) -> None:
         """Complete the checkpoint, adding the weights of `plan` and any FSDP shards that the workers have written."""
-        tree = tree | self._weights
+        weights = self._weights
         self._weights = {}
         assert self._draft is not None
         for shard in self._list_shards():
             self._draft.adopt(shard)
             self._about["format"] = SHARDED_FORMAT
-        super().commit(tree, preempting)
+        super().commit(lambda: read_state() | weights, preempting)
 
 
 @dataclass(eq=False)

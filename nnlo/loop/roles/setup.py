@@ -67,10 +67,14 @@ from nnlo.training.seeds import JobSeeds
 
 
 class Length(NamedTuple):
-    """The requested length of the training; `steps` is None unless the script uses `Run.steps`."""
+    """The requested length of the training; `steps` is None unless the script uses `Run.steps`.
+
+    A loop that counts by a plain range, and not by `Run.epochs` or `Run.steps`, cannot be resumed.
+    """
 
     epochs: int = OPEN_END
     steps: int | None = None
+    is_plain_range: bool = False
 
 
 class _EmptyLoader(BatchLoader):
@@ -213,6 +217,9 @@ class LoopRoles(TrainingKind):
         """The batches of an epoch, 0 if unknown; and the epochs, None if the loop does not state them."""
         batches = self.batches if self.length.steps is None else 0
         return batches, None if self.length.epochs == OPEN_END else self.length.epochs
+
+    def can_resume(self) -> bool:
+        return not self.length.is_plain_range
 
     def describe_arguments(self) -> dict[str, Any]:
         return {"batch": self.batch_size or None}

@@ -66,8 +66,9 @@ async def watch_loader(transport: Transport, job: Job, starts: EpochStarts | Non
     # Virtual workers share one loader, whose state is that of whichever pass has begun last.
     worker_ranks = sum(bool(node.worker) for node in job.topology.nodes)
     shares_loader = isinstance(transport, VirtualTransport) and worker_ranks > 1
-    if starts and job.config.checkpoints.is_used and not shares_loader:
-        starts.watch_loader(await read_on_all(transport, partial(LoaderState.find, starts.data)))
+    if starts and not shares_loader:
+        find = partial(LoaderState.find, starts.data) if job.config.may_checkpoint else lambda: None
+        starts.watch_loader(await read_on_all(transport, find))
 
 
 async def start_generator(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import weakref
 from abc import ABC, abstractmethod
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from nnlo.adapter import adapter_of
@@ -103,6 +104,9 @@ class Coordinator(ABC):
         self.controller = TrainingController(job, context, callbacks, lambda: this._lr_samples())
         if context.checkpointing and not job.kind.is_loop:
             self.controller.note_schedule()
+        elif context.rescue and not job.kind.is_loop:
+            with suppress(Exception):  # a scheduler whose state cannot be read fails only the checkpoint
+                self.controller.note_schedule()
         if callbacks.may_change_steps:
             self._step_recorder.around_hooks = self.controller.attributes.watch
         if every := job.config.observation.log_every:

@@ -7,13 +7,15 @@ is running at that time, the checkpoint waits for its result. It is then complet
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from nnlo.comm.base import Task, Transport
+from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.errors import (
     Cause,
     DataError,
@@ -23,11 +25,14 @@ from nnlo.errors import (
     PreemptedWithoutCheckpoint,
     RanksLost,
     Superseded,
+    describe_error,
 )
-from nnlo.logs import LOG
+from nnlo.logs import LOG, announce, warn_once
 from nnlo.resume.callback_states import save_callback_states
 from nnlo.resume.fingerprint import fingerprint
 from nnlo.roles.context import RankContext
+from nnlo.roles.coordinator.checkpoint_timing import CheckpointTiming
+from nnlo.roles.packed_state import read_obstacle
 from nnlo.roles.validation.scheduler import ValidationScheduler
 from nnlo.storage.blob_channel import BlobChannel
 from nnlo.storage.checkpoint.history_log import HistoryLog
@@ -56,7 +61,8 @@ class Checkpointer:
         seconds: Gives the training time.
 
     Attributes:
-        is_enabled: Whether the job saves checkpoints.
+        is_enabled: Whether the job saves checkpoints, if only rescue checkpoints (see `reporting.rescue`).
+        has_folder: Whether the user has named a folder for checkpoints.
         best: The best value so far of the loss or metric that --keep-best names, or NaN.
         last: The name of the latest checkpoint, if there is one.
         newest: The name of the latest checkpoint that this job has written.
@@ -75,16 +81,23 @@ class Checkpointer:
 
     def __post_init__(self) -> None:
         options = self.job.config.checkpoints
+        self._rescue = self.context.rescue
+        self.has_folder = options.checkpoint is not None
         self._store = CheckpointStore(options.checkpoint, options.keep) if options.checkpoint else None
+        if self._rescue:
+            self._store = CheckpointStore(self._rescue.path, keep=1)
         self.is_enabled = self._store is not None
-        self._interval_epochs = options.checkpoint_interval
-        self._interval_seconds = options.seconds
-        self._saved_epochs = 0
-        self._saved_seconds = self.seconds()
-        self._saved_before = (self._saved_epochs, self._saved_seconds)
-        if self.context.restored:
-            self._saved_epochs = self.context.restored.master.epochs_closed
-            self._saved_seconds = self.context.restored.master.seconds
+        master = self.context.restored.master if self.context.restored else None
+        self._compared_epochs = master.epochs_closed if master else 0  # by --keep-best
+        layout = self.context.optimized.layout
+        weight_bytes = (layout.numel + self.context.layout.sharded) * layout.dtype.itemsize
+        seconds = master.seconds if master else self.seconds()
+        self._timing = CheckpointTiming(options, weight_bytes, self._compared_epochs, seconds)
+        self._began = seconds  # the training time of the checkpoint under way
+        self._collecting_since = seconds
+        self._may_be_best = False  # whether an epoch has ended that --keep-best may want
+        self._is_asked_for = False  # whether the end of training or a signal has asked for the next checkpoint
+        self._is_only_for_best = False  # whether the checkpoint under way is dropped unless it is the best
         self._draft: CheckpointDraft | None = None
         self._log = HistoryLog(RECORD_FILE, options.keep)
         self._about: dict[str, Any] = {}
@@ -103,23 +116,41 @@ class Checkpointer:
 
     def check(self) -> None:
         """Raise TrainingError now if the state of a callback cannot be saved, and not at the first checkpoint."""
-        if self._store is not None:
+        if self.has_folder:
             save_callback_states(self.owner.callbacks)
 
     # When to save a checkpoint.
 
     def is_due(self, over: bool, signalled: bool) -> bool:
         """Whether to save a checkpoint now, given whether training is `over` and whether a signal preempts the job."""
-        if self._store is None:
+        if self._store is None or (over and not self.has_folder):  # the results make a rescue checkpoint needless
             return False
-        interval = self._interval_seconds
-        by_time = interval is not None and self.seconds() - self._saved_seconds >= interval
-        return over or signalled or self._is_due_by_epoch or by_time
+        self._is_asked_for |= over or signalled
+        self._note_epoch_end()
+        return self._is_periodic_due() or over or signalled or self._may_be_best
+
+    def _is_periodic_due(self) -> bool:
+        is_simulated = isinstance(self.transport, VirtualTransport) and not self.transport.is_one_process
+        if is_simulated and not self.has_folder:  # a pause that nobody has asked for would change the simulation
+            return False
+        return self._timing.is_due(self.validation.sync_points.epochs_closed, self.seconds())
+
+    def _note_epoch_end(self) -> None:
+        """Note whether a new epoch may be the best. Until its validation has ended, any epoch may be."""
+        closed = self.validation.sync_points.epochs_closed
+        if self._monitor and closed > self._compared_epochs:
+            self._compared_epochs = closed
+            self._may_be_best |= self.validation.is_running or self._monitor.is_better(self._last_score(), self.best)
+
+    def _last_score(self) -> float:
+        assert self._monitor is not None
+        score: float = self.history["epochs"][-1].get(self._monitor.name, math.nan)
+        return score
 
     @property
     def can_save(self) -> bool:
         """Whether a run could resume from the states that the workers send now; otherwise these are discarded."""
-        return True
+        return self.is_enabled
 
     def on_discarded(self) -> None:
         """The workers have sent their states in vain."""
@@ -128,11 +159,6 @@ class Checkpointer:
     def allows_stop(self) -> bool:
         """Whether a request to stop at once may take effect after any step."""
         return True
-
-    @property
-    def _is_due_by_epoch(self) -> bool:
-        interval = self._interval_epochs
-        return self.validation.sync_points.epochs_closed // interval > self._saved_epochs // interval
 
     # Writing a checkpoint.
 
@@ -150,15 +176,16 @@ class Checkpointer:
             self._discard()
         elif self._draft is not None:
             await self.validation.wait()
+        self._collecting_since = self.seconds()
         await self._wait_for_write()
         self.owner.guard.verify()
         assert self._store is not None
-        closed = self.validation.sync_points.epochs_closed
-        self._saved_before = (self._saved_epochs, self._saved_seconds)
-        self._at_end = self._is_due_by_epoch or (over and closed > self._saved_epochs)
+        self._note_epoch_end()
+        self._at_end = self._may_be_best
         self._is_last = over or preempting
-        self._saved_epochs = closed
-        self._saved_seconds = self.seconds()
+        is_needed = self._is_periodic_due() or self._is_last or self._is_asked_for
+        self._is_only_for_best = self._monitor is not None and not is_needed
+        self._began = self.seconds()
         self._draft = self._store.create_draft()
         self._about = {
             "nnlo": __version__,
@@ -168,6 +195,7 @@ class Checkpointer:
             "rounds": steps,
             "over": over,
             "job": fingerprint(self.job, self.context.layout, self.context.train_data, self.context.provenance),
+            **({"rescue": self._rescue.describe()} if self._rescue else {}),
         }
 
     async def collect(self, numbered: Sequence[tuple[int, BlobChannel]], require_all: bool = False) -> bool:
@@ -181,7 +209,7 @@ class Checkpointer:
             self._draft.open_file(worker_file(number))
             try:
                 with self.transport.trace.span("saving"):
-                    await channel.receive(self._draft.write)
+                    await self._receive_state(channel)
             except PeerLost:
                 self._draft.drop_file(worker_file(number))
                 complete = False
@@ -189,26 +217,59 @@ class Checkpointer:
                 self._draft.close_file()
         if require_all and not complete:
             self._discard()
-            self._saved_epochs, self._saved_seconds = self._saved_before
         return complete or not require_all
+
+    async def _receive_state(self, channel: BlobChannel) -> None:
+        is_first_chunk = True
+
+        def write(chunk: memoryview) -> None:
+            nonlocal is_first_chunk
+            assert self._draft is not None
+            if is_first_chunk and (obstacle := read_obstacle(chunk)):
+                self._fail_draft(obstacle)
+            is_first_chunk = False
+            self._draft.write(chunk)
+
+        await channel.receive(write)
 
     def _discard(self) -> None:
         assert self._draft is not None
         self._draft.discard()
         self._draft = None
 
-    def commit(self, tree: Tree, preempting: bool) -> None:
-        """Add `tree`, rank 0's own state. The record follows once the validation under way, if any, has ended.
+    def commit(self, read_state: Callable[[], Tree], preempting: bool) -> None:
+        """Add rank 0's own state. The record follows once the validation under way, if any, has ended.
 
         When `preempting`, that validation is deferred instead where possible, and starts over when training resumes.
         """
-        deferred = self.validation.defer() if preempting else None
-        self._at_end &= deferred is None
-        self._add(MASTER_FILE, {**tree, "validation": deferred})
+        with self._tolerate_unsavable_state():
+            tree = read_state()
+            deferred = self.validation.defer() if preempting else None
+            self._at_end &= deferred is None
+            self._add(MASTER_FILE, {**tree, "validation": deferred})
+        self._may_be_best = False
+        self._is_asked_for = False
+        if not self._is_only_for_best:
+            self._timing.note_saved(self._began)
         if self.validation.is_running:
             self.validation.on_finished = self._finish
         else:
             self._finish()
+        self._timing.note_cost(self.seconds() - self._collecting_since)
+
+    @contextmanager
+    def _tolerate_unsavable_state(self) -> Iterator[None]:
+        """A context whose errors fail a rescue checkpoint, and not the training, which has asked for no checkpoint."""
+        try:
+            yield
+        except Exception as error:
+            if self.has_folder:
+                raise
+            self._fail_draft(describe_error(error))
+
+    def _fail_draft(self, obstacle: str) -> None:
+        assert self._draft is not None
+        self._draft.error = self._draft.error or f"no checkpoint can hold the state of this training ({obstacle})"
 
     def _add(self, name: str, tree: Tree) -> None:
         assert self._draft is not None
@@ -223,9 +284,12 @@ class Checkpointer:
         if self._draft is None:
             return
         best = self._is_best()
-        with self.transport.trace.span("saving"):
+        if self._is_only_for_best and not best:
+            self._discard()
+            return
+        with self.transport.trace.span("saving"), self._tolerate_unsavable_state():
             self._add(RECORD_FILE, self._record(self._log.write(self._draft, self.history, self._is_last)))
-        write = partial(self._write, self._draft, {**self._about, "is_best": best}, best, self._saved_seconds)
+        write = partial(self._write, self._draft, {**self._about, "is_best": best}, best, self._began)
         self._draft = None
         self._task = self.transport.offload(write, "checkpoint")
 
@@ -249,7 +313,7 @@ class Checkpointer:
         """Whether this is the end of an epoch, the best so far by --keep-best; sets `best`."""
         if self._monitor is None or not self._at_end:
             return False
-        value = self.history["epochs"][-1].get(self._monitor.name, math.nan)
+        value = self._last_score()
         better = self._monitor.is_better(value, self.best)
         if better:
             self.best = value
@@ -274,13 +338,24 @@ class Checkpointer:
         except DataError as error:
             draft.discard()
             self.fault = error
-            UNSAVED_FOLDERS[self._store.base] = str(error)
             remark = f"checkpoint {self.last} stays" if self.last else "there is no checkpoint yet"
-            LOG.error("%s; %s", error, remark)
+            if self.has_folder:
+                UNSAVED_FOLDERS[self._store.base] = str(error)
+                LOG.error("%s; %s", error, remark)
+            else:
+                warn_once(f"{error}; {remark}")
         else:
             self.fault = None
             UNSAVED_FOLDERS.pop(self._store.base, None)
-            LOG.info("checkpoint %s: epoch %.4g", path, about["epoch"])
+            if self.has_folder:
+                LOG.info("checkpoint %s: epoch %.4g", path, about["epoch"])
+            elif not self._is_last:
+                advice = f"if this job is cut off, {self._restore_flag} goes on from there"
+                announce(f"saved a checkpoint at epoch {about['epoch']:.4g}: {advice}", self.job.config.verbose)
+
+    @property
+    def _restore_flag(self) -> str:
+        return f"--restore {self._rescue.path}" if self._rescue else "--restore auto"
 
     async def wait_until_written(self) -> None:
         """Wait until the last checkpoint is on disk."""
@@ -302,17 +377,22 @@ class Checkpointer:
             samples: The samples that are done.
             is_stuck: Whether a validation that does not end keeps the job from its checkpoint.
         """
+        restore = self._restore_flag
         if self.fault is None and self._newest_samples == samples:
-            return Preempted(f"stopped by {signal} after checkpoint {self.newest}: --restore auto goes on from there")
-        fallback = f"go on from checkpoint {self.last}" if self.last else "begin anew"
+            return Preempted(f"stopped by {signal} after checkpoint {self.newest}: {restore} goes on from there")
+        advice = f"give {restore} to begin anew" if self.has_folder else "begin anew"
+        if self.last:
+            advice = f"give {restore} to go on from checkpoint {self.last}"
         problem = f"stopped by {signal}, and no checkpoint could be written"
         if is_stuck:
-            error = PreemptedWithoutCheckpoint(f"{problem} in a stuck validation: give --restore auto to {fallback}")
+            error = PreemptedWithoutCheckpoint(f"{problem} in a stuck validation: {advice}")
             error.cause = Cause.STALL
             return error
         if self.fault is None:
-            return RanksLost(f"{problem}, as a worker is lost: give --restore auto to {fallback}")
-        return PreemptedWithoutCheckpoint(f"{problem}: {self.fault}: make room, and give --restore auto to {fallback}")
+            return RanksLost(f"{problem}, as a worker is lost: {advice}")
+        if self.has_folder:
+            advice = f"make room, and {advice}"
+        return PreemptedWithoutCheckpoint(f"{problem}: {self.fault}: {advice}")
 
     def report_start(self, progress: dict[str, Any]) -> None:
         """Say in status.json that training begins, with the samples and seconds that it has restored."""

@@ -100,7 +100,7 @@ class IdleOptimizer:
         if stepper is None:
             warn_once(
                 "manager.optimizer.state_dict() has only the settings, since other ranks hold the state: save it with "
-                "checkpoint='folder', checkpoint_interval=1, keep_best='val_loss'"
+                "checkpoint='folder', keep_best='val_loss'"
             )
         groups = number_parameters(self.optimizer)
         return to_plain_state_dict(groups, stepper, self._job.torch_optimizer, self._context.optimized)

@@ -286,7 +286,7 @@ class PeerCoordinator(Coordinator):
         await self.checkpointer.begin(self.samples_done, self._steps, training_over, preempting)
         numbered = [(number, channels[peer]) for number, peer in enumerate(self._workers, 1)]
         if await self.checkpointer.collect(numbered, require_all=True):
-            self.checkpointer.commit(self.state_dict(), preempting)
+            self.checkpointer.commit(self.state_dict, preempting)
 
     def state_dict(self) -> Tree:
         return {**super().state_dict(), **self._model_parts(), "workers": len(self._workers), "steps": self._steps}

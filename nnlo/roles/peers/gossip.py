@@ -30,12 +30,12 @@ from nnlo.comm.messages import Header, Kind
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control
+from nnlo.roles.packed_state import pack_state
 from nnlo.roles.peers.cycling import CyclingWorker
 from nnlo.roles.peers.device_link import HostFlag
 from nnlo.roles.peers.neighbours import NeighbourExchange
 from nnlo.roles.peers.node_mail import Load, NodeMail, RoundReport, weights_bytes
 from nnlo.roles.peers.stats import RoundStats
-from nnlo.storage.checkpoint.serialize import SerializedTree
 from nnlo.tensors.flat import HEADER_BYTES, Arena, is_all_finite
 from nnlo.tensors.ops import flag_finite
 from nnlo.topology.mixing import Mixing
@@ -226,10 +226,11 @@ class GossipWorker(CyclingWorker):
         return None if digest is None else (last_pass, digest)
 
     def _is_checkpoint_due(self, closed_before: int) -> bool:
+        """Whether rank 0 needs the state at exactly this epoch's end. For other checkpoints, it halts the nodes."""
         options = self._job.config.checkpoints
-        interval = options.checkpoint_interval
+        interval = 1 if options.keep_best else options.checkpoint_interval
         closed = self.progress.sync_points.epochs_closed
-        return bool(options.checkpoint) and closed // interval > closed_before // interval
+        return bool(options.checkpoint and interval and closed // interval > closed_before // interval)
 
     async def _follow_decision(self) -> bool:
         """Wait for rank 0's decision, and act on it; returns whether to go on."""
@@ -267,7 +268,7 @@ class GossipWorker(CyclingWorker):
 
     async def _send_state(self) -> None:
         await self._mail.wait(lambda: self._state_sends)
-        self._state_sends = self._blobs.post(SerializedTree(await self._state_dict()))
+        self._state_sends = self._blobs.post(await pack_state(self._job, self._state_dict()))
 
     def _private_weights(self) -> dict[str, Tensor]:
         return {"vector": self.model.x, "buffers": self.model.arena.buffers}

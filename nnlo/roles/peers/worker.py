@@ -29,6 +29,7 @@ from nnlo.roles.attributes import AttributeFollower
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control, ControlReceiver
+from nnlo.roles.packed_state import pack_state
 from nnlo.roles.peers.partition import SplitPartition, StaticPartition
 from nnlo.roles.peers.recovery import NewGroup, Position, ReplicaState, await_new_group
 from nnlo.roles.peers.reducers import PIECE_BYTES, Exchange, wait_for
@@ -382,8 +383,8 @@ class PeerWorker(ABC):
             self._adopt_control(await self._control_receiver.broadcast(self._workers, self._control))
         if decision.send_state:
             with self.transport.trace.span("saving"):
-                state = await self._state_dict()
-            await self._blobs.send_tree(state)
+                state = await pack_state(self._job, self._state_dict())
+            await self._blobs.send(state)
             if self._context.common_weights:
                 await wait_for(self.transport, self._context.common_weights)
             await self._let_coordinator_finish()

@@ -121,7 +121,7 @@ class Master(Coordinator):
         replay = self.job.config.replay
         if not self.plan.pulls_first or context.shared or self.job.kind.is_loop or replay.record or replay.replay:
             return False
-        return self.controller.awaits_validation or bool(self.controller.schedulers) or self.checkpointer.is_enabled
+        return self.controller.awaits_validation or bool(self.controller.schedulers) or self.checkpointer.has_folder
 
     def _make_store(self, transport: Transport, job: Job, context: RankContext) -> MasterStore:
         plan = context.plan
@@ -409,7 +409,7 @@ class Master(Coordinator):
             return  # not all loops could take part in it
         if self._sync_points.is_due(self.samples_done, self.batches_done, self.finished):
             await self._gather_centre()
-            can_preempt = self.job.config.checkpoints.checkpoint and self.job.config.replay.replay is None
+            can_preempt = self.checkpointer.is_enabled and self.job.config.replay.replay is None
             if await self.validation.run_sync_point(self, phase.is_preempted if can_preempt else None) or self.finished:
                 phase.stop(StopCause.DONE)
 
@@ -483,7 +483,9 @@ class Master(Coordinator):
 
     def _begin_checkpoint_if_due(self) -> None:
         """If a checkpoint is due, have the replies ask all workers for their states."""
-        if self._phase.is_collecting or self.failure or not self.checkpointer.is_enabled:
+        # A replay pauses wherever the recorded run has saved, even if it saves nothing itself.
+        may_pause = self.checkpointer.is_enabled or self.job.config.replay.replay
+        if self._phase.is_collecting or self.failure or not may_pause:
             return
         is_due = self._is_checkpoint_due(self._is_training_over(), self._phase.is_preempted())
         if self._message_order.decide_checkpoint(is_due):
@@ -505,7 +507,7 @@ class Master(Coordinator):
             await self.checkpointer.collect([(phase.numbers[peer], phase.channels[peer]) for peer in self._links])
             with self.transport.trace.span("saving"):
                 await self._gather_centre(for_checkpoint=True)
-                self.checkpointer.commit(self.state_dict(), preempting)
+                self.checkpointer.commit(self.state_dict, preempting)
             if preempting:
                 await self._preempt()
                 phase.stop(StopCause.SIGNAL)

@@ -45,7 +45,7 @@ class MasterPhase:
         self.is_signalled = False  # a worker has reported a signal, or rank 0 had one when the checkpoint began
         self.paused: set[int] = set()  # the workers that are sending their state, and then wait
         self.numbers = {peer: number for number, peer in enumerate(workers, 1)}  # in checkpoints, by peer id
-        self.channels = {peer: BlobChannel(transport, peer, timeout) for peer in workers if context.checkpointing}
+        self.channels = {peer: BlobChannel(transport, peer, timeout) for peer in workers if context.sends_states}
         self._signals = context.signals
 
     @property

@@ -23,6 +23,7 @@ from nnlo.roles.compute.norm_tracker import NormTracker
 from nnlo.roles.compute.team_engine import choose_engine
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control, ControlReceiver
+from nnlo.roles.packed_state import pack_state
 from nnlo.roles.plan import Order, ReplyContent
 from nnlo.roles.server.early_parts import EarlyParts
 from nnlo.roles.server.wire import WireFormat
@@ -131,7 +132,7 @@ class Worker:
             gradients = self._engine.batch_gradient.gradients
             self._early = EarlyParts(gradients, self._message, self._channel, transport.background, self._download)
         self._engine.missing.is_complete = context.team is None  # no other rank's gradients reach a worker's optimizer
-        self._blobs = BlobChannel(transport, self._root) if context.checkpointing else None
+        self._blobs = BlobChannel(transport, self._root) if context.sends_states else None
         self._state = self._algorithm.init(self.x, self._update, self._init)
 
         self._version = 0  # that of the centre weights that this worker has seen last
@@ -505,8 +506,8 @@ class Worker:
         header = Header(Kind.STATE)
         request = PendingRequest(header, self._start_send(header), began)
         with self.transport.trace.span("saving"):
-            state = await self._state_dict(needs_weights)
-        await self._blobs.send_tree(state)
+            state = await pack_state(self._job, self._state_dict(needs_weights))
+        await self._blobs.send(state)
         return await self._await_reply(request)
 
     async def _state_dict(self, needs_weights: bool) -> dict[str, Any]:

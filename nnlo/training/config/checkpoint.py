@@ -26,9 +26,18 @@ class CheckpointArguments(Options):
     """Checkpoints"""
 
     checkpoint: Path | None = option(
-        None, help="folder for checkpoints; a checkpoint is also saved at the end of the run", metavar="BASE"
+        None,
+        help="folder for checkpoints, which stay after the run; without it, a signal or a long run leaves one beside "
+        "the output files",
+        metavar="BASE",
     )
-    checkpoint_interval: int = option(5, help="epochs between two checkpoints", metavar="N", at_least=1)
+    checkpoint_interval: int | None = option(
+        None,
+        help="epochs between two checkpoints; by default one, unless saving would take over a twentieth of the time, "
+        "and at most ten minutes",
+        metavar="N",
+        at_least=1,
+    )
     checkpoint_every: str | None = option(
         None,
         help="also save a checkpoint at this interval, for example 90s, 10m or 2h",
@@ -37,7 +46,7 @@ class CheckpointArguments(Options):
     keep: int = option(2, help="number of recent checkpoints to keep", metavar="N", at_least=1)
     keep_best: tuple[str, ...] = option(
         (),
-        help="also keep the checkpoint with the best value of this metric, for example val_loss or val_acc,max",
+        help="also keep a checkpoint of the best epoch by this metric, for example val_loss or val_acc,max",
         metavar="METRIC[,min|max]",
     )
     restore: Path | None = option(

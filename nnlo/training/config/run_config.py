@@ -132,6 +132,11 @@ class RunConfig:
         """Whether the user has turned shuffling off."""
         return self.data.shuffle is False
 
+    @property
+    def may_checkpoint(self) -> bool:
+        """Whether the run may write or read a checkpoint, if only a rescue checkpoint beside its output files."""
+        return self.checkpoints.is_used or (self.folder is not None and not self.is_trial)
+
     def describe_schedule(self) -> dict[str, Any]:
         """The schedule and its warm-up, as the history records them."""
         warmup = {} if self.warmup_steps is None else {"warmup_steps": self.warmup_steps}

@@ -201,4 +201,4 @@ def test_the_best_checkpoint_is_one_at_the_end_of_an_epoch(mode: str, tmp_path: 
     epochs = {path.name: SavedCheckpoint(path).manifest["epoch"] for path in kept_in(tmp_path)}
     assert len(epochs) > 5, "some are written within epochs"
     losses = {entry["epoch"]: entry["val_loss"] for entry in run.history["epochs"]}
-    assert int(epochs[(tmp_path / "best").read_text().strip()]) == min((2, 4, 5), key=losses.__getitem__)
+    assert int(epochs[(tmp_path / "best").read_text().strip()]) == min(losses, key=losses.__getitem__)

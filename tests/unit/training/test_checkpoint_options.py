@@ -27,7 +27,7 @@ def test_no_checkpoints_unless_asked_for() -> None:
     assert (plain.checkpoint, plain.restore, plain.source, plain.seconds, plain.is_auto_restore) == (None,) * 4 + (
         False,
     )
-    assert (plain.checkpoint_interval, plain.keep, plain.keep_best) == (5, 2, ())
+    assert (plain.checkpoint_interval, plain.keep, plain.keep_best) == (None, 2, ())
 
 
 def test_all_together() -> None:
@@ -101,6 +101,6 @@ def test_where_to_restore_from(restore: str | None, checkpoint: Path | None, sou
 def test_the_record_is_what_was_given() -> None:
     record = CheckpointArguments(checkpoint=BASE, checkpoint_every="10m", restore=Path("auto")).recorded()
     assert record == {
-        "checkpoint": "base", "checkpoint_interval": 5, "checkpoint_every": "10m", "keep": 2, "keep_best": [],
+        "checkpoint": "base", "checkpoint_interval": None, "checkpoint_every": "10m", "keep": 2, "keep_best": [],
         "restore": "auto",
     }  # fmt: skip
