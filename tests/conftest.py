@@ -165,6 +165,12 @@ def handle_ctrl_c() -> None:
 
 
 @pytest.fixture(autouse=True)
+def steady_checkpoints(monkeypatch: pytest.MonkeyPatch) -> None:
+    """By default, a run saves the epochs that take long enough. A busy machine must not add checkpoints to a test."""
+    monkeypatch.setattr("nnlo.roles.coordinator.checkpoint_timing._FIRST_SECONDS", 2.0)
+
+
+@pytest.fixture(autouse=True)
 def fresh_log() -> None:
     """As in a new process: a driver that an earlier test has run leaves its level, and a handler of a closed stream."""
     for handler in LOG.handlers:

@@ -25,6 +25,7 @@ These are the formats:
 
 A checkpoint opens without any of these keys; docs/reference/files.md says how it then resumes.
 
+- `rescue` (`manifest.json`, without `--checkpoint`): the folder's name and its run, which may delete it after a resume.
 - `loss_gets` (`job` in `manifest.json`, with split batches or `--batch all`): what the loss of `fit` gets: `batch`,
   `part`, or `none` if there was nothing to decide. A resumed run keeps that decision, unless you give `gather_loss`.
 - `seeded_batches` (`job`, with a Keras `PyDataset`): marks that the run's seed shuffles the batches.

@@ -65,7 +65,8 @@ def write_files(folder, y=Y):
 
 def test_a_divergence_leaves_the_best_weights_in_a_file_and_in_the_checkpoint():
     with pytest.raises(TrainingError, match=r"inf or nan.*of epoch 2, are in out/\w+_t_weights.pt"):
-        fit((X, Y), 30, schedule=lambda epoch: 1 if epoch < 2 else 1e30, restore_best_weights=True, **NAMED)
+        options = {"restore_best_weights": True, "checkpoint_interval": 5, **NAMED}
+        fit((X, Y), 30, schedule=lambda epoch: 1 if epoch < 2 else 1e30, **options)
     assert_weights("out/*_weights.pt", 2)
     write_files("data")
     flags = "--model net.py --loss mse --val-data data/a.h5 --restore cp --evaluate --restore-best-weights"

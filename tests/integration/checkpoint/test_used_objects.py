@@ -105,6 +105,7 @@ def test_a_cell_that_is_run_again_after_an_error_decays_once(resuming, caplog):
                 raise MemoryError
             super().train_epoch(run, loader, epoch)
 
+    resuming["checkpoint_interval"] = 5
     notebook = Failing("sgd", BY_HAND)
     with pytest.raises(MemoryError):
         notebook.loop(EPOCHS, **resuming)

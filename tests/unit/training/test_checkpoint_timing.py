@@ -13,6 +13,11 @@ from nnlo.training.config.checkpoint import CheckpointArguments
 FOLDER = {"checkpoint": Path("cp")}
 
 
+@pytest.fixture
+def steady_checkpoints() -> None:
+    """These tests have a clock of their own, so they take the real guess of a checkpoint's cost."""
+
+
 def list_saves(options: dict[str, Any], epoch_seconds: int, cost: float, seconds: int, size: int = 0) -> list[int]:
     """The times of the checkpoints in a run with a step every second."""
     timing = CheckpointTiming(CheckpointArguments(**options), size, 0, 0.0)
