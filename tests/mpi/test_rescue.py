@@ -19,7 +19,7 @@ steps = 0
 def step(model, batch):
     global steps
     steps += 1
-    if steps == 20 and nnlo.rank() == 1 and not restore:
+    if steps == 5 and nnlo.rank() == 1 and not restore:
         signal.raise_signal(signal.SIGTERM)
     return torch.nn.functional.mse_loss(model(batch[0]), batch[1])
 
@@ -27,17 +27,17 @@ torch.manual_seed(0)
 model = torch.nn.Linear(4, 1)
 loader = DataLoader(TensorDataset(torch.randn(100, 4), torch.randn(100, 1)), 10)
 if form == "fit":
-    history = nnlo.fit(model, loader, step=step, epochs=30, **options)
+    history = nnlo.fit(model, loader, step=step, epochs=10, **options)
 else:
     with nnlo.init(**options) as run:
         model, optimizer, loader = run.prepare(model, torch.optim.SGD(model.parameters(), lr=0.01), loader)
-        for epoch in run.epochs(30):
+        for epoch in run.epochs(10):
             for batch in loader:
                 optimizer.zero_grad()
                 run.backward(step(model, batch))
                 optimizer.step()
-    history = run.history
-assert len(history["epochs"]) == 30 and history["restored"][0]["samples"] > 0
+    history = run.finish()
+assert len(history["epochs"]) == 10 and history["restored"][0]["samples"] > 0
 """
 
 
