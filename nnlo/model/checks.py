@@ -32,7 +32,7 @@ from nnlo.model.metrics import CustomMetric, Metric, batch_metrics
 from nnlo.model.scores.dataset_metrics import MetricAccumulators
 from nnlo.model.step import eval_mode, training_mode
 from nnlo.model.weighted_loss import WeightedLoss
-from nnlo.tensors.structure import clone_batch, list_arrays, map_tensors
+from nnlo.tensors.structure import copy_trial_batch, list_arrays, map_tensors
 
 _AnyLoss = TypeVar("_AnyLoss", bound=Loss)
 
@@ -143,7 +143,7 @@ def run_step(
         OptionsError: if the step fails, or the model cannot take the input.
     """
     function = loss.step.function(validates)
-    x, y = clone_batch((x, y))  # a step may change its batch
+    x, y = copy_trial_batch((x, y))  # a step may change its batch
     try:
         with torch.set_grad_enabled(torch.is_grad_enabled() and not validates):
             return loss.step.run_in_micro_batches(module, x, y, validates, samples)

@@ -225,6 +225,15 @@ def clone_batch(batch: Any) -> Any:
         return map_tensors(batch, Tensor.clone)
 
 
+def copy_trial_batch(batch: Any) -> Any:
+    """As `clone_batch`, but a backward pass through the copies gives learnt inputs no gradient."""
+
+    def detach(tensor: Tensor) -> Tensor:
+        return tensor.detach().requires_grad_() if is_differentiable_input(tensor) else tensor
+
+    return clone_batch(map_tensors(batch, detach))
+
+
 def isolate_batch(batch: Any) -> Any:
     """The batch with `isolate` applied to its tensors; the batch itself if no tensor requires a gradient."""
     if any(isinstance(array, Tensor) and array.requires_grad for array in list_arrays(batch)):

@@ -56,8 +56,12 @@ def body_by_default_a_hook_on_rank_0_collects_all_batches(comm):
 
 
 @pytest.mark.parametrize("shares", [None, True])
-@pytest.mark.parametrize(("val_batch", "expected"), [(None, 256), (64, 64)])
-def body_a_metric_function_gets_small_batches_of_a_file_only_on_request(comm, shares, val_batch, expected):
+@pytest.mark.parametrize(
+    ("val_batch", "expected", "shared_rows"),
+    [(None, 12, [264, 252, 252]), (64, 64, [256] * 3)],
+    ids=["batch", "val_batch"],
+)
+def body_a_metric_function_gets_batches_of_a_file_in_the_given_size(comm, shares, val_batch, expected, shared_rows):
     def size(output, labels):
         return torch.tensor(float(len(labels)))
 
@@ -70,7 +74,7 @@ def body_a_metric_function_gets_small_batches_of_a_file_only_on_request(comm, sh
         options = {"metrics": [size], "val_batch": val_batch, "share_validation": shares}
         _, (scores,), rows, _ = fit(comm, val_data=path, epochs=1, **options)
     assert scores["val_size"] == expected
-    assert rows == ([256, 256, 256] if shares else [768, 0, 0])
+    assert rows == (shared_rows if shares else [768, 0, 0])
 
 
 def body_too_few_batches_name_val_batch(comm):

@@ -140,7 +140,7 @@ BAD_SEARCHES = {
     "--figure-of-merit loss --search-space empty.yaml": "--search-space empty.yaml: ",
     "--figure-of-merit loss --search-space crossed.yaml": "--search-space crossed.yaml: lr: ",
     "--figure-of-merit loss --search-space misspelt.yaml": "the search space: --optimizer: unknown value 'adamm'",
-    "--figure-of-merit loss --search-space unread.yaml": "has gem_lr 0.1: --gem-lr is not read by --mode downpour",
+    "--figure-of-merit loss --search-space unread.yaml": "has gem_lr 0.1: --gem-lr is not read by --mode allreduce",
 }
 
 
@@ -163,11 +163,11 @@ def body_searches_that_cannot_work(comm: MPI.Comm, flags) -> None:
 
 @pytest.mark.parametrize(
     ("main", "topology"),
-    [(TrainingDriver.main, "a master and 2 workers"), (OptimizationDriver.main, "a master and 1 worker")],
+    [(TrainingDriver.main, "a coordinator and 2 workers"), (OptimizationDriver.main, "a coordinator and 1 worker")],
     ids=["training", "search"],
 )
 def body_dry_runs(comm: MPI.Comm, main, topology) -> None:
-    """One master tells, of a training or of a trial, and nothing is left."""
+    """One rank tells, of a training or of a trial, and nothing is left."""
     with lists(comm):
         heard = io.StringIO()
         with redirect_stdout(heard), pytest.raises(SystemExit, match="0"):

@@ -35,6 +35,29 @@ def body_learnt_inputs_get_the_gradient_of_a_plain_loop(comm, source, is_leaf):
     torch.testing.assert_close(sum(comm.allgather(leaf.grad)) / comm.size, expected.grad)
 
 
+@pytest.mark.parametrize("has_gradient", [False, True])
+def body_a_learnt_tensor_outside_the_model_gets_the_gradient_of_a_plain_loop(comm, has_gradient):
+    def train(fit):
+        offset = torch.zeros(1, requires_grad=True)
+        offset.grad = torch.ones(1) if has_gradient else None
+        _, x, u = draw(is_leaf=True)
+        fit(network(), x.detach(), u, lambda model, batch: (model(batch[0]) + offset - batch[1]).square().mean())
+        return offset.grad
+
+    def fit_plainly(model, x, u, step):
+        optimizer = sgd(model)
+        for batch in cut(x, u):
+            optimizer.zero_grad()
+            step(model, batch).backward()
+            optimizer.step()
+
+    def fit_on_ranks(model, x, u, step):
+        options = {"batch": BATCH, "shuffle": False, "epochs": 1, "split_batches": True, "verbose": False}
+        nnlo.fit(model, (x, u), step=step, optimizer=sgd, comm=comm, **options)
+
+    torch.testing.assert_close(sum(comm.allgather(train(fit_on_ranks))) / comm.size, train(fit_plainly))
+
+
 def body_inputs_train_although_their_graph_is_freed(comm):
     _, x, u = draw(is_leaf=False)
     x.sum().backward()

@@ -308,6 +308,20 @@ def body_forward_mode_gets_one_warning_in_fit(comm, way):
     assert comm.allreduce(sum("leads through a gather" in text for text in texts)) == 1
 
 
+def body_fit_computes_a_batch_whole_if_a_tangent_needs_the_rows_of_other_workers(comm):
+    def loss(model, batch):
+        x, y = batch
+        _, change = torch.func.jvp(lambda rows: (rows - nnlo.gather(rows).mean(0)).sin(), (x,), (x,))
+        return loss_of(model(x + change), y)
+
+    expected = loops.train(Alone(), network(), batches(27), loss=loss, epochs=1)
+    model = network()
+    with loops.warnings_of_nnlo() as texts:
+        nnlo.fit(model, batches(27), step=loss, comm=comm, optimizer=loops.momentum_sgd, epochs=1, verbose=False)
+    assert_exact(model.state_dict(), expected)
+    assert comm.allreduce(sum("computes each batch whole" in text for text in texts)) == 1
+
+
 def body_one_worker_may_gather_within_torch_func(comm):
     x = torch.arange(3.0)
     with running(comm.Split(comm.rank)) as run:

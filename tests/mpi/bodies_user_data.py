@@ -77,7 +77,29 @@ def body_data_that_differ_between_ranks_are_refused(comm: MPI.Intracomm, form) -
 def body_samplers_that_differ_between_ranks_are_refused(comm: MPI.Intracomm) -> None:
     sampler = RandomSampler(ROWS, replacement=True, generator=torch.Generator().manual_seed(comm.rank))
     with pytest.raises(DataError, match="RandomSampler of rank 1 draws other batches"):
-        fit(comm, DataLoader(ROWS, 4, sampler=sampler))
+        fit(comm, DataLoader(ROWS, 4, sampler=sampler), mode="downpour")
+
+
+def body_by_default_a_sampler_follows_the_generator_of_rank_0(comm: MPI.Intracomm) -> None:
+    def make_loader(seed):
+        sampler = RandomSampler(ROWS, replacement=True, generator=torch.Generator().manual_seed(seed))
+        return DataLoader(ROWS, 4, sampler=sampler)
+
+    model = make_model()
+    optimizer = torch.optim.SGD(model.parameters(), 0.5)
+    loader = make_loader(0)
+    for _ in range(3):
+        for batch in loader:
+            optimizer.zero_grad()
+            entropy(model, batch).backward()
+            optimizer.step()
+    torch.testing.assert_close(fit(comm, make_loader(comm.rank)), model.weight)
+
+
+def body_by_default_other_orders_that_differ_between_ranks_are_refused(comm: MPI.Intracomm) -> None:
+    order = random.Random(comm.rank).sample(range(SAMPLES), SAMPLES)
+    with pytest.raises(DataError, match="rank 1 has other samples than rank 0"):
+        fit(comm, DataLoader(ROWS, 4, sampler=order))
 
 
 def body_noise_may_differ_between_ranks(comm: MPI.Intracomm) -> None:

@@ -49,7 +49,7 @@ from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.flat import StateChanges, is_all_finite
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.rows import list_rows
-from nnlo.tensors.structure import is_array, list_arrays, list_non_tensors, map_leaves, map_tensors
+from nnlo.tensors.structure import copy_trial_batch, is_array, list_arrays, list_non_tensors, map_leaves, map_tensors
 from nnlo.training.job import Job
 from nnlo.training.recorder import NON_METRIC_KEYS
 
@@ -227,7 +227,7 @@ def _probe_samples(job: Job, state: SavedState, sample: ProbeBatch, loss: Loss, 
         with state.undoing(), in_mode(module, training=loss.step.training is not None):
             found.append(_try_training(job, module, batch, loss, finds_unused, needs_gradient=not found))
     if job.amp is not None and not isinstance(loss.step.training, TrialStep):
-        check_amp(GradientStep(module, loss, amp=job.amp), *batch_on_device(batch, module))
+        check_amp(GradientStep(module, loss, amp=job.amp), *copy_trial_batch(batch_on_device(batch, module)))
     unused = [name for name in found[0].unused if name in found[-1].unused]
     facts = _with_threshold(found[0], state, loss, batch, validates=False)
     return ModelFacts(changes, replace(facts, unused=unused))

@@ -18,6 +18,7 @@ from nnlo.model.inspect.object_state import ObjectState
 from nnlo.model.inspect.settings import assign_setting, is_plain, list_settings
 from nnlo.model.inspect.walker import MOST_ELEMENTS, SCALARS, Member, count_items, iterate_items, list_members, walk
 from nnlo.tensors.named import named_tensors
+from nnlo.tensors.structure import clone_batch
 from nnlo.text.formatting import format_size
 from nnlo.training.job import Job
 
@@ -96,10 +97,20 @@ class SavedMembers:
         owners = {id(member.owner): member.owner for member in members}.values()
         scopes = [owner for owner in owners if inspect.isroutine(owner) or isinstance(owner, (type, ModuleType))]
         self._variables = [(scope, _list_constants("", scope)) for scope in scopes]
+        # A trial's backward pass also reaches learnt tensors outside the model, which the script may step itself.
+        own = set(map(id, module.parameters()))
+        learnt = [value for value in values if isinstance(value, Tensor) and value.is_leaf and value.requires_grad]
+        self._gradients = [
+            (tensor, tensor.grad, clone_batch(tensor.grad)) for tensor in learnt if id(tensor) not in own
+        ]
 
     def restore(self) -> None:
         """Bring that state back. This may be called many times."""
         self._state.restore()
+        for tensor, gradient, values in self._gradients:
+            tensor.grad = gradient
+            if gradient is not None:
+                gradient.detach().copy_(values.detach())
         for scope, saved in self._variables:
             present = list_settings("", scope)
             for key, value in saved.items():

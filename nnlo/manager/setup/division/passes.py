@@ -42,7 +42,7 @@ from nnlo.optim.optimizer_set import as_list
 from nnlo.runtime.rng import fingerprint_rng, fingerprint_torch_rng, isolated_rng
 from nnlo.tensors.named import named_tensors
 from nnlo.tensors.placement import device_of, sum_dtype
-from nnlo.tensors.structure import clone_batch
+from nnlo.tensors.structure import copy_trial_batch
 
 #: The factor for the loss, unless the step computes in 16 bits. A power of two changes no rounding.
 _LOSS_SCALE = 1024.0
@@ -172,7 +172,7 @@ class _Pass:
             step.weigh = partial(self._weigh, step, self.total_weight)
         device = device_of(module)
         sums = torch.zeros(len(sum_names(loss, ())), dtype=sum_dtype(device), device=device)
-        x, y = clone_batch(batch_on_device(self.batch, module))  # a step may change its batch
+        x, y = copy_trial_batch(batch_on_device(self.batch, module))  # a step may change its batch
         layers = SyncNorms(module, self.group, includes_plain=True, warns=False)
         norms = layers.synchronize() if self.passes.syncs_norms else nullcontext()
         try:

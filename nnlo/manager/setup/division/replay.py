@@ -20,6 +20,7 @@ from nnlo.model.global_batch.step_group import read_part
 from nnlo.tensors.gather.joining import Joined, Joining
 from nnlo.tensors.gather.parts import ListMemory
 from nnlo.tensors.structure import list_non_tensors
+from nnlo.torch_compat import is_transformed
 
 
 class UntestableError(Exception):
@@ -163,12 +164,16 @@ class PartGroup(WholeGroup):
         others = [slice(end - size, end) for end, size in zip(ends[1:], own.shape[1:], strict=True)]
         place = (slice(tensor.filled, tensor.filled + len(own)), *others)
         tensor.filled += len(own)
-        if tensor.rows_of_parts is None:
-            tensor.rows_of_parts = whole.clone()
+        # torch.func allows no write to a tensor from an earlier call.
+        tensor.rows_of_parts = (whole if tensor.rows_of_parts is None else tensor.rows_of_parts).clone()
         tensor.rows_of_parts[place] = own.detach()
+        joined = whole.clone()
+        if is_transformed(own):  # as in training, the other rows are constants for a forward-mode derivative
+            joined[place] = own
+            return joined
         exchange = partial(self._exchange_gradients, tensor, place)
-        joined: Tensor = _Replayed.apply(own, [whole.clone()], exchange)  # type: ignore[no-untyped-call]
-        return joined
+        replayed: Tensor = _Replayed.apply(own, [joined], exchange)  # type: ignore[no-untyped-call]
+        return replayed
 
     def _exchange_gradients(self, tensor: GatheredTensor, place: tuple[slice, ...], gradient: Tensor) -> Tensor | None:
         weight = self._share / (self.seed or 1.0)
