@@ -4,9 +4,12 @@ import numpy as np
 import pytest
 
 from tests.released import v0_13_0
-from tests.released.trainings import SAMPLES, assert_close, needs_mpich, unpack_run
+from tests.released.trainings import SAMPLES, assert_close, assert_trains_on, needs_mpich, read_adam_steps, unpack_run
 
 pytestmark = pytest.mark.usefixtures("inputs")
+
+#: The steps of this run did not wait for its slow worker. Its resumed steps do, so they give other weights.
+PACED = "chosen_with_slow_worker"
 
 
 def without_later_statistics(result):
@@ -29,6 +32,9 @@ def test_model_with_batch_norm_opens_whole_within_an_epoch_and_resumes_to_the_we
     assert result["opened buffers"] == expected["opened buffers"]
     if name in v0_13_0.KEEP_STATISTICS:
         assert_close(result, expected)
+    elif name == PACED:
+        assert_trains_on(result, expected)
+        assert read_adam_steps() == sum(result["updates"])
     else:
         assert_close(without_later_statistics(result), without_later_statistics(expected))
         assert np.isfinite([*result["buffers"], *result["val_loss"]]).all()

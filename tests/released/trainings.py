@@ -186,7 +186,8 @@ def warns_once_of_another_version():
 def read_adam_steps():
     """The steps that the master's optimizer has counted, in the latest checkpoint of the folder `stored`."""
     saved = find_latest_checkpoint(Path("stored")).read_tree(MASTER_FILE)["stepper"]["algorithm"]["optimizer"]
-    optimizer = saved.get("optimizer", saved)  # the state of a user's own optimizer lies one level deeper
+    (member,) = saved.get("optimizers", [saved])  # a run with a scheduler stores a list of optimizers
+    optimizer = member.get("optimizer", member)  # the state of a user's own optimizer lies one level deeper
     (steps,) = {int(state["step"]) for state in optimizer["state"].values()}
     return steps
 

@@ -79,7 +79,7 @@ def test_a_scripted_layer_follows_the_batches():
 @pytest.mark.parametrize(
     ("ranks", "options"),
     [
-        (5, {"lr": 0.01}),
+        (5, {**DOWNPOUR, "aggregate": 4}),
         (7, {"lr": 0.01, "n_masters": 3}),
         (5, {"lr": 0.01, "n_servers": 2, "sync_every": 2}),
         (7, {**DOWNPOUR, "n_masters": 3}),
@@ -100,10 +100,10 @@ def test_a_step_with_several_updates_counts_each_of_their_batches(ranks, options
 def test_the_batches_of_a_synchronous_step_count_alike(ranks, options):
     x, y = make_data()
     model = single(nn.BatchNorm1d(CHANNELS))
-    fit(model, (x, y), VirtualWorld(ranks), epochs=1, lr=0.01, **options)
+    fit(model, (x, y), VirtualWorld(ranks), epochs=1, lr=0.01, **DOWNPOUR, synchronous=True, **options)
     expected = torch.ones(CHANNELS)
     for step in x.view(-1, 4, ROWS, CHANNELS, 4):
-        expected.lerp_(step.var((1, 3)).mean(0), 1 - 0.9**4)
+        expected.lerp_(step.var((1, 3)).mean(0), 0.1)
     torch.testing.assert_close(model[0].running_var, expected)
 
 
@@ -134,7 +134,7 @@ def test_the_buffers_of_other_modules_are_averaged_beside_a_norm_as_without():
     data = make_data()
     layers = [LookAlike(), LookAlike()]
     for layer, norm in zip(layers, (nn.BatchNorm1d(CHANNELS), nn.Identity()), strict=True):
-        fit(single(nn.Sequential(layer, norm)), data, VirtualWorld(4), lr=0.01)
+        fit(single(nn.Sequential(layer, norm)), data, VirtualWorld(4), lr=0.01, **DOWNPOUR, synchronous=True)
     assert layers[0].num_batches_tracked == 2 * BATCHES // 3
     assert_same_statistics(*layers, tolerance=0)
 

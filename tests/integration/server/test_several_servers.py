@@ -273,7 +273,8 @@ def test_dry_run_shows_each_server_and_advises() -> None:
 def test_dry_run_says_that_one_server_is_enough_for_slow_workers() -> None:
     world = VirtualWorld(3, costs=Costs(compute=1.0))
     data = Rows(*labelled(SAMPLES), BATCH)
-    report = MPIManager(world, data, Algo("adam"), Built(Network), 1, ["all"], None, output=None).rehearse()
+    algo = Algo("adam", mode="downpour")
+    report = MPIManager(world, data, algo, Built(Network), 1, ["all"], None, output=None).rehearse()
     assert report is not None
     assert "as here: one server is enough at 1, 10, 100 Gbit/s\n" in report
 

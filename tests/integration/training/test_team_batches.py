@@ -304,7 +304,7 @@ def test_batch_norm_on_a_part_of_one_sample_names_the_fix() -> None:
 
 def test_a_team_is_not_advised_to_split_batches(caplog: pytest.LogCaptureFixture, capsys: Any) -> None:
     with caplog.at_level(logging.INFO, "nnlo"):
-        fit(Running(), DataLoader(make_samples(), 4), 2, workers=2, verbose=True)
+        fit(Running(), DataLoader(make_samples(), 4), 2, workers=2, synchronous=True, verbose=True)
     said = caplog.text + "".join(capsys.readouterr())
     assert "global batch 8" in said
     assert "split_batches" not in said

@@ -107,8 +107,18 @@ def count_reads(data, files, workers, most_samples=4000, **options):
 )
 def test_a_chunk_is_decoded_about_once(workers, options, preloading, most, tmp_path, caplog):
     files = write_files(tmp_path, COUNTS, CHUNK_ROWS)
-    assert count_reads(CountedChunks(preloading=preloading), files, workers, **options) <= most
+    data = CountedChunks(preloading=preloading)
+    assert count_reads(data, files, workers, gather_loss=False, **options) <= most  # which skips the trial of parts
     assert "reads the files" not in caplog.text
+
+
+@pytest.mark.parametrize(("workers", "batches"), [(1, 0), (3, 3), (8, 4)])
+def test_the_trial_of_parts_reads_one_batch_on_at_most_four_workers(workers, batches, tmp_path):
+    files = write_files(tmp_path, COUNTS, CHUNK_ROWS)
+    tried, untried = CountedChunks(preloading=0), CountedChunks(preloading=0)
+    count_reads(tried, files, workers)
+    count_reads(untried, files, workers, gather_loss=False)
+    assert tried.rows.total() - untried.rows.total() == batches * BATCH
 
 
 @pytest.mark.parametrize("workers", [1, 8])

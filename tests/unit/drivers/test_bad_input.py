@@ -233,7 +233,7 @@ def test_an_earlier_timeline_is_neither_replaced_nor_listed(
 
 
 def test_verbose_shows_what_debug_shows(capsys: pytest.CaptureFixture[str]) -> None:
-    trained(*MLP, *DATA, "--epochs", "1", "--trial-name", "t", "--verbose")
+    trained(*MLP, *DATA, "--epochs", "1", "--trial-name", "t", "--mode", "downpour", "--verbose")
     assert "batches 0 to 0" in capsys.readouterr().err
 
 

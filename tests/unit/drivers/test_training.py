@@ -54,7 +54,7 @@ def test_stopping_rules(capsys: pytest.CaptureFixture[str]) -> None:
     history = run_driver(
         *SGD, "--lr", "0", "--epochs", "9", "--val-data", "val.list", "--early-stopping", "val_loss,<,2"
     )
-    assert len(history["epochs"]) == 4 and history["outcome"] == "stopped"
+    assert len(history["epochs"]) == 3 and history["outcome"] == "stopped"  # the best epoch, and a patience of 2
     assert "stopped: --early-stopping val_loss,<,2: nothing better than" in capsys.readouterr().out
     history = run_driver(*SGD, "--target-metric", "loss,<,99")
     assert len(history["epochs"]) == 1 and history["stop_reason"].startswith("--target-metric loss,<,99: reached")

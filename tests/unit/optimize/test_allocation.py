@@ -173,5 +173,5 @@ def test_no_two_workers_share_a_gpu_if_each_host_has_one_for_each(splits: bool, 
 def test_the_check_of_a_mode_gets_its_arguments_by_position(monkeypatch: pytest.MonkeyPatch) -> None:
     calls = []
     monkeypatch.setattr(Downpour, "check", lambda self, n_workers, n_epochs: calls.append((n_workers, n_epochs)))
-    plan_search(7, block_size=3, epochs=5)
+    plan_search(7, block_size=3, epochs=5, mode="downpour")
     assert calls == [(2, 5)]
