@@ -185,7 +185,7 @@ def test_a_resumed_search_names_the_algorithm_of_its_trials(has_managers, is_old
             modes.append(self.manager.job.algo.mode)
 
     def build(comm, parameters, callbacks=(), **options):
-        options |= {"callbacks": [*callbacks, NoteMode()], "val_data": loader()}
+        options |= {"callbacks": [*callbacks, NoteMode()], "val_data": loader(), "output": None}
         return nnlo.MPIManager(comm, loader(), nnlo.Algo(**parameters), Builder(None), 1, None, None, **options)
 
     def search(trials, resumes):
