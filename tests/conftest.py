@@ -2,7 +2,6 @@ from __future__ import annotations
 
 import gc
 import importlib
-import logging
 import os
 import re
 import signal
@@ -16,12 +15,12 @@ from typing import Any
 import pytest
 from hypothesis import settings
 
-from nnlo.logs import LOG
 from nnlo.runtime.alarm import alarm_scope
 from nnlo.runtime.threads import allowed_cores
 from tests.mpi.forked import list_blanks
 from tests.mpi.launch import IMPLEMENTATIONS, available
 from tests.support.file_seconds import FileSeconds
+from tests.support.log_reset import reset_log
 from tests.support.sampling import find_left_out
 from tests.support.scheduling import Scheduling, set_priority
 from tests.support.tiers import find_quick, imports_extra, list_params
@@ -172,13 +171,7 @@ def steady_checkpoints(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture(autouse=True)
 def fresh_log() -> None:
-    """As in a new process: a driver that an earlier test has run leaves its level, and a handler of a closed stream."""
-    for handler in LOG.handlers:
-        if type(handler).__module__ == "nnlo.logs":
-            handler.close()
-    LOG.handlers = []
-    LOG.propagate = True
-    LOG.setLevel(logging.NOTSET)
+    reset_log()
 
 
 @pytest.fixture(autouse=True)

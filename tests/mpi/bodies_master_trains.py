@@ -127,7 +127,7 @@ def body_long_vectors_travel_in_pieces(comm: MPI.Intracomm, transport) -> None:
 
 def body_a_parameter_server_is_refused(comm: MPI.Intracomm) -> None:
     with pytest.raises(OptionsError, match="`master_trains`: in mode='downpour', rank 0 is a parameter server"):
-        fit(comm, master_trains=True)
+        fit(comm, mode="downpour", master_trains=True)
 
 
 def body_a_bad_update_names_the_launchers_rank(comm: MPI.Intracomm) -> None:

@@ -134,6 +134,7 @@ def main() -> None:
 
     from nnlo.comm.mpi.lifecycle import unlink_mpich_memory
     from tests.mpi.cases import list_cases
+    from tests.support.log_reset import reset_log
 
     world = MPI.COMM_WORLD
     records = Path(world.bcast(args.records or (tempfile.mkdtemp() if world.rank == 0 else None)))
@@ -143,6 +144,7 @@ def main() -> None:
         path, name, *limit = text.split("::")
         body = getattr(load(path), name.partition("[")[0])
         case = functools.partial(body, **list_cases(body)[name])
+        reset_log()
         rank.run(text, case, float(limit[0]) if limit else SECONDS)
     if world.rank == 0:
         print(json.dumps(merge(records, args.bodies, world.size), indent=1), flush=True)
