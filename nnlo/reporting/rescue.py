@@ -62,7 +62,7 @@ class RescueFolder:
     def _read(cls, folder: Path) -> RescueFolder | None:
         """The folder as its last checkpoint describes it; None if it is a copy, or one of `--checkpoint`."""
         names = CheckpointStore(folder).list_names()
-        mark = SavedCheckpoint(folder / names[-1]).manifest.get("rescue") if names else None
+        mark = SavedCheckpoint(folder / names[-1]).rescue if names else None
         if mark is None or mark["folder"] != folder.resolve().name:
             return None
         return cls(folder.resolve(), mark["stem"], mark["is_unnamed"])

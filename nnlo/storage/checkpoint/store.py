@@ -399,6 +399,11 @@ class SavedCheckpoint:
     def provenance(self) -> dict[str, Any]:
         return dict(self.fingerprint.get("provenance", {}))
 
+    @property
+    def rescue(self) -> dict[str, Any] | None:
+        """The folder and the run of a checkpoint that was saved without `--checkpoint`; None for any other."""
+        return self.manifest.get("rescue")
+
     @staticmethod
     def is_checkpoint(path: Path) -> bool:
         """Whether `path` is a checkpoint itself, not a folder of checkpoints."""

@@ -61,7 +61,7 @@ def test_the_line_for_jsrun(tmp_path: Path) -> None:
     assert said.startswith("--nrs 4 --rs_per_host 1 --tasks_per_rs 6 --cpu_per_rs ALL_CPUS --gpu_per_rs ALL_GPUS ")
     assert " --smpiargs=-disable_gpu_hooks env -u OMP_NUM_THREADS TrainingDriver --trial-name 77 " in said
     assert " --device cuda " in said
-    assert said.endswith("checkpoints/77 --checkpoint-every 30m --restore auto --model mnist --split-batches\n")
+    assert said.endswith("checkpoints/77 --restore auto --model mnist --split-batches\n")
 
 
 SLURM_SCRIPTS = [path for path in SCRIPTS if path.parent.name == "slurm"]
@@ -193,7 +193,7 @@ def test_the_job_for_flux_submits_itself_again_after_saving(tmp_path: Path, code
     done = run_with_programs([EXAMPLES / "flux" / "train.sh"], {"flux": flux}, tmp_path)
     assert done.returncode == code, done
     assert done.stdout.startswith("run --nodes=2 --tasks-per-node=4 --signal=USR1@120 TrainingDriver ")
-    assert " --checkpoint checkpoints/77 --checkpoint-every 30m --restore auto " in done.stdout
+    assert " --checkpoint checkpoints/77 --restore auto " in done.stdout
     assert ("77 --parent batch examples/flux/train.sh" in done.stdout) == is_submitted
 
 
@@ -218,7 +218,7 @@ def test_the_job_for_htcondor_exits_with_the_code_that_starts_it_again(tmp_path:
     command = [EXAMPLES.parent / settings["executable"], "77_0"]
     done = run_with_programs(command, {"mpirun": f"echo $@; exit {Preempted.exit_code}"}, tmp_path)
     assert done.returncode == int(settings["checkpoint_exit_code"]), done
-    assert " --checkpoint checkpoints/77_0 --checkpoint-every 30m --restore auto " in done.stdout
+    assert " --checkpoint checkpoints/77_0 --restore auto " in done.stdout
 
 
 #: Ends with the exit code CODE, and if WAITS is set, only once it is told to.
