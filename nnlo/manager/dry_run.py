@@ -80,21 +80,25 @@ def format_report(
         *_memory_lines(job, history, layout, one_process),
     ]
     width = max(len(name) for name, _ in lines)
-    ranks = job.topology.describe(job.has_server, all_train="processes" in history)
+    ranks = job.topology.describe(job.has_master, all_train=_is_hosted(job, history))
     head = f"{history['model']}: {layout.numel:,} parameters, {ranks}; a dry run, nothing was written"
     return "\n".join([head, *(f"  {name:{width}}  {text}" for name, text in lines)])
 
 
+def _is_hosted(job: Job, history: History) -> bool:
+    """Whether rank 0 only coordinates, and does so in the first worker's process."""
+    return "processes" in history and not job.has_server
+
+
 def _list_peers(job: Job, history: History) -> range:
     """The peers to report on: a mere coordinator in the first worker's process counts as a part of that worker."""
-    is_hosted = "processes" in history and not job.has_server
-    return range(1 if is_hosted else 0, job.topology.size)
+    return range(1 if _is_hosted(job, history) else 0, job.topology.size)
 
 
 def _rank_lines(job: Job, history: History, rank_in_job: Callable[[int], int]) -> Iterator[_Line]:
     """A line for each group of consecutive ranks that are alike."""
     peak = history["peak_memory_bytes"]
-    roles = _ROLE_NAMES if job.has_server else _ROLE_NAMES | {Role.HEAD: ("coordinator", "")}
+    roles = _ROLE_NAMES if job.has_master else _ROLE_NAMES | {Role.HEAD: ("coordinator", "")}
     descriptions = [
         (
             roles[node.role],

@@ -564,7 +564,7 @@ class MPIManager(LegacyAttributes):
         with (
             self._exclusive_call("train()"),
             RunWarnings(self.build_warnings.texts) as self.warnings,
-            log_as_master() if self.job.has_server or self.job.is_mode_open else nullcontext(),
+            log_as_master() if self.job.has_master else nullcontext(),
             self._observation,
             nullcontext() if self.to_test else self._make_guard(),
             self.job.release_on_exit(),

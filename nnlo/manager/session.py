@@ -429,10 +429,8 @@ class Session:
             ranks = "one process (for more: mpirun -np 3 ...)"
         elif self.world.hosts_coordinator:
             ranks = f"{job.topology.size - 1} ranks, which all train"
-        elif job.is_mode_open:
-            ranks = str(job.topology)
         else:
-            ranks = job.topology.describe(job.has_server, all_train=False)
+            ranks = job.topology.describe(job.has_master, all_train=False)
             if job.has_server:
                 timing = "synchronous" if job.algorithm.synchronous else "asynchronous"
                 ranks += f" ({timing} training with a parameter server)"

@@ -212,6 +212,11 @@ class Job:
         return self.algo.is_mode_open
 
     @property
+    def has_master(self) -> bool:
+        """Whether logs and reports call rank 0 the master, and not the coordinator."""
+        return self.has_server or self.is_mode_open
+
+    @property
     def downpour_reason(self) -> str:
         """What has named Downpour, for the log; "" unless the mode was left to nnlo."""
         return self.algo.downpour_reason

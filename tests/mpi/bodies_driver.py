@@ -163,7 +163,7 @@ def body_searches_that_cannot_work(comm: MPI.Comm, flags) -> None:
 
 @pytest.mark.parametrize(
     ("main", "topology"),
-    [(TrainingDriver.main, "a coordinator and 2 workers"), (OptimizationDriver.main, "a coordinator and 1 worker")],
+    [(TrainingDriver.main, "a master and 2 workers"), (OptimizationDriver.main, "a master and 1 worker")],
     ids=["training", "search"],
 )
 def body_dry_runs(comm: MPI.Comm, main, topology) -> None:
