@@ -120,6 +120,16 @@ class PreemptedWithoutCheckpoint(Preempted):
     cause = Cause.STORAGE
 
 
+class ScriptExit(NnloError):
+    """A script has exited within its custom loop, with a code other than 0 and 85. It is recorded, and not raised."""
+
+    cause = Cause.EXCEPTION
+
+    def __init__(self, code: int) -> None:
+        super().__init__(f"the script has exited with code {code}")
+        self.exit_code = code
+
+
 class Finished(NnloError):
     """There is nothing left to do: the training to resume has already finished. Drivers exit with 0."""
 

@@ -38,6 +38,7 @@ from nnlo.resolve.keywords import name_keywords, spell_as_keywords
 from nnlo.resolve.training import training_options
 from nnlo.runtime.clock import running_time
 from nnlo.runtime.forks import ParentOnly, note_exit
+from nnlo.runtime.status import COMPLETE
 from nnlo.tensors.sharded import has_shards
 from nnlo.topology import Topology
 from nnlo.torch_compat import outside_compiler
@@ -360,7 +361,8 @@ class RoleDriver:
         self.last_checks.close()
         await session.add_late_warnings(transport, result)
         self.history = (await all_gather_tensors(transport, result and result.history))[0]
-        await self._write_sharded_weights(transport)
+        if self.history is not None and self.history["outcome"] in COMPLETE:
+            await self._write_sharded_weights(transport)
 
     async def _write_sharded_weights(self, transport: Transport) -> None:
         """Write the final weights of a sharded model to `output`. All ranks call this, since shards are gathered."""

@@ -18,6 +18,7 @@ from nnlo.loop.logs import Means
 from nnlo.loop.objects import OUTSIDE_LOOP
 from nnlo.loop.progress import EpochPolicy, Progress
 from nnlo.loop.rendezvous import END_EPOCH, END_PHASE, FINISH, FOLLOW
+from nnlo.loop.resume.exits import ExitPlace
 from nnlo.loop.roles.setup import Length
 from nnlo.loop.roles.step_rendezvous import RECORD, Call
 from nnlo.runtime.forks import is_exit_for_error, is_exiting
@@ -113,7 +114,7 @@ class CountedLoop(EpochPolicy):
     """The base of `Run.epochs` and `Run.steps`: counts from `start` to `stop`, then ends training if `finishes`."""
 
     call: str
-    _is_exhausted = False
+    is_open = True
 
     def __init__(self, progress: Progress, start: int, stop: int, finishes: bool) -> None:
         super().__init__(progress)
@@ -129,7 +130,7 @@ class CountedLoop(EpochPolicy):
     @property
     def is_interrupted(self) -> bool:
         # An error that the script has caught may be this worker's alone.
-        return is_exit_for_error() or (not self._is_exhausted and super().is_interrupted)
+        return is_exit_for_error() or (self.is_open and super().is_interrupted)
 
     def begin_micro_step(self, iterator: LoaderIterator | None) -> None:
         self._start_if_postponed(iterator)
@@ -156,7 +157,8 @@ class CountedLoop(EpochPolicy):
                     yield number
                     self._start_if_postponed()
             progress.driver.repeat_swallowed_error()
-            self._is_exhausted = True
+            self.is_open = False
+            progress.watch.begin_epoch()
             if self._finishes:
                 progress.finish()
         except GeneratorExit:
@@ -240,7 +242,7 @@ class EpochLoop(CountedLoop):
         stop = state.first_epoch + self._count
         if not state.is_within_epoch:
             progress.reload()
-        elif state.epoch_random and iterators.resumed:
+        elif state.epoch_random and (iterators.resumed or state.passes.to_skip):
             state.generators.load_state_dict(state.epoch_random)
         while self._handover.stage is not Stage.DONE and state.epoch < stop:
             state.generators.release_others(iterator for iterator in iterators.trained if iterator.queue.waiting)
@@ -253,6 +255,7 @@ class EpochLoop(CountedLoop):
                 if source.trains:
                     source.set_epoch(self.epoch)
             state.passes.begins_at_step = False
+            progress.watch.begin_epoch()
             yield self._start + state.epoch - state.first_epoch
             if state.passes.to_skip:
                 raise OptionsError("restore: the saved run had more passes in this epoch: resume with the same loop")
@@ -283,7 +286,6 @@ class StepLoop(CountedLoop):
     counts_steps = True
     _earlier_micro_steps = 0  # of this epoch, before the current step
     _open_step: int | None = None  # the step that the script is in, or has left by `break`
-    _first_pending = 0  # the first step whose gradients may still await the optimizer
 
     @property
     def moment(self) -> str:
@@ -297,11 +299,18 @@ class StepLoop(CountedLoop):
     def _is_step_done(self) -> bool:
         return self._progress.micro_steps > self._earlier_micro_steps and not self._state.has_pending_gradients
 
-    def stop_at_exit(self) -> bool:
+    def find_exit_place(self) -> ExitPlace:
         state = self._state
-        if self._open_step is not None:
-            state.step = self._open_step + 1 if self._is_step_done else self._first_pending
-        return state.has_pending_gradients or not state.has_validated
+        watch = self._progress.watch
+        if self._open_step is None:
+            return super().find_exit_place()
+        if watch.is_untouched:
+            state.step = self._open_step
+            return ExitPlace.NEXT_STEP
+        if not watch.is_whole(validates=state.has_validated or state.epoch > state.first_epoch):
+            return ExitPlace.EARLIER_CHECKPOINT
+        state.step = self._open_step + 1
+        return ExitPlace.NEXT_EPOCH if state.has_validated else ExitPlace.NEXT_STEP
 
     def end_pass(self, lead: LoaderIterator) -> bool:
         lead.source.set_epoch(lead.source.passes)
@@ -313,14 +322,15 @@ class StepLoop(CountedLoop):
         state = self._state
         stop = state.first_step + self._count
         progress.reload()
+        progress.watch.begin_epoch()
         while not progress.is_halted and state.step < stop:
             progress.rendezvous.step = state.step
             state.iterators.forget_reading()
             state.generators.hold(STEPS)
             self._earlier_micro_steps = progress.micro_steps
             self._open_step = state.step
-            if not state.has_pending_gradients:
-                self._first_pending = state.step
+            if progress.warnings.has_checkpoints:
+                progress.watch.begin_step()
             yield state.step - state.first_step
             self._open_step = None
             has_validated = self._has_any_validated()

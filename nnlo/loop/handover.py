@@ -72,6 +72,7 @@ class Report:
         is_complete: Whether the training has run all epochs or steps that were asked for.
         is_remainder: Whether the epoch is what `Run.steps` has left after its last validation.
         saves: Whether a checkpoint is due whatever its interval.
+        exit_code: The code with which a script is exiting, if any.
     """
 
     is_resumable: bool = False
@@ -80,6 +81,7 @@ class Report:
     is_complete: bool = False
     is_remainder: bool = False
     saves: bool = False
+    exit_code: int = 0
 
 
 @dataclass(eq=False)

@@ -462,9 +462,17 @@ class Fetcher:
                 iterator.source.awaits_loss |= not iterator.evaluates
                 if iterator.use is Use.READING and iterator.shard.ends_within(iterator.queue.fetched):
                     iterator.source.count_whole_pass(iterator.seeds)
+                if self._warnings.has_checkpoints and self._begins_step(iterator):
+                    self._progress.watch.begin_step()
                 return [batch]
             self._end(iterator)
         return []
+
+    def _begins_step(self, iterator: LoaderIterator) -> bool:
+        """Return whether a fetch from `iterator` begins a step. Within `Run.steps`, the loop's body does."""
+        keys = self._state.passes.keys
+        trains = (iterator.is_trained or not iterator.evaluates) and (iterator.source.key in keys or not keys)
+        return trains and not (iterator.is_threaded or self._progress.policy.counts_steps)
 
     def _upload(self, batch: Any, iterator: LoaderIterator) -> Any:
         if self._staging is None:
@@ -540,7 +548,8 @@ class Fetcher:
             self._state.passes.note_resumed_end(iterator)
             for other in (*self._open, *self._unbegun):  # zip() drops these, and their positions with them
                 self._resuming.setdefault(other.source, WeakSet()).add(other)
-        if iterator is self._iterators.lead and not (queue.waiting or iterator.is_threaded):
+        ends_pass = iterator is self._iterators.lead and not (queue.waiting or iterator.is_threaded)
+        if ends_pass:
             self._rendezvous.reduce_gradients()
             if self._progress.policy.end_pass(iterator):
                 return
@@ -552,6 +561,8 @@ class Fetcher:
                 self._iterators.unjoined = iterator
         iterator.note_caches()
         iterator.state = IteratorState.EXHAUSTED
+        if ends_pass:
+            self._progress.note_end_of_pass()
 
     # Training.
 

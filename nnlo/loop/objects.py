@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Any
@@ -37,6 +38,7 @@ from nnlo.tensors.named import (
     uncompiled,
 )
 from nnlo.tensors.sharded import has_shards, is_sharded, local_part
+from nnlo.tensors.structure import map_leaves
 
 #: The `EpochPolicy.moment` of objects that are prepared outside `Run.epochs` and `Run.steps`.
 OUTSIDE_LOOP = "no epoch"
@@ -281,6 +283,20 @@ class LoopObjects:
 
         return restore
 
+    def save_small_states(self) -> Callable[[], None]:
+        """Copy the optimizers' settings, the schedulers, the metrics and the like, and return what restores them."""
+        groups = [group for optimizer in self.optimizers for group in optimizer.param_groups]
+        settings = [copy_tree({key: value for key, value in group.items() if key != "params"}) for group in groups]
+        states = [(item, copy_tree(self._save(item))) for item in (*self.others, *self._list_meters())]
+
+        def restore() -> None:
+            for item, saved in states:
+                self._load(item, saved)
+            for group, saved in zip(groups, settings, strict=True):
+                group.update(saved)
+
+        return restore
+
     def state_dict(self) -> Tree:
         """Return the objects' states for a checkpoint, without the weights of `module`, which the roles save.
 
@@ -470,6 +486,11 @@ def _load_module(module: nn.Module, saved: Tree) -> None:
 
 def list_parameters(*optimizers: Optimizer) -> list[nn.Parameter]:
     return [parameter for optimizer in optimizers for group in optimizer.param_groups for parameter in group["params"]]
+
+
+def copy_tree(tree: Tree) -> Tree:
+    """Like `deepcopy`, which refuses a tensor that has a graph."""
+    return copy.deepcopy(map_leaves(tree, lambda leaf: isinstance(leaf, Tensor), Tensor.detach))
 
 
 def sum_tensors(tensors: Iterable[Tensor]) -> list[list[float]]:

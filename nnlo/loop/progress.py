@@ -5,18 +5,19 @@ from __future__ import annotations
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from functools import partial
 
+from nnlo.errors import Preempted
 from nnlo.loop.data.iterators import IteratorState, LoaderIterator
 from nnlo.loop.data.shards import RoundRobinShard
 from nnlo.loop.diagnostics.comparison import Comparison
 from nnlo.loop.handover import CheckpointStatus, MicroStep, Report, Stage
 from nnlo.loop.logs import Means
 from nnlo.loop.rendezvous import END_EPOCH, END_PASS, END_PHASE, FINISH, PAUSE, START, TRAIN, Rendezvous
+from nnlo.loop.resume.exits import ExitPlace, PassEnd, StepWatch
 from nnlo.loop.roles.setup import Length
 from nnlo.loop.seeding import Seeding
-from nnlo.loop.state import Gradients
 from nnlo.runtime.forks import note_exit
 from nnlo.runtime.rng import RngState
 from nnlo.storage.checkpoint.serialize import Tree
@@ -31,9 +32,11 @@ class EpochPolicy(ABC):
 
     Attributes:
         counts_steps: Whether the loop is `Run.steps`, in which the end of a loader does not end an epoch.
+        is_open: Whether the loop is `Run.epochs` or `Run.steps`, and has not run to its end.
     """
 
     counts_steps = False
+    is_open = False
 
     def __init__(self, progress: Progress) -> None:
         self._progress = progress
@@ -99,9 +102,30 @@ class EpochPolicy(ABC):
             return False
         return bool(latest.queue.waiting)
 
-    def stop_at_exit(self) -> bool:
-        """React to an exit with a code other than 0. Return whether the next job has to go on within this epoch."""
-        return self._has_fetched_first_batch or self._state.passes.is_unfinished or not self._state.is_within_epoch
+    def find_exit_place(self) -> ExitPlace:
+        """Return where the next job can go on, if the script exits now."""
+        progress = self._progress
+        watch = progress.watch
+        passes = self._state.passes
+        if not self._state.is_within_epoch:
+            return ExitPlace.NEXT_STEP if watch.is_untouched else ExitPlace.EARLIER_CHECKPOINT
+        if not progress.micro_steps:
+            # A script that trains one epoch per job has come to its exit again, and would never get past it.
+            is_repeated = progress.ended_passes and progress.rendezvous.exit_code in (0, Preempted.exit_code)
+            is_done = is_repeated and watch.have_all_schedulers_stepped
+            return ExitPlace.NEXT_EPOCH if is_done else ExitPlace.EARLIER_CHECKPOINT
+        if progress.pass_end is None and self._state.iterators.lead is not None:
+            if not watch.has_loss:
+                is_whole = watch.is_untouched and all(iterator.queue.waiting for iterator in passes.current)
+            else:  # if the script ends its epochs by a count, this step may have been the last
+                is_whole = watch.is_whole() and passes.is_unfinished
+            if is_whole:
+                return ExitPlace.NEXT_STEP
+            if watch.is_whole() and not all(iterator.has_steps_left for iterator in passes.current):
+                progress.note_end_of_pass()
+        if progress.pass_end and progress.pass_end.has_weights_of(self._state):
+            return ExitPlace.END_OF_PASS
+        return ExitPlace.EARLIER_CHECKPOINT
 
 
 class Progress:
@@ -115,6 +139,9 @@ class Progress:
     Attributes:
         policy: The policy of the loop that the script is in.
         phase_policy: The policy of the latest phase: a `Run.epochs` or `Run.steps` loop, or training outside them.
+        watch: Follows the script's steps, if the run has checkpoints.
+        pass_end: The state at the end of the last pass, until the script trains again or ends its epoch.
+        is_exiting: Whether an exit has interrupted the loop.
         phases: The number of phases that the script has left.
         awaits_first_loss: Tells whether lazy layers need a forward pass before the training is set up.
         before_start: Called before the training is set up.
@@ -146,6 +173,10 @@ class Progress:
         self._load_positions: Callable[[], None] = lambda: None
         self.policy = make_policy(self)
         self.phase_policy: EpochPolicy | None = None
+        self.watch = StepWatch(self.state)
+        self.pass_end: PassEnd | None = None
+        self.is_exiting = False
+        self._exit_place = ExitPlace.EARLIER_CHECKPOINT
         self.phases = 0
         self.before_start: list[Callable[[], None]] = []
         self.on_start: list[Callable[[Length], None]] = []
@@ -203,6 +234,7 @@ class Progress:
         driver.start(length, self.seeding.seeds)
         self.at_finish.callback(delattr, driver.roles, "optimizers")
         self.seeding.fix(driver.roles.seeds)
+        self.watch.begin_epoch()
         for on_start in self.on_start:
             on_start(length)
         saved = driver.roles.restored
@@ -249,6 +281,25 @@ class Progress:
             iterators.lead = None
             self._load_positions()
 
+    def note_end_of_pass(self) -> None:
+        """Keep the state after the last step of a pass for an exit, or go back to that state in a resumed script."""
+        state = self.state
+        passes = state.passes
+        if not (self.warnings.has_checkpoints and self._handover.is_training) or self.policy.counts_steps:
+            return
+        self.watch.begin_step()
+        if passes.resumes_after_pass and passes.to_skip:
+            self.count_skipped_pass()
+            if not passes.to_skip:
+                self.reload()
+                self.watch.begin_epoch()
+                self.rendezvous.meet(END_PASS, False)  # so that the model has the weights to validate
+                self.ended_passes += 1
+            return
+        is_cycling = any(iterator.source.spans_epochs for iterator in state.iterators.trained)
+        if passes.can_skip_current and not (is_cycling or state.has_pending_gradients or self.is_halted):
+            self.pass_end = PassEnd.of(state)
+
     # Micro-steps.
 
     def begin_micro_step(self, samples: int, iterator: LoaderIterator | None) -> MicroStep | None:
@@ -260,6 +311,8 @@ class Progress:
         if iterator is not None:
             state.count_step()
         self.policy.begin_micro_step(iterator)
+        self.watch.has_loss = True
+        self.pass_end = None
         if self.is_halted:
             return None
         if not self.micro_steps:
@@ -359,6 +412,7 @@ class Progress:
             return
         value = self.comparison.describe(self.rendezvous.is_lockstep and self.driver.worker.world_size > 1)
         value["is_used"] = state.is_within_epoch or bool(state.logs)
+        value["is_exiting"] = self.is_exiting
         value["draws"] = self._offer_draws()
         answers = self.rendezvous.meet(call, value, call == END_PHASE and self.policy.counts_steps, iterator)
         if not answers:
@@ -370,9 +424,10 @@ class Progress:
         are_alike = calls.count(call) == len(calls)
         if FINISH in calls and call != FINISH:
             self.warnings.warn(f"worker {calls.index(FINISH)} has left its loop, so training ends", everywhere=True)
-        is_exit = any(answer.exit_code for answer in answers)
+        exit_code = max((answer.exit_code for answer in answers), key=abs)
+        is_exit = any(answer.value["is_exiting"] for answer in answers)
         if is_exit and self.warnings.has_checkpoints:
-            is_resumable = self._save_at_exit(are_alike, [answer.value for answer in answers])
+            is_resumable = self._save_at_exit([answer.value for answer in answers], exit_code)
             if not self._handover.is_training:  # a callback has stopped it at that checkpoint
                 return
         if are_alike and call != FINISH:
@@ -384,39 +439,39 @@ class Progress:
         is_remainder |= is_exit  # which may come before the validation
         state.epoch += logs is not None
         self._begin_epoch()
-        self.rendezvous.leave(Report(is_resumable, logs, is_complete or FINISH in calls, is_complete, is_remainder))
+        stops = is_complete or FINISH in calls
+        self.rendezvous.leave(Report(is_resumable, logs, stops, is_complete, is_remainder, exit_code=exit_code))
         if call == END_PHASE and not are_alike:
             self.end_epoch(call, finishes, is_resumable)
 
-    def _save_at_exit(self, have_all_left: bool, descriptions: list[Tree]) -> bool:
-        """Save the position in an unfinished epoch, since a script exits with a code other than 0. All call this.
+    def _save_at_exit(self, descriptions: list[Tree], exit_code: int) -> bool:
+        """Save the open epoch, if all workers have left it at the same place, with equal and finite weights.
 
-        Returns:
-            Whether the end of the epoch gets a checkpoint instead. Workers that differ, or have weights that are not
-            finite, save neither.
+        All workers call this. Returns whether the end of the epoch gets the checkpoint instead.
         """
         state = self.state
         trained = state.iterators.trained
-        is_unfinished = (self.phase_policy or self.policy).stop_at_exit() and not self._handover.is_over
-        if is_unfinished and state.has_pending_gradients:
-            state.gradients = Gradients.CLEAN
-            for iterator in trained:
-                iterator.rewind()
-        place = [iterator.seeds.number for iterator in state.passes.current]
-        if self.rendezvous.is_lockstep:
-            place += [state.step, *(iterator.shard.position - len(iterator.queue.waiting) for iterator in trained)]
-        has_trained = self.restoring is None and (self.micro_steps > 0 or not state.is_within_epoch)  # since a resume
-        is_sound = has_trained and self.comparison.are_weights_sound(descriptions)
-        answers = self.rendezvous.meet("compares its position", [is_sound, is_unfinished, place])
-        are_sound, are_unfinished, places = zip(*(answer.value for answer in answers), strict=True)
-        for iterator in trained:
+        place = self._exit_place
+        for iterator in trained:  # a checkpoint has the positions of open passes only, and the exit has closed them
             is_cycled = iterator.spans_epochs and iterator.has_steps_left
-            if is_cycled or (any(are_unfinished) and iterator in state.passes.current):
-                iterator.state = IteratorState.OPEN  # a checkpoint has the positions of open passes only
-        if all(are_sound) and any(are_unfinished) and have_all_left and places.count(place) == len(places):
-            self.rendezvous.leave(Report(is_resumable=True, saves=True))
-            self.rendezvous.rest(is_expected=True)
-        return all(are_sound) and not any(are_unfinished)
+            if place is ExitPlace.END_OF_PASS:
+                iterator.state = IteratorState.CLOSED
+            elif is_cycled or (place is ExitPlace.NEXT_STEP and iterator in state.passes.current):
+                iterator.state = IteratorState.OPEN
+        policy = self.phase_policy or self.policy
+        can_resume = place is not ExitPlace.NEXT_STEP or not state.is_within_epoch or policy.can_resume
+        is_sound = can_resume and self.restoring is None and self.comparison.are_weights_sound(descriptions)
+        position = [int(place), is_sound, *(iterator.seeds.number for iterator in state.passes.current)]
+        if self.rendezvous.is_lockstep:
+            position += [state.step, *(iterator.shard.position - len(iterator.queue.waiting) for iterator in trained)]
+        answers = self.rendezvous.meet("compares its position", position)
+        if not is_sound or any(answer.value != position for answer in answers):
+            return False
+        if place in (ExitPlace.NEXT_STEP, ExitPlace.END_OF_PASS):
+            with self.pass_end.go_back(state) if self.pass_end else nullcontext():
+                self.rendezvous.leave(Report(is_resumable=True, saves=True, exit_code=exit_code))
+                self.rendezvous.rest(is_expected=True)
+        return place is ExitPlace.NEXT_EPOCH
 
     def _begin_epoch(self) -> None:
         state = self.state
@@ -427,6 +482,7 @@ class Progress:
             state.iterators.end_epoch()
         self.ended_passes = 0
         self.micro_steps = 0
+        self.pass_end = None
         state.passes.end_epoch()
 
     # The end.
@@ -443,8 +499,9 @@ class Progress:
             self.start(None)
         objects.load_late_objects()
         objects.end_restoring()
-        if self.rendezvous.exit_code and self._handover.micro_step and self._handover.micro_step.loss is None:
-            self.state.gradients = Gradients.LOCAL  # the backward pass has failed, so its batch is not done
+        if self.is_exiting and self._handover.is_training and self.warnings.has_checkpoints:
+            policy = self.phase_policy or self.policy
+            self._exit_place = ExitPlace.NEXT_EPOCH if self._handover.is_over else policy.find_exit_place()
         if self._handover.stage is not Stage.DONE:
             with ExitStack() as afterwards:
                 if self.trained_sums is not None and self.trained_sums != objects.sum_weights():
@@ -460,6 +517,8 @@ class Progress:
         self.before_start.clear()
         self.on_start.clear()
         self.final_buffers = None
+        self.pass_end = None
+        self.watch.release()
         self.state.objects.release()
 
     def _break_cycles(self, first_policy: EpochPolicy) -> None:

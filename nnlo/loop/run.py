@@ -62,7 +62,7 @@ from nnlo.options import build_options
 from nnlo.resolve.in_trial import adapt_to_trial
 from nnlo.resolve.keywords import name_keywords, name_keywords_in_errors
 from nnlo.resolve.training import make_algo, training_options
-from nnlo.runtime.forks import exit_code_of, find_exit_code, note_exit
+from nnlo.runtime.forks import exit_code_of, find_exit_code, has_script_returned, note_exit
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.rng import RngState
 from nnlo.signatures.training import InitKeywords
@@ -713,6 +713,8 @@ class Run:
         rendezvous = self._progress.rendezvous
         rendezvous.exit_code = exit_code_of(status)
         rendezvous.may_exit_alone |= interrupts
+        loop = self._progress.phase_policy
+        self._progress.is_exiting = bool(rendezvous.exit_code or (loop and loop.is_open and not has_script_returned()))
         if not rendezvous.exit_code:
             return nullcontext()
         return self._driver.limit_exit(status, self._exit_timeout, lambda: rendezvous.may_exit_alone)

@@ -56,6 +56,7 @@ class LoopState:
         loss_weight: Within such a backward pass of `Run.backward`, the weight of its loss; else None.
         trains_in_eval_mode: Whether the last such pass has found no model in training mode.
         has_late_logs: Whether values were logged after the training, which the workers have yet to average.
+        earlier_entries: Replace those of `state_dict`, while an exit saves an earlier state.
     """
 
     objects: LoopObjects = field(default_factory=LoopObjects)
@@ -82,6 +83,7 @@ class LoopState:
     loss_weight: float | None = None
     trains_in_eval_mode: bool = False
     has_late_logs: bool = False
+    earlier_entries: Tree = field(default_factory=dict)
     _split_evaluation: tuple[object, ...] | None = None  # the `_moment` of the last `Run.split` without gradients
 
     @property
@@ -120,7 +122,6 @@ class LoopState:
     def count_step(self) -> None:
         """Increment `step` if an optimizer has stepped since the last call. Call this when a batch is done."""
         self.step += self.has_stepped
-        self.passes.steps += self.has_stepped
         self.has_stepped = False
 
     def begin_phase(self, number: int, start: int = 0) -> None:
@@ -142,6 +143,7 @@ class LoopState:
             "script_random": self.generators.save_script(),
             "epoch_passes": self.passes.state_dict(),
             "position": {name: getattr(self, name) for name in _POSITION} | self.iterators.state_dict(),
+            **self.earlier_entries,
         }
         if self.has_pending_gradients:
             gradients = [parameter.grad for parameter in self.objects.module.parameters()]

@@ -16,7 +16,7 @@ from nnlo.comm.agreement import all_gather_object, raise_on_all
 from nnlo.comm.base import Transport
 from nnlo.comm.trace import Trace
 from nnlo.data.plan import TrainingDataPlan
-from nnlo.errors import DataError, TrainingError
+from nnlo.errors import DataError, NnloError, Preempted, ScriptExit, TrainingError
 from nnlo.logs import RunWarnings, announce
 from nnlo.manager.evaluation.trained_model import TrainedModel
 from nnlo.manager.guard import JobGuard
@@ -154,6 +154,9 @@ async def _train(
         await coordinator.run()
         guard.verify()
         coordinator.failure = coordinator.failure or (None if job.kind.is_loop else _untrained_error(history))
+        failure = coordinator.failure
+        coordinator.failure = failure or _describe_exit(coordinator.exit_code)
+        is_exit = coordinator.failure is not failure
         _record_outcome(coordinator, state, history)
         restore_best = None
         # Not after a preemption or a lost rank, from which a restart goes on.
@@ -198,7 +201,8 @@ async def _train(
             parts.append(advise_on_reading(job, context.train_data))
         announce("; ".join(filter(None, parts)), job.config.verbose)
     log.log_written(files.written if files else ())
-    await raise_on_all(transport, coordinator.failure or write_error)
+    # An exiting script has its own exception, and may still need the other workers for a file of its own.
+    await raise_on_all(transport, write_error if is_exit else coordinator.failure or write_error)
     state.recorder = None
 
 
@@ -257,6 +261,13 @@ def _untrained_error(history: History) -> TrainingError | None:
     if any(entry["updates"] for entry in epochs) or not any(entry["skipped"] for entry in epochs):
         return None
     return TrainingError("no batch could be read, so nothing was trained: --check-data names the files")
+
+
+def _describe_exit(code: int) -> NnloError | None:
+    """How a run has ended whose script exits with `code` within its custom loop."""
+    if code == Preempted.exit_code:
+        return Preempted(f"the script has exited with code {code}")
+    return ScriptExit(code) if code else None
 
 
 def _locate_best(history: History, files: OutputFiles | None, write_error: WriteError | None) -> str:

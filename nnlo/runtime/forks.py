@@ -16,11 +16,13 @@ a child ends before it reaches the parent's clean-up. Loader processes (`data/da
 from __future__ import annotations
 
 import atexit
+import builtins
 import gc
 import os
 import signal
 import sys
 import threading
+from _sitebuiltins import Quitter
 from collections.abc import Callable
 from contextlib import suppress
 from importlib.machinery import SourceFileLoader
@@ -86,9 +88,12 @@ def exit_code_of(status: object) -> int:
 
 
 def record_exits() -> None:
-    """Have `sys.exit` remember its argument from now on, and forget earlier exits, which the script has caught."""
+    """Have `sys.exit`, `exit` and `quit` remember their argument, and forget the exits that the script has caught."""
     note_exit(None)
     sys.exit = _recording_exit
+    for name in ("exit", "quit"):
+        if type(vars(builtins).get(name)) is Quitter:  # a notebook or a debugger has its own
+            vars(builtins)[name] = _recording_exit
 
 
 def note_exit(status: object) -> None:
@@ -112,10 +117,10 @@ def find_exit_code() -> int:
     """The exit code, which Python does not tell exit handlers: 1 after an exception, else that of the noted exit."""
     if hasattr(sys, "last_value"):
         return 1
-    return 0 if _has_script_returned() else _exit_code
+    return 0 if has_script_returned() else _exit_code
 
 
-def _has_script_returned() -> bool:
+def has_script_returned() -> bool:
     """Whether the script has run to its last line, and so has caught any exit. False if that is not known.
 
     Python removes `__file__` from a script that has returned, but not from a script that `SystemExit` has ended.
@@ -125,10 +130,10 @@ def _has_script_returned() -> bool:
     return isinstance(getattr(main, "__loader__", None), SourceFileLoader) and not hasattr(main, "__file__")
 
 
-def _recording_exit(status: Any = None) -> NoReturn:
+def _recording_exit(code: Any = None) -> NoReturn:
     if threading.current_thread() is threading.main_thread():  # another thread ends only itself
-        note_exit(status)
-    _sys_exit(status)
+        note_exit(code)
+    _sys_exit(code)
 
 
 def _prepare_fork() -> None:

@@ -1,7 +1,8 @@
-"""A loop that exits with a code other than 0 leaves a checkpoint from which the next job skips no batch."""
+"""A loop that exits leaves a checkpoint from which the next job skips nothing, and steps no scheduler twice."""
 
 import copy
 import itertools
+import json
 import math
 import sys
 from collections import Counter
@@ -10,6 +11,7 @@ import pytest
 import torch
 
 import nnlo
+from nnlo.runtime.status import read_status
 from tests.mpi.bodies import bodies_test
 from tests.support import loops
 from tests.support.rank_files import shared_folder
@@ -43,6 +45,7 @@ class Job:
         try:
             with self.run:
                 self.train(kind, loops.batches(size, SAMPLES, shuffle=True))
+            self.history = self.run.finish()
             self.weights = copy.deepcopy(self.model.state_dict())
         except SystemExit as end:
             self.code = end.code
@@ -52,6 +55,7 @@ class Job:
         self.model = loops.network()
         self.optimizer = loops.momentum_sgd(self.model)
         _, _, loader, scheduler = self.run.prepare(self.model, self.optimizer, loader, loops.halving(self.optimizer))
+        self.run.state["epochs"] = 0
         cycled = loops.cycle(loader)
         if kind == "steps":
             for step in self.run.steps(6 * EPOCHS):
@@ -63,7 +67,11 @@ class Job:
             source = {"cycled": cycled, "twice": itertools.chain(loader, loader)}.get(kind, loader)
             for batch in itertools.islice(source, FIXED_STEPS if kind in ("cut", "cycled") else None):
                 self.take_step(batch, self.run.batch_index if self.every > 1 else 0)
+            self.visit(self, "pass")
             scheduler.step()
+            self.run.state["epochs"] += 1
+            self.visit(self, "scheduler")
+            self.run.log(val_loss=self.model[0].bias.sum())
             self.visit(self, "end")
 
     def take_step(self, batch, index):
@@ -73,8 +81,9 @@ class Job:
             loss = loops.classify(self.model, batch)
             loss.register_hook(lambda _: self.visit(self, "hook"))
             self.run.backward(loss)
-        self.pending += batch[2].tolist()
-        self.batches += 1
+        if not self.run._progress.is_halted:  # else the batch only lets a resumed script through a finished pass
+            self.pending += batch[2].tolist()
+            self.batches += 1
         self.visit(self, "backward")
         if steps:
             self.optimizer.step()
@@ -84,13 +93,13 @@ class Job:
         self.visit(self, "step")
 
 
-def exit_at(batches, wanted, before=lambda job: None):
+def exit_at(batches, wanted, before=lambda job: None, code=85):
     """Return a `visit` that exits with 85 at the place `wanted`, once the job has trained on so many batches."""
 
     def visit(job, place):
         if place == wanted and job.batches >= batches:
             before(job)
-            sys.exit(85)
+            sys.exit(code)
 
     return visit
 
@@ -104,7 +113,15 @@ def count_samples(comm, *jobs):
     return Counter(number for part in comm.allgather([job.seen for job in jobs]) for seen in part for number in seen)
 
 
-@pytest.mark.sampled(8)
+def assert_same_end(job, whole):
+    loops.assert_same(job.weights, whole.weights)
+    assert job.run.state == whole.run.state
+    for name in ("val_loss", "lr", "samples"):
+        values = [[entry.get(name) for entry in one.history["epochs"]] for one in (job, whole)]
+        assert values[0] == pytest.approx(values[1]), name
+
+
+@pytest.mark.sampled(10)
 @pytest.mark.parametrize("split_batches", [False, True])
 @pytest.mark.parametrize(
     ("kind", "batches", "place", "every"),
@@ -113,22 +130,21 @@ def count_samples(comm, *jobs):
         ("whole", 8, "fetched", 1),
         ("whole", 6, "fetched", 1),
         ("whole", 6, "start", 1),
-        ("whole", 12, "backward", 1),
+        ("whole", 12, "step", 1),
+        ("whole", 6, "pass", 1),
+        ("whole", 12, "scheduler", 1),
         ("whole", 12, "end", 1),
-        ("whole", 7, "step", 3),
-        ("whole", 11, "step", 3),
+        ("whole", 24, "end", 1),
+        ("whole", 9, "step", 3),
+        ("whole", 12, "end", 3),
         ("steps", 8, "start", 1),
         ("steps", 8, "fetched", 1),
-        ("steps", 8, "backward", 1),
         ("steps", 6, "step", 1),
-        ("steps", 11, "step", 3),
-        ("whole", 8, "hook", 1),
-        ("steps", 8, "hook", 1),
-        ("cut", 8, "end", 1),
-        ("cycled", 8, "end", 1),
+        ("cut", 8, "start", 1),
+        ("cycled", 8, "start", 1),
     ],
 )
-def body_the_next_job_reaches_the_weights_of_an_unbroken_run(comm, kind, batches, place, every, split_batches):
+def body_the_next_job_repeats_no_batch_and_ends_as_an_unbroken_run(comm, kind, batches, place, every, split_batches):
     options = {"every": every, "split_batches": split_batches}
     whole = Job(comm, kind, **options)
     with shared_folder(comm) as folder:
@@ -136,27 +152,100 @@ def body_the_next_job_reaches_the_weights_of_an_unbroken_run(comm, kind, batches
         assert first.code == 85
         second = Job(comm, kind, checkpoint=folder, restore="auto", **options)
     assert first.seen + second.seen == whole.seen
-    loops.assert_same(second.weights, whole.weights)
+    assert_same_end(second, whole)
+
+
+@pytest.mark.sampled(4)
+@pytest.mark.parametrize(
+    ("kind", "batches", "place", "every"),
+    [
+        ("whole", 12, "backward", 1),
+        ("whole", 8, "hook", 1),
+        ("whole", 11, "step", 3),
+        ("steps", 8, "backward", 1),
+        ("steps", 11, "step", 3),
+        ("cut", 4, "scheduler", 1),
+        ("cut", 8, "step", 1),
+        ("cut", 8, "end", 1),
+        ("cycled", 8, "end", 1),
+    ],
+)
+def body_half_a_step_or_an_epoch_of_unknown_length_is_not_saved(comm, kind, batches, place, every):
+    with shared_folder(comm) as folder:
+        Job(comm, kind, exit_at(batches, place), every, checkpoint=folder, checkpoint_interval=EPOCHS)
+        assert list_checkpoints(comm, folder) == []
+
+
+def train_two_models(run, place):
+    """Take steps with two optimizers, a scheduler and BatchNorm, and exit at `place` in the third step."""
+
+    def visit(here):
+        if here == place and run.step == 2:
+            raise SystemExit(85)
+
+    models = [torch.nn.Sequential(torch.nn.BatchNorm1d(2), torch.nn.Linear(2, 1)) for _ in range(2)]
+    optimizers = [loops.plain_sgd(model) for model in models]
+    loader = torch.utils.data.DataLoader(torch.arange(72.0).reshape(36, 2), 2)
+    loader, scheduler, *_ = run.prepare(loader, loops.halving(optimizers[0]), *models, *optimizers)
+    for _ in run.epochs(1):
+        for x in loader:
+            visit("fetched")
+            for model, optimizer in zip(models, optimizers, strict=True):
+                loss = model(x).square().mean()
+                visit("forward")
+                optimizer.zero_grad()
+                run.backward(loss)
+                optimizer.step()
+                visit("one optimizer")
+            visit("both optimizers")
+            scheduler.step()
+            visit("scheduler")
+
+
+@pytest.mark.parametrize("place", ["fetched", "forward", "one optimizer", "both optimizers", "scheduler"])
+def body_a_step_is_whole_once_all_optimizers_and_schedulers_have_stepped(comm, place):
+    with shared_folder(comm) as folder:
+        run = nnlo.init(comm=comm, verbose=False, checkpoint=folder)
+        with pytest.raises(SystemExit), run:
+            train_two_models(run, place)
+        run._disconnect()
+        assert bool(list_checkpoints(comm, folder)) == (place in ("fetched", "scheduler"))
+
+
+@pytest.mark.parametrize(("code", "state"), [(0, "done"), (1, "failed"), (85, "preempted")])
+def body_the_files_tell_how_the_script_has_exited(comm, code, state):
+    with shared_folder(comm) as folder:
+        options = {"checkpoint": folder / "saved", "output": folder, "restore": "auto"}
+        Job(comm, "whole", exit_at(8, "step", code=code), **options)
+        comm.barrier()
+        status = read_status(folder / "saved")
+        [history] = folder.glob("*history.json")
+        outcome = json.loads(history.read_text())["outcome"]
+        assert (status["state"], status["exit_code"], outcome.partition(":")[0]) == (state, code, state)
+        assert bool(list(folder.glob("*weights*"))) == (code == 0)
+        comm.barrier()
+        assert Job(comm, "whole", **options).batches == 6 * EPOCHS - 8
 
 
 def body_an_exit_after_the_last_step_of_a_pass_leaves_the_next_job_no_empty_pass(comm):
     places = []
     with shared_folder(comm) as folder:
         Job(comm, "whole", exit_at(12, "step"), checkpoint=folder)
-        resumed = Job(comm, "whole", lambda _, place: places.append(place), checkpoint=folder, restore="auto")
-    assert resumed.batches == 6 * EPOCHS - 12
+        Job(comm, "whole", lambda _, place: places.append(place), checkpoint=folder, restore="auto")
     assert places[:2] == ["start", "fetched"]
 
 
-@pytest.mark.parametrize("kind", ["cut", "cycled"])
-def body_epochs_of_a_fixed_number_of_steps_get_on(comm, kind):
+@pytest.mark.sampled(2)
+@pytest.mark.parametrize(
+    ("kind", "batches", "place"),
+    [("whole", 0, "end"), ("whole", 3, "step"), ("cut", 1, "start"), ("cycled", 1, "start")],
+)
+def body_a_chain_of_jobs_gets_on(comm, kind, batches, place):
     with shared_folder(comm) as folder:
-        options = {"checkpoint": folder, "restore": "auto"}
-        for epochs in (2, 1):
-            Job(comm, kind, exit_at(epochs * FIXED_STEPS, "end"), **options)
-        last = Job(comm, kind, **options)
-    assert last.batches == FIXED_STEPS
-    loops.assert_same(last.weights, Job(comm, kind).weights)
+        options = {"checkpoint": folder, "checkpoint_interval": EPOCHS, "restore": "auto"}
+        jobs = (Job(comm, kind, exit_at(batches, place), **options) for _ in range(2 * EPOCHS + 1))
+        last = next(job for job in jobs if not job.code)
+    assert_same_end(last, Job(comm, kind))
 
 
 def body_a_second_pass_that_has_just_begun_is_kept(comm):
@@ -177,7 +266,7 @@ def body_jobs_of_equally_many_steps_skip_no_batch(comm):
 
 
 @pytest.mark.sampled(4)
-@pytest.mark.parametrize("place", ["backward", "step"])
+@pytest.mark.parametrize("place", ["step", "end"])
 @pytest.mark.parametrize("mode", ["local", "downpour", "easgd", "sign"])
 def body_other_modes_skip_no_batch(comm, mode, place):
     with shared_folder(comm) as folder:

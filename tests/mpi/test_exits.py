@@ -18,22 +18,23 @@ AFTER_EPOCH = 2
 
 
 @pytest.mark.parametrize(
-    ("kind", "way", "ranks", "code", "epoch"),
+    ("kind", "way", "ranks", "code", "state", "epoch"),
     [
-        ("epochs", "code", 3, 3, WITHIN_PASS),
-        ("epochs", "first", 3, 3, WITHIN_PASS),
-        ("range", "except", 3, 3, WITHIN_PASS),
-        ("epochs", "text", 1, 1, WITHIN_PASS),
-        ("epochs", "argparse", 1, 2, WITHIN_PASS),
-        ("epochs", "unittest", 1, 1, WITHIN_PASS),
-        ("epochs", "raise", 3, 3, AFTER_EPOCH),
-        ("epochs", "thread", 1, 0, AFTER_EPOCH),
-        ("epochs", "caught", 1, 0, AFTER_EPOCH),
+        ("epochs", "code", 3, 3, "failed", WITHIN_PASS),
+        ("range", "except", 3, 3, "failed", WITHIN_PASS),
+        ("epochs", "text", 1, 1, "failed", WITHIN_PASS),
+        ("epochs", "argparse", 1, 2, "failed", WITHIN_PASS),
+        ("epochs", "unittest", 1, 1, "failed", WITHIN_PASS),
+        ("epochs", "builtin", 1, 85, "preempted", WITHIN_PASS),
+        ("epochs", "raise", 3, 3, "done", WITHIN_PASS),
+        ("epochs", "thread", 1, 0, "done", AFTER_EPOCH),
+        ("epochs", "caught", 1, 0, "done", AFTER_EPOCH),
     ],
 )
-def test_an_exit_keeps_its_code_and_writes_all_files(tmp_path, kind, way, ranks, code, epoch):
+def test_an_exit_keeps_its_code_and_saves_its_position(tmp_path, kind, way, ranks, code, state, epoch):
     result = launch(ranks, [str(SCRIPT), kind, way], cwd=tmp_path)
-    assert (result.code, read_status(tmp_path / "cp")["state"]) == (code, "done"), result
+    assert (result.code, read_status(tmp_path / "cp")["state"]) == (code, state), result
+    assert bool(list((tmp_path / "out").glob("*weights*"))) == (state == "done")
     assert (tmp_path / "weights.pt").exists()
     [history] = (tmp_path / "out").glob("*history.json")
     assert len(json.loads(history.read_text())["epochs"]) == 2
@@ -41,9 +42,11 @@ def test_an_exit_keeps_its_code_and_writes_all_files(tmp_path, kind, way, ranks,
     assert json.loads(json.loads(manifest.read_text())["content"])["epoch"] == epoch
 
 
-def test_the_others_follow_a_worker_that_exits_alone(tmp_path):
-    result = launch(3, [str(SCRIPT), "epochs", "alone"], cwd=tmp_path)
-    assert (result.code, read_status(tmp_path / "cp")["state"]) == (3, "done"), result
+@pytest.mark.parametrize("way", ["alone", "first"])
+def test_the_others_follow_a_worker_that_exits_alone(tmp_path, way):
+    result = launch(3, [str(SCRIPT), "epochs", way], cwd=tmp_path)
+    status = read_status(tmp_path / "cp")
+    assert (result.code, status["state"], status["exit_code"]) == (3, "failed", 3), result
 
 
 def test_a_job_keeps_the_code_of_a_worker_that_exits_alone_within_its_backward_pass(tmp_path):
@@ -54,10 +57,10 @@ def test_a_job_keeps_the_code_of_a_worker_that_exits_alone_within_its_backward_p
 
 @pytest.mark.slow
 @pytest.mark.parametrize("mpi", available())
-@pytest.mark.parametrize(("way", "rank", "state"), [("within", 1, "done"), ("epoch", 1, "failed")])
-def test_a_worker_that_exits_alone_ends_the_barrier_of_the_others(tmp_path, mpi, way, rank, state):
+@pytest.mark.parametrize(("way", "rank"), [("within", 1), ("epoch", 1)])
+def test_a_worker_that_exits_alone_ends_the_barrier_of_the_others(tmp_path, mpi, way, rank):
     result = launch(3, [str(ALONE), way, str(rank), "8"], mpi=mpi, cwd=tmp_path)
-    assert (result.code, read_status(tmp_path / "cp")["state"]) == (3, state), result
+    assert (result.code, read_status(tmp_path / "cp")["state"]) == (3, "failed"), result
     assert result.stderr.count(f"rank {rank} exits with code 3, and waits for up to 4 s") == 1, result
     assert result.stderr.count(f"rank {rank} exits with code 3, and ends the job") == 1, result
 

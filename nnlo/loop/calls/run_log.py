@@ -32,6 +32,8 @@ def log_value(collectives: Collectives, name: str, value: float | Tensor) -> Non
         return
 
     is_validation = is_late or name.startswith(VALIDATION_PREFIX)
+    if is_validation:
+        progress.watch.note_validation()
     iterator = fetcher.find_reading()
     if iterator is None or iterator.is_trained:
         iterator = None if is_validation else fetcher.find_training()

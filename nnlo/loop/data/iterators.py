@@ -154,11 +154,6 @@ class LoaderIterator:
             self.padding = Padding.ALWAYS
             self.shard.cut_last_step(self.source.least_part)
 
-    def rewind(self) -> None:
-        """Go back to the last optimizer step, by putting the later batches back into the queue."""
-        taken = self.shard.position - len(self.queue.waiting) - self.stepped
-        self.queue.waiting.extendleft([self.queue.taken] * taken)
-
     def note_contents(self) -> None:
         if not self.source.is_stream:
             self.contents = describe_contents(self.source.loader.dataset)

@@ -17,7 +17,7 @@ from dataclasses import dataclass, field
 from nnlo.loop.data.iterators import LoaderIterator
 from nnlo.storage.checkpoint.serialize import Tree
 
-_SAVED = ("keys", "finished", "finished_keys", "have_run_out", "are_whole", "are_cut", "ending_keys", "last_steps")
+_SAVED = ("keys", "finished", "finished_keys", "have_run_out", "are_whole", "are_cut", "ending_keys")
 
 
 @dataclass(eq=False)
@@ -33,12 +33,11 @@ class EpochPasses:
         are_whole: Whether all passes of the last epoch have.
         are_cut: Whether the script has ended the last epoch by a count, before a loader had run out.
         ending_keys: The loaders that have ended a pass by running out.
-        steps: The optimizer steps of this epoch.
-        last_steps: Those of the last epoch.
         has_other_steps: Whether the script has trained outside the passes in this epoch.
         begins_at_step: Whether the script has read `Run.step` before the first batch of this epoch.
         reads_position: Whether it has ever read `Run.step` or `Run.batch_index`.
         to_skip: The finished passes that a resumed script has yet to go through.
+        resumes_after_pass: Whether the checkpoint is from the end of the last of those passes.
     """
 
     current: list[LoaderIterator] = field(default_factory=list)
@@ -49,12 +48,11 @@ class EpochPasses:
     are_whole: bool = False
     are_cut: bool = False
     ending_keys: list[str] = field(default_factory=list)
-    steps: int = 0
-    last_steps: int = 0
     has_other_steps: bool = False
     begins_at_step: bool = False
     reads_position: bool = False
     to_skip: int = 0
+    resumes_after_pass: bool = False
 
     def note_loss(self, iterators: list[LoaderIterator]) -> None:
         """Record that a loss is about to take a new batch from each of `iterators`."""
@@ -87,10 +85,15 @@ class EpochPasses:
 
     @property
     def is_unfinished(self) -> bool:
-        """Whether the epoch has steps left. If the script ends its epochs by a count, the last epoch tells how many."""
-        if self.last_steps and (self.are_cut or all(iterator.spans_epochs for iterator in self.current)):
-            return self.steps < self.last_steps
-        return bool(self.current) and all(iterator.has_steps_left for iterator in self.current)
+        """Whether the epoch is known to have steps left. If the script ends its epochs by a count, that is unknown."""
+        is_counted = self.are_cut or all(iterator.source.spans_epochs for iterator in self.current)
+        return not is_counted and all(iterator.has_steps_left for iterator in self.current)
+
+    @property
+    def can_skip_current(self) -> bool:
+        """Whether a resumed script would go through the finished passes and the current pass until they run out."""
+        is_counted = self.are_cut or self.begins_at_step or self.has_other_steps
+        return bool(self.current) and self.have_run_out and not is_counted and all(map(_can_skip, self.current))
 
     @property
     def can_skip(self) -> bool:
@@ -120,16 +123,25 @@ class EpochPasses:
         self.finished_keys = []
         self.have_run_out = True
         self.has_other_steps = False
-        self.last_steps = self.steps
-        self.steps = 0
+        self.resumes_after_pass = False
 
     def state_dict(self) -> Tree:
         """Return what a resumed script cannot show again. The keys are part of the file format."""
         state = {name: getattr(self, name) for name in _SAVED}
-        state["steps"] = self.steps if self.reads_position else 0  # the script's own count starts over
         return state | {"skipped": self.finished if self.can_skip else 0}
+
+    def describe_end_of_pass(self) -> Tree:
+        """Return a `state_dict` in which the current pass is finished too."""
+        finished = {"finished": self.finished + 1, "finished_keys": sorted({*self.finished_keys, *self.keys})}
+        return self.state_dict() | finished | {"skipped": self.finished + 1, "resumes_after_pass": True}
 
     def load_state_dict(self, state: Tree) -> None:
         self.current = []
-        for name in state.keys() & {*_SAVED, "steps"}:
+        for name in state.keys() & {*_SAVED, "resumes_after_pass"}:
             setattr(self, name, state[name])
+
+
+def _can_skip(iterator: LoaderIterator) -> bool:
+    """A pass of one step may never run out, as in `next(iter(loader))`, or may have no batch for some workers."""
+    shard = iterator.shard
+    return shard.steps != 1 or (iterator.is_exhausted and (shard.is_split or shard.worker.world_size == 1))

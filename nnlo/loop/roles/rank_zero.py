@@ -312,6 +312,7 @@ class LoopValidation(ValidationScheduler):
         if not reports:
             return bool(progress.finished)
         first = reports[0]
+        progress.exit_code = first["exit_code"]
         if first["has_stepped"]:
             progress.count_script_step()
         request = self._stop_request

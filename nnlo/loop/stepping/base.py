@@ -259,6 +259,7 @@ class Stepping(ABC):
         state = self.state
         progress = self._progress
         micro_step = self.handover.micro_step
+        progress.watch.note_step(optimizer)
         if optimizer is not None and self.handover.is_training:
             self._driver.roles.optimizers.note_step(optimizer)
             self._collectives.warnings.announce_resume(optimizer)

@@ -66,6 +66,7 @@ class Coordinator(ABC):
         samples_done: The samples that workers have processed, including those of rejected updates.
         batches_done: The batches that workers have processed, including those of rejected updates.
         failure: The error that all ranks are to raise once the run has ended in order.
+        exit_code: The code with which the script of a custom loop is exiting, if any.
     """
 
     def __init__(self, transport: Transport, job: Job, context: RankContext, observers: Observers) -> None:
@@ -76,6 +77,7 @@ class Coordinator(ABC):
         self.samples_done = 0
         self.batches_done = 0
         self.failure: NnloError | None = None
+        self.exit_code = 0
         self._stop_request = stop_request
         self._signals = context.signals
         self._restored = context.restored

@@ -48,6 +48,8 @@ def main():
         torch.save(model.state_dict(), "weights.pt")
     if WAY == "raise":
         raise SystemExit(3)
+    if WAY == "builtin":
+        exit(85)
     if WAY == "text":
         sys.exit("no data")
     if WAY == "argparse":
