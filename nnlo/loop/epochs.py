@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Sequence
 from functools import partial
 from weakref import WeakSet
 
@@ -12,6 +12,7 @@ import numpy as np
 from nnlo.combinations import ENDED, RANGE_RESUME, refuse
 from nnlo.errors import OptionsError
 from nnlo.loop.data.iterators import LoaderIterator
+from nnlo.loop.data.source import LoaderSource
 from nnlo.loop.generators import STEPS
 from nnlo.loop.handover import OPEN_END, Stage
 from nnlo.loop.logs import Means
@@ -203,6 +204,7 @@ class EpochLoop(CountedLoop):
     """The policy for `Run.epochs`: each iteration of the script's loop is an epoch."""
 
     call = "run.epochs()"
+    _left_open: Sequence[LoaderSource] = ()  # the loaders with a pass that the last epoch has not finished
 
     @property
     def moment(self) -> str:
@@ -228,6 +230,11 @@ class EpochLoop(CountedLoop):
                     "their batches from a pass over a prepared loader: run.steps() saves after any step"
                 )
             passes.has_other_steps = True
+
+    def find_exit_place(self) -> ExitPlace:
+        if any(source.spans_epochs is None for source in self._left_open):  # the script may have gone on with the pass
+            return ExitPlace.EARLIER_CHECKPOINT
+        return super().find_exit_place()
 
     def end_pass(self, lead: LoaderIterator) -> bool:
         if self._state.passes.to_skip:
@@ -255,6 +262,7 @@ class EpochLoop(CountedLoop):
                 if source.trains:
                     source.set_epoch(self.epoch)
             state.passes.begins_at_step = False
+            self._left_open = [other.source for other in iterators.trained if other.is_open and other.has_steps_left]
             progress.watch.begin_epoch()
             yield self._start + state.epoch - state.first_epoch
             if state.passes.to_skip:

@@ -293,6 +293,7 @@ class Progress:
             if not passes.to_skip:
                 self.reload()
                 self.watch.begin_epoch()
+                self.driver.roles.optimizers.note_step(self.driver.roles.optimizers.first)  # for the epoch's rate
                 self.rendezvous.meet(END_PASS, False)  # so that the model has the weights to validate
                 self.ended_passes += 1
             return

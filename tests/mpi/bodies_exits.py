@@ -45,10 +45,10 @@ class Job:
         try:
             with self.run:
                 self.train(kind, loops.batches(size, SAMPLES, shuffle=True))
-            self.history = self.run.finish()
             self.weights = copy.deepcopy(self.model.state_dict())
         except SystemExit as end:
             self.code = end.code
+        self.history = self.run.finish()
         self.run._disconnect()
 
     def train(self, kind, loader):
@@ -167,6 +167,7 @@ def body_the_next_job_repeats_no_batch_and_ends_as_an_unbroken_run(comm, kind, b
         ("cut", 4, "scheduler", 1),
         ("cut", 8, "step", 1),
         ("cut", 8, "end", 1),
+        ("cycled", 4, "start", 1),
         ("cycled", 8, "end", 1),
     ],
 )
@@ -238,13 +239,17 @@ def body_an_exit_after_the_last_step_of_a_pass_leaves_the_next_job_no_empty_pass
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize(
     ("kind", "batches", "place"),
-    [("whole", 0, "end"), ("whole", 3, "step"), ("cut", 1, "start"), ("cycled", 1, "start")],
+    [("whole", 0, "end"), ("whole", 3, "step"), ("cut", 1, "start"), ("cycled", 4, "fetched")],
 )
 def body_a_chain_of_jobs_gets_on(comm, kind, batches, place):
     with shared_folder(comm) as folder:
         options = {"checkpoint": folder, "checkpoint_interval": EPOCHS, "restore": "auto"}
-        jobs = (Job(comm, kind, exit_at(batches, place), **options) for _ in range(2 * EPOCHS + 1))
-        last = next(job for job in jobs if not job.code)
+        jobs = []
+        while not jobs or jobs[-1].code:
+            assert len(jobs) <= 2 * EPOCHS
+            jobs.append(Job(comm, kind, exit_at(batches, place), **options))
+    last = jobs[-1]
+    last.history = last.history or jobs[-2].history  # if nothing was left to train
     assert_same_end(last, Job(comm, kind))
 
 
