@@ -206,6 +206,14 @@ def list_step_hooks(optimizer: Optimizer) -> list[int]:
     return [*_read(optimizer, "_optimizer_step_pre_hooks"), *_read(optimizer, "_optimizer_step_post_hooks")]
 
 
+def list_counting_schedulers(item: object) -> list[torch.optim.lr_scheduler.LRScheduler]:
+    """The schedulers of torch whose `last_epoch` counts the steps of `item`. A `ChainedScheduler` has no count."""
+    schedulers = torch.optim.lr_scheduler
+    if isinstance(item, schedulers.ChainedScheduler):
+        return [one for link in item._schedulers for one in list_counting_schedulers(link)]
+    return [item] if isinstance(item, schedulers.LRScheduler) and hasattr(item, "last_epoch") else []
+
+
 def mark_stepped(optimizer: Optimizer) -> None:
     """Keep schedulers from warning that the optimizer has taken no step."""
     vars(optimizer)["_opt_called"] = True

@@ -674,6 +674,9 @@ class Run:
         Returns:
             The history, on every worker; None if nothing was trained.
         """
+        error = sys.exc_info()[1]  # as in a `finally` clause
+        if isinstance(error, SystemExit) and self._driver.handover.is_training:
+            self._note_exit(error.code)
         self._end_training()
         self._late_logs.publish(self._keywords["verbose"])
         if isinstance(self._world, LocalWorld):
@@ -705,16 +708,21 @@ class Run:
         is_before_loop = self._driver.handover.stage is Stage.SETUP and not has_loop
         return exit_code_of(status) != 0 and (is_before_loop or self._world.outlives_errors)
 
+    def _note_exit(self, status: object) -> None:
+        """Have the end of the training follow `sys.exit(status)`. The code 0 may stand for a code that nobody saw."""
+        progress = self._progress
+        progress.rendezvous.exit_code = code = exit_code_of(status)
+        loop = progress.phase_policy
+        progress.is_exiting = bool(code or (loop and loop.is_open and not has_script_returned()))
+
     def _begin_exit(self, status: object, interrupts: bool) -> AbstractContextManager[None]:
         """Note the script's `sys.exit(status)`, and return the context in which to end the run.
 
         If the exit `interrupts` the script, other ranks may be waiting for this one in an MPI call of their own.
         """
         rendezvous = self._progress.rendezvous
-        rendezvous.exit_code = exit_code_of(status)
+        self._note_exit(status)
         rendezvous.may_exit_alone |= interrupts
-        loop = self._progress.phase_policy
-        self._progress.is_exiting = bool(rendezvous.exit_code or (loop and loop.is_open and not has_script_returned()))
         if not rendezvous.exit_code:
             return nullcontext()
         return self._driver.limit_exit(status, self._exit_timeout, lambda: rendezvous.may_exit_alone)

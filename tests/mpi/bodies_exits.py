@@ -16,7 +16,7 @@ from tests.mpi.bodies import bodies_test
 from tests.support import loops
 from tests.support.rank_files import shared_folder
 
-test = bodies_test(ranks=(1, 3), sampled=True)
+test = bodies_test(ranks=(1, 3), seconds=60.0, sampled=True)
 
 SAMPLES = 72
 EPOCHS = 4
@@ -226,6 +226,21 @@ def body_the_files_tell_how_the_script_has_exited(comm, code, state):
         assert bool(list(folder.glob("*weights*"))) == (code == 0)
         comm.barrier()
         assert Job(comm, "whole", **options).batches == 6 * EPOCHS - 8
+
+
+def body_a_finish_during_an_exit_leaves_the_epoch_open(comm):
+    def visit(job, place):
+        try:
+            exit_at(8, "step")(job, place)
+        except SystemExit:
+            job.run.finish()
+            raise
+
+    with shared_folder(comm) as folder:
+        Job(comm, "whole", visit, checkpoint=folder)
+        comm.barrier()
+        assert read_status(folder)["state"] == "preempted"
+        assert Job(comm, "whole", checkpoint=folder, restore="auto").batches == 6 * EPOCHS - 8
 
 
 def body_an_exit_after_the_last_step_of_a_pass_leaves_the_next_job_no_empty_pass(comm):

@@ -14,6 +14,7 @@ from enum import IntEnum, auto
 
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
+from torch.optim.lr_scheduler import LRScheduler
 
 from nnlo.errors import OptionsError
 from nnlo.loop.objects import copy_tree, sum_tensors
@@ -21,6 +22,7 @@ from nnlo.loop.state import LoopState
 from nnlo.model.inspect.state import read_version
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.sharded import local_part
+from nnlo.torch_compat import list_counting_schedulers
 
 _VALIDATION = "validation"
 
@@ -47,7 +49,7 @@ class StepWatch:
         self._state = state
         self._calls: Counter[object] = Counter()
         self._most_calls: Counter[object] | None = None  # of the earlier steps
-        self._schedulers: list[tuple[object, int]] = []  # each with its `last_epoch` when the step began
+        self._schedulers: list[tuple[LRScheduler, int]] = []  # each with its `last_epoch` when the step began
         self._buffers: list[Tensor] = []
         self._versions = 0
         self._has_prelude = False  # whether the script has changed something before it fetched the step's batch
@@ -101,8 +103,8 @@ class StepWatch:
         return self._count_schedulers() <= self._count_calls() | (self._most_calls or Counter())
 
     def _restart(self) -> None:
-        parts = ((part, getattr(part, "last_epoch", None)) for part in self._state.objects.parts)
-        self._schedulers = [(part, count) for part, count in parts if isinstance(count, int) and hasattr(part, "step")]
+        schedulers = (one for part in self._state.objects.parts for one in list_counting_schedulers(part))
+        self._schedulers = [(scheduler, scheduler.last_epoch) for scheduler in schedulers]
         self._versions = self._sum_versions()
         self._calls.clear()
         self.has_loss = False
@@ -117,7 +119,7 @@ class StepWatch:
         """Count the step's calls by their optimizer, or by the number of their scheduler."""
         calls = self._calls.copy()
         for number, (scheduler, count) in enumerate(self._schedulers):
-            calls[number] = getattr(scheduler, "last_epoch", count) - count
+            calls[number] = scheduler.last_epoch - count
         return +calls
 
 
