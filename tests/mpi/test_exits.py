@@ -38,7 +38,7 @@ def test_an_exit_keeps_its_code_and_saves_its_position(tmp_path, kind, way, rank
     assert (tmp_path / "weights.pt").exists()
     [history] = (tmp_path / "out").glob("*history.json")
     assert len(json.loads(history.read_text())["epochs"]) == 2
-    [manifest] = (tmp_path / "cp").glob("0*/manifest.json")
+    manifest = max((tmp_path / "cp").glob("0*/manifest.json"))
     assert json.loads(json.loads(manifest.read_text())["content"])["epoch"] == epoch
 
 
