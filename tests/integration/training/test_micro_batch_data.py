@@ -188,10 +188,13 @@ def test_graphs_train_and_validate_as_in_plain_torch(ranks, processes, options):
     )
 
 
-def test_a_stream_of_graphs_is_refused():
+def test_a_stream_of_graphs_is_collated_by_micro_batches_and_refused_by_downpour():
     loader = DataLoader(Stream(list(Graphs())), BATCH, collate_fn=lambda graphs: join_graphs(list(map(dict, graphs))))
     with pytest.raises(OptionsError, match="cannot cut batches that come ready-made"):
-        nnlo.fit(build_model(), loader, step=graph_loss, micro_batch=MICRO_BATCH, **TRAINING)
+        nnlo.fit(build_model(), loader, step=graph_loss, micro_batch=MICRO_BATCH, mode="downpour", **TRAINING)
+    model = build_model()
+    nnlo.fit(model, loader, step=graph_loss, micro_batch=MICRO_BATCH, **TRAINING)
+    assert_same_weights(model.state_dict(), loops.train(loops.Alone(), build_model(), loader, loss=graph_loss))
 
 
 @pytest.mark.parametrize("form", ["ready batches", "collated whole"])

@@ -70,7 +70,7 @@ def test_a_rule_that_holds_in_the_epoch_that_outruns_a_pause_ends_the_trial():
     ("space", "options", "said"),
     [
         ({"mode": ["downpour", "easgd"]}, {"master_trains": True}, "rank 0 is a parameter server"),
-        ({"lr": (0.01, 0.1)}, {"gather_loss": True}, "parts of a global batch"),
+        ({"lr": (0.01, 0.1)}, {"mode": "downpour", "gather_loss": True}, "parts of a global batch"),
         ({"width": [2, 3]}, {"shuffle_buffer": 10}, "is for files"),
         ({"width": [2, 3]}, {"early_stopping": "val_f1,>,2"}, "val_f1: not measured"),
         ({"width": [2, 3]}, {"scheduler_interval": "step"}, "without a scheduler"),

@@ -233,7 +233,7 @@ def test_a_resume_with_other_workers_sees_the_rest(tmp_path):
 
 
 def test_the_batches_of_a_lost_worker_are_trained_on():
-    _, builder = train(as_data(Numbered(), 2), 3, 3, {}, faults=[Fault(2, 3, FaultKind.DIE)])
+    _, builder = train(as_data(Numbered(), 2), 3, 3, {"mode": "downpour"}, faults=[Fault(2, 3, FaultKind.DIE)])
     assert len(builder.trained) == 3 * SAMPLES + 2  # the batch whose update was lost is computed again
     assert min(Counter(numbers(builder.trained))[row] for row in ALL) == 3
 

@@ -90,7 +90,8 @@ class CountedFiles(WholeFiles):
 
 def make_manager(data, files, workers, model=lambda: nn.Linear(8, CLASSES), mode="allreduce", **options):
     algo = nnlo.Algo("sgd", lr=0.1, mode=mode, loss="sparse_categorical_crossentropy")
-    options = {"split_batches": True, "output": None, **options}
+    # `gather_loss=False` skips the trial of parts, whose reads a test of its own counts.
+    options = {"split_batches": True, "gather_loss": False, "output": None, **options}
     return nnlo.MPIManager(VirtualWorld(workers + 1), data, algo, Built(model), 1, files, None, **options)
 
 
@@ -107,8 +108,7 @@ def count_reads(data, files, workers, most_samples=4000, **options):
 )
 def test_a_chunk_is_decoded_about_once(workers, options, preloading, most, tmp_path, caplog):
     files = write_files(tmp_path, COUNTS, CHUNK_ROWS)
-    data = CountedChunks(preloading=preloading)
-    assert count_reads(data, files, workers, gather_loss=False, **options) <= most  # which skips the trial of parts
+    assert count_reads(CountedChunks(preloading=preloading), files, workers, **options) <= most
     assert "reads the files" not in caplog.text
 
 
@@ -116,8 +116,8 @@ def test_a_chunk_is_decoded_about_once(workers, options, preloading, most, tmp_p
 def test_the_trial_of_parts_reads_one_batch_on_at_most_four_workers(workers, batches, tmp_path):
     files = write_files(tmp_path, COUNTS, CHUNK_ROWS)
     tried, untried = CountedChunks(preloading=0), CountedChunks(preloading=0)
-    count_reads(tried, files, workers)
-    count_reads(untried, files, workers, gather_loss=False)
+    count_reads(tried, files, workers, gather_loss=None)
+    count_reads(untried, files, workers)
     assert tried.rows.total() - untried.rows.total() == batches * BATCH
 
 

@@ -51,7 +51,7 @@ def test_a_longer_training_resumes_from_a_shorter_one() -> None:
         ("--checkpoint-interval 2 --keep 9", ["000001", "000002"]),
         ("", ["000001"]),
         (
-            "--checkpoint-interval 9 --checkpoint-every 0.000001s --keep 99 --compress fp16",
+            "--checkpoint-interval 9 --checkpoint-every 0.000001s --keep 99 --mode downpour --compress fp16",
             [f"{n:06d}" for n in range(1, 25)],
         ),
     ],
@@ -109,7 +109,7 @@ def test_a_training_that_is_done_ends_well_and_says_so(capsys: pytest.CaptureFix
 def test_a_job_does_not_resume_from_another_one(
     flags: str, said: str, refused: Callable[..., str], capsys: pytest.CaptureFixture[str]
 ) -> None:
-    run_driver(*EPOCHS, "--checkpoint", "cp")
+    run_driver(*EPOCHS, "--mode", "downpour", "--checkpoint", "cp")
     capsys.readouterr()
     assert said in refused("--epochs", "5", "--seed", "3", "--restore", "cp", *flags.split())
 

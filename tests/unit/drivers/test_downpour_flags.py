@@ -29,7 +29,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def downpour(flags: str) -> Downpour:
-    layers = (TrainingDriver.command().parse(flags.split()),)
+    layers = (TrainingDriver.command().parse(["--mode", "downpour", *flags.split()]),)
     algo = make_algo(build_options(ModelArguments, *layers), build_options(TrainingArguments, *layers), layers)
     assert isinstance(algo.algorithm, Downpour)
     return algo.algorithm

@@ -103,7 +103,7 @@ def test_gpus_that_are_not_there_are_refused(
     [
         (
             4,
-            "--val-data val.list",
+            "--mode downpour --val-data val.list",
             [
                 r"mlp: 56 parameters, a master and 3 workers; a dry run, nothing was written",
                 r"  rank 0      master on .*, cpu, \d+ threads?, .* of memory",
@@ -116,10 +116,11 @@ def test_gpus_that_are_not_there_are_refused(
                 r"  memory      .*",
             ],
         ),
+        (4, "", [r"  data +60 samples: batches of 10, each in 3 parts", r"  protocol +collective, lockstep, .*"]),
         (5, "--n-masters 3", [r".*rank 3 +aggregator on .*", r".*gets 384.*"]),
         (3, "--mode allreduce", [r"  exchange +a worker sends 224 bytes and gets 224, after every batch"]),
         (4, "--mode dsgd --graph cycle --sync-every 2", [r".* sends 448 bytes and gets 448, after every 2 batches"]),
-        (3, "--compress fp16", [r".* sends 256 bytes and gets 384, .*"]),
+        (3, "--mode downpour --compress fp16", [r".* sends 256 bytes and gets 384, .*"]),
     ],
 )
 def test_a_dry_run_reports_what_a_training_takes(

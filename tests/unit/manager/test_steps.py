@@ -89,7 +89,7 @@ LAYOUTS = [
 
 @pytest.mark.parametrize(("world", "size", "settings", "options"), LAYOUTS)
 def test_gradients_are_averaged_by_the_weight_that_a_step_gives(world, size, settings, options):
-    run = train_here(world(), Given(pairs(size)), Algo(lr=0.5, step=token_step, **settings), Causal, **options)
+    run = train_here(world(), Given(pairs(size)), Algo("sgd", lr=0.5, step=token_step, **settings), Causal, **options)
     assert_trained_on_joined_tokens(run)
     assert run.last["samples"] == 16
     assert run.last["twice"] == pytest.approx(2 * run.last["loss"])
@@ -98,7 +98,9 @@ def test_gradients_are_averaged_by_the_weight_that_a_step_gives(world, size, set
 
 @pytest.mark.parametrize(("world", "size", "settings", "options"), [LAYOUTS[0], LAYOUTS[2], LAYOUTS[5]])
 def test_the_loss_of_a_causal_model_is_a_mean_over_its_predicted_tokens(world, size, settings, options):
-    run = train_here(world(), Given(dicts(size)), Algo(lr=0.5, **settings), Causal, val=Given(dicts(2)), **options)
+    run = train_here(
+        world(), Given(dicts(size)), Algo("sgd", lr=0.5, **settings), Causal, val=Given(dicts(2)), **options
+    )
     assert_trained_on_joined_tokens(run)
     assert run.last["val_loss"] == pytest.approx(run.model(IDS, LABELS)["loss"].item())
 
@@ -106,7 +108,7 @@ def test_the_loss_of_a_causal_model_is_a_mean_over_its_predicted_tokens(world, s
 def test_a_loss_object_with_ignored_labels_trains_as_on_the_joined_batch():
     y = LABELS[:, 2].clamp(max=2)
     data = Given(list(zip(X.split(4), y.split(4), strict=True)))
-    run = train_here(VirtualWorld(3), data, Algo(lr=0.5, loss=nn.CrossEntropyLoss(), mode="allreduce"), linear)
+    run = train_here(VirtualWorld(3), data, Algo("sgd", lr=0.5, loss=nn.CrossEntropyLoss(), mode="allreduce"), linear)
     assert_trained_as(run, linear(), lambda model: map(F.cross_entropy, map(model, X.split(8)), y.split(8)))
 
 
@@ -122,7 +124,7 @@ def test_a_loss_over_nodes_is_averaged_by_nodes():
             return self
 
     data = Given([Graph(x=x, y=x.flip(1)) for x in X.split([3, 5, 6, 2])])
-    algo = Algo(lr=0.5, loss=lambda output, y: (output - y).square().mean(), synchronous=True)
+    algo = Algo("sgd", lr=0.5, loss=lambda output, y: (output - y).square().mean(), synchronous=True)
     run = train_here(VirtualWorld(3), data, algo, lambda: (torch.manual_seed(0), Graphs(3, 3))[1])
     assert_trained_as(run, linear(), lambda model: (F.mse_loss(model(x), x.flip(1)) for x in X.split(8)))
 
@@ -132,7 +134,7 @@ def test_batches_without_labels_are_validated_by_their_own_step():
         assert not model.training
         return {"loss": F.l1_loss(model(x), x), "first": x[:, 0].mean(), "output": model(x), "labels": x}
 
-    algo = Algo(lr=0.5, step=lambda model, x: F.mse_loss(model(x), x), validation_step=validation_step)
+    algo = Algo("sgd", lr=0.5, step=lambda model, x: F.mse_loss(model(x), x), validation_step=validation_step)
     data = Given(X.split(8))
     run = train_here(None, data, algo, linear, val=Given(X.split(6)), early_stopping="val_first,<,3")
     assert_trained_as(run, linear(), lambda model: (F.mse_loss(model(x), x) for x in X.split(8)))
@@ -196,7 +198,7 @@ def manager_of_group(tmp_path, mask_name):
     path = str(tmp_path / "group.h5")
     with h5py.File(path, "w") as file:
         file.update({"features/values": X, f"features/{mask_name}": np.ones((16, 1)), "labels": X})
-    return MPIManager(None, H5Data(16), Algo(lr=0.0, loss="mse"), Built(Masked), 1, [path], [path], output=None)
+    return MPIManager(None, H5Data(16), Algo("sgd", lr=0.0, loss="mse"), Built(Masked), 1, [path], [path], output=None)
 
 
 def test_members_of_a_group_go_to_the_parameters_of_their_names(tmp_path):

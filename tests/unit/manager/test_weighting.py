@@ -107,7 +107,7 @@ def test_training_equals_a_plain_loop_even_if_a_batch_has_no_or_negative_weight(
     data.has_sample_weights = True
     data.class_weights = TABLE.tolist()
     data.ignore_label = -1
-    run = train_here(VirtualWorld(ranks), data, Algo(lr=0.3, **settings), linear, **options)
+    run = train_here(VirtualWorld(ranks), data, Algo("sgd", lr=0.3, **settings), linear, **options)
     model = linear()
     optimizer = torch.optim.SGD(model.parameters(), lr=0.3)
     weights = weights_of(TABLE)

@@ -305,7 +305,7 @@ def scalars(path: str) -> dict[str, list[tuple[int, float]]]:
 def test_tensorboard_reads_the_curves_back() -> None:
     pytest.importorskip("tensorboard")
     watch = Watch(lambda: len(scalars("runs/Built_t")["loss/train"]))
-    history = trained(TensorBoard(), watch, comm=VirtualWorld(3))
+    history = trained(TensorBoard(), watch, comm=VirtualWorld(3), split_batches=False)
     assert watch.seen == [1, 2]
     found, epochs, validations = scalars("runs/Built_t"), history["epochs"], history["validations"]
     read = {
