@@ -15,16 +15,21 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from nnlo.combinations import OTHER_GROUPS, OTHER_OBJECTS, PLAIN_TENSOR, refuse
-from nnlo.logs import LOG
 from nnlo.loop.distributed.models import DistributedModels
 from nnlo.loop.optimizer_state import OptimizerState
 from nnlo.migrations.compiled_names import rename_late_modules
 from nnlo.model.local_state import refuse_parameters
 from nnlo.optim.use import OptimizerUse
 from nnlo.optim.wrappers import drives_any, list_states
-from nnlo.resume.schedule_changes import Change, compare_torch_settings, describe_settings, describe_start
+from nnlo.resume.schedule_changes import (
+    IMPLEMENTATION_KEYS,
+    Change,
+    compare_torch_settings,
+    describe_settings,
+    describe_start,
+)
 from nnlo.storage.checkpoint.serialize import Tree, load_object_state
-from nnlo.storage.provenance import find_changed_params, format_params, read_literals, spell_value
+from nnlo.storage.provenance import read_literals, spell_value
 from nnlo.tensors import module_state
 from nnlo.tensors.loading.hooks import ENTRIES_KEY, describe_entries, run_load_hooks
 from nnlo.tensors.loading.pruning import read_lagging_weights, write_lagging_weights
@@ -55,7 +60,7 @@ class LoopObjects:
         module: One module that holds all trained parameters; set when training starts.
         parts: The other objects and their attributes, as a GradScaler or a scheduler in a wrapper.
         lazy_tensors: The tensors that were lazy when their models were prepared.
-        initial_settings: The numbers in the optimizers' groups when they were prepared, by `name_setting`.
+        initial_settings: The numbers and switches in the optimizers' groups when they were prepared, by `name_setting`.
         uses: What each optimizer had been through before it was prepared, or before the saved run.
         scheduler_starts: For each of `first_others`, what `note_schedulers` has kept; None if it is no scheduler.
         distributed: The submodules that use DDP or FSDP.
@@ -143,19 +148,8 @@ class LoopObjects:
             for name, value in group.items():
                 if isinstance(value, Tensor) and name in ("lr", "initial_lr"):
                     value = value.item()
-                if isinstance(value, int | float | tuple) and not isinstance(value, bool):
+                if isinstance(value, int | float | tuple) and name not in IMPLEMENTATION_KEYS:
                     self.initial_settings[name_setting(number, name)] = spell_value(value)
-
-    def warn_of_other_settings(self, state: Tree) -> None:
-        """Warn if the optimizers' initial hyperparameters differ from the checkpoint's, which override them."""
-        saved = state["initial_settings"]
-        if names := find_changed_params(saved, self.initial_settings):
-            LOG.warning(
-                "restore: %s has no effect, since the optimizer goes on as in the checkpoint, whose run began with "
-                "%s: write to param_groups within the loop, or train without restore=",
-                format_params(self.initial_settings, names),
-                format_params(saved, names),
-            )
 
     def read_initial_rates(self, settings: Tree, number: int, keys: Sequence[str] = ("initial_lr", "lr")) -> list[Any]:
         """Return for each group of optimizer `number` the first of `keys` in `initial_settings`; None for none."""

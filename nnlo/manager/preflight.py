@@ -42,6 +42,7 @@ from nnlo.manager.data_setup import plan_training_data, unsharded_copy
 from nnlo.manager.facts import check_facts, warn_of_unread_options
 from nnlo.manager.order.shard_check import check_shards
 from nnlo.manager.provenance import adopt_names
+from nnlo.manager.resume.take_over import take_over_constants
 from nnlo.manager.schedule_check import count_epoch_steps
 from nnlo.manager.setup.agree import Agreement, agree
 from nnlo.manager.setup.collation import plan_training_collation, plan_validation_collation
@@ -140,6 +141,7 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
             warn_of_hooks(job, module)
             warn_of_labels_first(job.given_loss.name, job.given_loss.function)
         await shape_and_place(transport, job, module, train_data.sample, place)
+        job = await take_over_constants(transport, job, module)
     job = await adapt_to_model(transport, job, module, train_data, place)
     with SavedState(module) as state:
         with report_if_slow(transport, job, PROBING), watch_batch_axis(job, module, train_data) as findings:

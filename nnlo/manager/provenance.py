@@ -89,12 +89,20 @@ def with_provenance(
         "buffers": [slot.name for slot in layout.buffers],
         "counters": [slot.name for slot in layout.counters],
         "mutations": [slot.name for slot in layout.mutations],
-        **({"validation": validation} if validation else {}),
+        "settings": _describe_settings(job),
+        **({"val_data": validation} if validation else {}),
     }
     loader = LoaderState.find(job.data) if job.config.may_checkpoint else None
     if loader and loader.first is not None:
         for_checkpoints["loader_state"] = zlib.crc32(serialize(loader.first))
     return replace(context, provenance=provenance | for_checkpoints)
+
+
+def _describe_settings(job: Job) -> dict[str, str]:
+    """The options that shape the weights, apart from the optimizer's and those that must agree in a resumed run."""
+    recorded = job.algo.recorded()
+    options = {name: recorded[name] for name in ("clip_norm", "clip_value")} | job.algo.mode_options.recorded()
+    return {name: spell_value(mask(value, name)) for name, value in {**options, "ema": job.config.ema}.items()}
 
 
 def _describe_split(job: Job, plan: TrainingDataPlan, earlier: Provenance) -> dict[str, Any]:
@@ -181,6 +189,23 @@ def fingerprint_training_data(transport: Transport, job: Job, plan: TrainingData
     if not (_is_stored(job) and has_data and reads):
         return []
     return _fingerprint_samples(job, plan)
+
+
+def fingerprint_validation_data(transport: Transport, job: Job, context: RankContext) -> Provenance | None:
+    """On rank 0 of a run with checkpoints, the number of validation samples and their fingerprint. All ranks call this.
+
+    A stream has no fingerprint, since its first batch may vary. That of a split follows from the training data.
+    """
+    plan = context.val_data
+    if not job.config.checkpoints.is_used or job.config.is_trial or plan is None or plan.source is None:
+        return None
+    data, index, _, sample_bytes = plan.source
+    if not (reads_with_rank_zero(transport) if isinstance(data, DatasetData) else transport.rank == 0):
+        return None
+    if index is None or context.train_data.held_out:
+        return {"samples": plan.samples, "data": []}
+    values = fingerprint_data(data) if isinstance(data, DatasetData) else fingerprint_files(data, index, sample_bytes)
+    return {"samples": index.samples, "data": values}
 
 
 def _fingerprint_as_trained(

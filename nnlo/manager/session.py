@@ -48,12 +48,11 @@ from nnlo.manager.order.generator_state import start_generator, start_replay_che
 from nnlo.manager.order.sample_order import choose_order
 from nnlo.manager.outputs import prepare_exports, record_late_warnings
 from nnlo.manager.preflight import prepare_rank
-from nnlo.manager.provenance import fingerprint_training_data, with_provenance
+from nnlo.manager.provenance import fingerprint_training_data, fingerprint_validation_data, with_provenance
 from nnlo.manager.rank_zero import Reporting, RunState, run_rank_zero
 from nnlo.manager.resume.load import is_restart, load_checkpoint, open_checkpoint_folder
 from nnlo.manager.resume.load_hooks import needs_load_hooks, run_hooks_on_all
 from nnlo.manager.resume.take_over import earlier_fingerprint, follow_earlier_run
-from nnlo.manager.resume.validation_data import describe_validation
 from nnlo.manager.schedule_check import (
     check_optimizer_schedule,
     check_scheduler,
@@ -251,7 +250,7 @@ class Session:
         if self.state.to_test and (transport.rank == 0 or self.world.hosts_coordinator):
             self.state.to_test.module = context.module
         data_fingerprint = fingerprint_training_data(transport, job, context.train_data)
-        validation = describe_validation(transport, job, context.val_data)
+        validation = fingerprint_validation_data(transport, job, context)
         if transport.rank == 0:
             select_saved_tensors(context.module, job.config.output.save_trainable_only)
             context = with_provenance(job, context, data_fingerprint, validation)
@@ -267,7 +266,8 @@ class Session:
             if folder is not None:
                 await run_on_rank_zero(transport, partial(open_checkpoint_folder, folder, source, overwrite))
             if source is not None:
-                load = partial(load_checkpoint, source, job, context, self.reporting.files, overwrite, self.state)
+                files, callbacks = self.reporting.files, self.reporting.callbacks
+                load = partial(load_checkpoint, source, job, context, files, overwrite, self.state, callbacks)
                 restored = await run_on_rank_zero(transport, load)
                 own = [restored is not None, restored is not None and needs_load_hooks(context)]
                 resuming, has_hooks = (await all_gather_object(transport, own))[0]

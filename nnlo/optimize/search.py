@@ -23,7 +23,7 @@ from nnlo.optimize.pruners.finalists import choose_finalist
 from nnlo.optimize.results import find_front, has_result
 from nnlo.optimize.searchers import Candidate, Observation, Searcher
 from nnlo.optimize.trial import BusyInterval, Metrics, Parameters, Status, Trial
-from nnlo.storage.io.atomic import WriteError
+from nnlo.storage.io.atomic import WriteError, names_full_disk
 from nnlo.text.formatting import pluralize
 from nnlo.text.redaction import redact_message
 
@@ -512,11 +512,14 @@ class Search:
     def go_on(self, trials: Sequence[Trial], stretches: Sequence[BusyInterval] = ()) -> list[Trial]:
         """Restore the state that an earlier job has recorded, and queue the trials that were running then.
 
+        A trial that has failed for a full disk is queued too, since its point is not to blame.
+
         Returns:
             The trials that were running and end now: the target has been reached, they hung, or jobs died whenever
             they ran.
         """
         self.stretches += stretches
+        trials = [replace(trial, status=Status.RUNNING) if _has_met_full_disk(trial) else trial for trial in trials]
         for trial in sorted(trials, key=lambda trial: trial.number):
             self.trials[trial.number] = trial
             self._index_result(trial)
@@ -556,3 +559,7 @@ class Search:
         if trial.deaths <= MAX_DEATHS:
             return trial
         return replace(trial, status=Status.FAILED, reason=f"the job died {trial.deaths} times while it trained")
+
+
+def _has_met_full_disk(trial: Trial) -> bool:
+    return trial.status is Status.FAILED and names_full_disk(trial.reason or "")

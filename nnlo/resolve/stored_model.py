@@ -23,6 +23,7 @@ from nnlo.model.spec import ModelSpec
 from nnlo.model.weight_files import set_trained_names
 from nnlo.options import build_options
 from nnlo.resume.checkpoint import RestoredCheckpoint, catch_malformed_checkpoint
+from nnlo.resume.constants import describe_constants, find_other_constants, read_constants, write_constants
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.rng import RngState
 from nnlo.storage.checkpoint.store import SavedCheckpoint, find_latest_checkpoint
@@ -106,9 +107,11 @@ class StoredModel(ModelPytorch):
             return super().build_model()
         if saved.is_sharded:
             refuse(WHOLE_WEIGHTS, user=f"reading {saved.folder}")
-        seed_construction(saved.fingerprint["seed"])  # for frozen weights
+        seed_construction(saved.fingerprint["seed"])  # for frozen weights that the checkpoint lacks
         model = super().build_model()
         with catch_malformed_checkpoint(saved.folder):
+            if names := find_other_constants(model, describe_constants(saved)):
+                write_constants(model, read_constants(saved, names))
             restored = RestoredCheckpoint(saved)
             load_result(restored, model, _find_layout(model, saved), self.takes_best)
             if self.takes_best and not find_saved_best(restored.record.callbacks) and launched_rank() == 0:
@@ -244,6 +247,7 @@ def _find_checkpoint(weights: WeightsArguments, checkpoints: CheckpointArguments
 def _find_layout(model: nn.Module, saved: SavedCheckpoint) -> Layout:
     """The layout that the model had in the training of a checkpoint. Raises OptionsError if it is another model."""
     digest = saved.fingerprint["digest"]
+    shapes = describe_constants(saved).get("shapes")
     candidates = [None, StateChanges(frozenset())]  # without a provenance: all buffers have changed, or none
     if provenance := saved.provenance:
         names = {saved_name(name): name for name in named_tensors(model)}
@@ -253,7 +257,7 @@ def _find_layout(model: nn.Module, saved: SavedCheckpoint) -> Layout:
     for changes in candidates:
         with suppress(OptionsError):  # lazy modules have no shapes yet
             layout = Layout.of(model, changes)
-            if layout.digest == digest or had_digest(model, changes, digest):
+            if layout.shapes_digest == shapes or layout.digest == digest or had_digest(model, changes, digest):
                 return layout
     raise OptionsError(
         f"--restore {saved.folder}: the model as it is built has other shapes or frozen weights than in that run: "

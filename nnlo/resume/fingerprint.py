@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict
-from enum import Enum, auto
 from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
-import numpy as np
 from torch import nn
 
 from nnlo.algos import Algorithm, Pattern
@@ -24,7 +22,6 @@ from nnlo.data.share_scheduler import EPOCH_SHARES
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.storage.provenance import (
-    TOLERANCE,
     Provenance,
     find_changed_params,
     find_changed_secrets,
@@ -127,8 +124,10 @@ def _codec_fingerprint(codec: CodecSpec | None, key: str) -> dict[str, str]:
     return {key: "none" if codec is None else f"{codec.name}:{codec.settings.recorded()}"}
 
 
-def check_fingerprint(base: Path, saved: Mapping[str, Any], current: Mapping[str, Any], algorithm: Algorithm) -> None:
-    """Raise OptionsError if the checkpoint in `base` is that of another job; warn of what may differ."""
+def check_fingerprint(
+    base: Path, saved: Mapping[str, Any], current: Mapping[str, Any], algorithm: Algorithm
+) -> list[str]:
+    """Raise OptionsError if the checkpoint in `base` is another job's; return the differences that allow a resume."""
     saved = {**dict.fromkeys(("sharded", "split_batches", "in_order", "drop_last", "cycle_data"), False), **saved}
     if _has_rebatched(saved, current) and not saved["split_batches"]:
         current = {**current, "batch": ANY, "samples": ANY}
@@ -143,15 +142,14 @@ def check_fingerprint(base: Path, saved: Mapping[str, Any], current: Mapping[str
                 f"the saved run had {old}, and this run has {new}" if old != new else f"the saved run trained {old}"
             )
             raise OptionsError(f"--restore {base}: {difference}: give the same settings, or train without --restore")
-    earlier = saved.get("provenance", {})
     provenance = current.get("provenance", {})
-    check_provenance(f"--restore {base}", earlier, provenance)
+    differences = _compare_provenance(f"--restore {base}", saved.get("provenance", {}), provenance)
     if current["files"] not in (saved.get("files", current["files"]), ANY):
         danger = "samples of this epoch may count twice"
-        is_split = provenance.get("split", {}).get("held_out")
-        if is_split and compare_validation(earlier, provenance) is ValidationChange.NONE:  # a change has its warning
+        if provenance.get("split", {}).get("held_out"):
             danger += ", and --train-split may hold out samples that were trained on"
-        LOG.warning("--restore %s: other training files or another order: %s", base, danger)
+        differences.append(f"other training files or another order: {danger}")
+    return differences
 
 
 def _has_rebatched(saved: Mapping[str, Any], current: Mapping[str, Any]) -> bool:
@@ -173,13 +171,23 @@ def check_provenance(subject: str, saved: Provenance, current: Provenance) -> No
     Raises:
         OptionsError: If the model has other parameters, or another of torch's layers.
     """
+    for difference in _compare_provenance(subject, saved, current):
+        LOG.warning("%s: %s", subject, difference)
+
+
+def _compare_provenance(subject: str, saved: Provenance, current: Provenance) -> list[str]:
+    """As `check_provenance`, but returns the differences that may change a result, which a new secret does not."""
+    differences = []
     for old, new, is_allowed in _list_changes(saved, current):
-        difference = f"{subject}: the saved run had {old}, and this run has {new}"
+        differences.append(f"the saved run had {old}, and this run has {new}")
         if not is_allowed:
-            raise OptionsError(f"{difference}: give the same model, or begin a new run from its weights (--weights)")
-        LOG.warning("%s", difference)
+            advice = "give the same model, or begin a new run from its weights (--weights)"
+            raise OptionsError(f"{subject}: {differences[-1]}: {advice}")
+    if saved and current and (names := find_changed_secrets(saved["model_params"], current["model_params"])):
+        LOG.warning("%s: the saved run had one value of %s, and this run has another", subject, ", ".join(names))
     if renamed := find_difference(current.get("names", {}), saved.get("names", {}), subject, "the saved run"):
-        LOG.warning("%s", renamed.message)
+        differences.append(renamed.message.removeprefix(f"{subject}: "))
+    return differences
 
 
 def _list_changes(saved: Provenance, current: Provenance) -> Iterator[tuple[str, str, bool]]:
@@ -189,8 +197,6 @@ def _list_changes(saved: Provenance, current: Provenance) -> Iterator[tuple[str,
     old, new = saved["model_params"], current["model_params"]
     if names := find_changed_params(old, new):
         yield f"--model-params {format_params(old, names)}", format_params(new, names), False
-    if names := find_changed_secrets(old, new):
-        yield f"one value of {', '.join(names)}", "another", True
     if saved["model"] == current["model"] and (names := sorted(old.keys() ^ new.keys())):
         yield f"--model-params {format_params(old, names)}", format_params(new, names), True
     pairs = zip_longest(saved["layers"], current["layers"], fillvalue="none")
@@ -222,49 +228,9 @@ def _is_replacement(old: str, new: str) -> bool:
     return len(kinds & vars(nn).keys()) == 2
 
 
-class ValidationChange(Enum):
-    """What is known of a difference between the validation data of two runs."""
-
-    #: Nothing shows a difference.
-    NONE = auto()
-    #: Something differs, but the same samples in another order or container would explain that.
-    POSSIBLE = auto()
-    PROVEN = auto()
-
-
-def compare_validation(saved: Provenance, current: Provenance) -> ValidationChange:
-    """Whether two runs validate on different samples.
-
-    The fingerprints go by the places of the samples, so they only raise the question. The number of the samples and
-    the sums over all of them can answer it.
-    """
-    old = saved.get("validation")
-    new = current.get("validation")
-    if new is None:
-        return ValidationChange.NONE
-    if old is None:  # releases up to 0.9.0 describe only the training data, on which a split depends
-        may_differ = current["split"]["held_out"] and has_other_samples(saved.get("data"), current["data"])
-        return ValidationChange.POSSIBLE if may_differ else ValidationChange.NONE
-    if None in (old["samples"], new["samples"]):  # the fingerprint of a stream is that of its first batch
-        if (old["samples"], old["batch"]) != (new["samples"], new["batch"]):
-            return ValidationChange.NONE
-    elif old["samples"] != new["samples"]:
-        return _compare_counts(old, new)
-    if not all(has_other_samples(first, second) for first in old["data"] for second in new["data"]):
-        return ValidationChange.NONE
-    return _compare_sums(old.get("all_samples"), new.get("all_samples"))
-
-
-def _compare_counts(old: Provenance, new: Provenance) -> ValidationChange:
-    """Judge two numbers of samples that differ. A loader may have dropped its last batch."""
-    old_counts = {old["samples"], old["samples"] + old.get("dropped", 0)}
-    new_counts = {new["samples"], new["samples"] + new.get("dropped", 0)}
-    return ValidationChange.POSSIBLE if old_counts & new_counts else ValidationChange.PROVEN
-
-
-def _compare_sums(old: Provenance | None, new: Provenance | None) -> ValidationChange:
-    """Judge two results of `sum_samples`."""
-    if not (old and new and old["form"] == new["form"]):
-        return ValidationChange.POSSIBLE
-    is_same = np.allclose(old["sums"], new["sums"], rtol=TOLERANCE, atol=0)
-    return ValidationChange.NONE if is_same else ValidationChange.PROVEN
+def has_other_validation(saved: Provenance, current: Provenance) -> bool:
+    """Whether the number of validation samples or a few of them differ, be it only by their order."""
+    old, new = saved.get("val_data"), current.get("val_data")
+    if not (old and new):
+        return False
+    return bool(old["samples"] != new["samples"] or has_other_samples(old["data"], new["data"]))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from nnlo.adapter import WrappedOptimizer
@@ -15,8 +15,18 @@ from nnlo.optim.scheduler_config import SchedulerConfig
 from nnlo.optim.schedules import Constant
 from nnlo.optim.use import OptimizerUse, read_use
 from nnlo.resume.checkpoint import RestoredCheckpoint
-from nnlo.resume.schedule_changes import Change, SavedScheduler, find_other_count, find_other_rate, read_position
+from nnlo.resume.schedule_changes import (
+    IMPLEMENTATION_KEYS,
+    Change,
+    SavedScheduler,
+    find_other_count,
+    find_other_rate,
+    find_other_settings,
+    list_scheduled_keys,
+    read_position,
+)
 from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.provenance import spell_value
 from nnlo.training.job import Job
 from nnlo.training.recorder import repeats_training_scores
 
@@ -125,6 +135,22 @@ def find_changes(
             f"{control['initial_lrs'][0]:g}: give the same --lr, or start from its weights with --weights"
         )
     return [rate_change, *changes]
+
+
+def spell_settings(groups: Sequence[Mapping[str, Any]]) -> dict[str, str]:
+    """The numbers and switches in an optimizer's groups that no scheduler owns, as checkpoints store them."""
+    left_out = (*list_scheduled_keys(any("max_momentum" in group for group in groups)), *IMPLEMENTATION_KEYS)
+    return {
+        f"group{number}.{key}" if number else key: spell_value(value)
+        for number, group in enumerate(groups)
+        for key, value in group.items()
+        if isinstance(value, int | float | tuple | list) and key not in (*left_out, "params", "param_names")
+    }
+
+
+def find_setting_changes(restored: RestoredCheckpoint, schedule: Tree) -> list[Change]:
+    """How the results of `spell_settings` differ; empty for a checkpoint that has none."""
+    return find_other_settings(restored.master.controller["schedule"].get("settings", {}), schedule["settings"])
 
 
 def find_formula_changes(job: Job, restored: RestoredCheckpoint, schedule: Tree) -> list[Change]:

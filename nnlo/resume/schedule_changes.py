@@ -17,19 +17,22 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, NoReturn, TypeAlias
 
 from torch import Tensor
 from torch.optim import lr_scheduler
 
+from nnlo.errors import OptionsError
 from nnlo.model.inspect.settings import describe_code, is_plain, list_settings
 from nnlo.model.inspect.walker import walk
 from nnlo.runtime.rng import RngState
 from nnlo.storage.checkpoint.serialize import Tree
-from nnlo.storage.provenance import spell_value
+from nnlo.storage.provenance import find_changed_params, format_params, spell_value
 from nnlo.torch_compat import SCHEDULED_RATES, SCHEDULER_INTERNALS
 
 Warn: TypeAlias = Callable[[str], None]
+#: The keys of a parameter group that choose how torch computes a step, and not what it computes.
+IMPLEMENTATION_KEYS = ("foreach", "fused", "capturable", "differentiable")
 #: The saved and the present value of each setting that differs, by its path.
 Settings: TypeAlias = dict[str, tuple[str, str]]
 
@@ -175,6 +178,12 @@ def read_position(state: Tree) -> int | None:
     return int(position) if isinstance(position, int | float) else None
 
 
+def find_other_settings(saved: Mapping[str, str], current: Mapping[str, str]) -> list[Change]:
+    """How the settings that two runs both have differ, given as results of `spell_value`."""
+    names = find_changed_params(saved, current)
+    return [Change(format_params(saved, names), format_params(current, names))] if names else []
+
+
 def list_scheduled_keys(cycles_momentum: bool) -> list[str]:
     """The keys of a parameter group that belong to torch's schedulers."""
     return ["lr", "initial_lr", *_GROUP_SETTINGS, *(("momentum", "betas") if cycles_momentum else ())]
@@ -196,6 +205,14 @@ def find_other_count(saved: Sequence[SavedScheduler], current: Sequence[Any]) ->
     old = ", ".join(each.name for each in saved)
     new = ", ".join(type(scheduler).__name__ for scheduler in current)
     return Change(old or "no scheduler", new or "no scheduler")
+
+
+def refuse_finished(subject: str, difference: str) -> NoReturn:
+    """Raise OptionsError for a call that would get the result of a finished run with other data or settings."""
+    raise OptionsError(
+        f"{subject}: {difference}, but nothing is left to train: name another folder of checkpoints for a new run, or "
+        "ask for more training"
+    )
 
 
 def describe_changes(changes: Sequence[Change]) -> str:

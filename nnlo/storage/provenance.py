@@ -9,8 +9,8 @@ A provenance is a dict of JSON values, each of which may be missing:
 - `split`: how the samples were divided: the `share` of `--train-split`, the `seed`, what was `held_out`, whether the
   split `is_of_files`, the `classes`, and digests of some `files` and their held-out rows.
 - `data`: weighted sums over a few training samples.
-- `validation`: only in checkpoints: the number of validation `samples`, their `batch` size, such sums as `data`, and
-  optionally the `dropped` samples and sums over `all_samples`.
+- `val_data`: only in checkpoints: the number of validation `samples`, and such sums as `data`.
+- `settings`: only in checkpoints: the mode's options, the clipping and `--ema`.
 - `loader_state`: only in checkpoints: a digest of the `state_dict()` that the training loader had before training, if
   it has one.
 - `names`: if the training data have any: the names of their columns and dimensions, and a summary of each coordinate.

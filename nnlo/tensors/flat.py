@@ -16,7 +16,7 @@ import json
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property, reduce
 from itertools import zip_longest
 from typing import TypeAlias
@@ -28,7 +28,16 @@ from torch.utils.dlpack import from_dlpack
 
 from nnlo.errors import OptionsError
 from nnlo.runtime.memory import release_freed_memory
-from nnlo.tensors.named import as_bytes, as_real, find_owner, named_tensors, parameter_dtype, saved_name, view_memory
+from nnlo.tensors.named import (
+    as_bytes,
+    as_real,
+    find_owner,
+    is_plain_dense,
+    named_tensors,
+    parameter_dtype,
+    saved_name,
+    view_memory,
+)
 from nnlo.tensors.sharded import is_sharded
 
 HEADER_BYTES = 64
@@ -119,6 +128,7 @@ class Layout:
         sharded: the number of trainable weights that torch has sharded, which no message carries.
         counter_shapes: the shapes of the tensors behind `counters`.
         earlier_digest: the digest of the same model in the run that is resumed or repeated, if that is another.
+        shapes_digest: as `digest`, but of only the shapes of those constants that checkpoints hold.
         norms: the normalisation layers whose statistics on the master follow the batches of all workers.
     """
 
@@ -133,6 +143,7 @@ class Layout:
     sharded: int = 0
     counter_shapes: tuple[torch.Size, ...] = ()
     earlier_digest: str | None = None
+    shapes_digest: str = ""
     norms: tuple[NormSlots, ...] = ()
 
     @property
@@ -197,7 +208,9 @@ class Layout:
         sharded_weights = sum(parameter.numel() for parameter in sharded.values() if parameter.requires_grad)
         counter_shapes = tuple(state[name].shape for name, _ in others)
         sent = buffers[len(floats) :]
-        return cls(dtype, *slots, digest, mutated, sent, parameter_dtype(module), sharded_weights, counter_shapes)
+        layout = cls(dtype, *slots, digest, mutated, sent, parameter_dtype(module), sharded_weights, counter_shapes)
+        shapes |= {name: _describe_form(one) for name, one in constants.items() if is_plain_dense(one)}
+        return replace(layout, shapes_digest=_compute_digest(dtype, slots, constants | shapes, rename))
 
     def apply_mutations(self, vector: Tensor, buffers: Tensor) -> None:
         """Set the elements of `vector` that forward passes have changed to the mean of their new values.
@@ -244,6 +257,10 @@ def _split_state(
         elif tensor.numel():
             others.append((name, (math.ceil(tensor.nbytes / torch.int64.itemsize),)))
     return floats, others
+
+
+def _describe_form(tensor: Tensor) -> Tensor:
+    return torch.tensor([*str(tensor.dtype).encode(), *tensor.shape], device="cpu")
 
 
 def _is_integer(tensor: Tensor) -> bool:

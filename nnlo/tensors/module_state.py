@@ -22,7 +22,15 @@ from nnlo.logs import warn_once
 from nnlo.tensors.extra_state import DEVICE_MARK, Decoder, Encoder
 from nnlo.tensors.loading.pruning import refresh_pruned_weights
 from nnlo.tensors.loading.snapshot import ModelSnapshot
-from nnlo.tensors.named import compute_checksum, find_owner, memory_key, saved_name, uncompiled, with_data
+from nnlo.tensors.named import (
+    are_identical,
+    compute_checksum,
+    find_owner,
+    memory_key,
+    saved_name,
+    uncompiled,
+    with_data,
+)
 from nnlo.tensors.placement import deep_copy
 from nnlo.tensors.sharded import has_shards, is_sharded
 from nnlo.torch_compat import get_metadata, keep_version, own_buffers, set_metadata
@@ -114,6 +122,13 @@ def write_tensors(model: nn.Module, tensors: Mapping[str, Tensor]) -> None:
                 setattr(owner, leaf, value.clone())
     for name in own.keys() & tensors.keys():
         _write_tensor(*find_owner(model, name), tensors[name])
+
+
+def write_changed_tensors(model: nn.Module, tensors: Mapping[str, Tensor]) -> None:
+    """As `write_tensors`, but only for the values that differ: a constant may be read-only, such as a mapped file."""
+    own = list_tensors(model)
+    unchanged = {name for name in own.keys() & tensors.keys() if are_identical(own[name], tensors[name])}
+    write_tensors(model, {name: tensor for name, tensor in tensors.items() if name not in unchanged})
 
 
 def _write_tensor(owner: nn.Module, name: str, value: Tensor) -> None:

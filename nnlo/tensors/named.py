@@ -178,6 +178,12 @@ def view_memory(data: Tensor) -> memoryview:
     return np.from_dlpack(data).data
 
 
+def is_plain_dense(tensor: Tensor) -> bool:
+    """Whether the tensor's type, shape and bytes say all about it, unlike a sparse or quantized tensor's."""
+    is_special = tensor.is_quantized or tensor.is_meta or tensor.layout is not torch.strided
+    return type(tensor) in (Tensor, nn.Parameter) and not is_special
+
+
 def compute_checksum(tensor: Tensor) -> int:
     """A CRC of the shape and the values."""
     return zlib.crc32(view_memory(as_bytes(tensor)), zlib.crc32(str(tuple(tensor.shape)).encode()))

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,14 +17,14 @@ from nnlo.logs import LOG, warn_once
 from nnlo.storage.io.earlier_best import keep_earlier_best
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.loading.hooks import ENTRIES_KEY, describe_entries, run_load_hooks
-from nnlo.tensors.module_state import encode_extra, list_tensors, read_extra, write_encoded_extra, write_tensors
-from nnlo.tensors.named import are_identical, list_persistent_buffers, saved_name
+from nnlo.tensors.module_state import encode_extra, list_tensors, read_extra, write_changed_tensors, write_encoded_extra
+from nnlo.tensors.named import list_persistent_buffers, saved_name
 from nnlo.tensors.structure import map_tensors
 from nnlo.training.callbacks import Callback, Logs
 from nnlo.training.history import History
 from nnlo.training.metric_monitor import make_monitor
 from nnlo.training.save_best import SaveBest
-from nnlo.training.score_rules import ScoreKeeper
+from nnlo.training.score_rules import BestWeights, ScoreKeeper
 from nnlo.training.stopping import EarlyStopping
 
 FLAG = "--restore-best-weights"
@@ -83,12 +84,15 @@ class BestWeightsRestorer(ScoreKeeper):
             LOG.warning("%s: %s", FLAG, "; ".join([fault, *kept]))
         saved.clear()
 
-    def list_best_files(self) -> list[Path]:
-        return self._list_final_files() if self._state and self._monitor.is_validation_metric else []
+    def find_best_weights(self) -> BestWeights | None:
+        if not (self._state and self._monitor.is_validation_metric):
+            return None
+        best = self._state["best"]
+        return BestWeights(self._monitor, best["value"], best["epoch"], self._load, partial(best.__setitem__, "value"))
 
-    def forget_validation_scores(self) -> None:
-        if self._monitor.is_validation_metric:
-            self._state = {}
+    def _load(self, model: nn.Module) -> None:
+        write_encoded_extra(model, self._state["extra"])
+        write_changed_tensors(model, self._state["tensors"])
 
     def _list_final_files(self) -> list[Path]:
         """Where a finished run has written its best weights, and this run will write its own."""
@@ -144,15 +148,12 @@ def restore_best(state: Mapping[str, Any], model: nn.Module, history: History, k
     """Load a state of `BestWeightsRestorer`. `kept` names further buffers that load hooks must not change."""
     write_encoded_extra(model, state["extra"])
     own = list_tensors(model)
-    buffers = {saved_name(name) for name, _ in model.named_buffers(remove_duplicate=False)}
     saved = state["tensors"]
     if lacking := sorted(list_persistent_buffers(model).keys() & own.keys() - saved.keys()):
         warn_once(
             f"{FLAG}: the best weights lack the buffer '{lacking[0]}', which training has created, so it keeps its "
             "last values: create it before the training"
         )
-    # A constant buffer may be read-only memory, such as a mapped file.
-    unchanged = {name for name in buffers & own.keys() & saved.keys() if are_identical(own[name], saved[name])}
-    write_tensors(model, {name: tensor for name, tensor in saved.items() if name not in unchanged})
+    write_changed_tensors(model, saved)
     run_load_hooks(model, state.get(ENTRIES_KEY), kept)
     history["best_weights"] = state["best"]

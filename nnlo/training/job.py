@@ -76,6 +76,7 @@ class Job:
         division: What the trial of this run, or of the run that it continues, has decided; None without a trial.
         whole_reason: Why one worker computes each split batch whole, and the cure; empty while batches are divided.
         stored_digest: The `Layout.digest` of the run that it resumes or replays.
+        stored_shapes: The `Layout.shapes_digest` of the run that it resumes, if the model has got that run's constants.
         keeps_pipeline: Whether a pipelined worker keeps its last update at a stop, and a single one its own buffers.
             False only in the replay of a record without the key `WHOLE_PIPELINE`.
         has_unseeded_order: Whether the stored run has read a `PyDataset` in the dataset's own order, with hooks that
@@ -119,6 +120,7 @@ class Job:
     division: Division | None = field(default=None, kw_only=True)
     whole_reason: str = ""
     stored_digest: str | None = None
+    stored_shapes: str | None = None
     keeps_pipeline: bool = True
     has_unseeded_order: bool = False
     tested_rank_batch: int | None = None

@@ -8,14 +8,19 @@ from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any
 
+from torch import nn
+
 from nnlo.errors import DataError
 from nnlo.logs import LOG
+from nnlo.model.weight_files import load_weights
 from nnlo.storage.io.atomic import atomic_write, remove_if_possible
 from nnlo.storage.io.weights import WeightFiles, write_keras, write_weights
+from nnlo.tensors.module_state import list_tensors, write_changed_tensors
+from nnlo.tensors.pt_files import read_pt
 from nnlo.training.callbacks import Logs
 from nnlo.training.metric_monitor import check_mode, make_monitor
 from nnlo.training.output_callback import OutputCallback
-from nnlo.training.score_rules import ScoreKeeper, ScoreRule
+from nnlo.training.score_rules import BestWeights, ScoreKeeper, ScoreRule
 
 _FLAG = "--save-best"
 
@@ -43,6 +48,7 @@ class SaveBest(OutputCallback, ScoreKeeper):
         self._mode = mode
         self.best = math.nan
         self.epoch = math.nan
+        self._is_rescored = False
         self._has_value = False
         self._has_finite_value = False
         self._interrupted: list[str] = []  # the prefixes of the files of earlier jobs, which this job replaces
@@ -123,13 +129,21 @@ class SaveBest(OutputCallback, ScoreKeeper):
     def describe_rule(self) -> ScoreRule:
         return ScoreRule.of(type(self).__name__, self._monitor.name, self._monitor.mode, self._paths)
 
-    def list_best_files(self) -> list[Path]:
-        return list(self._paths) if self._monitor.is_validation_metric else []
+    def find_best_weights(self) -> BestWeights | None:
+        if math.isnan(self.best) or not self._monitor.is_validation_metric:
+            return None
+        return BestWeights(self._monitor, self.best, self.epoch, self._load, self._set_score, may_be_newer=True)
 
-    def forget_validation_scores(self) -> None:
-        if self._monitor.is_validation_metric:
-            self.best = math.nan
-            self.epoch = math.nan
+    def _load(self, model: nn.Module) -> None:
+        state = read_pt(self.weights.pt)
+        if state.keys() <= list_tensors(model).keys():
+            write_changed_tensors(model, state)
+        else:  # the model has extra state, or a `state_dict` of its own
+            load_weights(model, self.weights.pt)
+
+    def _set_score(self, score: float) -> None:
+        self.best = score
+        self._is_rescored = True
 
     def on_test_end(self, logs: Logs) -> None:
         if self._monitor.is_validation_metric:
@@ -160,6 +174,9 @@ class SaveBest(OutputCallback, ScoreKeeper):
         if self._monitor.is_better(value, self.best):
             with self.manager.span_trace.span("saving"):
                 self._save(value, logs["epoch"])
+        elif self._is_rescored and value == self.best:  # the files were newer than the checkpoint
+            self.epoch = logs["epoch"]
+            self._is_rescored = False
 
     def _save(self, value: float, epoch: float) -> None:
         """Write the weights. If that fails, as on a full disk, training goes on, and the best value stays as it was."""

@@ -10,9 +10,11 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from torch import nn
+
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.training.callbacks import Callback
-from nnlo.training.metric_monitor import canonical_metric_name
+from nnlo.training.metric_monitor import MetricMonitor, canonical_metric_name
 from nnlo.training.recorder import split_metrics
 
 #: Keras' callbacks are joined into an object of either class, depending on whether one of them sees batches.
@@ -69,6 +71,26 @@ class FreshStart(NamedTuple):
     earlier: ScoreRule | None
 
 
+class BestWeights(NamedTuple):
+    """The weights with the best validation score so far, which a resumed run validates once more.
+
+    Attributes:
+        monitor: The metric of the score.
+        score: The score that the checkpoint has for them.
+        epoch: When they were validated.
+        load: Gives them to a module.
+        set_score: Makes another score count.
+        may_be_newer: Whether the saved run may have replaced them with better weights after its checkpoint.
+    """
+
+    monitor: MetricMonitor
+    score: float
+    epoch: float
+    load: Callable[[nn.Module], None]
+    set_score: Callable[[float], None]
+    may_be_newer: bool = False
+
+
 class ScoreKeeper(Callback):
     """A callback that compares each score with earlier ones."""
 
@@ -84,13 +106,16 @@ class ScoreKeeper(Callback):
         """After a resume, the rules within this callback that have not got a saved state."""
         return []
 
+    def find_best_weights(self) -> BestWeights | None:
+        """The weights that this callback keeps for their validation score; None if it has none that nnlo can read."""
+        return None
+
     def list_best_files(self) -> list[Path]:
         """The files that a new best score of a validation would replace."""
         return []
 
     def forget_validation_scores(self) -> None:
-        """Start anew if the scores are those of validations."""
-        raise NotImplementedError
+        """Start anew if the scores are those of validations. It is not called if there are `BestWeights`."""
 
 
 @contextmanager

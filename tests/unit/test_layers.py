@@ -82,7 +82,7 @@ READERS = {
     "nnlo.optimize.plan": {"_list_differences"},  # from the stored journal
     "nnlo.resolve.stored_model": {"_find_layout"},
     "nnlo.resume.checkpoint": {"__init__"},
-    "nnlo.roles.coordinator.controller": {"resume"},
+    "nnlo.roles.coordinator.controller": {"_compare_schedule"},
     "nnlo.roles.dispatch": {"make_coordinator"},  # the master that replays a record
     "nnlo.roles.server.pipelined_worker": {"_restore_batches"},
     "nnlo.training.replay": {"read_recorded_run"},

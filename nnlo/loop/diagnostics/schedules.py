@@ -1,4 +1,4 @@
-"""Warns of a prepared scheduler whose length does not fit a custom loop.
+"""Finds the schedulers of a custom loop that are not prepared, and warns of a length that does not fit the loop.
 
 The loop may step a scheduler for each batch, for several batches or for each epoch. So before the training, only a
 schedule with more steps than there are batches is known to be wrong. The others are judged by the steps they took.
@@ -6,14 +6,37 @@ schedule with more steps than there are batches is known to be wrong. The others
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import gc
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from nnlo.logs import LOG
 from nnlo.loop.handover import OPEN_END
+from nnlo.loop.objects import LoopObjects
 from nnlo.loop.roles.setup import Length
 from nnlo.loop.state import LoopState
 from nnlo.optim.scheduler_length import SchedulerLength, find_length
+from nnlo.optim.wrappers import drives_any
+from nnlo.torch_compat import has_scheduler
+
+
+def find_plateau_schedulers(objects: LoopObjects) -> list[ReduceLROnPlateau]:
+    """Return the plateau schedulers of the prepared optimizers. Call this before the training freezes the heap.
+
+    Unlike torch's other schedulers, they leave no mark on their optimizer, so only the garbage collector knows them.
+    """
+    plateaus = [item for item in gc.get_objects() if issubclass(type(item), ReduceLROnPlateau)]
+    return [plateau for plateau in plateaus if drives_any(plateau, objects.optimizers)]
+
+
+def has_unprepared_scheduler(objects: LoopObjects, plateaus: Iterable[ReduceLROnPlateau]) -> bool:
+    """Whether no checkpoint would hold one of the `plateaus`, or another scheduler of a prepared optimizer."""
+    for optimizer in filter(has_scheduler, objects.optimizers):
+        if not any(drives_any(part, [optimizer]) for part in objects.parts):
+            return True
+    return any(all(part is not plateau for part in objects.parts) for plateau in plateaus)
 
 
 @contextmanager

@@ -5,10 +5,12 @@ from __future__ import annotations
 from typing import Any
 
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 
+from nnlo.errors import OptionsError
 from nnlo.logs import announce
 from nnlo.loop.data.contents import find_differences
-from nnlo.loop.diagnostics.schedules import check_schedulers
+from nnlo.loop.diagnostics.schedules import check_schedulers, find_plateau_schedulers, has_unprepared_scheduler
 from nnlo.loop.epochs import PlainLoop
 from nnlo.loop.handover import Stage
 from nnlo.loop.logs import VALIDATION_PREFIX
@@ -17,7 +19,6 @@ from nnlo.loop.progress import Progress
 from nnlo.loop.roles.setup import Length
 from nnlo.reporting.tracking.client import has_open_run
 from nnlo.resume.checkpoint import describe_resume
-from nnlo.torch_compat import has_scheduler
 
 #: After this many steps in a row, the script is assumed to do the same in every step.
 _STREAK = 10
@@ -34,12 +35,19 @@ class StepWarnings:
         self._options = options
         self._verbose = verbose
         self._resumed: tuple[str, list[float | None]] | None = None  # on the first worker, until its first step
+        self._plateaus: list[ReduceLROnPlateau] | None = None  # with checkpoints, until the first backward pass
         self._equal_losses = 0
         self._synced_steps = range(0)
         self._micro_steps_at_validation: int | None = None
         self._watches_weights = not options.get("hogwild")
         self._after_step: tuple[int, list[list[float]]] | None = None  # `RoleDriver.resumes`, and the weights
         progress.on_start.append(self._check_start)
+        if options.get("checkpoint") or options.get("restore"):
+            self._plateaus = []  # a plain loop begins only within its first backward pass
+            progress.before_start.append(self._find_plateaus)
+
+    def _find_plateaus(self) -> None:
+        self._plateaus = find_plateau_schedulers(self._state.objects)
 
     def _check_start(self, length: Length) -> None:
         driver = self._driver
@@ -76,9 +84,10 @@ class StepWarnings:
             self._after_step = (self._driver.resumes, self._state.objects.sum_weights())
 
     def check_backward(self) -> None:
-        """Warn of lost changes to weights, a validation before the step, or an unprepared scheduler.
+        """Warn of lost changes to weights, or a validation before the step. `Run.backward` calls this first.
 
-        `Run.backward` calls this before each backward pass.
+        Raises:
+            OptionsError: If a scheduler is not prepared, and would start over in a resumed run.
         """
         objects = self._state.objects
         if self._after_step and self._after_step[0] == self._driver.resumes:  # else the server has changed them
@@ -95,10 +104,13 @@ class StepWarnings:
                 "the loop trains between a validation and the end of its step, so the weights that are kept as the "
                 "best are one step past the validated weights: validate after optimizer.step()"
             )
-        if "checkpoint" in self._options and not self._progress.micro_steps:
-            scheduled = [getattr(part, "optimizer", None) for part in objects.parts]
-            if any(has_scheduler(optimizer) and optimizer not in scheduled for optimizer in objects.optimizers):
-                self._warn("a scheduler is not prepared, so no checkpoint holds it: give it to run.prepare() too")
+        if (plateaus := self._plateaus) is not None:
+            self._plateaus = None
+            if has_unprepared_scheduler(objects, plateaus):
+                raise OptionsError(
+                    "a scheduler is not prepared, so no checkpoint holds it, and a resumed run would start its "
+                    "schedule over: pass it to run.prepare() too"
+                )
 
     def check_losses(self, losses: list[float]) -> None:
         """Warn if all workers' `losses` are equal for many steps in a row, a sign that they have the same batches."""

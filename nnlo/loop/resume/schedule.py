@@ -1,4 +1,4 @@
-"""Adapts the saved state of a custom loop to a script whose learning rates or schedulers have changed.
+"""Adapts the saved state of a custom loop to a script whose optimizer settings or schedulers have changed.
 
 A scheduler that only counts steps is replayed: the new scheduler is stepped as often as the saved scheduler was. A
 scheduler whose `step` needs arguments cannot be replayed, so it gets the saved counters with its new settings, and the
@@ -10,8 +10,10 @@ from __future__ import annotations
 import copy
 import inspect
 from collections.abc import Sequence
+from itertools import product
 from typing import Any, NoReturn
 
+import torch
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from nnlo.errors import OptionsError, describe_error
@@ -23,11 +25,17 @@ from nnlo.resume.schedule_changes import (
     describe_changes,
     find_other_count,
     find_other_rate,
+    find_other_settings,
     list_scheduled_keys,
     read_position,
+    refuse_finished,
 )
 from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.provenance import find_changed_params
 from nnlo.torch_compat import mark_stepped
+
+#: If a script switches on such a setting, torch expects the optimizer's state to have this entry.
+_NEEDED_STATE = {"amsgrad": "max_exp_avg_sq", "centered": "grad_avg", "momentum": "momentum_buffer"}
 
 
 class _Schedule:
@@ -42,6 +50,7 @@ class _Schedule:
         schedulers: The script's schedulers for the optimizer.
         states: The state that each of these schedulers is to get.
         changes: How the script differs from the checkpoint.
+        other_settings: The script's changed settings that no scheduler owns, for each group of the optimizer.
         is_delayed: Whether a changed scheduler sets the new rate only at its next step.
     """
 
@@ -77,6 +86,38 @@ class _Schedule:
             self._compare()
         if is_used and self._new_rates == self._old_rates:
             self._keep_saved_start(first_use)
+        self.other_settings = self._find_other_settings()
+
+    def _find_other_settings(self) -> list[dict[str, Any]]:
+        groups = self.optimizer.param_groups
+        names = find_changed_params(self._saved.initial_settings, self._objects.initial_settings)
+        cycles_momentum = any("max_momentum" in group for group in (*groups, *self._saved_groups))
+        scheduled = list_scheduled_keys(cycles_momentum) if self._saved_groups else []
+        return [
+            {key: value for key, value in group.items() if name_setting(number, key) in names and key not in scheduled}
+            for number, group in zip(self._groups, groups, strict=True)
+        ]
+
+    @property
+    def setting_changes(self) -> list[Change]:
+        """`other_settings`, for a message."""
+        return find_other_settings(self._saved.initial_settings, self._spell_other_settings())
+
+    def _spell_other_settings(self) -> dict[str, str]:
+        groups = zip(self._groups, self.other_settings, strict=True)
+        names = [name_setting(number, key) for number, settings in groups for key in settings]
+        return {name: self._objects.initial_settings[name] for name in names}
+
+    def take_other_settings(self) -> None:
+        """Give the saved optimizer the script's `other_settings`, and the state that they need."""
+        with self._objects.edit_saved_optimizer(self._saved.objects, self._number):
+            for group, settings in zip(self.optimizer.param_groups, self.other_settings, strict=False):
+                switched_on = [key for key in _NEEDED_STATE if settings.get(key) and not group.get(key)]
+                group.update(settings)
+                for key, parameter in product(switched_on, group["params"]):
+                    if state := self.optimizer.state.get(parameter):
+                        state.setdefault(_NEEDED_STATE[key], torch.zeros_like(parameter))
+        self._saved.objects["initial_settings"] = self._saved.initial_settings | self._spell_other_settings()
 
     def _has_trained_rates(self, first_use: OptimizerUse, is_used: bool) -> bool:
         """Whether `_new_rates` are rates that a training has reached, and so say nothing about the script."""
@@ -232,24 +273,31 @@ def _counts_steps(scheduler: Any) -> bool:
 
 
 def follow_script(objects: LoopObjects, saved: SavedScript) -> None:
-    """Replace the rates and schedulers in a worker's saved state by the script's, where these have changed.
+    """Replace the optimizers' settings and the schedulers in a worker's saved state, where the script's differ.
 
     Args:
         objects: The script's objects, before anything is loaded into them.
         saved: A result of `ScriptStates.read`.
 
     Raises:
-        OptionsError: If a new schedule cannot be taken to the saved step.
+        OptionsError: If a new schedule cannot be taken to the saved step, or a finished run had other settings.
     """
     saved_classes = [class_name for class_name, _ in saved.objects["optimizers"]]
     if saved_classes != [type(optimizer).__name__ for optimizer in objects.first_optimizers]:
         return  # loading refuses other optimizers
     schedules = [_Schedule(objects, saved, number) for number in range(len(objects.first_optimizers))]
+    if saved.is_finished:
+        if differences := [change for one in schedules for change in (*one.changes, *one.setting_changes)]:
+            refuse_finished("restore", describe_changes(differences))
+        return
     changed = [schedule for schedule in schedules if schedule.changes]
+    for schedule in schedules:
+        if schedule.changes:
+            schedule.follow()
+        if any(schedule.other_settings):
+            schedule.take_other_settings()
     if not changed:
         return
-    for schedule in changed:
-        schedule.follow()
 
     # The saved list of objects gets the script's schedulers, at the script's places.
     others = saved.list_non_schedulers()

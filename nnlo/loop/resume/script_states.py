@@ -15,6 +15,7 @@ from operator import add
 
 from nnlo.combinations import DIVIDED_STATE, OTHER_CHECKPOINT, refuse
 from nnlo.logs import LOG
+from nnlo.loop.data.contents import find_differences
 from nnlo.loop.distributed.checkpoints import load_shards
 from nnlo.loop.optimizer_state import read_saved_groups
 from nnlo.loop.resume.saved_script import SavedScript
@@ -24,6 +25,7 @@ from nnlo.loop.values import digest_tree, has_changed_values
 from nnlo.migrations.added_parameters import check_optimized_names
 from nnlo.migrations.loop_state import WorkerReader, upgrade_script_state
 from nnlo.resume.checkpoint import RestoredCheckpoint
+from nnlo.resume.schedule_changes import refuse_finished
 from nnlo.resume.state import WorkerState
 from nnlo.roles.context import RankContext
 from nnlo.roles.validation.model import write_weights
@@ -181,10 +183,9 @@ def load_script_state(state: LoopState, context: RankContext, saved: SavedScript
     check_optimized_names(module, saved.objects, trains_on=not saved.is_finished)
     state.values.load_state_dict(saved.loop)  # already here, since the function of a LambdaLR may read `run.state`
     saved.rates = [_read_saved_rate(optimizer) for _, optimizer in saved.objects["optimizers"]]
-    if not saved.is_finished:
-        follow_script(state.objects, saved)
-    if saved.is_first_worker:
-        state.objects.warn_of_other_settings(saved.objects)
+    if saved.is_finished and (names := find_differences(saved.contents, state.contents)):
+        refuse_finished("restore", f"the saved run had other training data ({names[0]} differs)")
+    follow_script(state.objects, saved)
     state.load_state_dict(saved.loop)
     state.iterators.load_state_dict(saved.position, saved.all_passes, saved.has_same_workers)
     state.epoch = saved.epochs

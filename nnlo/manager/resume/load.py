@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+from itertools import chain
 from pathlib import Path
 
 from nnlo.errors import DataError, OptionsError, TrainingError
@@ -9,18 +12,20 @@ from nnlo.logs import LOG
 from nnlo.manager.outputs import ResultWriter, prepare_exports
 from nnlo.manager.rank_zero import RunState
 from nnlo.manager.result import load_result
-from nnlo.manager.resume.old_scores import warn_of_outdated_stop
 from nnlo.manager.setup.instances import keep_finished_state
 from nnlo.migrations.chosen_steps import upgrade_steps
 from nnlo.reporting.files import OutputFiles
 from nnlo.resume.checkpoint import RestoredCheckpoint, catch_malformed_checkpoint
-from nnlo.resume.fingerprint import check_fingerprint, fingerprint
+from nnlo.resume.fingerprint import check_fingerprint, fingerprint, has_other_validation
+from nnlo.resume.schedule_changes import describe_changes, find_other_settings, refuse_finished
 from nnlo.roles.attributes import AttributeWatcher
 from nnlo.roles.context import RankContext
+from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.runtime.status import read_status
 from nnlo.storage.checkpoint.store import CheckpointStore, find_latest_checkpoint, list_checkpoints
 from nnlo.storage.io.atomic import merge_write_errors
 from nnlo.training.best_weights import find_saved_best
+from nnlo.training.callbacks import Callback, CallbackList
 from nnlo.training.history import History
 from nnlo.training.job import Job
 
@@ -50,7 +55,13 @@ def open_checkpoint_folder(folder: Path, source: Path | None, overwrite: bool) -
 
 
 def load_checkpoint(
-    source: Path, job: Job, context: RankContext, files: OutputFiles | None, overwrite: bool, state: RunState
+    source: Path,
+    job: Job,
+    context: RankContext,
+    files: OutputFiles | None,
+    overwrite: bool,
+    state: RunState,
+    callbacks: Sequence[Callback],
 ) -> RestoredCheckpoint | None:
     """Read the checkpoint to resume from, on rank 0.
 
@@ -61,6 +72,7 @@ def load_checkpoint(
         files: The job's output files.
         overwrite: Whether the user allows it to replace the files of another run.
         state: The manager. With `keeps_result`, it gets a finished training's history, and the model its weights.
+        callbacks: The job's callbacks.
 
     Returns:
         The checkpoint; None if `--restore auto` finds none.
@@ -68,7 +80,8 @@ def load_checkpoint(
     Raises:
         DataError: If there is no checkpoint that can be read.
         Finished: In `fit`, if there is nothing left to train.
-        OptionsError: If the checkpoint is that of another job, or the output files are those of another run.
+        OptionsError: If the checkpoint is that of another job, or of a finished run with other data or settings; or
+            if the output files are those of another run.
     """
     saved = find_latest_checkpoint(source)
     if saved is None and job.config.checkpoints.is_auto_restore:
@@ -79,11 +92,14 @@ def load_checkpoint(
     own = fingerprint(job, context.layout, context.train_data, context.provenance, as_earlier=True)
     own["shuffle_buffer"] = job.config.data.shuffle_buffer  # to compare with the settings of the stored order
     with catch_malformed_checkpoint(saved.folder):
-        check_fingerprint(source, upgrade_steps(saved.fingerprint, job.counts_updates), own, job.algorithm)
+        earlier = upgrade_steps(saved.fingerprint, job.counts_updates)
+        differences = check_fingerprint(source, earlier, own, job.algorithm)
         restored = RestoredCheckpoint(saved, job.counts_updates or job.counts_batches)
     state.warnings.prepend(restored.read_warnings())
     if reason := restored.finished_reason(job):
-        warn_of_outdated_stop(restored, context.provenance)
+        if not job.config.is_trial:  # whose finished training is run again
+            for difference in chain(differences, _list_other_settings(restored, job, context, callbacks)):
+                refuse_finished(f"--restore {source}", difference)
         lacks_best = job.config.training.restore_best_weights and not find_saved_best(restored.record.callbacks)
         if lacks_best and not job.config.is_trial:
             LOG.warning("--restore-best-weights has no effect, since the finished run has not kept its best weights")
@@ -102,10 +118,27 @@ def load_checkpoint(
             state.guard.report(state=restored.record.outcome, checkpoint=saved.folder.name, exit_code=0)
         job.kind.end_finished_run(f"{saved.folder}: {reason}")
         return restored
+    for difference in differences:
+        LOG.warning("--restore %s: %s", source, difference)
     if files and not overwrite and restored.history.get("trial") != files.trial_name:
         files.overwrite = False
         files.check()
     return restored
+
+
+def _list_other_settings(
+    restored: RestoredCheckpoint, job: Job, context: RankContext, callbacks: Sequence[Callback]
+) -> Iterator[str]:
+    """The differences that a run may go on with silently, but that would have given a finished run another result."""
+    if has_other_validation(restored.provenance, context.provenance):
+        yield "the saved run had other validation data, or another order of them"
+    changes = find_other_settings(restored.provenance.get("settings", {}), context.provenance["settings"])
+    if not job.kind.is_loop:  # a loop's workers compare its optimizers, in `follow_script`
+        controller = TrainingController(job, replace(context, restored=restored), CallbackList(callbacks), lambda: 0)
+        controller.note_schedule()
+        changes += controller.list_changes(restored)
+    if changes:
+        yield describe_changes(changes)
 
 
 def _restore_attributes(watcher: AttributeWatcher, changes: dict[str, str]) -> None:

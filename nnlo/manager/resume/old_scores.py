@@ -4,34 +4,27 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
+from functools import partial
 from pathlib import Path
 
+from torch import nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
+from nnlo.io_errors import suppress_bad_file
 from nnlo.logs import LOG
-from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.resume.checkpoint import RestoredCheckpoint
-from nnlo.resume.fingerprint import ValidationChange, compare_validation
+from nnlo.resume.fingerprint import has_other_validation
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Coordinator
 from nnlo.roles.coordinator.checkpointer import keep_best_monitor
-from nnlo.storage.checkpoint.store import CheckpointStore
+from nnlo.storage.checkpoint.store import CheckpointStore, SavedCheckpoint
 from nnlo.storage.io.earlier_best import keep_earlier_best
-from nnlo.storage.provenance import Provenance
 from nnlo.training.callbacks import Callback
 from nnlo.training.job import Job
-from nnlo.training.score_rules import FreshStart, ScoreKeeper, ScoreRule, find_scored_metrics
-from nnlo.training.stopping import EarlyStopping
+from nnlo.training.score_rules import BestWeights, FreshStart, ScoreKeeper, ScoreRule, find_scored_metrics
 
-
-def warn_of_outdated_stop(restored: RestoredCheckpoint, provenance: Provenance) -> None:
-    """Warn if the patience of a finished run has run out on other validation data."""
-    if not restored.record.stop_reason.startswith(f"{EarlyStopping.flag} val_"):
-        return
-    change = compare_validation(restored.provenance, provenance)
-    if change is not ValidationChange.NONE:
-        data = "other validation data" if change is ValidationChange.PROVEN else "validation data that may differ"
-        LOG.warning("--restore: the saved run stopped early on %s: to go on, give another patience", data)
+#: What rounding may change in a score, as on another number of ranks.
+_TOLERANCE = 1e-4
 
 
 def warn_of_fresh_starts(fresh_starts: Iterable[FreshStart]) -> None:
@@ -48,45 +41,74 @@ def warn_of_fresh_starts(fresh_starts: Iterable[FreshStart]) -> None:
 
 
 def review_old_scores(coordinator: Coordinator, context: RankContext, callbacks: Sequence[Callback]) -> None:
-    """Once all state is restored, forget the scores of other metrics and of other validation data, with warnings."""
+    """Once all state is restored, forget the scores of other metrics, and validate the best weights once more.
+
+    Scores without weights, as those of a patience, are forgotten if the validation has changed. Where no best weights
+    show whether it has, the fingerprint of the validation data decides.
+    """
     restored = context.restored
     if restored is None:
         return
     warn_of_fresh_starts(_review_keep_best(coordinator, context, restored))
     warn_of_fresh_starts(_review_plateaus(coordinator, restored))
-    if "validation" not in context.provenance:
+    if context.val_data is None or coordinator.job.config.is_trial:  # a search compares its data itself
         return
-    change = compare_validation(restored.provenance, context.provenance)
-    if change is not ValidationChange.PROVEN:
-        _warn_of_other_batch(coordinator.job, restored.provenance, context.provenance)
-    if change is ValidationChange.NONE:
-        return
-    keepers = [callback for callback in callbacks if isinstance(callback, ScoreKeeper)]
-    keeps_best_by_validation = restored.record.best_metric.startswith("val_")
-    best_files = _list_best_checkpoint(coordinator.job) if keeps_best_by_validation else []
-    for keeper in keepers:
-        best_files += keeper.list_best_files()
-    # Also if the scores are kept: on other data, a better score need not mean better weights.
-    copies = keep_earlier_best(best_files)
-
-    if change is ValidationChange.PROVEN:
-        parts = ["the saved run had other validation data, so the best score and the patience start anew"]
-        if keeps_best_by_validation:
-            coordinator.checkpointer.best = math.nan
-        for keeper in keepers:
-            keeper.forget_validation_scores()
-        for config in coordinator.controller.schedulers:
-            if isinstance(config.scheduler, ReduceLROnPlateau) and config.follows_validation:
-                _reset_plateau(config.scheduler)
+    keepers = [(keeper, keeper.find_best_weights()) for keeper in callbacks if isinstance(keeper, ScoreKeeper)]
+    verdicts = [_rescore(coordinator, best) for _, best in keepers if best]
+    by_validation = restored.record.best_metric.startswith("val_") and not math.isnan(coordinator.checkpointer.best)
+    is_rescored = by_validation and _rescore_checkpoint(coordinator, context)
+    if True in verdicts:
+        cause = "the best weights have another validation score than in the saved run: the new score counts, and"
+    elif False not in verdicts and has_other_validation(restored.provenance, context.provenance):
+        cause = "the saved run had other validation data, or another order of them:"
     else:
-        parts = [
-            "the validation data may differ from those of the saved run, or only have another order or container, so "
-            "the best score and the patience are kept: if they do differ, begin a new run from its weights (--weights)"
-        ]
-    parts += copies
-    if context.train_data.held_out:
-        parts.append("--train-split may now hold out samples that were trained on: give the data in their old order")
-    LOG.warning("--restore: %s", "; ".join(parts))
+        return
+
+    if by_validation and not is_rescored:
+        coordinator.checkpointer.best = math.nan
+    copies = []
+    for keeper in (keeper for keeper, best in keepers if best is None):
+        copies += keep_earlier_best(keeper.list_best_files())
+        keeper.forget_validation_scores()
+    for config in coordinator.controller.schedulers:
+        if isinstance(config.scheduler, ReduceLROnPlateau) and config.follows_validation:
+            _reset_plateau(config.scheduler)
+    LOG.warning("--restore: %s", "; ".join([f"{cause} any patience starts anew", *copies]))
+
+
+def _rescore(coordinator: Coordinator, best: BestWeights) -> bool | None:
+    """Validate the best weights, and let a changed score count. Returns whether the validation differs, if known."""
+    score = coordinator.validation.score_weights(best.load, best.epoch).get(best.monitor.name)
+    if score is None:  # the metric is not one of a single model
+        return None
+    if math.isclose(score, best.score, rel_tol=_TOLERANCE):
+        return False
+    best.set_score(score)
+    return None if best.may_be_newer and best.monitor.is_better(score, best.score) else True
+
+
+def _rescore_checkpoint(coordinator: Coordinator, context: RankContext) -> bool:
+    """Validate the checkpoint that --keep-best keeps; returns whether there is one.
+
+    Its score says nothing about the validation, since asynchronous updates may have followed the validated weights.
+    """
+    monitor = keep_best_monitor(coordinator.job, context)
+    for folder in _list_best_checkpoint(coordinator.job):
+        with suppress_bad_file(folder):
+            master = RestoredCheckpoint(SavedCheckpoint(folder)).master
+            break
+    else:
+        return False
+    assert monitor is not None
+    weights = master.weights | ({} if master.average is None else {"vector": master.average})
+    checkpointer = coordinator.checkpointer
+
+    def load(module: nn.Module) -> None:
+        coordinator.validation.model.load_state_dict(weights)
+
+    set_score = partial(setattr, checkpointer, "best")
+    _rescore(coordinator, BestWeights(monitor, checkpointer.best, master.epochs_closed, load, set_score))
+    return True
 
 
 def _review_keep_best(coordinator: Coordinator, context: RankContext, restored: RestoredCheckpoint) -> list[FreshStart]:
@@ -130,22 +152,3 @@ def _list_best_checkpoint(job: Job) -> list[Path]:
     folder = job.config.checkpoints.checkpoint
     name = folder and CheckpointStore(folder).best_name()
     return [folder / name] if folder and name else []
-
-
-def _warn_of_other_batch(job: Job, saved: Provenance, current: Provenance) -> None:
-    """Warn if validation batches have another size, unless the loss is known to be a mean over samples."""
-    step = job.loss.step
-    if job.loss.reduction is LossReduction.MEAN and not step.function(validates=True):
-        return
-    if "validation" in saved:
-        size = saved["validation"]["batch"]
-        is_changed = size != current["validation"]["batch"]
-    else:  # up to version 0.9.0, which validated files in batches of up to 256
-        size = 256
-        is_changed = bool(job.val_files) and job.config.data.val_batch != size
-    if is_changed:
-        LOG.warning(
-            "--restore: the validation batches have another size than in the saved run: if the loss is no mean over "
-            "samples, val_loss cannot be compared with its earlier values: %s",
-            f"validate in batches of {size} (--val-batch)" if size else "drop --val-batch",
-        )

@@ -1,9 +1,9 @@
-"""What a job takes over from an earlier run before its model is built: the seed, the scale and a loader's generator."""
+"""What a job takes over from an earlier run before its set-up: the seed, the scale, constants and a generator."""
 
 from __future__ import annotations
 
 import base64
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import asdict, replace
 from functools import partial
@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 import torch
+from torch import nn
 from torch.utils.data import DataLoader
 
 from nnlo.comm.agreement import all_gather_object, run_and_broadcast, run_on_all, run_on_rank_zero
@@ -21,7 +22,10 @@ from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.io_errors import suppress_bad_file
 from nnlo.migrations.chosen_steps import keep_recorded_steps, upgrade_steps
 from nnlo.model.global_batch.gathered_loss import Division
+from nnlo.resume.checkpoint import catch_malformed_checkpoint
+from nnlo.resume.constants import describe_constants, find_other_constants, read_constants, write_constants
 from nnlo.resume.fingerprint import SEEDED_BATCHES
+from nnlo.roles.broadcast import broadcast_state
 from nnlo.storage.checkpoint.store import SavedCheckpoint, list_checkpoints
 from nnlo.training.job import Job
 from nnlo.training.replay import WHOLE_PIPELINE, read_recorded_run
@@ -65,6 +69,42 @@ async def follow_earlier_run(transport: Transport, job: Job, cleanup: ExitStack)
         earlier = keep_recorded_steps(earlier, recorded)
     job = await _align_generators(transport, job, earlier, cleanup)
     return await run_on_all(transport, partial(job.scaled, earlier))
+
+
+async def take_over_constants(transport: Transport, job: Job, module: nn.Module) -> Job:
+    """Give every rank's model the frozen weights and constant buffers of the run that the job resumes, if any.
+
+    Returns the job with `stored_shapes`. Every rank must call this. Raises DataError if the constants are damaged.
+    """
+    source = job.config.checkpoints.source
+    if source is None:
+        return job
+    stored = await run_and_broadcast(transport, partial(_describe_constants, source))
+    if not stored:
+        return job
+    differing = await all_gather_object(transport, find_other_constants(module, stored))
+    if names := {name for own in differing for name in own}:
+        constants = await run_on_rank_zero(transport, partial(_read_constants, source, names))
+        constants = await broadcast_state(transport, constants, transport.rank == 0)
+        await run_on_all(transport, partial(write_constants, module, constants))
+    return replace(job, stored_shapes=stored["shapes"])
+
+
+def _describe_constants(source: Path) -> dict[str, Any]:
+    for folder in reversed(list_checkpoints(source)):
+        with suppress_bad_file(folder):
+            return describe_constants(SavedCheckpoint(folder))
+    return {}
+
+
+def _read_constants(source: Path, names: Collection[str]) -> dict[str, torch.Tensor]:
+    """Read them from the latest checkpoint in which they are intact: the checkpoints of a run have the same."""
+    *later, oldest = reversed(list_checkpoints(source))
+    for folder in later:
+        with suppress_bad_file(folder), catch_malformed_checkpoint(folder):
+            return read_constants(SavedCheckpoint(folder), names)
+    with catch_malformed_checkpoint(oldest):
+        return read_constants(SavedCheckpoint(oldest), names)
 
 
 async def _align_generators(

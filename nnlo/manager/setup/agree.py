@@ -163,7 +163,9 @@ async def _agree_on_layout(
     """
     changes = await _merge_changes(transport, job, plan, module, facts.changes)
     layout = await run_on_all(transport, partial(Layout.of, module, changes))
-    if job.stored_digest and job.stored_digest != layout.digest:
+    if job.stored_shapes == layout.shapes_digest:  # a constant that differs has changed, and the workers have saved it
+        layout = replace(layout, earlier_digest=job.stored_digest)
+    elif job.stored_digest and job.stored_digest != layout.digest:
         layout = adopt_earlier_layout(module, changes, layout, job.stored_digest, warns=transport.rank == 0)
     if job.stored_digest:
         earlier = await _merge_changes(transport, job, plan, module, facts.earlier_changes or facts.changes)

@@ -161,9 +161,9 @@ class ReportingCallback(WeightKeeper):
 
     @property
     def _is_ending(self) -> bool:
-        """Whether a rule or a callback has stopped the training, and not the search or a signal."""
+        """Whether a rule or a callback has stopped the training, and not the search or its time limit."""
         manager = self.manager
-        is_cut_short = self._has_verdict or manager.signals.caught or manager.stop_reason == TIMED_OUT
+        is_cut_short = self._has_verdict or manager.stop_reason == TIMED_OUT
         return bool(manager.stop_training) and not is_cut_short
 
     def _apply(self, verdict: EpochVerdict) -> None:

@@ -29,6 +29,7 @@ from nnlo.errors import (
 )
 from nnlo.logs import LOG, announce, warn_once
 from nnlo.resume.callback_states import save_callback_states
+from nnlo.resume.constants import ConstantsFile
 from nnlo.resume.fingerprint import fingerprint
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.checkpoint_timing import CheckpointTiming
@@ -100,6 +101,8 @@ class Checkpointer:
         self._is_only_for_best = False  # whether the checkpoint under way is dropped unless it is the best
         self._draft: CheckpointDraft | None = None
         self._log = HistoryLog(RECORD_FILE, options.keep)
+        restored = self.context.restored.checkpoint if self.context.restored else None
+        self._constants = self._store and ConstantsFile(self.context.module, self.context.layout, restored)
         self._about: dict[str, Any] = {}
         self._at_end = False  # whether the checkpoint under way is written at the end of an epoch
         self._is_last = False  # whether the job ends with it
@@ -247,6 +250,9 @@ class Checkpointer:
             deferred = self.validation.defer() if preempting else None
             self._at_end &= deferred is None
             self._add(MASTER_FILE, {**tree, "validation": deferred})
+            assert self._constants is not None and self._draft is not None
+            with self.transport.trace.span("saving"):
+                self._about |= self._constants.write(self._draft)
         self._may_be_best = False
         self._is_asked_for = False
         if not self._is_only_for_best:

@@ -22,7 +22,12 @@ from nnlo.optim.scheduler_config import SchedulerConfig
 from nnlo.optim.schedules import Plateau
 from nnlo.resume import fit_schedule
 from nnlo.resume.checkpoint import RestoredCheckpoint
-from nnlo.resume.schedule_changes import Change, describe_changes, describe_start, list_scheduled_keys
+from nnlo.resume.schedule_changes import (
+    Change,
+    describe_changes,
+    describe_start,
+    list_scheduled_keys,
+)
 from nnlo.roles.attributes import AttributeWatcher
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control
@@ -381,6 +386,26 @@ class TrainingController:
         ]
         in_optimizer = adapter_of(self._context.module).describe_rate_schedule(self._job)
         self._schedule = {"rates": rates, "schedulers": starts, "in_optimizer": in_optimizer}
+        self._schedule["settings"] = fit_schedule.spell_settings(groups)
+
+    def list_changes(self, restored: RestoredCheckpoint) -> list[Change]:
+        """How the schedule and the optimizer's settings differ from the saved run's. May raise OptionsError."""
+        assert self._schedule is not None
+        changes, _ = self._compare_schedule(restored)
+        changes += fit_schedule.find_formula_changes(self._job, restored, self._schedule)
+        return changes + fit_schedule.find_setting_changes(restored, self._schedule)
+
+    def _compare_schedule(self, restored: RestoredCheckpoint) -> tuple[list[Change], bool]:
+        """What makes the saved rates void, and whether a scheduler of the script has gone on since the run began."""
+        state = restored.master.controller
+        groups = self.idle.optimizer.param_groups if self.schedulers else []
+        upgrade_fit_schedule(restored, self._job, self._context, self._schedule, self.schedulers, groups)
+        fit_schedule.check_scaled_rate(restored, self._schedule)
+        is_used = self._job.instances is not None and fit_schedule.has_used_scheduler(state, self._schedule)
+        changes = fit_schedule.find_changes(
+            self._job, state, self._schedule, self.schedulers, self._watches_callbacks, is_used
+        )
+        return changes, is_used
 
     def state_dict(self) -> Tree:
         """The controller's part of a checkpoint. The keys are part of the file format."""
@@ -431,12 +456,7 @@ class TrainingController:
             self.load_state_dict(state)
             return
         groups = self.idle.optimizer.param_groups if self.schedulers else []
-        upgrade_fit_schedule(restored, self._job, self._context, self._schedule, self.schedulers, groups)
-        fit_schedule.check_scaled_rate(restored, self._schedule)
-        is_used = self._job.instances is not None and fit_schedule.has_used_scheduler(state, self._schedule)
-        changes = fit_schedule.find_changes(
-            self._job, state, self._schedule, self.schedulers, self._watches_callbacks, is_used
-        )
+        changes, is_used = self._compare_schedule(restored)
         first_use = self._use.read_first(state["optimizer_use"])
         if self._use.is_since(first_use) and (self._saved_start or not changes):
             self._first_use = first_use  # for later checkpoints, with which the script may have new objects again

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import replace
 
 import torch
@@ -10,6 +11,7 @@ from torch import Tensor, nn
 
 from nnlo.adapter import adapter_of
 from nnlo.tensors.flat import Arena, FlatModel, Layout
+from nnlo.tensors.module_state import keep_state
 from nnlo.tensors.named import as_real, find_parameter
 from nnlo.tensors.ownership import ModelTurn
 from nnlo.tensors.placement import device_of
@@ -72,6 +74,16 @@ class ValidationModel:
 
     def load_state_dict(self, state: dict[str, Tensor]) -> None:
         self._flat.load(**state)
+
+    @contextmanager
+    def keep_weights(self) -> Iterator[None]:
+        """A context after which the module has the tensors of its layout and its extra state back."""
+        weights = {name: tensor.clone() for name, tensor in self.state_dict().items()}
+        with keep_state(self.module, ()):
+            try:
+                yield
+            finally:
+                self.load_state_dict(weights)
 
 
 def write_weights(module: nn.Module, layout: Layout, weights: Mapping[str, Tensor]) -> None:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Protocol, TypeAlias
 
-from torch import Tensor
+from torch import Tensor, nn
 
 from nnlo.adapter import adapter_of
 from nnlo.comm.background import run_now
@@ -374,6 +374,18 @@ class ValidationScheduler:
         if validator.is_exclusive:
             return self._transport.run_exclusive(work, "validation", cost)
         return self._transport.offload(work, "validation", cost)
+
+    def score_weights(self, load: Callable[[nn.Module], None], epoch: float) -> dict[str, float]:
+        """Validate stored weights before the training goes on; the model keeps its own.
+
+        Args:
+            load: Gives the module those weights.
+            epoch: When the weights were first validated.
+        """
+        samples = round(epoch * self.epoch_samples)
+        self.validator.locate = partial(self._locator.at, self._job.schedule_epoch(samples, self.epoch_samples))
+        with self.model.keep_weights():
+            return self.validator.score_alone(load)
 
     @property
     def can_defer(self) -> bool:

@@ -165,6 +165,12 @@ class Validator:
         """The mean loss and metrics, with the prefix val_; those on the training samples are in "training_set"."""
         return run_steps(self.evaluate_in_steps(with_training_set))
 
+    def score_alone(self, load: Callable[[nn.Module], None]) -> dict[str, float]:
+        """The val_ loss and metrics of the weights that `load` gives the module, which then gets its own back."""
+        with preserve_state(self._module):
+            load(self._module)
+            return run_steps(self._validate(self._module, None))
+
     def evaluate_in_steps(
         self, with_training_set: bool, sharing: Sharing | None = None
     ) -> Generator[int, None, dict[str, Any]]:

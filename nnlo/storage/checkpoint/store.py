@@ -4,6 +4,7 @@
     BASE/000012/master.safetensors    one file for each rank that has something to keep
     BASE/000012/worker-1.safetensors
     BASE/000012/shard-1.safetensors   a worker's part of a sharded model and its optimizer (see `shards`)
+    BASE/000012/constants.safetensors frozen weights and constant buffers, if any (see `nnlo.resume.constants`)
     BASE/000012/history.jsonl         the epochs and validations (see `history_log`); in format 1 the record has them
     BASE/best                         the name of the best checkpoint, if one is to be kept
     BASE/status.json                  how the run is doing, or how it ended (see `nnlo.runtime.status`)
@@ -150,6 +151,15 @@ class CheckpointDraft:
             os.link(source, self.folder / source.name)
         except OSError:
             return False
+        return True
+
+    def share(self, earlier: SavedCheckpoint, name: str) -> bool:
+        """Take over a file of an earlier checkpoint as it is; returns False if `link` fails, or its size is wrong."""
+        file_info = earlier.manifest["files"][name]
+        source = earlier.folder / name
+        if not (os.path.isfile(source) and os.path.getsize(source) == file_info["bytes"] and self.link(source)):
+            return False
+        self._files[name] = file_info
         return True
 
     def append(self, name: str, data: bytes, file_info: Mapping[str, Any]) -> None:

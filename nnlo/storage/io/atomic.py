@@ -35,6 +35,11 @@ def is_disk_full(error: BaseException | None) -> bool:
     return isinstance(error, OSError) and error.errno in _FULL_DISK
 
 
+def names_full_disk(message: str) -> bool:
+    """As `is_disk_full`, for an error of which only the text is known."""
+    return any(os.strerror(code) in message for code in _FULL_DISK)
+
+
 def unwritable_folder_error(subject: str, error: OSError, advice: str) -> NnloError:
     """The error for a folder that cannot be written before a run begins: wrong use, unless the disk is at fault."""
     if found := find_io_error(error):
@@ -74,7 +79,7 @@ def try_overwrite(write: Callable[[], object]) -> WriteError | None:
     A full disk may have room for only one version. So there is a second attempt, with the earlier files in memory.
     """
     error = try_write(write)
-    is_full = error and any(os.strerror(code) in str(error.reason) for code in _FULL_DISK)  # safetensors has only text
+    is_full = error and names_full_disk(str(error.reason))  # safetensors has only text
     if error and is_full and (earlier := list(filter(os.path.isfile, error.paths))):
         with ExitStack() as stack:
             for path in earlier:

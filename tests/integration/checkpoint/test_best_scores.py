@@ -24,7 +24,7 @@ from tests.support.stateful_generators import record_warnings
 X = torch.randn(40, 4, generator=torch.Generator().manual_seed(0))
 Y = X.sum(1, keepdim=True)
 OTHER = "other validation data"
-MAY_DIFFER = "the validation data may differ"
+RESCORED = "the new score counts"
 OPTIONS = {"loss": "mse", "optimizer": "sgd", "lr": 0.05, "batch": 40, "split_batches": True, "verbose": False}
 NAMED = {"output": "out", "trial_name": "t"}
 
@@ -84,23 +84,33 @@ def test_only_changed_buffers_are_written():
     assert model.running_var._version == version
 
 
-def test_all_scores_start_anew_and_the_earlier_files_stay(caplog):
+def test_the_best_weights_get_a_new_score_and_the_patience_starts_anew(caplog):
     options = {"restore_best_weights": True, "save_best": "val_loss", "keep_best": "val_loss", **NAMED}
     options["early_stopping"] = "val_loss,<,2"
     options["scheduler"] = lambda optimizer: torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, patience=2)
     assert len(fit((X, -Y), 7, **options)["epochs"]) == 3
-    assert len(fit((X, 9 * Y), 7, **options)["epochs"]) == 3
-    assert "give another patience" in caplog.text
-    caplog.clear()
+    with pytest.raises(OptionsError, match=OTHER):
+        fit((X, 9 * Y), 7, **options)
     options["early_stopping"] = "val_loss,<,3"
     history = fit((X, 9 * Y), 7, **options)
-    assert caplog.text.count(OTHER) == 1
+    assert caplog.text.count(RESCORED) == 1
     assert history["best_weights"]["epoch"] == 7
     assert SavedCheckpoint(Path("cp", Path("cp/best").read_text().strip())).manifest["epoch"] == 7
-    SavedCheckpoint(Path("cp/earlier1_000001")).verify()
     for ending in ("best", "weights"):
-        assert_weights(f"out/earlier1_*_{ending}.pt", 1)
-        assert_weights(f"out/[!e]*_{ending}.pt", 7)
+        assert_weights(f"out/*_{ending}.pt", 7)
+
+
+@pytest.mark.parametrize("split_batches", [True, False])
+def test_best_weights_that_are_still_the_best_stay_with_their_new_score(split_batches):
+    saver = SaveBest()
+    options = {"restore_best_weights": True, "split_batches": split_batches, **NAMED}
+    first = fit((X, -Y), 2, callbacks=[SaveBest()], **options)
+    history = fit((X, -2 * Y), 4, callbacks=[saver], **options)
+    score = (train_plainly(1)(X) + 2 * Y).square().mean().item()
+    assert history["best_weights"] == first["best_weights"] | {"value": pytest.approx(score)}
+    assert (saver.best, saver.epoch) == (pytest.approx(score), 1)
+    assert history["epochs"][-1]["loss"] == pytest.approx((train_plainly(3)(X) - Y).square().mean().item())
+    assert_weights("out/*_best.pt", 1)
 
 
 class Stream(torch.utils.data.IterableDataset):
@@ -121,21 +131,18 @@ def test_copies_and_other_batches_are_the_same_data(kind, caplog):
             return DataLoader(TensorDataset(X, y), 8, sampler=list(range(30))[::direction])
         return DataLoader(Stream(y) if kind == "stream" else list(zip(X, y, strict=True)), 8)
 
-    fit(make(Y, 1), 1, val_batch=9)
-    fit(make(Y, -1), 2)
+    fit(make(Y, 1), 1, val_batch=9, restore_best_weights=True)
+    fit(make(Y, -1), 2, restore_best_weights=True)
     assert "saved run" not in caplog.text
-    fit(make(-Y, -1), 3)
-    is_read_by_nnlo = kind in ("files", "sampler")
-    assert (OTHER in caplog.text, MAY_DIFFER in caplog.text) == (is_read_by_nnlo, not is_read_by_nnlo)
+    fit(make(-Y, -1), 3, restore_best_weights=True)
+    assert RESCORED in caplog.text
 
 
-def test_the_best_files_are_copied_if_the_data_may_differ(caplog):
+def test_the_best_files_are_validated_on_another_stream():
     options = {"save_best": "val_loss", **NAMED}
     fit(DataLoader(Stream(-Y), 8), 2, **options)
-    fit(DataLoader(Stream(Y), 8), 4, **options)
-    assert MAY_DIFFER in caplog.text
-    assert_weights("out/earlier1_*_best.pt", 1)
-    assert_weights("out/[!e]*_best.pt", 4)
+    fit(DataLoader(Stream(9 * Y), 8), 4, **options)
+    assert_weights("out/*_best.pt", 4)
 
 
 ORDER = torch.randperm(40, generator=torch.Generator().manual_seed(1))
@@ -146,14 +153,14 @@ def write_shuffled_file():
     return "shuffled.h5"
 
 
-#: The samples (X, -Y) in other forms, and whether nnlo can see that they are the same.
+#: The samples (X, -Y) in other forms.
 SAME_SAMPLES = {
-    "shuffled arrays": (lambda: (X[ORDER], -Y[ORDER]), True),
-    "float64": (lambda: (X[ORDER].double().numpy(), -Y[ORDER].double().numpy()), True),
-    "subset": (lambda: Subset(TensorDataset(X.flip(0), -Y.flip(0)), ORDER), True),
-    "shuffled file": (write_shuffled_file, True),
-    "float16": (lambda: (X.half().numpy(), -Y.numpy()), False),
-    "list": (lambda: list(zip(X[ORDER], -Y[ORDER], strict=True)), False),
+    "shuffled arrays": lambda: (X[ORDER], -Y[ORDER]),
+    "float64": lambda: (X[ORDER].double().numpy(), -Y[ORDER].double().numpy()),
+    "subset": lambda: Subset(TensorDataset(X.flip(0), -Y.flip(0)), ORDER),
+    "shuffled file": write_shuffled_file,
+    "list": lambda: list(zip(X[ORDER], -Y[ORDER], strict=True)),
+    "stream": lambda: DataLoader(Stream(-Y, ORDER), 8),
 }
 
 
@@ -166,50 +173,42 @@ def resume_with(first, second, **options):
 
 @pytest.mark.parametrize("form", SAME_SAMPLES)
 def test_the_same_samples_in_another_order_or_container_keep_the_best_weights(form, caplog):
-    make, is_seen = SAME_SAMPLES[form]
-    assert resume_with((X, -Y), make()) == 1
-    assert_weights("out/[!e]*_best.pt", 1)
-    assert OTHER not in caplog.text
-    assert (MAY_DIFFER in caplog.text and "begin a new run" in caplog.text) != is_seen
-
-
-def test_a_dropped_last_batch_keeps_the_best_weights(caplog):
-    resume_with((X, -Y), DataLoader(TensorDataset(X, -Y), 16, drop_last=True), val_batch=16)
-    assert MAY_DIFFER in caplog.text
-    assert OTHER not in caplog.text
-
-
-def test_a_stream_in_another_order_keeps_the_best_weights(caplog):
-    first, second = (DataLoader(Stream(-Y, order), 8) for order in (slice(None), ORDER))
-    assert resume_with(first, second) == 1
-    assert MAY_DIFFER in caplog.text
-
-
-@pytest.mark.parametrize("other", [(X[:39], -Y[:39]), (X, -Y[ORDER]), (X.flip(1), -Y), (2 * X, -2 * Y)])
-def test_another_count_or_other_sums_prove_other_data(other, caplog):
-    assert resume_with((X, -Y), other) > 2
-    assert OTHER in caplog.text
-
-
-def test_large_data_are_not_read_for_a_proof(caplog, monkeypatch):
-    monkeypatch.setattr("nnlo.manager.resume.validation_data._MOST_SUMMED_BYTES", 40 * 5 * 4 - 1)
-    assert resume_with((X, -Y), (X, -2 * Y)) == 1
-    assert MAY_DIFFER in caplog.text
+    assert resume_with((X, -Y), SAME_SAMPLES[form]()) == 1
+    assert_weights("out/*_best.pt", 1)
+    assert "saved run" not in caplog.text
 
 
 def test_reordered_files_change_a_split(caplog):
     fit(None, 1, write_files("one"), train_split=0.8)
     fit(None, 2, write_files("two"), train_split=0.8)
-    assert OTHER not in caplog.text
+    assert "saved run" not in caplog.text
     fit(None, 3, write_files("two")[::-1], train_split=0.8)
-    assert OTHER in caplog.text
     assert caplog.text.count("samples that were trained on") == 1
 
 
-def test_another_val_batch_matters_for_a_summed_loss(caplog):
+def test_another_val_batch_changes_the_score_of_a_summed_loss(caplog):
     for epochs, size in ((1, 10), (2, 10), (3, 20)):
-        fit((X, Y), epochs, loss=lambda output, y: (output - y).abs().sum(), val_batch=size)
-        assert ("validate in batches of 10" in caplog.text) == (size == 20)
+        fit((X, Y), epochs, loss=lambda output, y: (output - y).abs().sum(), val_batch=size, restore_best_weights=True)
+        assert (RESCORED in caplog.text) == (size == 20)
+
+
+@pytest.mark.parametrize(
+    ("changes", "said"),
+    [
+        ({"train_data": (X, -Y)}, "other training data"),
+        ({"loss": "huber"}, "the loss"),
+        ({"lr": 0.1}, "0.05.*0.1"),
+        ({"weight_decay": 0.1}, "weight_decay=0.1"),
+        ({"clip_norm": 1.0}, "clip_norm=1.0"),
+        ({"scheduler": lambda optimizer: torch.optim.lr_scheduler.StepLR(optimizer, 1)}, "StepLR"),
+    ],
+)
+def test_a_finished_run_is_the_result_only_of_its_own_data_and_settings(changes, said):
+    first = fit((X, Y), 2)
+    assert fit((X, Y), 2)["epochs"] == first["epochs"]
+    with pytest.raises(OptionsError, match=f"{said}.*nothing is left to train"):
+        fit((X, Y), 2, **changes)
+    assert len(fit((X, Y), 3, **changes)["epochs"]) == 3
 
 
 @pytest.mark.slow

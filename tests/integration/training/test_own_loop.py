@@ -159,21 +159,30 @@ def test_the_code_before_the_batches_counts_once_in_a_resumed_epoch(mode, stop, 
     torch.testing.assert_close(resumed, script(Alone()))
 
 
-def test_a_resumed_loop_says_what_has_no_effect(tmp_path, caplog):
-    def script(epochs, momentum):
-        def optimizer(model):
-            return torch.optim.SGD(model.parameters(), 0.1, momentum)
+@pytest.mark.parametrize("mode", ["allreduce", "downpour"])
+def test_a_resumed_loop_takes_the_new_settings_of_its_optimizer(mode, tmp_path):
+    changed = {"momentum": 0.5, "weight_decay": 0.1, "nesterov": True}
 
-        caplog.clear()
-        with running(checkpoint=tmp_path, restore="auto") as run:
-            train(run, network(), batches(9), optimizer, epochs=epochs)
-        return caplog.text
+    def script(run, epochs, settings, later=None):
+        model = network()
+        optimizer = torch.optim.SGD(model.parameters(), 0.1, **settings)
+        model, optimizer, loader = run.prepare(model, optimizer, batches(9))
+        for epoch in run.epochs(epochs):
+            if later and epoch == 1:
+                optimizer.param_groups[0].update(later)
+            for batch in loader:
+                loops.take_step(run, model, optimizer, batch)
+        return model.state_dict()
 
-    script(1, 0.1)
-    assert "no effect" not in script(2, 0.1)
-    assert "momentum=0.5 has no effect" in script(3, 0.5)
-    assert "momentum=0.5 has no effect" in script(4, 0.5)
-    assert "nothing is trained" in script(4, 0.1)
+    def resume(epochs, settings):
+        with running(mode=mode, checkpoint=tmp_path, restore="auto") as run:
+            return script(run, epochs, settings)
+
+    resume(1, {"momentum": 0.1})
+    resume(2, changed)
+    torch.testing.assert_close(resume(3, changed), script(Alone(), 3, {"momentum": 0.1}, changed))
+    with pytest.raises(OptionsError, match=r"weight_decay=0.1, and this run has weight_decay=0.2, but nothing is left"):
+        resume(3, changed | {"weight_decay": 0.2})
 
 
 def test_resuming_needs_the_epochs_of_the_run(tmp_path):

@@ -2,6 +2,7 @@
 
 import itertools
 import signal
+from contextlib import nullcontext
 
 import numpy as np
 import pytest
@@ -101,6 +102,8 @@ def test_a_resume_names_other_data_without_reading_them(tmp_path):
         with warnings_of_nnlo() as texts, running(checkpoint=tmp_path, restore="auto") as run:
             train(run, network(), DataLoader(Noisy(sign * x, *rest), 9), epochs=epochs)
         assert ["other training data" in text for text in texts] == [True] * (sign < 0)
+    with pytest.raises(OptionsError, match="other training data"), running(checkpoint=tmp_path, restore="auto") as run:
+        train(run, network(), DataLoader(Noisy(x, *rest), 9), epochs=3)
 
 
 def test_evaluations_draw_anew_and_leave_the_training_alone():
@@ -189,11 +192,14 @@ def test_the_state_holds_plain_values(tmp_path):
         train(run, network(), batches(45))
 
 
+@pytest.mark.parametrize("make", [loops.halving, torch.optim.lr_scheduler.ReduceLROnPlateau])
 @pytest.mark.parametrize("is_prepared", [True, False])
-def test_a_scheduler_that_no_checkpoint_holds_is_named(is_prepared, tmp_path):
-    with warnings_of_nnlo() as texts, running(checkpoint=tmp_path) as run:
+def test_a_scheduler_that_no_checkpoint_holds_is_refused(is_prepared, make, tmp_path):
+    refusal = nullcontext() if is_prepared else pytest.raises(OptionsError, match="scheduler is not prepared")
+    with refusal, running(checkpoint=tmp_path) as run:
         model, optimizer = prepare(run)
-        scheduler = loops.halving(optimizer)
+        scheduler = make(optimizer)
         run.prepare(scheduler if is_prepared else None)
-        take_step(run, model, optimizer, loops.dataset()[:])
-    assert ["scheduler is not prepared" in text for text in texts] == [True] * (not is_prepared)
+        for _ in run.steps(1):
+            take_step(run, model, optimizer, loops.dataset()[:])
+    assert any(tmp_path.glob("0*")) == is_prepared

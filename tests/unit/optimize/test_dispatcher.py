@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import math
+import os
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
@@ -568,3 +570,15 @@ def test_without_a_working_device_the_search_ends_as_after_lost_ranks(blocks):
 def test_a_device_that_breaks_in_the_last_trials_needs_no_restart():
     search = search_here(1, 4, FailingDevices(lambda block, count: count > 2 and ASSERT))
     assert search.best.number in (0, 1)
+
+
+def test_a_resumed_search_repeats_only_the_failure_of_a_full_disk() -> None:
+    reasons = [f"out/best.pt: cannot write ({os.strerror(errno.ENOSPC)})", "its val_loss is not finite"]
+    first = search_here(1, 2, Curves())
+    before = [
+        replace(trial.with_values(()).with_epochs(()), status=Status.FAILED, reason=reason)
+        for trial, reason in zip(first.trials.values(), reasons, strict=True)
+    ]
+    search = search_here(1, 2, Curves(), before=before)
+    assert [trial.status for trial in search.trials.values()] == [Status.DONE, Status.FAILED]
+    assert search.trials[0].values == first.trials[0].values

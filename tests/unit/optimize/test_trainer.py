@@ -78,3 +78,21 @@ def test_a_trial_that_was_over_before_the_verdict_is_done_with_its_last_metric_a
     assert weights
     found = read_packed_state(weights())
     assert torch.equal(found["weight"], manager.model.weight)
+
+
+def test_a_stop_is_reported_although_a_signal_has_come() -> None:
+    """Otherwise a pruner could still stop or pause the trial, whose result would depend on the signal."""
+    endings = []
+
+    class Link(ScriptedLink):
+        async def report_epoch(
+            self, epoch: int, value: float, metrics: Any = None, is_ending: bool = False
+        ) -> EpochVerdict:
+            endings.append(is_ending)
+            return EpochVerdict(EpochDecision.CONTINUE)
+
+    callback = ReportingCallback(Link(), FigureOfMerit.of("val_loss"), known=0)
+    signals = SimpleNamespace(caught="SIGUSR1")
+    callback.manager = SimpleNamespace(model=nn.Linear(1, 1), stop_training=True, stop_reason="rule", signals=signals)
+    callback.on_epoch_end(0, {"val_loss": 1.0})
+    assert endings == [True]
