@@ -158,7 +158,8 @@ def _unread(subjects: str, reason: str, beside: str = "", without: str = "") -> 
     return Rule(subjects, f"{{subject}} has no effect {reason}: drop it", beside, without, warns=True)
 
 
-_FOR_PARTS = "{subject} is for the parts of a global batch: give --split-batches too"
+_TO_SPLIT = "leave out the mode, or in a custom loop give --split-batches too"
+_FOR_PARTS = "{subject} is for the parts of a global batch: " + _TO_SPLIT
 _CLASH = "{subject} does not go with {other}: drop one"
 _LATE = "--staleness | --max-staleness | --delay-compensation"
 _NOTHING_LATE = "{subject} has no effect with --synchronous, which applies no late update: drop one"
@@ -172,7 +173,7 @@ _SERVERS = "--n-servers {n_servers}: "
 _LOST = "the model's forward() changes parameter '{parameter}', which %s would lose: train without it"
 _CLOSURE = "optimizer '{optimizer}', which needs a closure, does not work"
 _MANUAL = f"{MANUAL} does not work"
-_OTHER_MODE = " in this mode: give --split-batches and no --mode, or give --mode allreduce"
+_OTHER_MODE = " in this mode: leave out the mode, or give --mode allreduce"
 
 # fmt: off
 RULES: Mapping[str, tuple[Rule, ...]] = {
@@ -200,7 +201,7 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
         Rule("--gather-loss", _FOR_PARTS, without="--split-batches | --batch all | --micro-batch"),
         Rule("--collate-whole", _FOR_PARTS, without="--split-batches | --micro-batch"),
         Rule("--batch-shares", without="--split-batches",
-             message="--batch-shares divides a global batch: give --split-batches too"),
+             message="--batch-shares divides a global batch: " + _TO_SPLIT),
         Rule("--batch-shares auto", beside="--deterministic",
              message="--batch-shares auto depends on timing: list the shares, or drop --deterministic"),
         Rule(SHARE_COUNT, "--batch-shares has {shares} for {workers}: give one share for each worker"),

@@ -195,7 +195,7 @@ def _describe_compiled_loss(job: Job, model: Any) -> tuple[Loss, Any]:
     may_gather = is_cut and not _overrides(model, "compute_loss")
     unaveraged = ("none", None) if may_gather else ("sum", "none", None)
     is_summed = any(getattr(loss, "reduction", "") in unaveraged for loss in keras.tree.flatten(model.loss))
-    if is_summed and job.trains and (job.round_batches > 1 or job.batch_parts > 1):
+    if is_summed and job.trains and (job.averages_batches or job.batch_parts > 1):
         raise OptionsError("the compiled loss is not a mean, and gradients are averaged: drop its reduction")
     first = model.loss.get(name_outputs(model)[0]) if isinstance(model.loss, Mapping) else model.loss
     first = keras.tree.flatten(first)[0]

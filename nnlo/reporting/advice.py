@@ -9,7 +9,6 @@ from nnlo.data.plan import TrainingDataPlan
 from nnlo.logs import announce
 from nnlo.training.job import Job
 
-_OPTION = "--split-batches (split_batches=True)"
 #: From this share of a run on, and these seconds, the wait for a server is worth a line.
 _LONG_WAIT = 0.25
 _LONG_WAIT_SECONDS = 0.5
@@ -45,7 +44,7 @@ def describe_global_batch(job: Job, data: TrainingDataPlan) -> str:
         return ""
     if job.has_teams or job.downpour_reason:
         return f"global batch {global_batch}"
-    return f"global batch {global_batch}, which {_OPTION} would keep at {split_batch} on any number of ranks"
+    return f"global batch {global_batch} (to keep it at {split_batch} on any number of ranks, {job.splitting_advice})"
 
 
 def describe_repeated_reading(job: Job, data: TrainingDataPlan) -> str:
@@ -73,10 +72,10 @@ def announce_server_wait(job: Job, waits: Sequence[float], seconds: float, is_va
     """
     if waits and min(waits) > max(_LONG_WAIT * seconds, _LONG_WAIT_SECONDS):
         is_advised = advises_splitting_at_start(job) or is_validation_long
-        option = "--mode allreduce" if job.has_teams or is_advised else _OPTION
+        advice = "give --mode allreduce" if job.has_teams or is_advised else job.splitting_advice
         announce(
             f"workers spent {min(*waits, seconds):,.1f} s of {seconds:,.1f} s of training waiting for the server, "
             "including its optimizer steps and other work: "
-            f"train without a server by {option}, or relieve it by --n-servers, --compress or --sync-every",
+            f"to train without a server, {advice}; or relieve it by --n-servers, --compress or --sync-every",
             job.config.verbose,
         )

@@ -253,8 +253,12 @@ class Job:
 
     @property
     def splitting_advice(self) -> str:
-        """How a message tells the user to turn on split batches, which do not go with teams."""
-        return "replace --n-processes by --split-batches" if self.has_teams else "give --split-batches"
+        """How a message tells the user to turn on split batches. They are the default, except in a custom loop."""
+        reason = self.downpour_reason or f"--mode {self.algo.mode}"
+        if not (self.kind.has_dataset and reason.startswith("--")):  # a reason may also be data or a stored run
+            return "give --split-batches"
+        obstacles = filter(self.config.facts.get, ("--synchronous", "--n-servers", "--n-masters", "--n-processes"))
+        return f"leave out {' and '.join(dict.fromkeys([reason, *obstacles]))}"
 
     @property
     def cycles_data(self) -> bool:
@@ -466,6 +470,16 @@ class Job:
             return self.algorithm.sync_every
         combines_all_workers = self.algorithm.synchronous or self.topology.masters > 1
         return self.algorithm.sync_every * (self.topology.workers if combines_all_workers else 1)
+
+    @property
+    def averages_batches(self) -> bool:
+        """Whether the options ask for a mean over several batches, which a summed loss does not fit.
+
+        Synchronous steps in a stored scale do not count: the run that has chosen them has accepted the loss.
+        """
+        if self.scale and "synchronous" in self.scale.options:
+            return self.algorithm.sync_every > 1
+        return self.step_batches > 1
 
     @property
     def batch_parts(self) -> int:

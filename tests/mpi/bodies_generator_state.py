@@ -119,7 +119,7 @@ def body_a_worker_with_one_class_is_named_once(comm: MPI.Intracomm, case) -> Non
     make_labels, options, warns = LABELS[case]
     with record_warnings() as texts:
         train(comm, kinds.make_labelled(make_labels), **{"synchronous": True} | options)
-    assert sum("only class 0" in text and "split_batches" in text for text in gather(comm, texts)) == warns
+    assert sum("only class 0" in text and "leave out `synchronous`" in text for text in gather(comm, texts)) == warns
 
 
 def body_unread_validation_files_are_named_once(comm: MPI.Intracomm) -> None:

@@ -2,6 +2,7 @@
 
 import numpy as np
 import pytest
+from torch import nn
 
 from tests.released import v0_13_0
 from tests.released.trainings import SAMPLES, assert_close, assert_trains_on, needs_mpich, read_adam_steps, unpack_run
@@ -38,6 +39,13 @@ def test_model_with_batch_norm_opens_whole_within_an_epoch_and_resumes_to_the_we
     else:
         assert_close(without_later_statistics(result), without_later_statistics(expected))
         assert np.isfinite([*result["buffers"], *result["val_loss"]]).all()
+
+
+def test_synchronous_steps_that_the_release_has_chosen_take_a_summed_loss():
+    """The release has accepted such a loss for them, so a resume must not refuse it."""
+    expected = unpack_run(v0_13_0.FOLDER, "fits", "chosen_synchronous")
+    result = v0_13_0.fit("chosen_synchronous", loss=nn.MSELoss(reduction="sum"))
+    assert (result["restored_at"], result["updates"]) == (expected["restored_at"], expected["updates"])
 
 
 @pytest.mark.parametrize("name", v0_13_0.RECORDS)

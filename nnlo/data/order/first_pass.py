@@ -139,11 +139,11 @@ class ClassWatcher:
     Args:
         name: The name of the generator's class.
         first_batches: The `list_classes` of the first batch of each other worker.
-        may_split: Whether the job could split its batches instead.
+        splitting_advice: How the user turns on split batches.
     """
 
-    def __init__(self, name: str, first_batches: Sequence[Sequence[int]], may_split: bool = True) -> None:
-        self._may_split = may_split
+    def __init__(self, name: str, first_batches: Sequence[Sequence[int]], splitting_advice: str) -> None:
+        self._splitting_advice = splitting_advice
         self._name = name
         self._first_batches = first_batches
         self._classes: set[int] = set()
@@ -160,11 +160,11 @@ class ClassWatcher:
             return
         (own,) = self._classes
         if any(sum(label != own for label in batch) > _COMMON_SHARE * len(batch) for batch in self._first_batches):
-            split = "give split_batches=True (--split-batches), so that each worker reads all files, or "
             LOG.warning(
                 "with its share of the files, generate_data() of %s gives worker 1 only class %d, which harms "
-                "training: %soverride load_data() instead, so that nnlo mixes them",
+                "training: %s, so that each worker reads all files, or override load_data() instead, so that nnlo "
+                "mixes them",
                 self._name,
                 own,
-                split if self._may_split else "",
+                self._splitting_advice,
             )

@@ -66,7 +66,7 @@ async def watch_classes(
     first, *others = job.topology.leads
     if transport.rank != first or not classes:
         return []
-    return [ClassWatcher(type(data).__name__, [by_rank[lead] for lead in others], may_split=not job.has_teams)]
+    return [ClassWatcher(type(data).__name__, [by_rank[lead] for lead in others], job.splitting_advice)]
 
 
 def warn_of_unread_files(job: Job, data: Data) -> None:

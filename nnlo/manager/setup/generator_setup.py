@@ -657,10 +657,9 @@ def _inspect_generator(job: Job, data: Data, probe: _GeneratorProbe) -> None:
             type(data).__name__,
         )
     if probe.sample is None and data.reads_files and job.train_files and not data.file_names:
-        split = "" if job.has_teams else "give split_batches=True (--split-batches), "
         raise DataError(
-            f"worker {data.worker + 1} of {data.num_workers} has no file: list at least one file per worker, {split}"
-            "or override load_data() instead of generate_data()"
+            f"worker {data.worker + 1} of {data.num_workers} has no file: list at least one file per worker, "
+            f"{job.splitting_advice}, or override load_data() instead of generate_data()"
         )
     if job.has_teams and probe.sample:
         probe.team_warning = _check_time_first(data, probe.sample)

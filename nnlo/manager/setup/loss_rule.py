@@ -403,10 +403,10 @@ def _decide(
     rule = _add_padding(rule, steps[0], findings)
     rule = replace(rule, has_sample_sizes=job.config.sample_sizes is not None)
     if rule.calls_gather and (job.topology.processes > 1 or not _can_read_one_batch(job)):
-        size = ", and give a batch size" if job.data.is_full_batch else ""
+        size = "give a batch size" if job.data.is_full_batch else ""
         raise OptionsError(
             "nnlo.gather() cannot join the parts of --n-processes, or the micro-batches of --batch all from a stream "
-            f"or with --data-split: {job.splitting_advice}{size}"
+            f"or with --data-split: {', and '.join(filter(None, [_advise_splitting(job), size]))}"
         )
     return rule
 
@@ -416,7 +416,7 @@ def _name_cure(job: Job, facts: StepFacts, findings: Sequence[LossFindings], is_
     cures = ["drop --sync-every, and raise the batch size"] if job.algorithm.sync_every > 1 else []
     is_alone = job.topology.workers == 1 and (job.topology.processes == 1 or _accumulates(job))
     if not _can_read_one_batch(job):
-        cures = [f"{job.splitting_advice}, with the number of samples as the batch size"]
+        cures = [*filter(None, [_advise_splitting(job)]), "give the number of samples as the batch size"]
     elif not (job.splits_batches or job.data.is_full_batch or is_alone):
         cures.append(job.splitting_advice)
     if job.loss.step.reduction is LossReduction.MEAN:  # of Keras, so only an added term can be at fault
@@ -434,6 +434,10 @@ def _name_cure(job: Job, facts: StepFacts, findings: Sequence[LossFindings], is_
     elif is_optional:
         cures.append("give --gather-loss (gather_loss=True)")
     return ", and ".join(cures)
+
+
+def _advise_splitting(job: Job) -> str:
+    return "" if job.config.ranks.split_batches else job.splitting_advice
 
 
 def _find_reason_to_stay_local(job: Job, samples: int, facts: StepFacts, findings: Sequence[LossFindings]) -> str:
@@ -471,7 +475,7 @@ def _check_idle_option(job: Job, facts: StepFacts, warns: bool) -> None:
 
 
 def _averages(job: Job) -> bool:
-    return job.round_batches > 1 or job.batch_parts > 1 or _accumulates(job)
+    return job.averages_batches or job.batch_parts > 1 or _accumulates(job)
 
 
 def _accumulates(job: Job) -> bool:

@@ -68,11 +68,9 @@ def advise_collective(job: Job) -> str:
         return "run on real ranks, by mpirun"
     if job.algorithm.pattern is Pattern.COLLECTIVE:
         return "give --share-validation (share_validation=True)"
-    if job.has_teams:
-        return f"{job.splitting_advice}, and give --share-validation (share_validation=True)"
     if advises_splitting_at_start(job):
         return "give --share-validation (share_validation=True) in a mode without a server, such as --mode allreduce"
-    return "give --split-batches (split_batches=True) and --share-validation (share_validation=True)"
+    return f"{job.splitting_advice}, and give --share-validation (share_validation=True)"
 
 
 def list_helpers(transport: Transport, job: Job, context: RankContext) -> list[int]:

@@ -29,4 +29,4 @@ def test_whole_batches_that_are_averaged_get_a_warning():
     model = build(*CASES["a mask and two outputs"][:2])
     options = {"batch": 3, "epochs": 1, "mode": "allreduce", "verbose": False}
     history = nnlo.fit(model, (TOKENS, [TOKENS, KINDS]), comm=VirtualWorld(3), **options)
-    assert any("split_batches" in warning for warning in history["warnings"])
+    assert any("leave out mode='allreduce'" in warning for warning in history["warnings"])

@@ -91,9 +91,9 @@ def test_an_error_within_the_closure_ends_the_run() -> None:
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"mode": "downpour", "batch": 10}, "needs a closure, does not work in this mode: give `split_batches`"),
+        ({"mode": "downpour", "batch": 10}, "needs a closure, does not work in this mode: leave out the mode"),
         ({"mode": "easgd", "batch": 10}, "give mode='allreduce'"),
-        ({"mode": "downpour", "optimizer": "adam"}, "batch='all' does not work in this mode: give `split_batches`"),
+        ({"mode": "downpour", "optimizer": "adam"}, "batch='all' does not work in this mode: leave out the mode"),
         ({"clip_norm": 1.0}, "does not work with `clip_norm`"),
         ({"optimizer_params": {"line_search_fn": "wolf"}}, "cannot step.*strong_wolfe"),
     ],

@@ -150,7 +150,7 @@ def test_a_setter_of_the_file_names_gets_each_name_once():
 
 @pytest.mark.parametrize(("second", "warns"), [(np.linspace(0, 1, 4), True), (np.arange(4), False)])
 def test_first_labels_of_one_class_are_a_tag_if_later_ones_have_classes(second, warns):
-    watcher = ClassWatcher("Rows", [[1, 1, 1, 1]])
+    watcher = ClassWatcher("Rows", [[1, 1, 1, 1]], "leave out --mode downpour")
     with record_warnings() as texts:
         watcher.observe(kinds.X[:4], [np.zeros(4), second])
         watcher.finish()

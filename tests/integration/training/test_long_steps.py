@@ -48,7 +48,7 @@ def test_rank_zero_waits_for_a_step_that_exceeds_its_limit():
 
 @pytest.mark.parametrize("train", [fit, fit_with_own_optimizer])
 def test_the_default_mode_advises_split_batches(train):
-    with pytest.raises(OptionsError, match="does not work in this mode: give `split_batches` and no `mode`"):
+    with pytest.raises(OptionsError, match="does not work in this mode: leave out the mode"):
         train(residual, comm=VirtualWorld(3))
     assert len(train(residual, comm=VirtualWorld(3), split_batches=True)["epochs"]) == 1
 

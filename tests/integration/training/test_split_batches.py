@@ -166,6 +166,9 @@ def test_a_step_between_hosts_has_one_collective_besides_that_of_the_gradient(mo
     assert len(calls) - of_one_step == 2 * 2
 
 
+SYNCHRONOUS = {"split_batches": None, "mode": "downpour", "synchronous": True}
+
+
 @pytest.mark.parametrize(
     ("workers", "options", "text"),
     [
@@ -174,12 +177,8 @@ def test_a_step_between_hosts_has_one_collective_besides_that_of_the_gradient(mo
         (4, {"data": SAMPLES, "batch": 3}, "some workers rest"),
         (6, {"layer": nn.BatchNorm1d}, "on which squeeze() may fail"),
         (2, {"batch": "all"}, "each step takes all samples, in 2 parts"),
-        (2, {"split_batches": False}, "global batch 20, which split_batches=True would keep at 10"),
-        (
-            2,
-            {"split_batches": False, "sync_every": 2},
-            "global batch 40, which split_batches=True would keep at 20",
-        ),
+        (2, SYNCHRONOUS, "20 (to keep it at 10 on any number of ranks, leave out mode='downpour' and `synchronous`)"),
+        (2, {**SYNCHRONOUS, "sync_every": 2}, "global batch 40 (to keep it at 20 "),
     ],
 )
 def test_the_log_tells_what_the_workers_change(workers, options, text, caplog):
@@ -191,9 +190,9 @@ def test_the_log_tells_what_the_workers_change(workers, options, text, caplog):
 @pytest.mark.parametrize("sync_every", [1, 2])
 def test_split_batches_are_not_advised_for_a_global_batch_that_they_would_not_change(sync_every, caplog):
     with caplog.at_level(logging.INFO, "nnlo"):
-        fit(2, split_batches=False, synchronous=False, sync_every=sync_every)
+        fit(2, split_batches=None, mode="downpour", sync_every=sync_every)
     assert "a master and 2 workers" in caplog.text
-    assert "would keep" not in caplog.text
+    assert "to keep it" not in caplog.text
 
 
 @pytest.mark.parametrize(("latency", "is_said"), [(0.5, True), (0.05, False), (1e-6, False)])

@@ -35,13 +35,15 @@ def build_rmsprop(model):
 @pytest.mark.parametrize(
     ("options", "line"),
     [
-        ({}, "mode downpour, optimizer adam, learning rate 0.001"),
+        ({}, "mode allreduce, optimizer adam, learning rate 0.001"),
+        ({"mode": "downpour"}, "mode downpour, optimizer adam, learning rate 0.001"),
         (
-            {"optimizer": "sgd", "lr": 0.02},
+            {"optimizer": "sgd", "lr": 0.02, "mode": "downpour", "synchronous": True},
             "mode downpour, optimizer sgd, learning rate 0.02; each step takes 2 batches",
         ),
         ({"aggregate": 2, "sync_every": 3}, "learning rate 0.001; each step takes 6 batches"),
-        ({"workers": 8}, "learning rate 0.004 (scaled from 0.001); each step takes 8 batches"),
+        ({"workers": 8, "mode": "downpour"}, "learning rate 0.001; each step takes 4 batches"),
+        ({"workers": 8, "synchronous": True}, "learning rate 0.004 (scaled from 0.001); each step takes 8 batches"),
         ({"optimizer": build_rmsprop, "split_batches": True}, "mode allreduce, optimizer rmsprop, learning rate 0.004"),
         ({"mode": "easgd"}, "mode easgd, optimizer sgd on each worker, learning rate 0.1"),
         ({"mode": "easgd", "optimizer": build_rmsprop}, "optimizer rmsprop on each worker, learning rate 0.004"),
@@ -57,15 +59,21 @@ def test_the_second_line_says_how_the_run_steps(options, line, fit):
 
 
 @pytest.mark.parametrize(
-    "options", [{}, {"lr": 0.01}, {"lr": 0.01, "mode": "downpour", "synchronous": True}, {"mode": "gem"}]
+    ("options", "named"),
+    [
+        ({"mode": "downpour"}, "mode='downpour'"),
+        ({"lr": 0.01, "split_batches": False}, "split_batches=False"),
+        ({"lr": 0.01, "mode": "downpour", "synchronous": True}, "mode='downpour' and `synchronous`"),
+        ({"mode": "gem"}, "mode='gem'"),
+    ],
 )
-def test_split_batches_are_advised_once_and_as_a_keyword(options, fit, monkeypatch):
+def test_split_batches_are_advised_once_and_by_keywords(options, named, fit, monkeypatch):
     for name in ("_LONG_VALIDATION", "_LONG_VALIDATION_SECONDS"):
         monkeypatch.setattr(time_spent, name, -1.0)
     for name in ("_LONG_WAIT", "_LONG_WAIT_SECONDS"):
         monkeypatch.setattr(advice, name, -1.0)
     said = fit(**options)
-    assert said.count("split_batches") == 1
+    assert said.count("leave out") == said.count(f"leave out {named}") == 1
     assert "--" not in said
 
 

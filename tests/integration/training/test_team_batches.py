@@ -307,12 +307,12 @@ def test_a_team_is_not_advised_to_split_batches(caplog: pytest.LogCaptureFixture
         fit(Running(), DataLoader(make_samples(), 4), 2, workers=2, synchronous=True, verbose=True)
     said = caplog.text + "".join(capsys.readouterr())
     assert "global batch 8" in said
-    assert "split_batches" not in said
+    assert "split_batches" not in said and "leave out" not in said
 
 
 def test_advice_on_the_global_batch_says_to_leave_the_team() -> None:
     def step(model: nn.Module, batch: Any) -> Tensor:
         return F.mse_loss(*nnlo.gather((model(batch[0]), batch[1])))
 
-    with pytest.raises(OptionsError, match=r"replace `n_processes` by `split_batches"):
+    with pytest.raises(OptionsError, match=r"leave out `n_processes`"):
         fit(Running(), DataLoader(make_samples(), BATCH), 2, step=step, loss=None)
