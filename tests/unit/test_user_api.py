@@ -16,7 +16,7 @@ COLUMNS = {"features_name": "features", "labels_name": "labels", "preloading": 0
 
 POSITIONAL = {
     "MPIManager": {**BUILDING, **LISTS},
-    "Algo": {"optimizer": "sgd"},
+    "Algo": {"optimizer": "adam"},
     "ModelBuilder": {"comm": None},
     "ModelPytorch": {"comm": REQUIRED, "source": REQUIRED, "weights": None},
     "Data": {"batch_size": REQUIRED, **CACHE},
@@ -31,7 +31,7 @@ BY_NAME = {
         **{"trial_name": None, "val_data": None, "verbose": False},
     },
     "Algo": {
-        **{"mode": "downpour", "loss": "categorical_crossentropy", "metrics": None, "validate_every": None},
+        **{"mode": None, "loss": "categorical_crossentropy", "metrics": None, "validate_every": None},
     },
 }
 """{class: parameters that are given by name, perhaps among others, with their defaults}."""
@@ -88,7 +88,8 @@ def test_methods_keep_their_names_and_parameters(name: str) -> None:
 
 def test_a_mode_is_told_its_options_by_name() -> None:
     given = {"sync_every": 1, "synchronous": False}
-    assert nnlo.Algo("sgd", **given).recorded().items() >= given.items() <= nnlo.Algo("sgd").recorded().items()
+    told, default = nnlo.Algo("sgd", **given), nnlo.Algo("sgd", mode="downpour")
+    assert told.recorded().items() >= given.items() <= default.recorded().items()
 
 
 def test_what_data_and_callbacks_find_in_themselves() -> None:

@@ -142,6 +142,7 @@ def test_sync_batch_norm_goes_on_without_a_lost_worker():
 
 def test_sync_batch_norm_is_warned_of_where_it_sees_one_batch(caplog):
     nnlo.fit(normalised(nn.SyncBatchNorm), (X, Y), **SGD)
-    assert "SyncBatchNorm" not in caplog.text
     nnlo.fit(normalised(nn.SyncBatchNorm), (X, Y), batch=5, comm=VirtualWorld(3), **SGD)
+    assert "SyncBatchNorm" not in caplog.text
+    nnlo.fit(normalised(nn.SyncBatchNorm), (X, Y), batch=5, comm=VirtualWorld(3), mode="downpour", **SGD)
     assert caplog.text.count("SyncBatchNorm") == 1

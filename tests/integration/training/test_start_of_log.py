@@ -93,7 +93,7 @@ def test_a_manager_without_mpirun_says_so(capsys):
 
 
 def test_a_manager_names_its_own_keywords(capsys):
-    history = manage(VirtualWorld(9), Algo("adam", loss="mse"))
+    history = manage(VirtualWorld(9), Algo("adam", loss="mse", synchronous=True))
     said = capsys.readouterr().err
     assert "scale='auto': for " in said and "--" not in said
     assert any(warning.endswith("or lower `batch_size`") for warning in history["warnings"])

@@ -38,9 +38,8 @@ def no_pictures(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def manager(comm: Any, folder: Path, **options: Any) -> MPIManager:
-    algo = Algo(
-        "sgd", lr=0.05, **{name: options.pop(name) for name in ("synchronous", "sync_every") if name in options}
-    )
+    steps = {name: options.pop(name) for name in ("synchronous", "sync_every") if name in options}
+    algo = Algo("sgd", lr=0.05, mode="downpour", **steps)
     settings: dict[str, Any] = {"timeline": True, "output": folder, "trial_name": "t"} | options
     return MPIManager(comm, Rows(X, Y, 8), algo, Built(lambda: nn.Linear(8, 4)), 2, ["all"], ["all"], **settings)
 
