@@ -102,7 +102,7 @@ class Checkpointer:
         self._draft: CheckpointDraft | None = None
         self._log = HistoryLog(RECORD_FILE, options.keep)
         restored = self.context.restored.checkpoint if self.context.restored else None
-        self._constants = self._store and ConstantsFile(self.context.module, self.context.layout, restored)
+        self._constants = ConstantsFile(self.context.module, self.context.layout, restored) if self._store else None
         self._about: dict[str, Any] = {}
         self._at_end = False  # whether the checkpoint under way is written at the end of an epoch
         self._is_last = False  # whether the job ends with it
