@@ -32,6 +32,7 @@ _CIRCUMSTANCES = {
     "pipeline": {"batch": 2},
     "seed": {"net": "dropout"},
     "micro_batch": {"net": "dropout"},
+    "collate_whole": {"gather_loss": False},  # else the trial of parts chooses it
     "early_stopping": {"epochs": 4, "callback": "worsen"},
     "min_delta": {"epochs": 4, "early_stopping": "loss,<,1"},
     "target_metric": {"epochs": 4},

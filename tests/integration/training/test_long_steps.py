@@ -47,10 +47,10 @@ def test_rank_zero_waits_for_a_step_that_exceeds_its_limit():
 
 
 @pytest.mark.parametrize("train", [fit, fit_with_own_optimizer])
-def test_the_default_mode_advises_split_batches(train):
+def test_downpour_advises_the_default_mode(train):
     with pytest.raises(OptionsError, match="does not work in this mode: leave out the mode"):
-        train(residual, comm=VirtualWorld(3))
-    assert len(train(residual, comm=VirtualWorld(3), split_batches=True)["epochs"]) == 1
+        train(residual, comm=VirtualWorld(3), mode="downpour")
+    assert len(train(residual, comm=VirtualWorld(3))["epochs"]) == 1
 
 
 def test_the_optimizer_of_a_loop_gets_the_argument_of_the_script():

@@ -12,9 +12,9 @@ def make_callback(hook, look, **attributes):
     return type("Look", (nnlo.Callback,), {hook: lambda self, *_: look(self.manager.model), **attributes})()
 
 
-def count_warnings(callback):
+def count_warnings(callback, **options):
     with warnings_of_nnlo() as texts:
-        nnlo.fit(network(), DATA, DATA, batch=15, epochs=2, log_every=1, callbacks=[callback], verbose=False)
+        nnlo.fit(network(), DATA, DATA, batch=15, epochs=2, log_every=1, callbacks=[callback], verbose=False, **options)
     return sum("older weights" in text and "validate_every" in text for text in texts)
 
 
@@ -40,7 +40,7 @@ def test_another_model_gets_none():
 
 def test_a_model_that_is_updated_in_place_gets_none():
     callback = make_callback("on_train_batch_end", lambda model: nnlo.predict(model, DATA), changes_training=False)
-    assert count_warnings(callback) == 0
+    assert count_warnings(callback, mode="downpour") == 0
 
 
 @pytest.mark.parametrize(("mode", "is_older"), [("allreduce", False), ("downpour", True)])

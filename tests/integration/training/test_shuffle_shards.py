@@ -90,7 +90,7 @@ def test_shards_that_cannot_be_used_get_a_warning(options, warning, caplog):
     assert len(re.findall(f"shuffle.shards.*{warning}", caplog.text)) == 1
 
 
-@pytest.mark.parametrize("options", [{}, {"split_batches": True, "shuffle": False}], ids=str)
+@pytest.mark.parametrize("options", [{"mode": "downpour"}, {"split_batches": True, "shuffle": False}], ids=str)
 def test_shards_need_split_and_shuffled_batches(options):
     with pytest.raises(OptionsError, match=r"shuffle.shards"):
         train(shuffle_shards=4, **options)

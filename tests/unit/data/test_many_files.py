@@ -30,7 +30,15 @@ def train(folder, workers, **options):
     return model.state_dict()
 
 
-@pytest.mark.parametrize("options", [{"mode": "dsgd"}, {"mode": "dsgd", "data_split": "label"}, {"train_split": 0.8}])
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"mode": "dsgd"},
+        {"mode": "dsgd", "data_split": "label"},
+        {"mode": "downpour", "train_split": 0.8},
+        {"train_split": 0.8, "gather_loss": False},  # without the trial of parts, which reads a few batches
+    ],
+)
 def test_each_file_is_opened_once_before_training(tmp_path, options):
     write_files(tmp_path, [40] * FILES, chunk_rows=10, is_sorted=True)
     with count_setup_calls() as calls:
