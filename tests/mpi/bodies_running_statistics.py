@@ -31,7 +31,7 @@ OPTIONS = {
     "gem": {"mode": "gem"},
     "pipeline": {"mode": "downpour", "pipeline": True},
     "servers": {"mode": "downpour", "n_servers": 2},
-    "chosen": {"lr": 0.01},
+    "aggregate": {"mode": "downpour", "aggregate": 2},
     "aggregator": {"mode": "downpour", "n_masters": 2},
 }
 
@@ -41,7 +41,7 @@ OPTIONS = {
 @pytest.mark.parametrize("name", list(OPTIONS))
 def body_fit_follows_the_batches(comm, name, transport):
     """Where a step may have several updates, all batches are the same, so that their order does not matter."""
-    x, y = make_data(repeats=name in ("chosen", "aggregator"))
+    x, y = make_data(repeats=name in ("aggregate", "aggregator"))
     model = Norms()
     with noting_steps() as steps:
         fit(model, (x, y), comm, transport=transport, **OPTIONS[name])
