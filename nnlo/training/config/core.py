@@ -116,8 +116,7 @@ class DataArguments(Options):
     )
     batch: int | Literal["all"] = option(
         100,
-        help="samples per batch, which the workers share; in a named --mode without --split-batches, samples per "
-        "batch and worker; all: all training samples",
+        help="samples per batch, or in a named --mode, per batch and worker; all: all training samples",
         metavar="N",
         at_least=1,
     )
@@ -235,9 +234,8 @@ class TrainingArguments(Options):
     seed: int = option(0, help="seed for all random numbers", metavar="N", at_least=0)
     mode: str = option(
         SPLIT_MODE,
-        help="how ranks exchange updates. Without a mode, rank 0 is the master, and the workers share each batch and "
-        "take the steps of one process; in a named mode, each worker takes batches of its own. Try local on a slow "
-        "network, or downpour if workers stall",
+        help="how ranks exchange updates. Without a mode, the workers split each batch and take the steps of one "
+        "process. Try local on a slow network, or downpour if workers stall",
         choices=lambda: MODES,
     )
     wait: str = option(

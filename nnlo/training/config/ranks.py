@@ -19,9 +19,8 @@ class RanksArguments(Options):
 
     split_batches: bool | None = option(
         None,
-        help="make --batch the global batch, of which each worker takes a part: any number of ranks gives the weights "
-        "of one process. That is the default without --mode; with this flag, rank 0 trains too. --no-split-batches "
-        "without --mode means --mode downpour",
+        help="let rank 0 take a part of each batch too; any number of ranks gives the weights of one process. Turned "
+        "off without --mode, it means --mode downpour",
     )
     batch_shares: str | None = option(
         None,

@@ -17,7 +17,9 @@ def test_validating_the_centre_gives_the_results_of_a_copy(monkeypatch):
         monkeypatch.setattr(validation, "_find_centre_to_validate", replacement)
         torch.manual_seed(0)
         model = nn.Sequential(nn.Linear(4, 5), nn.BatchNorm1d(5), nn.Linear(5, 2))
-        history = nnlo.fit(model, data, data, batch=10, epochs=3, validate_every=2, seed=1, verbose=False)
+        history = nnlo.fit(
+            model, data, data, mode="downpour", batch=10, epochs=3, validate_every=2, seed=1, verbose=False
+        )
         return model.state_dict(), [entry["val_loss"] for entry in history["validations"]]
 
     live = train(lambda *arguments: found.append(find(*arguments)) or found[-1])

@@ -19,7 +19,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_codec_and_feedback_change_what_comes_out() -> None:
     """Six updates an epoch, of 56 numbers in four tensors: a header, two sums, and 14 bytes for 6 numbers or 23."""
     flags = ([], ["--compress", "topk:ratio=0.1"], ["--compress", "topk:ratio=0.1", "--no-error-feedback"])
-    entries = [run_driver(*SGD, *more)["epochs"][-1] for more in flags]
+    entries = [run_driver(*SGD, "--mode", "downpour", *more)["epochs"][-1] for more in flags]
     parts = zip(entries, (256, 64, 64), strict=True)
     dense, *packed = [entry["bytes_up"] - 6 * (64 + 64 + part) for entry, part in parts]
     assert (dense, packed) == (3 * 64, [0, 0])  # in shared memory, the worker asks three times for batches
@@ -37,7 +37,7 @@ def test_codec_and_feedback_change_what_comes_out() -> None:
             "--compress powersgd: rank 5 is too large for '1.weight' of shape 4 x 8: the largest is rank=4",
         ),
         (
-            "--compress powersgd:rank=1",
+            "--mode downpour --compress powersgd:rank=1",
             "--compress powersgd: its updates are summed in transit, as with --mode allreduce: choose another codec",
         ),
         ("--error-feedback", "--error-feedback has no effect without --compress: name a codec, or drop it"),

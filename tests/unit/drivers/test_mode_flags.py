@@ -44,7 +44,7 @@ def test_options_that_modes_share_are_shown_once_and_read_by_both() -> None:
     assert algo("--mode", "toy", "--sync-every", "3", "--pull", "0.25").mode_options == ToyOptions(
         sync_every=3, pull=0.25
     )
-    assert algo("--sync-every", "3").mode_options == DownpourOptions(sync_every=3)
+    assert algo("--mode", "downpour", "--sync-every", "3").mode_options == DownpourOptions(sync_every=3)
 
 
 @pytest.mark.parametrize("name", ["warmup_steps", "seed", "learning_rate"])
@@ -70,7 +70,7 @@ def test_the_defaults_of_a_model_do_not_disturb_a_mode_without_optimizer() -> No
             ("--mode", "toy", "--sync-every", "2", "--local-lr", "1"),
             "--local-lr is not read by --mode toy, but by downpour",
         ),
-        (("--pull", "1"), "--pull is not read by --mode downpour, but by toy"),
+        (("--pull", "1"), "--pull is not read by --mode allreduce, but by toy"),
         (("--mode", "toy", "--lr", "1"), "--lr is not read by --mode toy, but by allreduce, choco"),
     ],
 )
