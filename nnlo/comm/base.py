@@ -382,7 +382,7 @@ class Transport(ABC):
         """
 
     async def create_in_process(self, create: Callable[[], T]) -> T | None:
-        """One result of `create` for both rank 0 and the first worker, if they are one rank of MPI; else None."""
+        """One result of `create` for both rank 0 and the first worker, if they share a process; else None."""
         return None
 
     def progress(self) -> None:  # noqa: B027

@@ -82,7 +82,7 @@ from nnlo.optim import OptimizerSpec, groups_of
 from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.module_optimizer import ModuleOptimizer, NeedsClosure
 from nnlo.optim.shared_state import can_share_state, state_bytes
-from nnlo.roles.common_weights import CommonWeights
+from nnlo.roles.common_weights import CommonStepper, CommonWeights
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import Backend, ExchangePlan
 from nnlo.roles.server.early_parts import segment_exchanges
@@ -170,7 +170,10 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
         trainer.step = job.loss.step
     if transport.rank == 0:
         check_shards(job, context.plan, train_data)
-    if plan.pattern is Pattern.COLLECTIVE and not workers.use_devices:
+    if plan.pattern is Pattern.COLLECTIVE:
+        context = replace(context, common_stepper=await transport.create_in_process(CommonStepper))
+    # In one process, the end of `CommonWeights.hold` would not wake the worker.
+    if plan.pattern is Pattern.COLLECTIVE and not (workers.use_devices or transport.is_one_process):
         common = await transport.create_in_process(partial(CommonWeights, transport, context.layout))
         return job, replace(context, common_weights=common)
     return job, await place_centre(transport, job, context, workers, loan)

@@ -8,9 +8,18 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 
 from nnlo.comm.base import Transport, Waitable
+from nnlo.optim.flat_optimizer import FlatOptimizer
 from nnlo.tensors.flat import Arena, Layout
+
+
+@dataclass
+class CommonStepper:
+    """The worker's optimizer, whose state a callback may save; None unless all workers have the same state."""
+
+    optimizer: FlatOptimizer | None = None
 
 
 class CommonWeights(Waitable):

@@ -18,7 +18,7 @@ from nnlo.model.local_state import LocalState
 from nnlo.optim.groups import OptimizedModel
 from nnlo.reporting.rescue import RescueFolder
 from nnlo.resume.checkpoint import RestoredCheckpoint
-from nnlo.roles.common_weights import CommonWeights
+from nnlo.roles.common_weights import CommonStepper, CommonWeights
 from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.replay import MessageOrder
 from nnlo.roles.shared_store import SharedStoreMemory, StepBarrier
@@ -62,6 +62,7 @@ class RankContext:
         device: What this rank computes on.
         turn: On rank 0, its use of the model, if a worker in its process trains the same object.
         common_weights: On rank 0 and the worker in its process, the weights, if the two hold them once.
+        common_stepper: On rank 0 and the worker in its process, that worker's optimizer.
         torch_group: The workers' group in torch.distributed, if their collectives go that way.
         group_advice: On every rank, what to say of the default group, if nnlo has started one for itself.
         slices: The slice of each server, if there are several.
@@ -96,6 +97,7 @@ class RankContext:
     device: torch.device = HOST
     turn: ModelTurn | None = None
     common_weights: CommonWeights | None = None
+    common_stepper: CommonStepper | None = None
     torch_group: TorchGroup | None = None
     group_advice: GroupAdvice | None = None
     slices: tuple[LayoutSlice, ...] = ()

@@ -137,6 +137,9 @@ class LocalTransport(VirtualTransport):
         shared: T = common[turn]
         return shared
 
+    async def create_in_process(self, create: Callable[[], T]) -> T | None:
+        return await self.share(create() if self.rank == 0 else None)
+
     def run_exclusive(self, work: Callable[[], T], name: str, samples: int = 0) -> Task[T]:
         return run_now(self.trace.wrap(work, name, samples))
 

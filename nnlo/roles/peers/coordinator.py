@@ -56,6 +56,8 @@ class PeerCoordinator(Coordinator):
         self._open_reports(transport)
         self._base_lr = self._learning_rate = job.base_rate(context.layout, context.optimized)
         super().__init__(transport, job, context, observers)
+        if stepper := context.common_stepper:
+            self.controller.idle.find_stepper = lambda: stepper.optimizer
 
         self._membership = Membership(transport, self._workers, self._failure_detector)
         self._requester = FullReportRequester(transport, self._workers[0])

@@ -137,6 +137,9 @@ class LocalModel:
         make_engine = choose_engine(job, context)
         self.engine = make_engine(transport, job, context, x, self.gradient, self.arena, self.metric_sums)
         self.state = job.algorithm.init(x, self.update, init)
+        is_replicated = "optimizer" in job.algorithm.alike
+        if context.common_stepper and is_replicated and not (job.kind.is_loop or plan.averages_in_step):
+            context.common_stepper.optimizer = self.state["optimizer"]
 
     def fill_full_report(self) -> None:
         """Bring the weights and buffers of `full_report` up to date."""

@@ -38,10 +38,10 @@ def read_each_epoch(model, read, **options):
     return results
 
 
-@pytest.mark.parametrize("workers", [1, 2])
+@pytest.mark.parametrize(("workers", "mode"), [(1, None), (1, "downpour"), (2, "downpour")])
 @pytest.mark.parametrize("given", [Adam, NAdam, partial(SGD, lr=0.1, momentum=0.9), with_groups])
-def test_the_optimizers_state_dict_is_that_of_a_plain_loop(given, workers):
-    options = {"optimizer": given, "batch": len(X) // workers}
+def test_the_optimizers_state_dict_is_that_of_a_plain_loop(given, workers, mode):
+    options = {"optimizer": given, "batch": len(X) // workers, "mode": mode}
     if workers > 1:
         options |= {"comm": VirtualWorld(workers + 1), "synchronous": True}
     saved = read_each_epoch(make_model(), lambda manager: manager.optimizer.state_dict(), **options)
@@ -55,7 +55,7 @@ def test_the_optimizers_state_dict_is_that_of_a_plain_loop(given, workers):
         assert saved[epoch]["param_groups"] == plain.state_dict()["param_groups"]
 
 
-@pytest.mark.parametrize("options", [{"mode": "allreduce"}, {"n_servers": 2}])
+@pytest.mark.parametrize("options", [{}, {"mode": "allreduce"}, {"n_servers": 2}])
 def test_without_the_state_the_dict_fits_and_a_warning_names_the_fix(options, caplog):
     warn_once.cache_clear()
     WARNED_ONCE.clear()
