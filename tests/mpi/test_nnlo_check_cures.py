@@ -71,7 +71,7 @@ def loss(outputs, y):
     return next(factors) * (outputs[0] - y).norm() + outputs[1].norm()
 
 torch.manual_seed(0)
-nnlo.fit(Net(6, 2), (torch.randn(32, 6), torch.randn(32, 2)), loss=loss, batch=16, split_batches=True)
+nnlo.fit(Net(6, 3), (torch.randn(32, 6), torch.randn(32, 3)), loss=loss, batch=16, split_batches=True)
 """
 
 
