@@ -91,8 +91,10 @@ class StepWatch:
 
     def is_whole(self, validates: bool = False) -> bool:
         """Return whether the step is done. `validates` says that the loop is known to validate after some steps."""
-        expected = self._count_schedulers() if self._most_calls is None else self._most_calls
-        expected = expected | Counter(self._state.objects.optimizers) | Counter({_VALIDATION: int(validates)})
+        usual = self._count_schedulers() if self._most_calls is None else self._most_calls
+        required: Counter[object] = Counter(self._state.objects.optimizers)
+        required[_VALIDATION] = int(validates)
+        expected = usual | required
         calls = self._count_calls()
         del calls[None], expected[None]  # the steps of a script without an optimizer
         return self.has_loss and bool(self._calls) and not self._state.has_pending_gradients and calls == expected
