@@ -60,7 +60,7 @@ def measure_default(options: argparse.Namespace) -> dict[str, float]:
             self.seconds += time.perf_counter() - self.began
 
     stopwatch = Stopwatch()
-    history = train(options, mode="downpour", callbacks=[stopwatch])
+    history = train(options, callbacks=[stopwatch])
     return {"validation": stopwatch.seconds / options.epochs, "run": history["seconds"]}
 
 
