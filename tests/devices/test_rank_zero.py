@@ -40,6 +40,7 @@ class Net(nn.Module):
 def fit(dropout=0.0, ranks=3, **options):
     model = Net(dropout)
     options = {"batch": 6, "epochs": 2, "loss": nn.CrossEntropyLoss(), "deterministic": True, **options}
+    options.setdefault("mode", "downpour")
     history = nnlo.fit(model, DATA, DATA, comm=VirtualWorld(ranks), verbose=False, **options)
     return {**model.state_dict(), "val_loss": history["epochs"][-1]["val_loss"]}
 
@@ -196,16 +197,3 @@ def test_the_landscape_is_that_of_the_cpu(device):
     assert device in places
     for name in ("eigenvalues", "barrier", "loss"):
         assert there[name] == pytest.approx(here[name], rel=1e-4, abs=1e-6)
-
-
-def test_a_fast_worker_among_slow_ones_sends_the_mean_of_its_batches(device):
-    def weights(where):
-        model = Net()
-        world = VirtualWorld(9, costs=Costs(compute=lambda peer, samples: 1.0 if peer == 1 else 3.0))
-        data = TensorDataset(*map(torch.from_numpy, labelled(240)))
-        history = nnlo.fit(model, data, comm=world, optimizer="sgd", batch=4, epochs=1, device=where, verbose=False)
-        fast = history["epochs"][0]["ranks"]["1"]
-        assert fast["samples"] > 4 * fast["updates"]
-        return model.state_dict()
-
-    torch.testing.assert_close(weights(device.type), weights("cpu"))

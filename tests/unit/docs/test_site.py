@@ -137,7 +137,7 @@ def test_a_table_has_every_option_once(driver: str) -> None:
 def test_what_a_table_says() -> None:
     table = format_tables(command_of("TrainingDriver"))
     assert (
-        "| `--batch N` | samples per batch and worker; with --split-batches, the effective batch size; "
+        "| `--batch N` | samples per batch, or in a named --mode, per batch and worker; "
         "all: all training samples (default `100`) |" in table
     )
     assert "| `--seed N` | seed for all random numbers (default `0`) |" in table

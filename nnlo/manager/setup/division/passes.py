@@ -176,7 +176,9 @@ class _Pass:
         layers = SyncNorms(module, self.group, includes_plain=True, warns=False)
         norms = layers.synchronize() if self.passes.syncs_norms else nullcontext()
         try:
-            with norms, GatherContext(self.group.gather), self._noiseless:
+            # On torch's own thread for a device, a second derivative of this pass aborts the process at its exit.
+            on_this_thread = torch.autograd.set_multithreading_enabled(False)
+            with on_this_thread, norms, GatherContext(self.group.gather), self._noiseless:
                 value = step(x, y, sums, samples=self.batch.samples)
             return float(value), self._read_weight(step.batch_weight)
         finally:
