@@ -89,9 +89,11 @@ class Passes:
         return replace(self, shift=max(_LEAST_SHIFT, 2 * comparison.whole.epsilon), draws_anew=comparison.is_noisy)
 
     def run_whole(self, batch: Batch) -> WholePass:
-        """Run the step on the whole batch. Raises UntestableError if its loss is not finite."""
+        """Run the step on the whole batch. Raises UntestableError if its parts cannot be compared with it."""
         recording = Recording()
         outcome = _Pass(self, batch, WholeGroup(recording, batch.samples)).run()
+        if recording.has_inner_derivative:
+            raise UntestableError("the step itself differentiates through a gather")
         is_manual = isinstance(self.loss.step.training, TrialStep)  # it need not return a loss
         if not (outcome.weight and (is_manual or math.isfinite(outcome.loss))):
             raise UntestableError("training would skip the batch")
@@ -176,9 +178,7 @@ class _Pass:
         layers = SyncNorms(module, self.group, includes_plain=True, warns=False)
         norms = layers.synchronize() if self.passes.syncs_norms else nullcontext()
         try:
-            # On torch's own thread for a device, a second derivative of this pass aborts the process at its exit.
-            on_this_thread = torch.autograd.set_multithreading_enabled(False)
-            with on_this_thread, norms, GatherContext(self.group.gather), self._noiseless:
+            with norms, GatherContext(self.group.gather), self._noiseless:
                 value = step(x, y, sums, samples=self.batch.samples)
             return float(value), self._read_weight(step.batch_weight)
         finally:

@@ -57,10 +57,12 @@ class Recording:
     Attributes:
         sums: The vectors of each BatchNorm layer by its number, which is negative for the backward pass.
         gathers: The tensors of each gather, and the number of its other values.
+        has_inner_derivative: Whether the step itself has differentiated through a gather, which no replay can follow.
     """
 
     sums: defaultdict[int, list[Tensor]] = field(default_factory=lambda: defaultdict(list))
     gathers: list[tuple[list[GatheredTensor], int]] = field(default_factory=list)
+    has_inner_derivative: bool = False
 
     @property
     def tensors(self) -> list[GatheredTensor]:
@@ -115,9 +117,9 @@ class WholeGroup:
         return read_part(value, [self._samples], ListMemory()).pieces[0].rows
 
     def _note_gradient(self, tensor: GatheredTensor, gradient: Tensor | None) -> None:
-        if self.seed is None:
-            raise UntestableError("the step itself differentiates through a gather")
-        if gradient is not None:
+        if self.seed is None:  # an exception within a backward pass can abort the process on some devices
+            self._recording.has_inner_derivative = True
+        elif gradient is not None:
             tensor.gradient = gradient.detach().to_dense() / self.seed
 
 
