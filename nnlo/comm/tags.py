@@ -35,6 +35,8 @@ EVALUATION = 42
 STATE_REQUESTS = 43
 #: That state, to rank 0.
 WORKER_STATE = 44
+#: The first peer's optimizer state, to rank 0 for its callbacks.
+OPTIMIZER_STATE = 45
 #: A sync point, from rank 0 to the workers of a custom loop.
 SYNC_POINTS = 50
 #: What their scripts report there, and what rank 0 answers.

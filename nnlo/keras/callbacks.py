@@ -41,6 +41,9 @@ from nnlo.training.score_rules import (
 _IMPOSSIBLE_HOOKS = ("on_batch_begin", "on_train_batch_begin", "on_test_batch_begin", "on_test_batch_end")
 #: Keras' callbacks that keep the `best` value of their `monitor`.
 _MONITORING = ("EarlyStopping", "ReduceLROnPlateau", "ModelCheckpoint")
+#: Keras' callbacks that save the optimizer's variables, and the hooks in which a callback gets them from a worker.
+_SAVING = ("ModelCheckpoint", "BackupAndRestore", "OrbaxCheckpoint", "LambdaCallback")
+_SAVING_HOOKS = ("on_test_end", "on_epoch_end", "on_train_end")
 #: Keras' further names of metrics.
 _ALIASES = {"acc": ("accuracy",), "binary_acc": ("binary_accuracy",)}
 
@@ -89,6 +92,7 @@ class KerasCallbacks(ScoreKeeper):
         self._checkpoint_names = CheckpointNames()
         self._epoch: int | None = None
         self._first_batch: int | None = None
+        self.may_save_optimizer = any(map(_may_save_optimizer, callbacks))
         for callback in callbacks:
             name = type(callback).__name__
             if hook := next((hook for hook in _IMPOSSIBLE_HOOKS if _overrides(callback, hook)), None):
@@ -241,7 +245,7 @@ class KerasCallbacks(ScoreKeeper):
             for part, group in zip(parts, groups, strict=True):
                 write_settings(part, group)
             before = list(map(read_settings, parts))
-            state = self._read_optimizer_state()
+            state = self._read_optimizer_state(hook)
             versions = [tensor_version(tensor) for tensor in state.values()]
             with swap_values([optimizer.variables[position] for position in state], list(state.values())):
                 for callback in self._callbacks:
@@ -267,14 +271,15 @@ class KerasCallbacks(ScoreKeeper):
             else:
                 group[name] = value
 
-    def _read_optimizer_state(self) -> dict[int, Tensor]:
-        """The optimizer's variables but the rates, by position: its steps so far, and the rest if rank 0 takes them."""
+    def _read_optimizer_state(self, hook: str) -> dict[int, Tensor]:
+        """The optimizer's variables but the rates, by position: its steps so far, and the rest if rank 0 has them."""
         job = self.manager.job
         variables = self._optimizer.variables
         steps = self.manager.recorder.total_steps
         if job.algorithm.worker_optimizer is not None:
             steps = steps * job.step_batches // job.topology.workers
-        values = (self._compiled and self._compiled.stepped) or [variable._value for variable in variables]
+        values = self._compiled and (self._compiled.stepped or self._fetch_variables(hook))
+        values = values or [variable._value for variable in variables]
         owners = [self._optimizer, *list_parts(self._optimizer)]
         state = {}
         for position, variable in enumerate(variables):
@@ -283,6 +288,17 @@ class KerasCallbacks(ScoreKeeper):
             elif not any(variable is owner._learning_rate for owner in owners):
                 state[position] = values[position]
         return state
+
+    def _fetch_variables(self, hook: str) -> list[Tensor]:
+        """The values of the first worker's variables; none if no callback may save them, or if no worker gives them."""
+        if not (self.may_save_optimizer and hook in _SAVING_HOOKS):
+            return []
+        states = self.manager.controller.idle.fetch_state().get("state", {})
+        saved = next(iter(states.values()), {})  # `KerasOptimizer` keeps all of them with one parameter
+        variables = self._optimizer.variables
+        if len(saved) != len(variables):
+            return []
+        return [saved[str(position)].to(variable._value.device) for position, variable in enumerate(variables)]
 
     def state_dict(self) -> dict[str, Any]:
         states = [[state.name, state.save()] for state in self._states]
@@ -327,6 +343,11 @@ class KerasBatchCallbacks(KerasCallbacks):
         if self._first_batch is None:
             self._first_batch = batch
         self._call("on_train_batch_end", batch - self._first_batch, self._select(logs))
+
+
+def _may_save_optimizer(callback: Any) -> bool:
+    is_users = not type(callback).__module__.startswith("keras.")
+    return is_users or any(is_keras(callback, kind) for kind in _SAVING)
 
 
 def _monitors_validation(callback: Any) -> bool:

@@ -273,6 +273,17 @@ class CallbackList:
         changing = (callback for callback in self.callbacks if _is_users(callback) or callback.changes_training)
         return any(_has_hook(callback, "on_train_end") for callback in changing)
 
+    @property
+    def may_save_epochs(self) -> bool:
+        """Whether any callback may save the optimizer's state around a validation."""
+        saving = filter(_may_save_optimizer, self.callbacks)
+        return any(_has_hook(callback, hook) for callback in saving for hook in _VALIDATION_HOOKS)
+
+    @property
+    def may_save_result(self) -> bool:
+        """Whether any callback may save the optimizer's state after the training."""
+        return any(_has_hook(callback, "on_train_end") for callback in filter(_may_save_optimizer, self.callbacks))
+
     def set_manager(self, manager: Any) -> None:
         for callback in self.callbacks:
             callback.manager = manager
@@ -313,6 +324,11 @@ def _is_users(callback: Callback) -> bool:
 
 def _may_change_training(callback: Callback) -> bool:
     return _is_users(callback) if callback.changes_training is None else callback.changes_training
+
+
+def _may_save_optimizer(callback: Callback) -> bool:
+    """Of nnlo's own callbacks, only the one that runs those of Keras has this attribute."""
+    return _is_users(callback) or getattr(callback, "may_save_optimizer", False)
 
 
 def _wrap_hook(callback: Callback, hook: str) -> Callable[..., None]:

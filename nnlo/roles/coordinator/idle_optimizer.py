@@ -21,6 +21,7 @@ from nnlo.optim.optimizer_set import OptimizerSet
 from nnlo.optim.plain_state import to_plain_state_dict
 from nnlo.optim.saved_state import number_parameters
 from nnlo.roles.context import RankContext
+from nnlo.tensors.structure import map_tensors
 from nnlo.torch_compat import mark_stepped
 from nnlo.training.job import Job
 
@@ -60,6 +61,7 @@ class IdleOptimizer:
     Attributes:
         initial: The settings with which each parameter group began; empty until `optimizer` has been built.
         find_stepper: Gives the optimizer that takes the steps; None if other ranks have its state.
+        fetch_state: Gives a worker's state dict, without the settings that rank 0 has; empty if there is none.
     """
 
     def __init__(self, job: Job, context: RankContext) -> None:
@@ -67,6 +69,7 @@ class IdleOptimizer:
         self._context = context
         self.initial: list[dict[str, Any]] = []
         self.find_stepper: Callable[[], FlatOptimizer | None] = lambda: None
+        self.fetch_state: Callable[[], dict[str, Any]] = dict
 
     def build(self) -> Optimizer:
         """Build an optimizer with the initial settings. Unlike `optimizer`, it is not kept."""
@@ -97,13 +100,18 @@ class IdleOptimizer:
     def _copy_optimizer_state(self) -> dict[str, Any]:
         """What `optimizer.state_dict()` returns: its settings, with the state of the optimizer that takes the steps."""
         stepper = self.find_stepper()
-        if stepper is None:
+        fetched = map_tensors(self.fetch_state(), torch.clone)
+        if stepper is None and not fetched:
             warn_once(
                 "manager.optimizer.state_dict() has only the settings, since other ranks hold the state: save it with "
                 "checkpoint='folder', keep_best='val_loss'"
             )
         groups = number_parameters(self.optimizer)
-        return to_plain_state_dict(groups, stepper, self._job.torch_optimizer, self._context.optimized)
+        own = to_plain_state_dict(groups, stepper, self._job.torch_optimizer, self._context.optimized)
+        if not fetched:
+            return own
+        pairs = zip(own["param_groups"], fetched["param_groups"], strict=True)
+        return {**fetched, "param_groups": [settings | changes for settings, changes in pairs]}
 
     def start_from(self, rates: Sequence[float]) -> None:
         """Make `rates` the initial learning rates of the groups, and their present ones."""

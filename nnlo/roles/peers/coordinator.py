@@ -23,6 +23,7 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.control import ControlSender
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.coordinator.base import Coordinator, Observers
+from nnlo.roles.optimizer_state import OptimizerStateReceiver, has_replicated_optimizer
 from nnlo.roles.peers.partition import split_evenly
 from nnlo.roles.peers.recovery import Membership, NewGroup, Position, ReplicaState
 from nnlo.roles.peers.reporting import FullReportRequester
@@ -56,8 +57,12 @@ class PeerCoordinator(Coordinator):
         self._open_reports(transport)
         self._base_lr = self._learning_rate = job.base_rate(context.layout, context.optimized)
         super().__init__(transport, job, context, observers)
+        self._callbacks = observers.callbacks
+        self._optimizer_state = OptimizerStateReceiver(transport, self._failure_detector)
         if stepper := context.common_stepper:
             self.controller.idle.find_stepper = lambda: stepper.optimizer
+        elif has_replicated_optimizer(job, context):
+            self.controller.idle.fetch_state = self._optimizer_state.read
 
         self._membership = Membership(transport, self._workers, self._failure_detector)
         self._requester = FullReportRequester(transport, self._workers[0])
@@ -154,6 +159,7 @@ class PeerCoordinator(Coordinator):
         stats = [RoundStats.from_row(row) for row in table.tolist()]
         self._commit_held_round()
         if header.kind is Kind.FULL_REPORT:
+            self._optimizer_state.begin_wait(self._reports)
             self._record_round(stats, header.flags)
             await self._on_full_report(header, any(worker.report_reason == SIGNALLED for worker in stats))
         else:
@@ -245,12 +251,15 @@ class PeerCoordinator(Coordinator):
         self._requester.on_full_report()
         text = self._arena.storage[self._full_report_bytes : header.nbytes]
         self._algorithm_report = json.loads(text.numpy().tobytes())
-        stop_requested = await self._run_sync_point(finished=bool(header.flags & Flag.FINISHED))
+        finished = bool(header.flags & Flag.FINISHED)
+        is_sync_point = self._sync_points.is_due(self.samples_done, self.batches_done, finished)
+        stop_requested = await self._run_sync_point(finished)
         training_over = stop_requested or self._finished
         signalled = worker_signalled or self._signals.caught is not None
         save = self.failure is None and self._is_checkpoint_due(training_over, signalled)
         preempting = save and signalled and not training_over and self.checkpointer.can_save
         self._expects_rounds = not (training_over or preempting)
+        self._keep_optimizer_state(is_sync_point, stop_requested)
         kind = Kind.STOP if stop_requested or preempting else Kind.CONTINUE
         flags = self._control_sender.send(self._reports.peer, self.controller.control)
         if save:
@@ -261,6 +270,17 @@ class PeerCoordinator(Coordinator):
                 await self._save_checkpoint(preempting)
         if preempting:
             await self._preempt()
+
+    def _keep_optimizer_state(self, is_sync_point: bool, stop_requested: bool) -> None:
+        """Before the first worker goes on, fetch its optimizer's state if hooks that are yet to run may read it."""
+        is_over = not self._expects_rounds
+        has_epoch_hooks_left = self.validation.is_running or stop_requested  # a stop may close a partial epoch
+        is_needed = (has_epoch_hooks_left and self._callbacks.may_save_epochs) or (
+            is_over and self._callbacks.may_save_result
+        )
+        if is_needed and (is_sync_point or is_over):
+            self.controller.idle.fetch_state()
+        self._optimizer_state.end_wait(keeps_state=is_needed)
 
     async def _run_sync_point(self, finished: bool) -> bool:
         """Pass a sync point if one is due, with the weights in the arena; returns whether training stops here."""

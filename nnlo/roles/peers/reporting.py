@@ -14,6 +14,7 @@ from nnlo.comm import tags
 from nnlo.comm.base import Channel, CollectiveTransport, SendRequest, Transport
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.roles.context import IdleWait
+from nnlo.roles.optimizer_state import OptimizerStateSender
 from nnlo.roles.peers.state import RoundState
 from nnlo.tensors.flat import HEADER_BYTES, Arena
 
@@ -94,9 +95,13 @@ class StatsReporter:
         if not send.ready:
             await self._transport.wait([send])
 
-    async def receive_decision(self, wait: IdleWait) -> Decision:
+    async def receive_decision(self, wait: IdleWait, optimizer_state: OptimizerStateSender) -> Decision:
+        """Wait for rank 0's decision, and send the optimizer's state if rank 0 requests it first."""
         await wait(self._transport, [self._channel])
-        reply = self._channel.recv_header()
+        while (reply := self._channel.recv_header()).kind is Kind.REQUEST:
+            self._channel.post_recv()
+            await optimizer_state.answer()
+            await wait(self._transport, [self._channel])
         return Decision(reply.kind is not Kind.STOP, bool(reply.flags & Flag.SAVE), bool(reply.flags & Flag.CONTROL))
 
     def _flush(self) -> None:

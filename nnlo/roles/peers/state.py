@@ -16,6 +16,7 @@ from nnlo.comm.messages import Flag
 from nnlo.roles.common_weights import CommonWeights
 from nnlo.roles.compute.team_engine import choose_engine
 from nnlo.roles.context import RankContext
+from nnlo.roles.optimizer_state import has_replicated_optimizer
 from nnlo.roles.peers.stats import RoundStats, row_size
 from nnlo.roles.sync_points import SyncPointSchedule
 from nnlo.storage.checkpoint.serialize import algorithm_state_dict, split_replicated
@@ -137,8 +138,7 @@ class LocalModel:
         make_engine = choose_engine(job, context)
         self.engine = make_engine(transport, job, context, x, self.gradient, self.arena, self.metric_sums)
         self.state = job.algorithm.init(x, self.update, init)
-        is_replicated = "optimizer" in job.algorithm.alike
-        if context.common_stepper and is_replicated and not (job.kind.is_loop or plan.averages_in_step):
+        if context.common_stepper and has_replicated_optimizer(job, context):
             context.common_stepper.optimizer = self.state["optimizer"]
 
     def fill_full_report(self) -> None:

@@ -29,6 +29,7 @@ from nnlo.roles.attributes import AttributeFollower
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control, ControlReceiver
+from nnlo.roles.optimizer_state import OptimizerStateSender
 from nnlo.roles.packed_state import pack_state
 from nnlo.roles.peers.partition import SplitPartition, StaticPartition
 from nnlo.roles.peers.recovery import NewGroup, Position, ReplicaState, await_new_group
@@ -94,6 +95,7 @@ class PeerWorker(ABC):
         self._set_group(workers)
         self._blobs = BlobChannel(transport, transport.peers[tags.MASTER])
         self._reporter: StatsReporter | None = None
+        self._optimizer_state = OptimizerStateSender(transport, job, context, self.model.state)
         self._control = Control()
         self._attributes = AttributeFollower(job, context)
         self._control_receiver = ControlReceiver(transport, context.layout)
@@ -374,8 +376,9 @@ class PeerWorker(ABC):
         received = None
         if self._reporter:
             self.model.fill_full_report()
-            await self._reporter.send_full_report(progress, finished)
-            received = await self._reporter.receive_decision(self._idle_wait)
+            with self._optimizer_state.offer():
+                await self._reporter.send_full_report(progress, finished)
+                received = await self._reporter.receive_decision(self._idle_wait, self._optimizer_state)
         if received and received.has_control:
             self._control = await self._control_receiver.receive()
         decision = await broadcast_decision(self._workers, received, self._idle_wait)

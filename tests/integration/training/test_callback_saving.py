@@ -11,20 +11,10 @@ from torch import nn
 from torch.optim import SGD, Adam, NAdam
 
 import nnlo
+from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.logs import WARNED_ONCE, warn_once
-
-X = torch.randn(12, 4, generator=torch.Generator().manual_seed(0))
-Y = X[:, :2].square()
-
-
-def make_model():
-    torch.manual_seed(0)
-    return nn.Sequential(nn.Linear(4, 4).requires_grad_(False), nn.Linear(4, 4), nn.Tanh(), nn.Linear(4, 2))
-
-
-def with_groups(model):
-    return Adam([{"params": model[3].parameters(), "lr": 0.1}, {"params": model[1].parameters()}])
+from tests.support.optimizer_saving import HOOKS, OPTIMIZERS, X, Y, check_hook, check_watcher, make_model, with_groups
 
 
 def read_each_epoch(model, read, **options):
@@ -55,7 +45,25 @@ def test_the_optimizers_state_dict_is_that_of_a_plain_loop(given, workers, mode)
         assert saved[epoch]["param_groups"] == plain.state_dict()["param_groups"]
 
 
-@pytest.mark.parametrize("options", [{}, {"mode": "allreduce"}, {"n_servers": 2}])
+@pytest.mark.parametrize("hook", HOOKS)
+@pytest.mark.parametrize("name", OPTIMIZERS)
+def test_by_default_a_hook_gets_the_state_of_the_workers(name, hook, caplog):
+    warn_once.cache_clear()
+    WARNED_ONCE.clear()
+    check_hook(hook, OPTIMIZERS[name], comm=VirtualWorld(4))
+    assert "only the settings" not in caplog.text
+
+
+def test_by_default_a_callback_that_only_watches_gets_the_state():
+    check_watcher(comm=VirtualWorld(4))
+
+
+def test_the_next_worker_gives_the_state_once_the_first_is_lost():
+    world = VirtualWorld(4, costs=Costs(compute=1e-3, notice=0.02), faults=[Fault(1, 1, FaultKind.DIE)])
+    check_hook("on_train_end", Adam, comm=world)
+
+
+@pytest.mark.parametrize("options", [{"mode": "local"}, {"n_servers": 2}])
 def test_without_the_state_the_dict_fits_and_a_warning_names_the_fix(options, caplog):
     warn_once.cache_clear()
     WARNED_ONCE.clear()
