@@ -27,6 +27,8 @@ Only these places outside `check/` look into the interpreter, or at the identity
   memory is shared. An old view of a weight would silently keep its first values. It only warns.
 - `loop/distributed/adoption.py` reads all modules, by `gc`, if there is a process group. A DDP wrapper that is made
   after `prepare` would silently average too, and a model does not know its wrapper.
+- `loop/diagnostics/schedules.py` reads all plateau schedulers, by `gc`, once in a loop with checkpoints. One that is
+  not prepared would silently start over on a resume, and it leaves no mark on its optimizer.
 - `runtime/forks.py` reads whether `__main__` still has `__file__`. Python does not tell exit handlers whether the
   script has caught its `sys.exit`.
 - `comm/shutdown.py` reads all files, by `gc`. A rank that must skip MPI_Finalize skips Python's own flush too.
