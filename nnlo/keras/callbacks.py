@@ -294,7 +294,7 @@ class KerasCallbacks(ScoreKeeper):
         if not (self.may_save_optimizer and hook in _SAVING_HOOKS):
             return []
         states = self.manager.controller.idle.fetch_state().get("state", {})
-        saved = next(iter(states.values()), {})  # `KerasOptimizer` keeps all of them with one parameter
+        saved: dict[str, Tensor] = next(iter(states.values()), {})  # `KerasOptimizer` keeps all with one parameter
         variables = self._optimizer.variables
         if len(saved) != len(variables):
             return []
