@@ -22,7 +22,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("run")
     prepare("digits", folder / "data")
     flags = ["--epochs", "3", "--timeline", "--monitor", "0.05", "--log-file", "log", "--trial-name", "t"]
-    command = ["TrainingDriver", "--mode", "downpour", *flags, "--log-level", "debug"]
+    command = ["TrainingDriver", *flags, "--mode", "downpour", "--log-level", "debug"]
     result = launch(3, command, mpi="mpich", timeout=60, cwd=folder, env={"NNLO_DATA": str(folder / "data")})
     assert result.code == 0, result
     assert "  mnist_t_timeline.json\n" in result.stdout
