@@ -166,10 +166,11 @@ class Deviations:
             pairs = [(tensor.rows, tensor.rows_of_parts), (tensor.gradient, tensor.gradient_of_parts)]
             for side, (of_whole, of_parts) in enumerate(pairs):
                 if of_whole is not None and of_parts is not None:
-                    expected = sample_elements(of_whole)
+                    # A subclass, such as MONAI's MetaTensor, may refuse a slice of its flattened elements.
+                    expected, found = (sample_elements(rows.as_subclass(Tensor)) for rows in (of_whole, of_parts))
                     place = Compared(Quantity.GATHERED, f"{number}.{side}")
                     bound = self._tolerance * _length(expected)
-                    self._note(place, expected, sample_elements(of_parts) - expected, bound)
+                    self._note(place, expected, found - expected, bound)
 
     def _compare_gradients(self) -> None:
         """Each parameter is judged by itself, since a small term of the loss may be all that trains it."""
