@@ -18,15 +18,19 @@ import torch
 from torch import Tensor
 
 #: Environment variables that tune malloc: users who set one keep their own settings.
-VARIABLES = ("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "MALLOC_MMAP_MAX_", "GLIBC_TUNABLES")
+VARIABLES = ("MALLOC_TRIM_THRESHOLD_", "MALLOC_MMAP_THRESHOLD_", "MALLOC_MMAP_MAX_", "MALLOC_TOP_PAD_", "GLIBC_TUNABLES")
 
 M_TRIM_THRESHOLD = -1
+M_TOP_PAD = -2
 M_MMAP_THRESHOLD = -3
 #: Larger allocations are still returned at once: glibc accepts no higher threshold. Keeping all sizes
 #: (MALLOC_MMAP_MAX_=0) would let the heap grow without bound when batch sizes vary.
 MAX_KEPT_BYTES = 32 << 20
 #: Free bytes at the top of the heap above which glibc returns them.
 MAX_FREE_BYTES = 512 << 20
+#: Other threads, such as that of a step with synchronised BatchNorm, get their memory in heaps of this size. glibc
+#: returns an empty one whatever the threshold above, unless it is told to keep as much in reserve.
+THREAD_HEAP_BYTES = 64 << 20
 
 
 def keep_freed_memory(environment: Mapping[str, str] = os.environ) -> bool:
@@ -34,7 +38,8 @@ def keep_freed_memory(environment: Mapping[str, str] = os.environ) -> bool:
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
     if mallopt is None or any(name in environment for name in VARIABLES):
         return False
-    return bool(mallopt(M_MMAP_THRESHOLD, MAX_KEPT_BYTES)) and bool(mallopt(M_TRIM_THRESHOLD, MAX_FREE_BYTES))
+    settings = {M_MMAP_THRESHOLD: MAX_KEPT_BYTES, M_TRIM_THRESHOLD: MAX_FREE_BYTES, M_TOP_PAD: THREAD_HEAP_BYTES}
+    return all(mallopt(parameter, value) for parameter, value in settings.items())
 
 
 def release_freed_memory(nbytes: int) -> None:

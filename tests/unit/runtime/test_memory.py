@@ -17,16 +17,23 @@ from nnlo.runtime.memory import VARIABLES, keep_freed_memory
 GLIBC = hasattr(ctypes.CDLL(None), "gnu_get_libc_version")
 
 PAGES = """
-import resource, sys, torch
+import resource, sys, threading, torch
 from nnlo.runtime.memory import keep_freed_memory
 if sys.argv[1] == "kept":
     assert keep_freed_memory({})
-for turn in range(60):
-    if turn == 50:  # the heap takes some turns to settle
-        before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
-    pieces = [torch.zeros(2**20) for _ in range(8)]
-    del pieces
-print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
+def count_pages(tensors):
+    for turn in range(60):
+        if turn == 50:  # the heap takes some turns to settle
+            before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+        pieces = [torch.zeros(2**20) for _ in range(tensors)]
+        del pieces
+    print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
+if sys.argv[2] == "main":
+    count_pages(8)
+else:  # more than one of a thread's heaps holds
+    thread = threading.Thread(target=count_pages, args=[24])
+    thread.start()
+    thread.join()
 """
 
 
@@ -37,12 +44,13 @@ def test_malloc_settings_of_the_environment_are_kept(name: str) -> None:
 
 @pytest.mark.skipif(not GLIBC, reason="the C library is not glibc")
 @pytest.mark.slow
-def test_what_was_freed_is_used_again() -> None:
+@pytest.mark.parametrize("thread", ["main", "another"])
+def test_what_was_freed_is_used_again(thread: str) -> None:
     """Beside a process that gives back all that is large; left alone, glibc does that or not, as its heap lies."""
     environment = {**os.environ, "MALLOC_MMAP_THRESHOLD_": str(128 << 10)}
 
     def pages(how: str) -> int:
-        command = [sys.executable, "-c", PAGES, how]
+        command = [sys.executable, "-c", PAGES, how, thread]
         run = partial(subprocess.run, capture_output=True, text=True, check=True)
         return int(run(command, env=environment).stdout)
 
