@@ -17,15 +17,15 @@ from nnlo.runtime.memory import VARIABLES, keep_freed_memory
 GLIBC = hasattr(ctypes.CDLL(None), "gnu_get_libc_version")
 
 PAGES = """
-import resource, sys, threading, torch
+import resource, sys, threading
 from nnlo.runtime.memory import keep_freed_memory
 if sys.argv[1] == "kept":
     assert keep_freed_memory({})
-def count_pages(tensors):
+def count_pages(blocks):
     for turn in range(60):
         if turn == 50:  # the heap takes some turns to settle
             before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
-        pieces = [torch.zeros(2**20) for _ in range(tensors)]
+        pieces = [bytearray(4 << 20) for _ in range(blocks)]
         del pieces
     print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 if sys.argv[2] == "main":
