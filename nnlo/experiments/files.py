@@ -8,7 +8,7 @@ import json
 import os
 import re
 import shutil
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -119,6 +119,7 @@ class ExperimentFiles:
         experiment: The experiment.
         today: The date for a new folder.
         data: The data of each run, by name.
+        selected: The names of the runs that the command is to train; None for all.
 
     Attributes:
         stamps: The state of each run's data when the command began, by name.
@@ -133,6 +134,7 @@ class ExperimentFiles:
         experiment: Experiment,
         today: datetime.date | None = None,
         data: Mapping[str, RunData] = MappingProxyType({}),
+        selected: Collection[str] | None = None,
     ) -> None:
         self._data = data
         self._experiment = experiment
@@ -150,7 +152,7 @@ class ExperimentFiles:
             experiment, folders, self._inputs, lambda run: _name_inputs([run], experiment.lidar), imported, self.stamps
         )
 
-        same = self.earlier.find_same_folder()
+        same = self.earlier.find_same_folder(self._stems if selected is None else selected)
         continued = same or self.earlier.find_smaller_folder(self._find_result_path)
         self.path = continued.path if continued else self._choose_new_path(name, today)
         self.copied = {} if same else self.earlier.find_reusable(self._list_new_runs(continued), continued)

@@ -13,6 +13,7 @@ from nnlo.algos import Pattern
 from nnlo.comm import world_comm
 from nnlo.comm.costs import Host
 from nnlo.comm.virtual.world import VirtualWorld
+from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.lists import resolve_files
 from nnlo.errors import NnloError, OptionsError
 from nnlo.experiments.delays import BatchDelay, make_delay_sampler
@@ -28,6 +29,7 @@ from nnlo.logs import SearchWarnings
 from nnlo.manager import MPIManager
 from nnlo.manager.data_setup import plan_training_data
 from nnlo.manager.evaluation.trained_model import TrainedModel
+from nnlo.manager.provenance import fingerprint_data
 from nnlo.resolve.data_lists import with_test_files
 from nnlo.resolve.held_out import HeldOutFiles
 from nnlo.topology import Topology
@@ -215,7 +217,12 @@ class ExperimentPlanner:
         }
         needs_val_list = _has_validation(manager) and manager.job.config.train_split is None
         is_in_files = bool(manager.train_list) and (bool(manager.val_list) or not needs_val_list)
-        return RunData(lists, is_in_files)
+        fingerprints = []
+        for data in (manager.job.data, manager.job.val_data):
+            if isinstance(data, DatasetData):
+                fingerprints.append(fingerprint_data(data))
+                data.close_files()
+        return RunData(lists, is_in_files, fingerprints)
 
     def create_world(self, run: RunSpec) -> Any:
         """The communicator of the run, or a virtual one; None on a rank that takes no part in it."""

@@ -55,13 +55,13 @@ class _ResultRecorder:
         """Check models and data, then create the folder; returns the names of the runs that are already complete."""
         self._planner.check_data()
         options = self._experiment.options
+        selected = {run.name for run in self._planner.runs}
         if options.writeout:
             data = {run.name: self._planner.locate_data(run) for run in self._experiment.all_runs}
-            self.files = ExperimentFiles(self._experiment, data=data)
+            self.files = ExperimentFiles(self._experiment, data=data, selected=selected)
             self.files.create(package_versions(), self._planner.graphs)
         complete = {run.name: result for run in self._experiment.all_runs if (result := self._load_result(run))}
-        selected = self._planner.runs
-        complete_count = len({run.name for run in selected}.intersection(complete))
+        complete_count = len(selected.intersection(complete))
         where = self.files.path if self.files else options.name
         note = f", {complete_count} of them complete" if complete_count else ""
         print(f"{where}: {len(selected)} run{'s' * (len(selected) != 1)}{note}", flush=True)
@@ -77,8 +77,7 @@ class _ResultRecorder:
         if complete and files.unverified_code:
             code = _abridge(files.unverified_code)
             print(f"the complete runs have no hash of {code}: if your code has changed, {advice}", flush=True)
-        has_unseen_data = not all(files.stamps[name].is_complete for name in complete)
-        if has_unseen_data or (complete and not files.is_repeated):
+        if complete and not files.is_repeated:
             print(f"if a file that your code opens by itself has changed, {advice}", flush=True)
         repeated = defaultdict(list)
         for run in self._planner.runs:

@@ -1,7 +1,8 @@
 """Decides which earlier results an experiment can use, and says why the others are out of date.
 
 The rule: a result is reused if its folder shows that its options, code, data and version of nnlo are the same. In
-doubt, the run is trained again, unless the experiment is identical, since an interrupted one has to go on.
+doubt, the run is trained again, unless the experiment is identical. If the doubt is about data, the experiment must be
+unfinished too: an interrupted one has to go on, but a finished one is started again because something has changed.
 
 A folder is continued as long as all that it holds still belongs to the experiment. Any other change leads to a new
 folder, which gets copies of the results that the change does not concern. So no result is ever replaced.
@@ -73,11 +74,17 @@ class EarlierRuns:
         self._index_results = cache(_index_results)
         self._find_changes = cache(self._list_changes)
 
-    def find_same_folder(self) -> StoredFolder | None:
-        """The latest folder of this very experiment, with the same models, data and code."""
+    def find_same_folder(self, selected: Collection[str]) -> StoredFolder | None:
+        """The latest folder of this very experiment, with the same models, data and code.
+
+        None if that folder has results on data that nnlo cannot see, and has trained all of the `selected` runs.
+        """
         for folder in filter(self._has_same_inputs, self._folders):
             if equal_but_for_secrets(folder.description, self._description):
-                return folder
+                results = folder.results.values()
+                is_finished = {result.name for result in results}.issuperset(selected)
+                knows_data = all(self._knows_data(folder, one.name, one.name) for one in results if one.is_complete)
+                return folder if knows_data or not is_finished else None
         return None
 
     def find_smaller_folder(self, result_path: Callable[[Path, RunSpec], Path]) -> StoredFolder | None:

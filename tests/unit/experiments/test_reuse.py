@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 import h5py
 import pytest
+import torch
 
 from nnlo import MPIManager
 from nnlo.drivers import ExperimentDriver
@@ -143,11 +144,35 @@ def test_a_newer_file_outdates_only_its_runs_even_if_they_are_not_selected(study
     assert study(runs)[0] == 1
 
 
-def test_runs_on_data_that_the_users_code_supplies_serve_only_an_identical_experiment(study):
-    Path("net.py").write_text(MODEL + "get_datasets = lambda: ((torch.ones(20, 4), torch.zeros(20).long()), None)\n")
-    assert [study(TWINS[:1], **UNNAMED)[0] for _ in range(2)] == [1, 0]
-    trainings, out, _ = study(TWINS, **UNNAMED)
-    assert trainings == 2 and "training 'a' again: nnlo cannot tell" in out
+ARRAYS_OF_MODEL = MODEL + "get_datasets = lambda: ((torch.randn(20, 4), torch.load('labels.pt')), None)\n"
+
+
+def write_arrays(label):
+    Path("net.py").write_text(ARRAYS_OF_MODEL)
+    torch.save(torch.full((20,), label), "labels.pt")
+
+
+def test_runs_on_data_that_the_users_code_supplies_serve_only_an_unfinished_experiment(study):
+    write_arrays(0)
+    runs = [{"name": "a"}, {"name": "b", "seed": 1}]
+    assert [study(runs, "--only", "b", **UNNAMED)[0], study(runs, **UNNAMED)[0]] == [1, 1]
+    trainings, out, _ = study(runs, **UNNAMED)
+    assert trainings == 2 and "training 'a', 'b' again: nnlo cannot tell" in out
+    assert len(list_folders()) == 2
+
+
+def test_a_finished_selection_of_runs_on_such_data_is_trained_again(study):
+    write_arrays(0)
+    assert [study(TWINS, "--only", name, **UNNAMED)[0] for name in "aab"] == [1, 1, 1]
+    assert [len(list(folder.glob("runs/*"))) for folder in list_folders()] == [1, 2]
+    assert study(TWINS, **UNNAMED)[0] == 2, "the older, unfinished folder is not taken up"
+
+
+def test_an_unfinished_experiment_does_not_go_on_with_other_arrays(study):
+    write_arrays(0)
+    study(TWINS, "--only", "a", **UNNAMED)
+    write_arrays(1)
+    assert study(TWINS, **UNNAMED)[0] == 2
 
 
 def test_a_change_during_the_experiment_gets_a_warning(study):
