@@ -59,7 +59,7 @@ def search(
             the optimizer. The `**kwargs` of `build` get the names that are not options.
         train_data: The training data, in any form that `fit` takes.
         val_data: The validation data, by which trials are compared.
-        trials: The number of trials; 10 by default.
+        trials: The number of trials; by default 10, or all points of a grid.
         verbose: Shows the progress of the search.
         comm: An mpi4py communicator; by default all ranks that the launcher has started. With a `VirtualWorld`, one
             trial after another is trained on the virtual clock.

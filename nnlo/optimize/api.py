@@ -18,7 +18,7 @@ from nnlo.optimize.objective import DEFAULT_OBJECTIVE, FigureOfMerit, choose_obj
 from nnlo.optimize.plan import SearchPlan
 from nnlo.optimize.pruners import Pruner, check_folds, pruner_of
 from nnlo.optimize.search import Limits, Search
-from nnlo.optimize.searchers import SEARCHERS
+from nnlo.optimize.searchers.base import create_searcher
 from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import as_space
 from nnlo.optimize.training.allocation import Allocation
@@ -42,7 +42,7 @@ def optimize(
     *,
     block_size: int = _DEFAULT_SIZE,
     split_batches: bool | None = None,
-    iterations: int = 10,
+    iterations: int | None = None,
     searcher: str = "bayesian",
     figure: str = DEFAULT_OBJECTIVE,
     rank_by: str | None = None,
@@ -71,7 +71,7 @@ def optimize(
         block_size: The ranks that train each trial. By default 2, or 1 if pairs do not fit. For a block of one rank,
             `build` gets None as `comm`.
         split_batches: Gives this option to each manager, by way of `build`. With True, blocks may be unequal.
-        iterations: The number of trials, or of generations for the genetic searcher.
+        iterations: The number of trials, or of generations for the genetic searcher. By default 10, or a whole grid.
         searcher: The name of the search method.
         figure: The metric to optimize and its direction, such as "val_acc,max".
         rank_by: Whether a trial counts with its "best" or its "last" epoch; by default the last, unless a resumed
@@ -103,7 +103,7 @@ def optimize(
     objective = choose_objectives({**named, "objectives": checked.objectives}, figure, FigureOfMerit.of)
     check_folds(pruner, folds)
     seed = to_python_number(seed)
-    method = SEARCHERS[searcher](as_space(space), seed, iterations, **settings)
+    method = create_searcher(searcher, as_space(space), seed, iterations, **settings)
     method.try_first(read_points(points_to_evaluate, method.space))
     path = None if folder is None else Path(folder)
     has_downpour_trials = restore and _has_downpour_trials(path, None if blocks is None else comm)

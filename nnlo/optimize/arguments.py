@@ -13,6 +13,7 @@ from nnlo.optimize.objective import BEST, DEFAULT_OBJECTIVE, LAST
 from nnlo.optimize.pruners import PRUNERS, check_folds
 from nnlo.optimize.search import MAX_FAILURES, Limits
 from nnlo.optimize.searchers import SEARCHERS, Searcher
+from nnlo.optimize.searchers.base import DEFAULT_ITERATIONS, create_searcher
 from nnlo.optimize.searchers.optuna import GivenSampler
 from nnlo.optimize.space import Space
 from nnlo.options import Options, flag_of, option
@@ -37,7 +38,12 @@ class SearchArguments(Options):
         metavar="N",
         at_least=1,
     )
-    num_iterations: int = option(10, help="trials; with --hyper-opt genetic, generations", metavar="N", at_least=1)
+    num_iterations: int | None = option(
+        None,
+        help=f"trials; with --hyper-opt genetic, generations (default {DEFAULT_ITERATIONS}, or the whole of a grid)",
+        metavar="N",
+        at_least=1,
+    )
     hyper_opt: str = option("bayesian", help="how the points to try are chosen", choices=lambda: SEARCHERS)
     search_space: Path | None = option(
         None,
@@ -135,9 +141,8 @@ class SearchArguments(Options):
 
     def build_searcher(self, space: Space) -> Searcher:
         """The searcher that these options describe. Raises OptionsError."""
-        searcher_class = SEARCHERS[self.hyper_opt]
-        settings = {keyword: getattr(self, name) for name, keyword in searcher_class.settings.items()}
-        searcher = searcher_class(space, self.random_state, self.num_iterations, **settings)
+        settings = {keyword: getattr(self, name) for name, keyword in SEARCHERS[self.hyper_opt].settings.items()}
+        searcher = create_searcher(self.hyper_opt, space, self.random_state, self.num_iterations, **settings)
         searcher.try_first(read_points(self.points_to_evaluate, space))
         return searcher
 

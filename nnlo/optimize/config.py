@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any
+
+from torch import nn
 
 from nnlo.adapter import adapter_of
 from nnlo.comm.base import World
@@ -22,7 +25,7 @@ from nnlo.model import load_model
 from nnlo.model.manual.trial import takes_optimizers
 from nnlo.model.spec import ModelSpec
 from nnlo.optimize.arguments import ExampleArguments, SearchArguments, check_searcher_options
-from nnlo.optimize.files import SearchFiles, read_search_to_resume
+from nnlo.optimize.files import SearchFiles, holds_work, read_search_to_resume
 from nnlo.optimize.journal import read_trial_journal
 from nnlo.optimize.launch import divide_ranks
 from nnlo.optimize.objective import BEST, DEFAULT_OBJECTIVE, LAST, RESOURCES, FigureOfMerit, choose_objectives
@@ -53,6 +56,7 @@ from nnlo.optimize.training.stored import (
     summarize_data_files,
 )
 from nnlo.optimize.training.trial_checks import TrialChecks, build_algo
+from nnlo.optimize.training.varied_loss import LOSSES, check_objectives, describe_compiled_loss
 from nnlo.optimize.trial import Parameters, Trial
 from nnlo.options import build_options, flag_of, to_plain_value
 from nnlo.resolve.compiled import select_compiled_optimizer
@@ -494,7 +498,43 @@ class SearchConfig:
         )
         if self.rank == 0:
             self._check_trials(plan)
+            self._check_ranking()
         return plan
+
+    def _check_ranking(self) -> None:
+        """Raises OptionsError if the searched values change the meaning of an objective."""
+        try:
+            check_objectives(self.objective, self._names, self._list_compiled_losses())
+        except OptionsError as error:
+            stored = read_trial_journal(self.folder) if self.folder and self.search.opt_restore else None
+            if stored is None or not holds_work(stored):
+                raise
+            # A stored search cannot change its objectives, so a refusal would cut off its trials.
+            LOG.warning("%s goes on, but its winner cannot be trusted. For a new search: %s", self.folder, error)
+
+    def _list_compiled_losses(self) -> list[str]:
+        """The different losses that a Keras model is compiled with across the space; empty if none matters."""
+        has_weights = "class_weights" in self.space.names
+        varies_loss = set(self.objective.names) & set(LOSSES) and set(self.space.names) & set(self.source.parameters)
+        if not ((has_weights or varies_loss) and self._may_be_of_keras()):
+            return []
+        losses = []
+        for point in list_probe_points(self.space):
+            # The trial of such a point reports the error.
+            with suppress(Exception, Hung), self._trying_model(self.search.limits.trial_seconds):
+                model = self._build_probe(point)
+                self._shared.note_outputs(model)
+                if (loss := adapter_of(model).compiled.get("loss")) is None:
+                    break
+                losses.append(describe_compiled_loss(loss))
+        return list(dict.fromkeys(losses))
+
+    def _may_be_of_keras(self) -> bool:
+        return "keras" in sys.modules and not self.source.is_ready_made
+
+    def _build_probe(self, point: Parameters) -> nn.Module:
+        """The model of a point, to look at and not to train."""
+        return self.source.get_model(**self.trial_options.build(point, binds=False)["model_params"])
 
     def _choose_pruner(self, trials: int) -> Pruner[Any]:
         """The pruner, for the longest trial. Raises OptionsError."""

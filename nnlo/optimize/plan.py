@@ -253,8 +253,6 @@ class SearchPlan:
                 )
         if newly_ended:
             report_status(has_saved=True)  # for a supervisor, this is progress too
-        if self.searcher.warning:
-            LOG.warning("%s", self.searcher.warning)
         if self.restore:
             start = f"goes on after {pluralize(len(search.ended), 'trial')}" if resumed else "begins anew"
             LOG.info("%s: %s", self.folder, start)

@@ -234,6 +234,13 @@ class PythonSearchConfig(SearchConfig):
         has_step = any(name in self._options or name in self._given_space.names for name in ("step", "validation_step"))
         return has_step or self._is_of_keras or "metrics" in self._given_space.names
 
+    def _may_be_of_keras(self) -> bool:
+        return self._is_of_keras
+
+    def _build_probe(self, point: Parameters) -> nn.Module:
+        searched = self.spell_as_given(self._names.decode(point))
+        return check_model(self._call_build(self.trial_options.build(point, binds=False)["model_params"], searched))
+
     def _stops_early(self, space: Space) -> bool:
         callbacks = _as_list(self._options.get("callbacks"))
         if any(map(restores_weights, callbacks)):  # such trials end with a good epoch

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
 from pathlib import Path
-from typing import ClassVar
+from typing import Any, ClassVar
 
 import numpy as np
 
@@ -105,6 +105,7 @@ class Searcher(ABC):
     Attributes:
         settings: For each of the searcher's own options, the keyword of the constructor that takes it.
         asks_ahead: Whether, with several blocks, the next point is chosen while all train, so that none waits for it.
+        is_length_given: Whether the user has chosen `iterations`. If not, a grid is tried whole.
         first_points: The points of the first trials, as `try_first` has set them.
         modes: "min" or "max" for each objective; the search sets it before it calls `choose` or `journal`. Costs are
             to be minimised in either mode.
@@ -112,6 +113,7 @@ class Searcher(ABC):
 
     settings: ClassVar[Mapping[str, str]] = {}
     asks_ahead = True
+    is_length_given = True
     first_points: Sequence[Parameters] = ()
     modes: Sequence[str] = ("min",)
 
@@ -131,11 +133,6 @@ class Searcher(ABC):
             return trials
         repetitions = len(self.first_points) - len(set(map(point_key, self.first_points)))
         return min(trials, self.space.size + repetitions)
-
-    @property
-    def warning(self) -> str | None:
-        """What the user should know before the search begins."""
-        return None
 
     def check_objectives(self, count: int) -> None:  # noqa: B027 - most searchers take any number
         """Raises OptionsError if the searcher cannot work with so many objectives."""
@@ -188,3 +185,11 @@ class Searcher(ABC):
 
 
 SEARCHERS: Registry[type[Searcher]] = Registry("searcher", "--hyper-opt")
+DEFAULT_ITERATIONS = 10
+
+
+def create_searcher(name: str, space: Space, seed: int, iterations: int | None, **settings: Any) -> Searcher:
+    """The searcher of a name; `iterations` is None if the user has given no number. Raises OptionsError."""
+    searcher = SEARCHERS[name](space, seed, DEFAULT_ITERATIONS if iterations is None else iterations, **settings)
+    searcher.is_length_given = iterations is not None
+    return searcher

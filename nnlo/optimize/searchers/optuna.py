@@ -116,7 +116,8 @@ class OptunaSearcher(Searcher):
         if not isinstance(self._given, self._optuna.samplers.GridSampler):
             return super().trials
         # Its `is_exhausted` answers only afterwards, but pruners and blocks need the number in advance.
-        return min(super().trials, len(self.first_points) + len(self._given._all_grids))
+        whole = len(self.first_points) + len(self._given._all_grids)
+        return min(super().trials, whole) if self.is_length_given else self._limit_to_space(whole)
 
     def check_objectives(self, count: int) -> None:
         is_cmaes = self.sampler == "cmaes" or isinstance(self._given, self._optuna.samplers.CmaEsSampler)

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from functools import cached_property
-from itertools import islice
+from itertools import chain, islice
 from typing import ClassVar
 
 from nnlo.errors import OptionsError
@@ -15,7 +14,7 @@ from nnlo.optimize.trial import Parameters
 
 
 class GridSearcher(Searcher):
-    """Tries the points in order, the last dimension varying fastest, but no more than `iterations` of them.
+    """Tries the points in order, the last dimension varying fastest, and no more than a given number of them.
 
     `points` is the number of values of a real dimension, evenly spaced from end to end, on a log scale if it has one.
     Integer dimensions have at most that many distinct values, categorical ones all their choices. The grid
@@ -43,22 +42,13 @@ class GridSearcher(Searcher):
 
     @property
     def trials(self) -> int:
-        return min(self.iterations, self.size)
-
-    @property
-    def warning(self) -> str | None:
-        if self.iterations >= self.size:
-            return None
-        return f"only the first {self.iterations} points of a grid of {self.size}: --num-iterations {self.size} for all"
+        return min(self.iterations, self.size) if self.is_length_given else self.size
 
     def ask(self, number: int, ended: Sequence[Observation], running: Sequence[Candidate]) -> Parameters:
-        return self._points[number % self.size]
-
-    @cached_property
-    def _points(self) -> list[Parameters]:
+        # The points are not kept in a list: a search with a time limit may have a grid that no memory holds.
         first = set(map(point_key, self.first_points))
         others = (point for point in self._extend({}, list(self.axes)) if point_key(point) not in first)
-        return [*self.first_points, *islice(others, self.trials)]
+        return next(islice(chain(self.first_points, others), number % self.size, None))
 
     def _extend(self, point: Parameters, names: Sequence[str]) -> Iterator[Parameters]:
         """All points of the grid that have the values of `point`, which lacks the dimensions `names`."""

@@ -249,7 +249,9 @@ def test_warnings_about_other_files_are_of_another_kind():
 
 
 def test_searched_class_weights_may_be_none():
-    result = search(build, {"class_weights": [None, "balanced"]}, TRAIN, VAL, epochs=1)
+    result = search(
+        build, {"class_weights": [None, "balanced"]}, TRAIN, VAL, epochs=1, metrics=["auc"], figure_of_merit="val_auc"
+    )
     assert column(result, "status") == ["done", "done"]
 
 

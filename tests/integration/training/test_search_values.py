@@ -34,6 +34,7 @@ get_model.parameter_range = {"rate": (0.1, 1.0), "gamma": (0.1, 1.0)}
 """
 COMMON = {"train_data": TRAIN, "val_data": VAL, "epochs": 2, "batch": 30, "verbose": False}
 search = functools.partial(nnlo.search, hyper_opt="grid", **COMMON)
+BY_ACCURACY = {"figure_of_merit": "val_acc", "metrics": ["acc"]}
 
 
 @pytest.fixture
@@ -49,7 +50,8 @@ def make_sgd(model, learning_rate):
 
 
 def scaled_step(model, batch, scale):
-    return scale * cross_entropy(model(batch[0]), batch[1])
+    output = model(batch[0])
+    return {"loss": scale * cross_entropy(output, batch[1]), "output": output, "labels": batch[1]}
 
 
 class ScaledLoss(nn.Module):
@@ -73,11 +75,11 @@ class ScaledLoss(nn.Module):
     ],
 )
 def test_a_name_goes_to_the_function_that_takes_it(option, given, name, fixed, warnings):
-    result = search(build, {name: [0.3, 0.6]}, **{option: given})
+    result = search(build, {name: [0.3, 0.6]}, **{option: given}, **BY_ACCURACY)
     assert warnings == []
     seed_construction(0)
     expected = nnlo.fit(build(), **COMMON, **{option: fixed})["epochs"][-1]["val_loss"]
-    values = {trial[name]: trial["value"] for trial in result.trials}
+    values = {trial[name]: trial["val_loss"] for trial in result.trials}
     assert values[0.3] == expected != values[0.6]
 
 

@@ -131,8 +131,7 @@ def test_the_grid_is_the_product_of_its_axes_the_last_one_fastest() -> None:
     assert [[row[0], *row[2:]] for row in found] == [[row[0], *row[2:]] for row in wanted]
     assert [row[1] for row in found] == pytest.approx([row[1] for row in wanted])
     part = GridSearcher(space, 0, 5, points=3)
-    assert (grid.size, grid.trials, part.trials, grid.warning) == (12, 12, 5, None)
-    assert part.warning == "only the first 5 points of a grid of 12: --num-iterations 12 for all"
+    assert (grid.size, grid.trials, part.trials) == (12, 12, 5)
 
 
 def test_a_grid_has_five_values_of_a_real_and_at_least_its_two_ends() -> None:
