@@ -47,6 +47,7 @@ from nnlo.runtime.scoped import keep_torch_threads
 from nnlo.runtime.trial_scope import TrialScope
 from nnlo.signatures.training import EvaluateKeywords, FitKeywords, PredictKeywords
 from nnlo.signatures.values import Callbacks
+from nnlo.storage.io.weights import remembering_training
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.ownership import keep_current_gpu
 from nnlo.tensors.placement import device_of
@@ -188,7 +189,8 @@ def fit(
         if "seed" not in values:
             manager.job = replace(manager.job, seeds=replace(seeds, split=split_seed, earlier_fits=earlier_fits))
         try:
-            history = manager.train_in_place(model)
+            with remembering_training(model):
+                history = manager.train_in_place(model)
         except KeyboardInterrupt:
             if manager.recorder is not None and TrialScope.current is None:  # on rank 0, once the training has begun
                 warn_of_lost_progress(manager.job, model)

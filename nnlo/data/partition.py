@@ -14,6 +14,7 @@ from nnlo.data.base import Data, Span
 from nnlo.data.fold import Folds
 from nnlo.data.index import SampleIndex
 from nnlo.data.scheduler import even_share
+from nnlo.data.split import SplitSet
 from nnlo.errors import DataError, OptionsError
 from nnlo.options import parse_params
 from nnlo.registry import Registry
@@ -93,6 +94,12 @@ def restrict_split(whole: SampleIndex, subset: SampleIndex) -> SampleIndex:
     if type(whole) is SampleIndex:
         return subset
     return _RestrictedSplit(whole.files, subset.ends, whole, subset, real_paths=whole.real_paths)
+
+
+def find_stream(held_out: SampleIndex, file_number: int) -> int:
+    """The `FileSplit.stream` by which these samples of a file were held out. A dataset has only the stream 0."""
+    split = held_out.subset if isinstance(held_out, _RestrictedSplit) else held_out
+    return split.numbers[file_number] if isinstance(split, SplitSet) else 0
 
 
 def _true_runs(mask: NDArray[np.bool_]) -> list[Span]:

@@ -125,7 +125,7 @@ class TrainingDataPlan:
         order: Names the sample order in checkpoints and recorded runs; None for blocks of consecutive samples.
         order_settings: What they store to build that order again, if it uses a shuffle buffer.
         locator: Says where in the training a batch of this rank is.
-        index: The samples of all ranks, if they are in files.
+        index: The samples of all ranks, if they are in files, or in a dataset without a sampler.
         generated_batches: About how many batches the generators of all workers make in an epoch; 0 without them.
         generated_size: The samples in the first batch of a worker's generator; 0 without one.
         cut: This worker's part of each batch, which its loader follows; None if workers take whole batches.

@@ -3,14 +3,17 @@
 Each file is cut into up to RUNS stretches, and from each stretch a run of consecutive samples at a random
 position is held out for validation. So both sets have samples from all over every file, even a sorted one,
 and both can be read in few pieces. The split is a pure function of the seed, the files' sample counts and
-the fraction. If the list repeats a file, the same samples of it are held out each time.
+the fraction. If the list repeats a file, the same samples of it are held out each time. A file that an earlier
+training has split can keep that split, by its `FileSplit`.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import accumulate, chain, pairwise
 from math import floor
+from typing import NamedTuple
 
 import numpy as np
 
@@ -21,13 +24,20 @@ from nnlo.data.index import SampleIndex
 RUNS = 16
 
 
+class FileSplit(NamedTuple):
+    """What decides, with the seed, which rows of a file are held out: its random stream, and the rows to train on."""
+
+    stream: int
+    trained: int
+
+
 @dataclass(frozen=True)
 class SplitSet(SampleIndex):
     """The training or the validation set of a split; its samples are numbered from 0.
 
     Attributes:
         sizes: The numbers of training and validation samples in each file.
-        numbers: The number of each file among the distinct ones.
+        numbers: The number of each file's random stream.
         seed: Determines which samples are held out.
         validates: Whether this is the validation set.
     """
@@ -56,17 +66,23 @@ class SplitSet(SampleIndex):
         return runs
 
 
-def split_index(index: SampleIndex, fraction: float, seed: int) -> tuple[SplitSet, SplitSet]:
-    """The training set, with `fraction` of all samples (rounded), and the validation set, with the rest."""
+def split_index(
+    index: SampleIndex, fraction: float, seed: int, kept: Mapping[str, FileSplit] | None = None
+) -> tuple[SplitSet, SplitSet]:
+    """The training set, with `fraction` of all samples (rounded), and the validation set, with the rest.
+
+    The files that are named in `kept` are split as it says.
+    """
     numbers, counts = index.distinct_files()
     train_ends = [floor(fraction * end + 0.5) for end in (0, *accumulate(counts))]
-    parts = [
-        (stop - begin, count - (stop - begin))
-        for (begin, stop), count in zip(pairwise(train_ends), counts, strict=True)
-    ]
-    sizes = tuple(parts[number] for number in numbers)
+    splits = [FileSplit(number, stop - begin) for number, (begin, stop) in enumerate(pairwise(train_ends))]
+    for file, number in zip(index.files, numbers, strict=True):
+        if kept and file in kept:
+            splits[number] = kept[file]
+    sizes = tuple((splits[number].trained, counts[number] - splits[number].trained) for number in numbers)
+    streams = tuple(splits[number].stream for number in numbers)
     ends = [tuple(accumulate(file_sizes[side] for file_sizes in sizes)) for side in (0, 1)]
     return (
-        SplitSet(index.files, ends[0], sizes, numbers, seed, validates=False, real_paths=index.real_paths),
-        SplitSet(index.files, ends[1], sizes, numbers, seed, validates=True, real_paths=index.real_paths),
+        SplitSet(index.files, ends[0], sizes, streams, seed, validates=False, real_paths=index.real_paths),
+        SplitSet(index.files, ends[1], sizes, streams, seed, validates=True, real_paths=index.real_paths),
     )

@@ -16,6 +16,7 @@ from nnlo.data.loader import Batch, BatchLoader, GeneratorLoader
 from nnlo.data.plan import ProbeBatch, TrainingDataPlan, ValidationDataPlan
 from nnlo.errors import DataError
 from nnlo.manager.data_setup import plan_training_data
+from nnlo.manager.evaluation.stored_split import keep_training_split
 from nnlo.manager.setup.probe import adapt_to_facts, probe_validation
 from nnlo.manager.validation_data import plan_validation_data
 from nnlo.manager.weighting import resolve_weights
@@ -51,7 +52,7 @@ def read_samples(job: Job, module: nn.Module, limit: int) -> LoadedBatches:
     alone = replace(job, topology=Topology.of(2, 1, 1), data_split=None)
 
     async def plan(transport: Transport) -> tuple[Job, TrainingDataPlan, ValidationDataPlan | None]:
-        weighted = await resolve_weights(transport, alone, module)
+        weighted = await resolve_weights(transport, await keep_training_split(transport, alone), module)
         train = await plan_training_data(transport, weighted)
         return weighted, train, await plan_validation_data(transport, weighted, train.held_out, train.sample)
 

@@ -10,7 +10,7 @@ from functools import partial
 import numpy as np
 
 from nnlo.algos import Pattern
-from nnlo.comm.agreement import run_on_all
+from nnlo.comm.agreement import run_and_broadcast, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.base import Data
 from nnlo.data.batches.sequential import plan_sequential_loader
@@ -30,7 +30,7 @@ from nnlo.data.order.shuffle import SequentialOrder, WindowShuffle, count_traini
 from nnlo.data.partition import Classes, DataSplit, SampleSubset, read_classes, restrict_split
 from nnlo.data.plan import BatchRange, FileSource, ProbeBatch, TrainingDataPlan
 from nnlo.data.scheduler import BatchLocator, even_share
-from nnlo.data.split import split_index
+from nnlo.data.split import FileSplit, split_index
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import raise_if_io_error
 from nnlo.logs import LOG
@@ -43,6 +43,7 @@ from nnlo.manager.data_probe import (
     read_first_rows,
     read_on_all,
 )
+from nnlo.manager.evaluation.split_files import find_kept_splits
 from nnlo.manager.order.file_samples import (
     read_first_unit,
     select_classes_on_all,
@@ -125,11 +126,20 @@ async def index_training_data(
     if isinstance(job.config.train_split, StratifiedFold) and index.samples:
         return await _split_by_classes(transport, job, data, index, job.config.train_split)
     if job.config.train_split is not None:
-        shares = await run_on_all(transport, partial(_split_samples, job, index))
+        kept = await _share_kept_splits(transport, job, data, index)
+        shares = await run_on_all(transport, partial(_split_samples, job, index, kept))
         if isinstance(data, DatasetData):
             return _scatter_split(job, index, shares[1])
         index, held_out = (restrict_split(index, share) for share in shares)
     return index, held_out
+
+
+async def _share_kept_splits(transport: Transport, job: Job, data: Data, index: SampleIndex) -> dict[str, FileSplit]:
+    """The splits that the files keep from the earlier trainings of the weights, as rank 0 recognizes the files."""
+    if not job.earlier_split.get("files"):
+        return {}
+    splits = await run_and_broadcast(transport, partial(find_kept_splits, job, data, index))
+    return {file: FileSplit(*split) for file, split in zip(index.files, splits, strict=True) if split}
 
 
 async def _split_by_classes(
@@ -141,7 +151,7 @@ async def _split_by_classes(
         classes = await read_on_all(transport, partial(read_classes, data, index, STRATIFIED_FLAG))
     else:
         classes = await share_classes(transport, data, index, STRATIFIED_FLAG)
-    seed = derive_seed(job.split_seed, SeedPurpose.SPLIT)
+    seed = derive_seed(job.held_out_seed, SeedPurpose.SPLIT)
     is_held_out = await run_on_all(transport, partial(fold.find_held_out, index, classes, seed, is_dataset))
     return SampleSubset.where(index, ~is_held_out), SampleSubset.where(index, is_held_out)
 
@@ -156,7 +166,7 @@ def _start_dataset(job: Job, data: DatasetData) -> None:
 
 def _scatter_split(job: Job, index: SampleIndex, held_out: SampleIndex) -> tuple[SampleIndex, SampleIndex]:
     """Split a dataset by single samples, not by runs of them: it may be sorted, and any sample is as fast to read."""
-    shuffled = np.random.default_rng(derive_seed(job.split_seed, SeedPurpose.SPLIT)).permutation(index.samples)
+    shuffled = np.random.default_rng(derive_seed(job.held_out_seed, SeedPurpose.SPLIT)).permutation(index.samples)
     is_held_out = np.isin(shuffled, rows_of(held_out.spans(0)))
     return SampleSubset.where(index, ~is_held_out), SampleSubset.where(index, is_held_out)
 
@@ -223,6 +233,7 @@ async def _plan_order(
         files_digest=index.digest,
         order=f"{DATASET_ORDER}{stride}",
         locator=locator,
+        index=index,
     )
 
 
@@ -398,9 +409,9 @@ def _measured_batches(
     return BatchRange(make_loader, first, stop)
 
 
-def _split_samples(job: Job, index: SampleIndex) -> tuple[SampleIndex, SampleIndex]:
+def _split_samples(job: Job, index: SampleIndex, kept: dict[str, FileSplit]) -> tuple[SampleIndex, SampleIndex]:
     """Split the samples into those to train on and those to validate on, at least one each. Raises DataError."""
-    seed = derive_seed(job.split_seed, SeedPurpose.SPLIT)
+    seed = derive_seed(job.held_out_seed, SeedPurpose.SPLIT)
     if isinstance(job.config.train_split, Fold):
         fold = job.config.train_split
         if 0 < index.samples < fold.count:
@@ -408,7 +419,7 @@ def _split_samples(job: Job, index: SampleIndex) -> tuple[SampleIndex, SampleInd
             raise DataError(f"--n-fold {fold.count} is more than {samples}: lower it")
         return fold.split(index, seed)
     share = job.config.train_split or 1.0
-    parts = split_index(index, share, seed)
+    parts = split_index(index, share, seed, kept)
     if index.samples and not all(part.samples for part in parts):
         what = "validate" if parts[0].samples else "train"
         raise DataError(

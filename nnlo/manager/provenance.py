@@ -25,19 +25,19 @@ from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.data_probe import read_first_batch, reads_with_rank_zero
 from nnlo.manager.data_setup import unsharded_copy
-from nnlo.manager.evaluation.split_files import describe_files, is_plain_h5
-from nnlo.manager.evaluation.trained_rows import warn_of_trained_rows
+from nnlo.manager.evaluation.split_files import FileEntry, describe_files, is_plain_h5, merge_files
+from nnlo.manager.evaluation.trained_rows import refuse_trained_rows
 from nnlo.manager.order.loader_state import LoaderState
 from nnlo.manager.weighting import has_balanced_weights, weighting_of
 from nnlo.model import ModelBuilder, ModelPytorch
 from nnlo.model.losses import get_loss
-from nnlo.model.weight_files import get_trained_names, read_provenance, set_trained_names
+from nnlo.model.weight_files import get_trained_names, set_trained_names
 from nnlo.model.weighted_loss import LabelWeightedLoss
 from nnlo.roles.context import RankContext
 from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.storage.checkpoint.serialize import serialize
-from nnlo.storage.io.weights import recall_training, set_provenance
+from nnlo.storage.io.weights import set_provenance
 from nnlo.storage.provenance import (
     DataFingerprint,
     Provenance,
@@ -60,23 +60,21 @@ _MOST_FOLDS = 20
 def with_provenance(
     job: Job, context: RankContext, data: DataFingerprint, validation: Provenance | None = None
 ) -> RankContext:
-    """Describe the model, the loss and the data, for checkpoints and weight files; returns the context with that."""
+    """Describe the model, the loss and the data, for checkpoints and weight files; returns the context with that.
+
+    Raises:
+        OptionsError: If the job would validate on samples that its weights were trained on.
+    """
     layout = context.layout
     initial = job.builder.weights if isinstance(job.builder, ModelPytorch) else None
-    earlier: Provenance = {}
-    if context.train_data.held_out:
-        earlier = read_provenance(initial) if initial else recall_training(context.module)
     provenance: dict[str, Any] = {
         "model": job.builder.name,
         "model_params": describe_params(job.builder),
         "layers": list_layers(context.module),
         "loss": _describe_loss(job),
         "data": data,
-        "split": _describe_split(job, context.train_data, earlier),
+        "split": _describe_split(job, context.train_data, data),
     }
-    if "split" in earlier:
-        fingerprints = _fingerprint_as_trained(job, context.train_data, data, earlier["split"])
-        warn_of_trained_rows(job, earlier, provenance["split"], fingerprints)
     if name := _find_loss_name(job):
         provenance["loss_name"] = name
     if names := get_trained_names(context.module):
@@ -105,10 +103,10 @@ def _describe_settings(job: Job) -> dict[str, str]:
     return {name: spell_value(mask(value, name)) for name, value in {**options, "ema": job.config.ema}.items()}
 
 
-def _describe_split(job: Job, plan: TrainingDataPlan, earlier: Provenance) -> dict[str, Any]:
-    """What an evaluation needs to hold out the same samples, and a later training to recognize trained ones.
+def _describe_split(job: Job, plan: TrainingDataPlan, data: DataFingerprint) -> dict[str, Any]:
+    """What an evaluation or a later training needs to hold out the same samples. Raises OptionsError.
 
-    The seed also divides the samples of get_datasets(). `earlier` is the provenance of the initial weights.
+    The "seed" divides the samples of get_datasets().
     """
     share = job.config.train_split
     split: dict[str, Any] = {
@@ -117,10 +115,19 @@ def _describe_split(job: Job, plan: TrainingDataPlan, earlier: Provenance) -> di
         "held_out": plan.held_out.samples if plan.held_out else 0,
         "is_of_files": plan.source is not None,
     }
-    if not job.kind.is_loop and (_is_stored(job) or job.config.is_trial or earlier):
-        split["classes"] = job.config.data_loading.classes
-        split["files"] = describe_files(job.data, plan, earlier.get("split", {}).get("files", ()))
+    if plan.held_out or "held_out_seed" in job.earlier_split:
+        split["held_out_seed"] = job.held_out_seed
+    if not job.kind.is_loop:
+        split["files"] = merge_files(check_held_out(job, plan, data), job.earlier_split.get("files", ()))
     return split
+
+
+def check_held_out(job: Job, plan: TrainingDataPlan, data: DataFingerprint) -> list[FileEntry]:
+    """Describe the training files. Raises OptionsError if the weights were trained on samples that are held out."""
+    files = describe_files(job, plan, reads=bool(_is_stored(job) or job.config.is_trial or job.earlier_split))
+    if plan.held_out and job.earlier_split:
+        refuse_trained_rows(job, files, plan.held_out.samples, _fingerprint_as_trained(job, plan, data))
+    return files
 
 
 def _is_stored(job: Job) -> bool:
@@ -181,12 +188,13 @@ def _describe_loss(job: Job) -> str:
 def fingerprint_training_data(transport: Transport, job: Job, plan: TrainingDataPlan) -> DataFingerprint:
     """On rank 0, the fingerprint of all training data, whatever the number of workers. Every rank must call this.
 
-    Samples are read only in a run that writes files, and under a custom loop only from arrays.
+    Samples are read only in a run that writes files or has to compare them, and under a custom loop only from arrays.
     """
     has_arrays = isinstance(job.data, DatasetData) and job.data.indexes_arrays
     has_data = job.kind.has_dataset and (has_arrays or not job.kind.is_loop)
     reads = transport.rank == 0 if has_arrays or plan.source else reads_with_rank_zero(transport)
-    if not (_is_stored(job) and has_data and reads):
+    is_needed = _is_stored(job) or (job.earlier_split.get("data") and plan.held_out)
+    if not (is_needed and has_data and reads):
         return []
     return _fingerprint_samples(job, plan)
 
@@ -208,13 +216,12 @@ def fingerprint_validation_data(transport: Transport, job: Job, context: RankCon
     return {"samples": index.samples, "data": values}
 
 
-def _fingerprint_as_trained(
-    job: Job, plan: TrainingDataPlan, own: DataFingerprint, split: dict[str, Any]
-) -> Iterator[DataFingerprint]:
-    """The fingerprints that a training with this `split` may have stored, if it had the data of this job.
+def _fingerprint_as_trained(job: Job, plan: TrainingDataPlan, own: DataFingerprint) -> Iterator[DataFingerprint]:
+    """The fingerprints that the last training of the weights may have stored, if it had the data of this job.
 
     `own` is the job's own fingerprint. Without one, only data that no code of the user's reads have any.
     """
+    split = job.earlier_split
     has_arrays = isinstance(job.data, DatasetData) and job.data.indexes_arrays
     if not (own or has_arrays or is_plain_h5(job.data)):
         return
@@ -224,7 +231,7 @@ def _fingerprint_as_trained(
     # That of files covers only the samples that are trained on.
     ends = tuple(trained + held for trained, held in zip(plan.index.ends, plan.held_out.ends, strict=True))
     whole = SampleIndex(plan.index.files, ends, real_paths=plan.index.real_paths)
-    seed = derive_seed(split["seed"], SeedPurpose.SPLIT)
+    seed = derive_seed(job.held_out_seed, SeedPurpose.SPLIT)
     indexes: list[SampleIndex] = [whole]
     if split["share"] is not None:
         indexes = [split_index(whole, split["share"], seed)[0]]

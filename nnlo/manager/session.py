@@ -42,6 +42,7 @@ from nnlo.manager.check_data import check_job_data
 from nnlo.manager.data_cache import CachedFiles
 from nnlo.manager.devices import DeviceAssignment, log_assignment, options_for_algorithm, take_devices
 from nnlo.manager.evaluation.run import Evaluator
+from nnlo.manager.evaluation.stored_split import keep_training_split
 from nnlo.manager.evaluation.worker import measure_worker
 from nnlo.manager.order.file_lookup import share_file_list
 from nnlo.manager.order.generator_state import start_generator, start_replay_check
@@ -246,6 +247,7 @@ class Session:
             loan.enter_context(redirect_default_device(device))
         with announce_if_slow("copying the data files", rank=transport.rank, verbose=self.job.config.verbose):
             job = await follow_earlier_run(transport, await cache.copy_files(transport), loan)
+        job = await keep_training_split(transport, job)
         job, context = await (job.kind.prepare_rank or prepare_rank)(transport, job, device, loan)
         if self.state.to_test and (transport.rank == 0 or self.world.hosts_coordinator):
             self.state.to_test.module = context.module
@@ -253,7 +255,8 @@ class Session:
         validation = fingerprint_validation_data(transport, job, context)
         if transport.rank == 0:
             select_saved_tensors(context.module, job.config.output.save_trainable_only)
-            context = with_provenance(job, context, data_fingerprint, validation)
+        describe = partial(with_provenance, job, context, data_fingerprint, validation)
+        context = await run_on_rank_zero(transport, describe) or context
         job = await run_on_all(transport, partial(job.with_rounds_in_epochs, context.train_data.samples))
         await run_on_rank_zero(transport, partial(self._check_callbacks, job, context))
         return job, context, await run_on_rank_zero(transport, partial(_try_scheduler, job, context))

@@ -27,6 +27,7 @@ from nnlo.resolve.compiled import optimizes_on_workers, select_compiled_optimize
 from nnlo.resolve.defaults import give_optimizer_to_workers
 from nnlo.resolve.option_set import OptionSet, Values
 from nnlo.resolve.training import ResolvedConfig, build_manager
+from nnlo.storage.io.weights import recall_training
 from nnlo.tensors.sharded import has_shards
 from nnlo.training.config.core import TrainingArguments, option_names
 from nnlo.training.config.weights import ScoreArguments
@@ -156,7 +157,9 @@ def build_fit_manager(
     arguments = _select_objects(options, _MANAGER_OBJECTS)
     arguments |= {name: options.get(name) for name in ("output", "scheduler")}
     arguments["callbacks"] = options.get("callbacks") or ()
-    return build_manager(option_set, resolved.layers[0], comm, resolved, **arguments | changes)
+    manager = build_manager(option_set, resolved.layers[0], comm, resolved, **arguments | changes)
+    manager.job = replace(manager.job, model_provenance=recall_training(model))
+    return manager
 
 
 def _select_objects(options: Values, names: Collection[str]) -> dict[str, Any]:

@@ -145,10 +145,7 @@ def check_fingerprint(
     provenance = current.get("provenance", {})
     differences = _compare_provenance(f"--restore {base}", saved.get("provenance", {}), provenance)
     if current["files"] not in (saved.get("files", current["files"]), ANY):
-        danger = "samples of this epoch may count twice"
-        if provenance.get("split", {}).get("held_out"):
-            danger += ", and --train-split may hold out samples that were trained on"
-        differences.append(f"other training files or another order: {danger}")
+        differences.append("other training files or another order: samples of this epoch may count twice")
     return differences
 
 

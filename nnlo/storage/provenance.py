@@ -7,7 +7,7 @@ A provenance is a dict of JSON values, each of which may be missing:
 - `loss_name`: the loss, if it was given by a name.
 - `class_weights`: with `--class-weights balanced`: for each output, the weights of its classes.
 - `split`: how the samples were divided: the `share` of `--train-split`, the `seed`, what was `held_out`, whether the
-  split `is_of_files`, the `classes`, and digests of some `files` and their held-out rows.
+  split `is_of_files`, and for all trainings of the weights, the `held_out_seed` and the `files` with their splits.
 - `data`: weighted sums over a few training samples.
 - `val_data`: only in checkpoints: the number of validation `samples`, and such sums as `data`.
 - `settings`: only in checkpoints: the mode's options, the clipping and `--ema`.

@@ -83,6 +83,9 @@ class Job:
             the run's seed does not reach. Its position within an epoch refers to that order.
         tested_rank_batch: In the test after a training, a rank's part of that training's split batches.
         kept_val_batch: In such a test, the size on which the validations of that training have fallen back.
+        model_provenance: On rank 0, what this process remembers of the training of the model that the user has given.
+        earlier_split: The entry "split" of the provenance of the weights that it goes on from; empty without one.
+        search_split_seed: In a trial, the seed by which all trials of the search hold out samples.
         built_modules: What the builder has returned for each rank of this process.
     """
 
@@ -125,6 +128,9 @@ class Job:
     has_unseeded_order: bool = False
     tested_rank_batch: int | None = None
     kept_val_batch: int | None = None
+    model_provenance: Mapping[str, Any] = field(default_factory=dict, compare=False)
+    earlier_split: dict[str, Any] = field(default_factory=dict, compare=False)
+    search_split_seed: int | None = None
     built_modules: WeakValueDictionary[int, nn.Module] = field(default_factory=WeakValueDictionary, compare=False)
 
     @classmethod
@@ -207,6 +213,12 @@ class Job:
     def split_seed(self) -> int:
         """The seed that divides the samples."""
         return self.seeds.split
+
+    @property
+    def held_out_seed(self) -> int:
+        """The seed by which `train_split` holds out samples: that of the weights, of the search, or of this job."""
+        seed: int | None = self.earlier_split.get("held_out_seed", self.search_split_seed)
+        return self.split_seed if seed is None else seed
 
     @property
     def is_mode_open(self) -> bool:

@@ -56,6 +56,7 @@ ALIASES = {
     "nnlo.migrations.__init__": "errors",
     "nnlo.migrations.search_settings": "errors",
     "nnlo.migrations.chosen_steps": "errors",
+    "nnlo.migrations.held_out": "errors",
     "nnlo.migrations.digests": "tensors",
     "nnlo.migrations.keras_names": "tensors",
     "nnlo.migrations.pickled_data": "tensors",
@@ -75,6 +76,7 @@ READERS = {
     "nnlo.loop.data.shards": {"load_state_dict"},
     "nnlo.loop.objects": {"load_late_objects"},
     "nnlo.loop.resume.script_states": {"__init__", "load_script_state"},
+    "nnlo.manager.evaluation.trained_rows": {"keep_split", "read_split"},
     "nnlo.manager.resume.load": {"load_checkpoint"},
     "nnlo.manager.resume.take_over": {"follow_earlier_run"},
     "nnlo.manager.setup.agree": {"_agree_on_layout"},  # the layout of the stored weights

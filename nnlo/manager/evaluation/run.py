@@ -208,7 +208,7 @@ class Evaluator:
         self._held_out = None
         train_sample = None
         if self.job.config.train_split is not None:
-            self.job, train_data = await plan_stored_split(transport, self.job, is_stored=self.given is None)
+            self.job, train_data = await plan_stored_split(transport, self.job, self.given)
             self._held_out = train_data.held_out
             train_sample = train_data.sample
         data = await plan_validation_data(transport, self.job, self._held_out, train_sample)

@@ -1,11 +1,21 @@
-"""Notes which rows of which files a training holds out, so that a later training can recognize trained rows."""
+"""Notes which rows of which files a training holds out, so that a later training can hold out the same rows.
+
+The entry "split" of a provenance lists, as "files", what all trainings of the weights have read. A dataset counts as
+one file. Each entry of that list has:
+
+- `name`, `path`, `content`: digests by which the file is recognized; None if they do not apply or cannot be told.
+- `rows`, `trained`, `classes`: the numbers of its samples and of those that were trained on, and the option `classes`.
+- `held_out`: a digest of the rows that were held out; None if there were none.
+- `share`, `stream`: with `--train-split`, its value and the file's `FileSplit.stream`; otherwise None.
+"""
 
 from __future__ import annotations
 
 import copy
 import hashlib
 import os
-from collections.abc import Iterable, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -13,16 +23,20 @@ import numpy as np
 from nnlo.data.base import Data, split_batch
 from nnlo.data.datasets.order_digest import to_numpy
 from nnlo.data.datasets.wrappers import DatasetData
+from nnlo.data.fold import Fold
 from nnlo.data.h5 import H5Data
 from nnlo.data.index import SampleIndex
-from nnlo.data.plan import TrainingDataPlan
+from nnlo.data.partition import find_stream, parse_classes
+from nnlo.data.plan import ProbeBatch, TrainingDataPlan
+from nnlo.data.split import FileSplit
 from nnlo.io_errors import suppress_unless_io_error
 from nnlo.tensors.structure import list_arrays
+from nnlo.training.job import Job
 
-#: What a provenance stores of one file; see `describe_files`.
+#: What a provenance stores of one file.
 FileEntry: TypeAlias = dict[str, Any]
-#: Of a longer list, only so many files are noted.
-_MOST_FILES = 32
+#: A run without a split reads the first rows of only so many files. The others are known by their paths and names.
+_MOST_READ_FILES = 32
 #: Data are recognized by the features of their first rows, which stay the same when rows are appended.
 _LEAST_ROWS = 4
 _MOST_ROWS = 16
@@ -32,71 +46,114 @@ _PLACES = 16
 _PLACE_BYTES = 1 << 10
 
 
-def describe_files(data: Data, plan: TrainingDataPlan, earlier: Sequence[FileEntry]) -> list[FileEntry]:
-    """An entry for each of some training files, or one for a dataset. No code of the user's is run.
+def find_kept_splits(job: Job, data: Data, index: SampleIndex) -> list[FileSplit | None]:
+    """For each file, the split that an earlier training of the weights has made. An evaluation takes any share."""
+    earlier = _Catalog(job.earlier_split["files"])
 
-    Args:
-        data: The training data.
-        plan: Their plan.
-        earlier: The result for an earlier training, whose files are included if they are listed again.
+    def find(entry: FileEntry) -> FileSplit | None:
+        for old in earlier.find_similar(entry):
+            is_alike = old["rows"] == entry["rows"] and old["classes"] == entry["classes"]
+            if is_alike and old["stream"] is not None and (old["share"] == job.config.train_split or not job.trains):
+                return FileSplit(old["stream"], old["trained"])
+        return None
 
-    Returns:
-        For each file, the number of its `rows` and of those that are `trained`, and digests of its `name`, its `path`,
-        its `content`, its `place` in the list and its `held_out` rows. Those that do not apply or cannot be told are
-        None.
+    return [find(entry) for entry in _identify_files(job, data, index, len(index.files))]
+
+
+def describe_files(job: Job, plan: TrainingDataPlan, reads: bool) -> list[FileEntry]:
+    """An entry for each training file, or one for a dataset. No code of the user's is run.
+
+    Files are opened only if this `reads`. Otherwise they have no "content", and are known by their paths and names.
     """
-    if isinstance(data, DatasetData) and not data.sampler:
-        samples = len(data.dataset)
-        entry: FileEntry = {
-            "name": _digest([samples]),
-            "path": None,
-            "content": _digest_arrays(data),
-            "place": _digest([samples]),
-            "rows": samples,
-            "trained": samples - _count_rows(plan.held_out, 0),
-            "held_out": _digest_held_out(plan, 0),
-        }
-        return [entry]
-    index = plan.index
-    if plan.source is None or index is None:
+    data = plan.source.data if plan.source else job.data
+    held_out = plan.held_out
+    trained = plan.index
+    if trained is None:
         return []
-    reader = copy.copy(plan.source.data)
-    first_rows = _count_first_rows(plan.source.sample.bytes_per_sample)
-    names = [_digest([os.path.basename(file)]) for file in index.files]
-    # By the digests of the names, so that two lists tend to choose the same of their common files.
-    numbers = sorted(range(len(names)), key=names.__getitem__)
-    earlier_names = {entry["name"] for entry in earlier}
-    listed_again = [number for number in numbers[_MOST_FILES:] if names[number] in earlier_names]
+    ends = np.add(trained.ends, held_out.ends if held_out else 0).tolist()
+    whole = SampleIndex(trained.files, tuple(ends), real_paths=trained.real_paths)
+    most_read = len(whole.files) if held_out else _MOST_READ_FILES
+    entries = _identify_files(job, data, whole, most_read if reads else 0)
+    share = None if isinstance(job.config.train_split, Fold) else job.config.train_split
+    for number, entry in enumerate(entries):
+        entry["trained"] = _count_rows(trained, number)
+        entry["held_out"] = _digest_held_out(plan, number)
+        entry["share"] = share
+        entry["stream"] = find_stream(held_out, number) if held_out and share else None
+    return entries
+
+
+def merge_files(current: Sequence[FileEntry], earlier: Sequence[FileEntry]) -> list[FileEntry]:
+    """The files of a training, and those of the earlier ones of which it does not say the same."""
+    merged: dict[tuple[Any, ...], FileEntry] = {}
+    for entry in (*current, *earlier):
+        key = entry["content"] or entry["path"], entry["name"], entry["rows"], entry["classes"], entry["held_out"]
+        if entry["rows"]:
+            merged.setdefault(key, entry)
+    return list(merged.values())
+
+
+def find_resplit_files(earlier: Sequence[FileEntry], current: Sequence[FileEntry]) -> list[tuple[FileEntry, FileEntry]]:
+    """The earlier and the current entry of each file that was trained on, and of which other rows are now held out."""
+    catalog = _Catalog(current)
+    resplit = []
+    for old in earlier:
+        same = [entry for entry in catalog.find_similar(old) if _is_same_file(old, entry)]
+        validated = [entry for entry in same if entry["held_out"] and _has_common_class(old, entry)]
+        is_split_alike = any(old["held_out"] == entry["held_out"] for entry in validated)  # a file may have copies
+        if old["trained"] and validated and not is_split_alike:
+            resplit.append((old, validated[0]))
+    return resplit
+
+
+class _Catalog:
+    """Finds files in a list of entries, which may be long."""
+
+    def __init__(self, entries: Iterable[FileEntry]) -> None:
+        self._entries: defaultdict[tuple[Any, ...], list[FileEntry]] = defaultdict(list)
+        for entry in entries:
+            for key in self._list_keys(entry):
+                self._entries[key].append(entry)
+
+    def find_similar(self, entry: FileEntry) -> Iterator[FileEntry]:
+        """The entries that may be of the same file, the likeliest first."""
+        for key in self._list_keys(entry):
+            yield from self._entries.get(key, ())
+
+    @staticmethod
+    def _list_keys(entry: FileEntry) -> list[tuple[Any, ...]]:
+        clues = (("content", "path"), ("content", "name"), ("content",), ("path",), ("name", "rows"))
+        keys = [(names, *(entry[name] for name in names)) for names in clues]
+        return [key for key in keys if None not in key]
+
+
+def _identify_files(job: Job, data: Data, index: SampleIndex, most_read: int) -> list[FileEntry]:
+    """The parts of the entries that do not depend on the split. The first `most_read` files are opened."""
+    classes = job.config.data_loading.classes
+    if isinstance(data, DatasetData):
+        name = digest([len(data.dataset)])
+        return [
+            {"name": name, "path": None, "content": _digest_arrays(data), "rows": index.samples, "classes": classes}
+        ]
+    reader = copy.copy(data)
     entries = []
-    for number in numbers[:_MOST_FILES] + listed_again[:_MOST_FILES]:
-        trained = _count_rows(index, number)
-        samples = trained + _count_rows(plan.held_out, number)
-        if not samples:
-            continue
-        end = index.ends[number] + (plan.held_out.ends[number] if plan.held_out else 0)
+    for number, file in enumerate(index.files):
+        rows = _count_rows(index, number)
         entry = {
-            "name": names[number],
-            "path": _digest_path(reader, index.files[number]),
-            "content": _digest_file(reader, index.files[number], samples, first_rows),
-            "place": _digest([(number, samples, end)]),
-            "rows": samples,
-            "trained": trained,
-            "held_out": _digest_held_out(plan, number),
+            "name": digest([os.path.basename(file)]),
+            "path": _digest_path(reader, file),
+            "content": _digest_file(reader, file, rows) if rows and number < most_read else None,
+            "rows": rows,
+            "classes": classes,
         }
         entries.append(entry)
     return entries
 
 
-def find_resplit_files(earlier: Sequence[FileEntry], current: Sequence[FileEntry]) -> list[tuple[FileEntry, FileEntry]]:
-    """The earlier and the current entry of each file that was trained on, and of which other rows are now held out."""
-    resplit = []
-    for entry in current:
-        same = [old for old in earlier if _is_same_file(old, entry)]
-        trained = [old for old in same if old["trained"]]
-        is_split_alike = any(old["held_out"] == entry["held_out"] for old in same)  # a list may hold copies of a file
-        if entry["held_out"] and trained and not is_split_alike:
-            resplit.append((trained[0], entry))
-    return resplit
+def _has_common_class(first: FileEntry, second: FileEntry) -> bool:
+    if not (first["classes"] and second["classes"]):
+        return True
+    return not set(parse_classes(first["classes"])).isdisjoint(parse_classes(second["classes"]))
 
 
 def has_same(first: FileEntry, second: FileEntry, key: str) -> bool:
@@ -117,9 +174,7 @@ def _is_same_file(first: FileEntry, second: FileEntry) -> bool:
     return has_same(first, second, "name") and has_same(first, second, "rows")
 
 
-def _count_rows(index: SampleIndex | None, number: int) -> int:
-    if index is None:
-        return 0
+def _count_rows(index: SampleIndex, number: int) -> int:
     return index.ends[number] - (index.ends[number - 1] if number else 0)
 
 
@@ -130,7 +185,7 @@ def _count_first_rows(sample_bytes: int) -> int:
 def _digest_held_out(plan: TrainingDataPlan, number: int) -> str | None:
     if plan.held_out is None or not _count_rows(plan.held_out, number):
         return None
-    return _digest([np.array(plan.held_out.spans(number), np.int64).tobytes()])
+    return digest([np.array(plan.held_out.spans(number), np.int64).tobytes()])
 
 
 def _digest_arrays(data: DatasetData) -> str | None:
@@ -147,17 +202,18 @@ def _digest_arrays(data: DatasetData) -> str | None:
 
 def _digest_path(data: Data, file: str) -> str | None:
     """With the name of the features, since a file may hold several sets of samples."""
-    if not os.path.exists(file):  # a subclass may look up the same name in another folder
+    if not (is_plain_h5(data) or os.path.exists(file)):  # a subclass may look up the same name in another folder
         return None
-    return _digest([os.path.abspath(file), getattr(data, "features_name", None)])
+    return digest([os.path.abspath(file), getattr(data, "features_name", None)])
 
 
-def _digest_file(data: Data, file: str, samples: int, first_rows: int) -> str | None:
+def _digest_file(data: Data, file: str, samples: int) -> str | None:
     with suppress_unless_io_error(file):  # a subclass of `Data` may have names that are no files
         if is_plain_h5(data):
+            first_rows = _count_first_rows(ProbeBatch(*data.read_spans(file, [(0, 1)])).bytes_per_sample)
             features, _ = data.read_spans(file, [(0, min(first_rows, samples))])
             return _digest_features(features)
-        return _digest([samples, getattr(data, "features_name", None), *_read_places(file)])
+        return digest([samples, getattr(data, "features_name", None), *_read_places(file)])
     return None
 
 
@@ -177,11 +233,12 @@ def _digest_features(features: Any) -> str | None:
         arrays = [np.real(to_numpy(array)).astype(np.float32) for array in list_arrays(features)]
     if all((array == array[0]).all() for array in arrays):
         return None
-    return _digest(array.tobytes() for array in arrays)
+    return digest(array.tobytes() for array in arrays)
 
 
-def _digest(parts: Iterable[object]) -> str:
-    digest = hashlib.sha256()
+def digest(parts: Iterable[object]) -> str:
+    """A short text that differs for other parts."""
+    hashed = hashlib.sha256()
     for part in parts:
-        digest.update(part if isinstance(part, bytes) else ascii(part).encode())
-    return digest.hexdigest()[:12]
+        hashed.update(part if isinstance(part, bytes) else ascii(part).encode())
+    return hashed.hexdigest()[:12]

@@ -1,76 +1,64 @@
-"""Evaluates saved weights on the samples that their training has held out, or warns that this is not known."""
+"""Finds the split of the weights that a job goes on from, and evaluates weights on the samples that were held out."""
 
 from __future__ import annotations
 
-from dataclasses import replace
+from functools import partial
 
-from nnlo.comm.agreement import run_and_broadcast
+from torch import nn
+
+from nnlo.comm.agreement import run_on_rank_zero
 from nnlo.comm.base import Transport
 from nnlo.data.plan import TrainingDataPlan
-from nnlo.errors import DataError
 from nnlo.logs import LOG
 from nnlo.manager.data_setup import plan_training_data
-from nnlo.manager.provenance import fingerprint_training_data
+from nnlo.manager.evaluation.trained_rows import keep_split
+from nnlo.manager.provenance import check_held_out, fingerprint_training_data
+from nnlo.manager.resume.take_over import earlier_fingerprint
 from nnlo.model import ModelPytorch
-from nnlo.storage.provenance import DataFingerprint, Provenance, has_other_samples
+from nnlo.storage.io.weights import get_provenance
+from nnlo.storage.provenance import Provenance
 from nnlo.training.job import Job
 
-_OTHER_DATA = (
-    "the training had other data, or had them in another order or form, so the scored samples may have been trained "
-    "on: give the same --train-data"
-)
+
+async def keep_training_split(transport: Transport, job: Job) -> Job:
+    """The job with the split of its checkpoint, or else of its initial weights. Every rank must call this."""
+
+    def read() -> Provenance | None:
+        resumed = earlier_fingerprint(job.config.checkpoints.source, None) or {}
+        return resumed.get("provenance") or _read_stored(job) or job.model_provenance
+
+    return job if job.kind.is_loop else await keep_split(transport, job, read)
 
 
-async def plan_stored_split(transport: Transport, job: Job, is_stored: bool) -> tuple[Job, TrainingDataPlan]:
+async def plan_stored_split(transport: Transport, job: Job, given: nn.Module | None) -> tuple[Job, TrainingDataPlan]:
     """The job with the split that is stored with its weights, and its training data. Every rank must call this.
 
-    `is_stored` says on rank 0 whether the weights are those of the job's builder, and not of a training by this job.
+    `given` is on rank 0 the model that this job has trained; None if the weights are those of the job's builder.
+
+    Raises:
+        OptionsError: On every rank, if the weights were trained on samples that would be scored.
     """
 
     def read() -> Provenance | None:
-        return job.builder.read_provenance() if is_stored and isinstance(job.builder, ModelPytorch) else None
+        provenance = _read_stored(job) if given is None else get_provenance(given)
+        if given is None and provenance is not None and "split" not in provenance:
+            LOG.warning(
+                "--train-split: the weights do not store their split, so samples that were trained on are scored "
+                "unless --train-split and --seed, now %d, are those of the training", job.split_seed,
+            )  # fmt: skip
+        return provenance
 
-    def warn(text: str) -> None:
-        if transport.rank == 0:
-            LOG.warning("--train-split: %s", text)
-
-    provenance = await run_and_broadcast(transport, read)
-    if provenance is None:
-        return job, await plan_training_data(transport, job)
-    split = provenance.get("split")
-    if split is None:
-        warn(
-            "the weights do not store their split, so samples that were trained on are scored unless --train-split "
-            f"and --seed, now {job.split_seed}, are those of the training"
-        )
-    elif split["share"] is None:
-        warn("the weights were trained without it, so the scored samples may have been trained on: give --val-data")
-    else:
-        config = replace(job.config, train_split=split["share"])
-        as_trained = replace(job, config=config, seeds=replace(job.seeds, split=split["seed"]))
-        try:
-            plan = await plan_training_data(transport, as_trained)
-        except DataError:  # such as too few samples for that share; any other cause is raised again
-            plan = await plan_training_data(transport, job)
-            warn(_OTHER_DATA)
-            return job, plan
-        fingerprint = fingerprint_training_data(transport, as_trained, plan)
-        has_same_data = await run_and_broadcast(transport, lambda: _has_same_data(provenance, plan, fingerprint))
-        is_same_split = (split["share"], split["seed"]) == (job.config.train_split, job.split_seed)
-        if not has_same_data:
-            warn(_OTHER_DATA)
-        elif not is_same_split:
-            warn(f"the split of the training is used, with the share {split['share']:g} and --seed {split['seed']}")
-        if has_same_data or is_same_split:
-            return as_trained, plan
-    return job, await plan_training_data(transport, job)
+    job = await keep_split(transport, job, read)
+    plan = await plan_training_data(transport, job)
+    earlier = job.earlier_split
+    if earlier and plan.held_out:
+        fingerprint = fingerprint_training_data(transport, job, plan)
+        await run_on_rank_zero(transport, partial(check_held_out, job, plan, fingerprint))
+        has_other_share = earlier["share"] and earlier["share"] != job.config.train_split
+        if has_other_share and earlier["held_out"] == plan.held_out.samples and transport.rank == 0:
+            LOG.warning("--train-split: the split of the training is used, with the share %g", earlier["share"])
+    return job, plan
 
 
-def _has_same_data(provenance: Provenance, plan: TrainingDataPlan, fingerprint: DataFingerprint | None) -> bool:
-    """Whether nothing shows that the stored split was that of other data."""
-    split = provenance["split"]
-    held_out = plan.held_out.samples if plan.held_out else 0
-    is_same_kind = split["is_of_files"] == (plan.source is not None)  # files are split by runs of samples
-    if not is_same_kind or held_out != split["held_out"]:
-        return False
-    return not has_other_samples(provenance.get("data"), fingerprint)
+def _read_stored(job: Job) -> Provenance | None:
+    return job.builder.read_provenance() if isinstance(job.builder, ModelPytorch) else None

@@ -79,7 +79,7 @@ async def prepare_sizes(transport: Transport, job: Job, context: RankContext) ->
     await _require_same(transport, given)
     if given is None:
         return context
-    if plan.index is None:
+    if plan.source is None or plan.index is None:
         sizes = await run_on_all(transport, partial(_find_dataset_sizes, given, job.data))
     else:
         data = copy.copy(job.data)

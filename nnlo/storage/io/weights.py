@@ -51,6 +51,8 @@ from nnlo.torch_compat import get_metadata, set_metadata
 _LARGE_BYTES = 1 << 16
 #: From so many values on, the two files of weights are written at the same time.
 _SIDE_BY_SIDE_VALUES = 1 << 20
+#: Trained weights are recognized by up to so many values from all over each parameter.
+_CHECKED_VALUES = 1 << 14
 #: Where the JSON of a safetensors file begins.
 _HEADER_START = 8
 #: For models whose files leave out what was not trained: the checksums of those tensors before training.
@@ -101,6 +103,15 @@ def remember_training(module: nn.Module, provenance: Mapping[str, Any]) -> None:
         _TRAINED[_checksum_parameters(module)] = provenance
 
 
+@contextmanager
+def remembering_training(module: nn.Module) -> Iterator[None]:
+    """Call `remember_training` after a training in this context, unless it has left the weights as they were."""
+    before = _checksum_parameters(module)
+    yield
+    if _checksum_parameters(module) != before:
+        remember_training(module, get_provenance(module))
+
+
 def recall_training(module: nn.Module) -> Mapping[str, Any]:
     """What `remember_training` has noted of these weights; empty if nothing.
 
@@ -110,7 +121,12 @@ def recall_training(module: nn.Module) -> Mapping[str, Any]:
 
 
 def _checksum_parameters(module: nn.Module) -> tuple[int, ...]:
-    return tuple(sorted(compute_checksum(weights) for weights in module.parameters() if not is_lazy(weights)))
+    checksums = []
+    for weights in module.parameters():
+        if not (is_lazy(weights) or weights.is_meta or is_sharded(weights)) and weights.layout is torch.strided:
+            stride = weights.numel() // _CHECKED_VALUES + 1
+            checksums.append(compute_checksum(weights.detach().flatten()[::stride]))
+    return tuple(sorted(checksums))
 
 
 def write_weights(paths: WeightFiles, module: nn.Module) -> None:

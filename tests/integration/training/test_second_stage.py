@@ -1,4 +1,4 @@
-"""A training from trained weights warns if, and only if, it validates on rows that they were trained on."""
+"""A training from trained weights holds out the rows that they have not seen, or is refused."""
 
 import copy
 import json
@@ -13,6 +13,7 @@ from torch.utils.data import TensorDataset
 
 import nnlo
 from nnlo.data.fold import Fold
+from nnlo.errors import OptionsError
 from nnlo.model.weight_files import PROVENANCE_KEY
 
 OPTIONS = {"epochs": 1, "split_batches": True, "verbose": False}
@@ -22,8 +23,9 @@ FILES = ["0.h5", "1.h5", "2.h5"]
 @pytest.fixture(autouse=True)
 def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("nnlo.storage.io.weights._TRAINED", {})
     for number in range(6):
-        write_file(f"{number}.h5", make_rows(number))
+        write_file(f"{number}.h5", make_rows(number, count=50 + 3 * number))
 
 
 def make_rows(number, count=50):
@@ -43,7 +45,7 @@ def build():
 
 
 def fit(data, model=None, **options):
-    """The rows that were trained on, those that were validated on, and the warnings of trained rows."""
+    """The rows that were trained on, and those that were validated on."""
     rows = {True: set(), False: set()}
 
     class Watch(nnlo.Callback):
@@ -55,145 +57,167 @@ def fit(data, model=None, **options):
         rows[model.training].update(batch[0][:, 0].tolist())
         return nn.functional.cross_entropy(model(batch[0]), batch[1])
 
-    history = nnlo.fit(model or build(), data, step=step, callbacks=[Watch()], **OPTIONS, **options)
-    warnings = [text for text in history.get("warnings", []) if "trained on" in text]
-    return rows[True], rows[False], warnings
+    history = nnlo.fit(model or build(), data, step=step, callbacks=[Watch()], **OPTIONS | options)
+    assert not [text for text in history.get("warnings", []) if "trained on" in text]
+    return rows[True], rows[False]
 
 
-def find_weights():
-    return next(Path("first").glob("*weights.pt"))
+def find_weights(folder="first"):
+    return next(Path(folder).glob("*weights.pt"))
 
 
 SPLIT = {"train_split": 0.8, "seed": 3}
-#: For as many held-out samples and another seed, since the data might only have been rescaled.
-IF_SAME = "if `weights` were trained on the same data, this run validates on trained samples: give seed=3"
 
 
-@pytest.mark.parametrize(
-    ("files", "options", "remedy"),
-    [
-        (FILES, SPLIT, None),
-        ([*FILES, "3.h5"], SPLIT, None),
-        (FILES[:2], SPLIT, None),
-        (["3.h5", "4.h5", "5.h5"], SPLIT, None),
-        (["3.h5", "4.h5"], {"train_split": 0.8}, None),
-        (FILES, {"val_data": ["3.h5"]}, None),
-        (FILES, {"train_split": 0.8, "seed": 4}, "give seed=3"),
-        (FILES, {"train_split": 0.6, "seed": 3}, "give train_split=0.8"),
-        (["3.h5", *FILES], SPLIT, "first, in the same order"),
-        (FILES[1:], SPLIT, "first, in the same order"),
-        (FILES[::-1], {"train_split": 0.8, "seed": 4}, "first, in the same order, with seed=3"),
-    ],
-)
-def test_the_warning_follows_the_rows(files, options, remedy):
-    trained, _, _ = fit(FILES, output="first", **SPLIT)
-    _, validated, warnings = fit(files, weights=find_weights(), **options)
-    assert bool(trained & validated) == bool(remedy)
-    assert [remedy in text for text in warnings] == ([True] if remedy else [])
+def assert_keeps(first, second):
+    """No row has changed its side, and both runs have validated."""
+    assert first[1] and second[1]
+    assert not first[0] & second[1]
+    assert not first[1] & second[0]
+
+
+@pytest.mark.parametrize("classes", [None, "0-2"])
+@pytest.mark.parametrize("files", [["3.h5", *FILES], FILES, FILES[1:], FILES[::-1], ["2.h5", "0.h5", "2.h5"]])
+def test_other_lists_and_seeds_keep_the_rows(files, classes):
+    first = fit(FILES, output="first", classes=classes, **SPLIT)
+    second = fit(files, weights=find_weights(), train_split=0.8, seed=4, classes=classes)
+    assert_keeps(first, second)
+    assert len(second[1]) / len(second[0] | second[1]) == pytest.approx(0.2, abs=0.02)
+
+
+@pytest.mark.parametrize("kind", [tuple, lambda rows: torch.utils.data.StackDataset(*rows)])
+def test_a_dataset_keeps_its_rows(kind):
+    data = kind(make_rows(0))
+    first = fit(data, output="first", **SPLIT)
+    assert fit(data, weights=find_weights(), train_split=0.8, seed=4) == first
+    with pytest.raises(OptionsError, match=r"give train_split=0\.8"):
+        fit(data, weights=find_weights(), train_split=0.6)
+
+
+def test_a_later_fit_of_the_model_keeps_the_rows():
+    model = build()
+    first = fit(FILES, model, **SPLIT)
+    assert_keeps(first, fit(["3.h5", *FILES[::-1]], copy.deepcopy(model), train_split=0.8, seed=4))
+    model.reset_parameters()
+    assert fit(FILES, model, train_split=0.8, seed=4) != first
+
+
+def test_a_chain_remembers_files_that_a_run_leaves_out():
+    first = fit(FILES, output="first", **SPLIT)
+    fit(["3.h5"], weights=find_weights(), output="second", seed=4)
+    third = fit(["4.h5", *FILES[::-1]], weights=find_weights("second"), output="third", train_split=0.8, seed=5)
+    assert_keeps(first, third)
+    assert_keeps(third, fit(["5.h5", "1.h5", "4.h5"], weights=find_weights("third"), train_split=0.8))
+    with pytest.raises(OptionsError, match="all rows"):
+        fit(["3.h5", *FILES], weights=find_weights("third"), **SPLIT)
+
+
+def test_rows_are_not_held_out_again_once_they_were_trained_on():
+    fit(FILES, output="first", **SPLIT)
+    fit(FILES[:1], weights=find_weights(), output="second", seed=3)
+    with pytest.raises(OptionsError, match="all rows"):
+        fit(FILES, weights=find_weights("second"), **SPLIT)
+
+
+def test_a_resumed_run_keeps_the_rows_of_reordered_files():
+    first = fit(FILES, output="first", **SPLIT)
+    second = fit(FILES[::-1], weights=find_weights(), checkpoint="cp", train_split=0.8, seed=4)
+    assert first == second == fit(FILES, checkpoint="cp", restore="cp", train_split=0.8, seed=4, epochs=2)
 
 
 def test_files_are_known_by_their_rows():
-    fit(FILES, output="first", **SPLIT)
-    write_file("renamed.h5", make_rows(0, count=80))
-    assert fit(["renamed.h5"], weights=find_weights(), **SPLIT)[2]
+    first = fit(FILES, output="first", **SPLIT)
+    Path("2.h5").rename("renamed.h5")
+    assert_keeps(first, fit(["renamed.h5"], weights=find_weights(), **SPLIT))
+    write_file("longer.h5", make_rows(0, count=80))
+    with pytest.raises(OptionsError, match="the 50 rows of that training"):
+        fit(["longer.h5"], weights=find_weights(), **SPLIT)
+    with pytest.raises(OptionsError, match="in the same form"):
+        fit(make_rows(0), weights=find_weights(), **SPLIT)
+
+
+def test_other_files_of_the_same_names_are_split_freely():
+    fit(FILES, output="first")
     other = Path("other", Path.cwd().name)  # as mnist/data/train.h5 and fashion/data/train.h5
     other.mkdir(parents=True)
-    for number, name in enumerate(FILES):
-        write_file(other / name, make_rows(10 + number))
-    assert fit([other / name for name in FILES], weights=find_weights(), train_split=0.8, seed=4)[2] == [IF_SAME]
+    write_file(other / FILES[0], make_rows(10))
+    assert len(fit([other / FILES[0]], weights=find_weights(), **SPLIT)[1]) == 10
 
 
 def test_an_edited_file_is_known_by_its_path():
-    fit(FILES, output="first", **SPLIT)
+    first = fit(FILES, output="first", **SPLIT)
     x, y = make_rows(0)
     write_file(FILES[0], (x[5:], y[5:]))
-    [warning] = fit(FILES[:1], weights=find_weights(), **SPLIT)[2]
-    assert "an earlier version of these files, so unless the data are wholly new" in warning
-    write_file(FILES[0], (2 * x, y))
-    [warning] = fit(FILES[:1], weights=find_weights(), train_split=0.8, seed=4)[2]
-    assert "unless the data are wholly new" in warning and "give seed=3" in warning
+    with pytest.raises(OptionsError, match="the 50 rows of that training"):
+        fit(FILES[:1], weights=find_weights(), **SPLIT)
+    write_file(FILES[0], (x * np.float32([1, 2]), y))
+    assert_keeps(first, fit(FILES[::-1], weights=find_weights(), train_split=0.8, seed=4))
 
 
-def test_rescaled_data_with_another_seed_are_named():
+def test_rescaled_arrays_keep_their_rows():
     x, y = make_rows(0)
-    fit((x, y), output="first", **SPLIT)
-    assert fit((2 * x, y), weights=find_weights(), train_split=0.8, seed=4)[2] == [IF_SAME]
+    first = fit((x, y), output="first", **SPLIT)
+    assert fit((x * np.float32([1, 2]), y), weights=find_weights(), train_split=0.8, seed=4) == first
 
 
-def test_data_that_only_begin_alike_or_have_one_length_are_not_taken_for_the_same():
+@pytest.mark.parametrize("kind", [tuple, lambda rows: torch.utils.data.StackDataset(*rows)])
+def test_data_that_only_begin_alike_or_have_one_length_are_not_taken_for_the_same(kind):
     sets = [make_rows(number) for number in range(2)]
     for x, _ in sets:
         x[:20] = 0
-    for kind in (tuple, lambda rows: torch.utils.data.StackDataset(*rows)):
-        fit(kind(sets[0]), output="first", trial_name="a", overwrite=True)
-        assert not fit(kind(sets[1]), weights=find_weights(), **SPLIT)[2]
+    fit(kind(sets[0]), output="first")
+    assert fit(kind(sets[1]), weights=find_weights(), **SPLIT)[1]
+    with pytest.raises(OptionsError, match="all rows"):
+        fit(kind(sets[0]), weights=find_weights(), **SPLIT)
 
 
-def test_files_that_code_of_the_user_reads_are_known_by_their_bytes():
+def test_a_manager_keeps_the_rows_of_files_that_code_of_the_user_reads():
     class Own(nnlo.H5Data):
         pass
 
-    def find_warnings(files, weights=None):
+    def make_manager(files, weights=None):
         builder = nnlo.ModelPytorch(None, "mlp", weights=weights, inputs=2, classes=4)
         options = {"train_split": 0.8, "output": None if weights else "first"}
-        history = nnlo.MPIManager(None, Own(10), nnlo.Algo("sgd"), builder, 1, files, None, **options).train()
-        return [text for text in history.get("warnings", []) if "trained on" in text]
+        return nnlo.MPIManager(None, Own(10), nnlo.Algo("sgd"), builder, 1, files, None, **options)
 
-    find_warnings(FILES)
-    assert find_warnings(FILES[::-1], find_weights())
-    assert not find_warnings([*FILES, "3.h5"], find_weights())
-
-
-def test_names_that_a_subclass_looks_up_in_another_folder_are_other_files():
-    class Rooted(nnlo.Data):
-        def __init__(self, number, count, names=("part",)):
-            super().__init__(10)
-            self.rows = make_rows(number, count)
-            self.set_file_names(list(names))
-
-        def load_data(self, file):
-            return self.rows
-
-    fit(Rooted(0, 50), output="first", **SPLIT)
-    assert not fit(Rooted(1, 80), weights=find_weights(), **SPLIT)[2]
-    [warning] = fit(Rooted(1, 50), weights=find_weights(), train_split=0.6, seed=3)[2]
-    assert "unless the data are wholly new" in warning
-    [warning] = fit(Rooted(1, 50, ["new", "part"]), weights=find_weights(), **SPLIT)[2]
-    assert "some of these names" in warning and "unless the data are wholly new" in warning
+    expected = make_manager(FILES).train()["epochs"][-1]["val_loss"]
+    manager = make_manager(FILES[::-1], find_weights())
+    assert manager.evaluate()["val_loss"] == pytest.approx(expected)
+    expected = manager.train()["epochs"][-1]["val_loss"]
+    assert manager.evaluate()["val_loss"] == pytest.approx(expected)
 
 
 @pytest.mark.slow
-def test_a_long_list_is_compared_by_some_of_its_files(monkeypatch):
-    files = [f"part{number}.h5" for number in range(12)]
+def test_all_files_of_a_long_list_keep_their_rows():
+    files = [f"part{number}.h5" for number in range(40)]
     for number, name in enumerate(files):
-        write_file(name, make_rows(number, count=20))
-    monkeypatch.setattr("nnlo.manager.evaluation.split_files._MOST_FILES", 2)
-    fit(files[-1:], output="first", **SPLIT)
-    assert fit(files, weights=find_weights(), **SPLIT)[2]
-    assert not fit(files[-1:] + files[:-1], weights=find_weights(), **SPLIT)[2]
+        write_file(name, make_rows(number, count=12))
+    first = fit(files, output="first", **SPLIT)
+    assert fit(files[::-1], weights=find_weights(), **SPLIT) == first
 
 
 def test_a_training_without_a_split_has_seen_all_rows_of_its_classes():
     fit(FILES, output="first", classes="0-1")
-    assert "trained without it" in fit(FILES, weights=find_weights(), **SPLIT)[2][0]
-    assert not fit(FILES, weights=find_weights(), classes="2-3", **SPLIT)[2]
+    with pytest.raises(OptionsError, match="all rows"):
+        fit(FILES, weights=find_weights(), **SPLIT)
+    assert fit(FILES, weights=find_weights(), classes="2-3", **SPLIT)[1]
 
 
 @pytest.mark.parametrize(
-    ("split", "remedy"),
-    [(0.8, "give train_split=0.8 and seed=3"), (None, "new samples"), (Fold(1, 3), "new samples")],
+    ("split", "remedy"), [(0.8, "give train_split=0.8"), (None, "all rows"), (Fold(1, 3), "folds of a search")]
 )
 def test_weights_that_store_no_files_are_compared_by_their_samples(split, remedy):
-    fit(FILES, output="first", train_split=split, seed=3)
+    first = fit(FILES, output="first", train_split=split, seed=3)
     state = torch.load(find_weights())
     provenance = json.loads(state._metadata[PROVENANCE_KEY]["json"])
-    del provenance["split"]["files"], provenance["split"]["classes"]
+    provenance["split"] = {key: provenance["split"][key] for key in ("share", "seed", "held_out", "is_of_files")}
     state._metadata[PROVENANCE_KEY]["json"] = json.dumps(provenance)
     torch.save(state, "old.pt")
-    assert remedy in fit(FILES, weights="old.pt", train_split=0.5, seed=4)[2][0]
-    assert bool(fit(FILES, weights="old.pt", **SPLIT)[2]) == (split != 0.8)
-    of_other_files = fit(["3.h5", "4.h5", "5.h5"], weights="old.pt", train_split=0.8, seed=4)[2]
-    assert of_other_files == ([IF_SAME] if split == 0.8 else [])
+    with pytest.raises(OptionsError, match=remedy):
+        fit(FILES, weights="old.pt", train_split=0.5, seed=4)
+    if split == 0.8:
+        assert fit(FILES, weights="old.pt", train_split=0.8, seed=4) == first
+    assert fit(["3.h5", "4.h5", "5.h5"], weights="old.pt", train_split=0.8, seed=4)[1]
 
 
 def search(data, **options):
@@ -205,12 +229,8 @@ def test_the_best_model_of_a_search_knows_its_split(is_dataset):
     data = make_rows(0)
     if is_dataset:
         data = torch.utils.data.StackDataset(*data)
-    best = search(data, train_split=0.8).best_model
-    assert "give seed=1" in fit(data, copy.deepcopy(best), train_split=0.8, seed=0)[2][0]
-    assert not fit(data, copy.deepcopy(best), train_split=0.8, seed=1)[2]
-    assert not fit(make_rows(1, 60 if is_dataset else 50), copy.deepcopy(best), train_split=0.8, seed=0)[2]
-    best.reset_parameters()
-    assert not fit(data, best, train_split=0.8, seed=0)[2]
+    best = search(data, **SPLIT).best_model
+    assert fit(data, best, train_split=0.8, seed=0) == fit(data, **SPLIT)
 
 
 @pytest.mark.slow
@@ -220,10 +240,11 @@ def test_the_weights_of_a_fold_need_new_samples(fold_by, monkeypatch):
     search(make_rows(0), **options)
     monkeypatch.setattr("nnlo.storage.io.weights._TRAINED", {})  # as in a new process
     best = search(make_rows(0), opt_restore=True, **options).best_model
-    assert "folds of a search" in fit(make_rows(0), best, train_split=0.5)[2][0]
     weights = "search/build_search/best_weights.pt"
-    assert "new samples" in fit(make_rows(0), weights=weights, train_split=0.5)[2][0]
-    assert not fit(make_rows(0), weights=weights, val_data=make_rows(1))[2]
+    for start in ({"model": best}, {"weights": weights}):
+        with pytest.raises(OptionsError, match=r"folds of a search.*new samples"):
+            fit(make_rows(0), train_split=0.5, **start)
+    assert fit(make_rows(0), weights=weights, val_data=make_rows(1))[1]
 
 
 def test_samples_without_labels_are_recognized():
@@ -233,10 +254,8 @@ def test_samples_without_labels_are_recognized():
         def step(model, batch):
             return model(batch[0]).square().mean()
 
-        history = nnlo.fit(build(), TensorDataset(x), step=step, train_split=0.8, **OPTIONS, **options)
-        return [text for text in history.get("warnings", []) if "trained on" in text]
+        nnlo.fit(build(), TensorDataset(x), step=step, **OPTIONS, **options)
 
-    assert not fit_unlabelled(seed=1, output="first", trial_name="a")
-    [weights] = Path("first").glob("*_weights.pt")
-    assert not fit_unlabelled(seed=1, weights=weights)
-    assert len(fit_unlabelled(seed=2, weights=weights)) == 1
+    fit_unlabelled(output="first")
+    with pytest.raises(OptionsError, match="all rows"):
+        fit_unlabelled(weights=find_weights(), **SPLIT)

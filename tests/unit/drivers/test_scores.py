@@ -100,26 +100,26 @@ def test_the_split_is_that_of_the_training(capsys):
         assert evaluate(*source, *SPLIT)["val_loss"] == expected
     assert "warning" not in capsys.readouterr().err
     assert evaluate("mlp_t_weights.pt", "--train-split", "0.5", "--seed", "1")["val_loss"] == expected
-    assert "with the share 0.8 and --seed 7" in capsys.readouterr().err
+    assert "with the share 0.8" in capsys.readouterr().err
     Path("train.list").write_text("b.h5\na.h5\n")
-    evaluate("mlp_t_weights.pt", *SPLIT)
-    assert "in another order" in capsys.readouterr().err
+    assert evaluate("mlp_t_weights.pt", *SPLIT)["val_loss"] == pytest.approx(expected)
+    assert "warning" not in capsys.readouterr().err
 
 
-def test_an_unknown_split_gets_a_warning(capsys):
+def test_trained_rows_are_refused_and_an_unknown_split_gets_a_warning(capsys):
     run_driver("--epochs", "1")
-    evaluate("mlp_t_weights.pt", *SPLIT)
-    assert "were trained without it" in capsys.readouterr().err
+    with pytest.raises(OptionsError, match="trained on all rows"):
+        evaluate("mlp_t_weights.pt", *SPLIT)
     torch.save(dict(torch.load("mlp_t_weights.pt")), "bare.pt")
     evaluate("bare.pt", *SPLIT)
     assert "and --seed, now 0," in capsys.readouterr().err
 
 
-def test_a_training_from_weights_warns_of_another_split(capsys):
-    run_driver(*SPLIT, "--seed", "7", "--epochs", "1")
-    for seed in ("7", "0"):
-        run_driver(*SPLIT, "--seed", seed, "--epochs", "1", "--weights", "mlp_t_weights.pt")
-        assert ("give --seed 7" in capsys.readouterr().err) == (seed == "0")
+def test_a_training_from_weights_keeps_their_split():
+    expected = run_driver(*SPLIT, "--seed", "7", "--epochs", "1")["epochs"][0]["val_loss"]
+    Path("train.list").write_text("b.h5\na.h5\n")
+    history = run_driver(*SPLIT, "--epochs", "1", "--weights", "mlp_t_weights.pt", "--lr", "1e-12")
+    assert history["epochs"][0]["val_loss"] == pytest.approx(expected)
 
 
 def test_own_datasets_need_the_seed_of_the_training(capsys):
@@ -240,7 +240,7 @@ def test_an_evaluation_keeps_its_default_loss_and_names_that_of_the_training(los
 
 @pytest.mark.parametrize("rows", [60, 2])
 def test_other_data_are_split_as_the_user_says(rows):
-    write_h5("test.h5", features=X[:rows], labels=Y[:rows])
+    write_h5("test.h5", features=-X[:rows], labels=Y[:rows])
     run_driver(*SPLIT, "--epochs", "1")
     torch.save(dict(torch.load("mlp_t_weights.pt")), "bare.pt")
     Path("train.list").write_text("test.h5\n")
