@@ -1,4 +1,4 @@
-"""The plot of one training: loss, metrics, staleness, speed and votes, below a title that describes the run."""
+"""The plot of one training: loss, metrics, learning rate, staleness, speed and votes, below a heading."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from nnlo.optim.spec import MODEL_OPTIMIZER
-from nnlo.reporting.plots.marks import set_up_x_axis
+from nnlo.reporting.plots.marks import raise_titles, set_up_x_axis
 from nnlo.reporting.plots.panels import (
     draw_learning_rate,
     draw_metrics,
@@ -20,21 +20,23 @@ from nnlo.reporting.plots.panels import (
 from nnlo.reporting.plots.series import (
     History,
     choose_x_axis,
+    distinct_metric_names,
+    has_changing_rate,
     has_stale_updates,
     metric_names,
     step_curve,
     train_val_curves,
     vote_shares,
 )
-from nnlo.reporting.plots.style import has_matplotlib, measure_width, open_figure
+from nnlo.reporting.plots.style import has_matplotlib, measure_width, open_figure, set_height
 from nnlo.storage.io.atomic import atomic_write
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
 
-_INCHES = (9.2, 6.6)
-#: The height of an additional row.
-_ROW_INCHES = 3.0
+#: The size of a figure with two rows, and the height of an additional row, without their legends.
+_INCHES = (9.2, 6.2)
+_ROW_INCHES = 2.6
 
 
 def draw_curves(
@@ -56,22 +58,25 @@ def draw_curves(
         return False
     axis = choose_x_axis([history], quantity)
     has_votes = bool(vote_shares(history, axis).levels)
-    # Without metrics, the rate has their place.
-    has_rate = bool(metric_names(history) and step_curve(history, "lr", axis).finite_values)
+    names = [each for each in metric_names(history) if each == metric] if metric else distinct_metric_names(history)
+    # A letter for each panel: Loss, Metrics, Rate, Delay (staleness), Speed and Votes. A doubled letter fills its row.
+    first_row = "LM" if names else "LR"
+    has_lower_rate = bool(names) and has_changing_rate(history)
     if has_stale_updates(history):
-        rows = ["LM", "DS", "RR"] if has_rate else ["LM", "DS"]
+        rows = [first_row, "DS", "RR"] if has_lower_rate else [first_row, "DS"]
     else:
-        rows = ["LM", "RS" if has_rate else "SS"]
+        rows = [first_row, "RS" if has_lower_rate else "SS"]
     if has_votes:
         rows.append("VV")
     with open_figure(path, (_INCHES[0], _INCHES[1] + (len(rows) - 2) * _ROW_INCHES)) as figure:
         panels = figure.subplot_mosaic(";".join(rows), sharex=True)
         draw_single_metric(panels["L"], history, "loss", axis)
-        draw_metrics(panels["M"], history, axis, metric)
+        if names:
+            draw_metrics(panels["M"], history, names, axis)
         if "D" in panels:
             draw_staleness(panels["D"], history, axis)
         draw_speed(panels["S"], history, axis)
-        if has_rate:
+        if "R" in panels:
             draw_learning_rate(panels["R"], history, axis)
         if has_votes:
             draw_votes(panels["V"], history, axis)
@@ -81,6 +86,8 @@ def draw_curves(
         set_up_x_axis(list(panels.values()), lowest, losses, axis)
         for panel in panels.values():
             panel.tick_params(labelbottom=panel in lowest)
+        legend_inches = sum(raise_titles([panels[letter] for letter in row]) for row in rows)
+        set_height(figure, figure.get_figheight() + legend_inches)
         add_heading(figure, name or _run_title(history), _run_details(history))
     return True
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import itertools
 import math
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from nnlo.reporting.plots.series import Curve, XAxis, has_whole_ticks
-from nnlo.reporting.plots.style import COLORS
+from nnlo.reporting.plots.style import COLORS, measure_width
 from nnlo.reporting.plots.ticks import format_tick
 
 if TYPE_CHECKING:
@@ -20,13 +20,19 @@ FEW_POINTS = 30
 #: Values that differ by more than this factor are drawn on a logarithmic scale.
 WIDE_RANGE = 30.0
 
+#: The width that a legend may take above a panel of half the figure's width.
+_LEGEND_INCHES = 3.7
 
-def draw_curve(panel: Axes, curve: Curve, color: str, style: str = "-", label: str | None = None) -> None:
-    """Draw a curve if it has any finite value; unless it is solid, its markers are hollow."""
+
+def draw_curve(
+    panel: Axes, curve: Curve, color: str, style: str = "-", label: str | None = None, **properties: Any
+) -> None:
+    """Draw a curve if it has any finite value, with further `properties` of its line; only solid ones fill markers."""
     if curve.finite_values:
         fill = color if style == "-" else "white"
         name = curve.name if label is None else label
-        panel.plot(curve.positions, curve.values, style, color=color, marker=_marker_for(curve), mfc=fill, label=name)
+        marker = _marker_for(curve)
+        panel.plot(curve.positions, curve.values, style, color=color, marker=marker, mfc=fill, label=name, **properties)
 
 
 def draw_step_curve(panel: Axes, curve: Curve, color: str, label: str | None = None) -> None:
@@ -92,11 +98,47 @@ def _marker_for(curve: Curve) -> str | None:
 
 
 def add_title_and_legend(panel: Axes, text: str, right: Axes | None = None) -> None:
-    """Set the title of a panel, and add a legend if anything in it has a label."""
+    """Set the title of a panel, and add a legend if anything in it, or on its `right` axis, has a label.
+
+    The legend lies above the panel, where it covers no curve. `raise_titles` then makes room for it.
+    """
     panel.set_title(text)
     handles = [line for axes in (panel, right) if axes for line in axes.get_legend_handles_labels()[0]]
-    if handles:
-        (right or panel).legend(handles=handles, loc="center right" if right else "best")
+    if not handles:
+        return
+    gap = 1.5 if any(_has_offset_text(axes) for axes in (panel, right) if axes) else 0.3  # in font sizes
+    for columns in range(min(len(handles), 3), 0, -1):
+        legend = panel.legend(
+            handles=handles,
+            loc="lower left",
+            bbox_to_anchor=(0.0, 1.0),
+            ncols=columns,
+            borderpad=0.0,
+            borderaxespad=gap,
+            columnspacing=1.2,
+            labelspacing=0.25,
+        )
+        if measure_width(legend, panel.figure) <= _LEGEND_INCHES:
+            break
+
+
+def _has_offset_text(panel: Axes) -> bool:
+    """Whether matplotlib writes a factor such as 1e-5 above the vertical axis."""
+    panel.get_yticklabels()  # lets the formatter see the ticks
+    return bool(panel.yaxis.get_major_formatter().get_offset())
+
+
+def raise_titles(row: Sequence[Axes]) -> float:
+    """Put the titles of a row of panels above the row's highest legend; returns the inches that the legends take."""
+    heights = [
+        (legend.get_window_extent().y1 - panel.bbox.y1) / panel.figure.dpi
+        for panel in row
+        if (legend := panel.get_legend())
+    ]
+    inches = float(max(heights, default=0.0))
+    for panel in row:
+        panel.set_title(panel.get_title("left"), pad=72 * inches + 6)
+    return inches
 
 
 def add_note(panel: Axes, text: str) -> None:

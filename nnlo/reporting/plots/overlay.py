@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -26,6 +27,9 @@ if TYPE_CHECKING:
 
 #: The line styles of the runs: when the colors are used up, they repeat with another dash pattern.
 LINE_STYLES: tuple[tuple[Any, str], ...] = tuple(itertools.product(("-", "--", ":"), COLORS))
+
+#: The most points by which a line is widened to show below equal ones.
+_WIDEST_BORDER = 7.2
 
 CurvePairs = list[tuple[Curve, Curve]]
 
@@ -70,12 +74,35 @@ def metrics_to_compare(histories: Sequence[History], metric: str | None) -> list
 def _draw_row(panels: Sequence[Axes], name: str, row: CurvePairs) -> None:
     """Draw one loss or metric of all runs: in training and, if there is a second panel, in validation."""
     for panel, part, curves in zip(panels, ("training", "validation"), zip(*row, strict=True), strict=False):
-        for curve, (style, color) in zip(curves, itertools.cycle(LINE_STYLES), strict=False):
-            draw_curve(panel, curve, color, style)
+        _draw_runs(panel, curves)
         if not any(curve.finite_values for curve in curves):
             add_note(panel, "no finite value")
         panel.set_title(wrap_label(f"{metric_title(name)}, {part}"))
     choose_scale(panels[0], [curve for curve_pair in row for curve in curve_pair])
+
+
+def _draw_runs(panel: Axes, curves: Sequence[Curve]) -> None:
+    """Draw a curve for each run, so that none hides another.
+
+    A resumed run begins with the points of its parent, so shorter curves lie on top of longer ones.
+    Of curves that are equal throughout, the lower ones are wider.
+    """
+    styled = zip(curves, itertools.cycle(LINE_STYLES), strict=False)
+    from_top = sorted(styled, key=lambda pair: pair[0].positions[-1:])
+    for depth, (curve, (style, color)) in reversed(list(enumerate(from_top))):
+        equal_above = sum(_are_equal(curve, above) for above, _ in from_top[:depth])
+        border = min(2.4 * equal_above, _WIDEST_BORDER)
+        widths = {"linewidth": 1.6 + border, "markersize": 4 + border} if border else {}
+        draw_curve(panel, curve, color, style, **widths)
+
+
+def _are_equal(first: Curve, second: Curve) -> bool:
+    """Whether two curves differ by no more than rounding."""
+    if first.positions != second.positions or len(first.finite_values) != len(second.finite_values):
+        return False
+    return all(
+        math.isclose(*pair, rel_tol=1e-3) for pair in zip(first.finite_values, second.finite_values, strict=True)
+    )
 
 
 def _add_legend(figure: Figure, labels: Sequence[str], row: CurvePairs, columns: int) -> None:

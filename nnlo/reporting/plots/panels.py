@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from nnlo.reporting.plots.marks import (
@@ -21,12 +22,10 @@ from nnlo.reporting.plots.series import (
     Curve,
     History,
     XAxis,
-    distinct_metric_names,
     epoch_curve,
     find_best_point,
     finest_curve,
     mean_staleness,
-    metric_names,
     metric_title,
     overall_rate,
     staleness_heat_map,
@@ -83,17 +82,13 @@ def draw_single_metric(panel: Axes, history: History, name: str, axis: XAxis) ->
     add_title_and_legend(panel, wrap_label(metric_title(name)))
 
 
-def draw_metrics(panel: Axes, history: History, axis: XAxis, only: str | None = None) -> None:
-    """Draw all metrics, or `only` one; without metrics, the learning rate.
+def draw_metrics(panel: Axes, history: History, names: Sequence[str], axis: XAxis) -> None:
+    """Draw the metrics with these names in one panel.
 
     If some metrics exceed 1 and others do not, the larger ones have an axis of their own on the right.
     """
-    names = [name for name in metric_names(history) if name == only] if only else distinct_metric_names(history)
     if len(names) == 1:
         draw_single_metric(panel, history, names[0], axis)
-        return
-    if not names:
-        draw_learning_rate(panel, history, axis)
         return
     curves = {name: (*train_val_curves(history, name, axis), training_set_curve(history, name, axis)) for name in names}
     large = [
@@ -106,7 +101,7 @@ def draw_metrics(panel: Axes, history: History, axis: XAxis, only: str | None = 
         _draw_metric_curves(side, group, color)
     add_title_and_legend(panel, "Metrics", right)
     dotted = any(train_set_curve.finite_values for *_, train_set_curve in curves.values())
-    add_explanation(right or panel, f"dashed: validation{', dotted: training set' if dotted else ''}")
+    add_explanation(panel, f"dashed: validation{', dotted: training set' if dotted else ''}")
     if right:
         right.grid(False)
         right.spines["right"].set_visible(True)
@@ -126,7 +121,7 @@ def _draw_metric_curves(panel: Axes, curves: tuple[Curve, Curve, Curve], color: 
 def draw_learning_rate(panel: Axes, history: History, axis: XAxis) -> None:
     """Draw the learning rate: by step if that is recorded, otherwise by epoch."""
     rate = finest_curve(history, "lr", axis)
-    draw_curve(panel, rate, COLORS[0], label=f"learning rate  {_format_last_value(rate, 'g')}")
+    draw_curve(panel, rate, COLORS[0], label=f"last  {_format_last_value(rate, '.4g')}")
     start_at_zero(panel)
     add_title_and_legend(panel, "Learning rate")
 
@@ -141,7 +136,7 @@ def draw_staleness(panel: Axes, history: History, axis: XAxis) -> None:
     label = f"mean {mean_staleness(total_staleness_histogram(history['epochs'])):.3g}, largest {len(shares) - 1}"
     draw_curve(panel, mean, COLORS[1], label=label)
     panel.locator_params("y", nbins=10, integer=True, min_n_ticks=1, steps=(1, 2, 5, 10))
-    panel.set_ylim(-0.5, max(1.5, 1.35 * len(shares) - 0.5))
+    panel.set_ylim(-0.5, max(1.5, len(shares) - 0.5))
     add_title_and_legend(panel, "Staleness")
 
 

@@ -158,6 +158,11 @@ def finest_curve(history: History, name: str, axis: XAxis = EPOCHS) -> Curve:
     return max(curves, key=lambda curve: len(curve.finite_values))
 
 
+def has_changing_rate(history: History) -> bool:
+    """Whether the history has more than one value of the learning rate."""
+    return len(set(finest_curve(history, "lr").finite_values)) > 1
+
+
 def training_set_curve(history: History, name: str, axis: XAxis = EPOCHS) -> Curve:
     """A loss or metric on all training samples, at the ends of epochs and at the validations that have measured it."""
     ends = {entry.get("samples") for entry in history["epochs"]}

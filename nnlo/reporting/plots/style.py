@@ -16,7 +16,7 @@ from nnlo.storage.io.atomic import WriteError, remove_if_possible
 
 if TYPE_CHECKING:
     from matplotlib.artist import Artist
-    from matplotlib.figure import Figure
+    from matplotlib.figure import Figure, SubFigure
 
 _STYLE = {
     "font.size": 9.5,
@@ -98,7 +98,7 @@ def wrap_label(text: str, longest: int = LABEL_CHARACTERS) -> str:
     return f"\N{ZERO WIDTH SPACE}{lines}" if lines.startswith("_") else lines  # which a legend would leave out
 
 
-def measure_width(artist: Artist, figure: Figure) -> float:
+def measure_width(artist: Artist, figure: Figure | SubFigure) -> float:
     """The width of a text or a legend on a `open_figure`, in inches."""
     _escape_unprintable(artist)
     return float(artist.get_window_extent().width) / figure.dpi
@@ -113,18 +113,23 @@ def open_figure(path: Path, inches: tuple[float, float]) -> Iterator[Figure]:
     import matplotlib.style
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
-    from matplotlib.layout_engine import ConstrainedLayoutEngine
 
     with matplotlib.style.context(["default", _STYLE]), warnings.catch_warnings():
         warnings.filterwarnings("ignore", "Glyph .* missing from")  # one for each character, which shows as a box
-        below = (0, 0, 1, 1 - _HEADING_INCHES / inches[1])
-        layout = ConstrainedLayoutEngine(w_pad=0.14, h_pad=0.1, hspace=0.03, wspace=0.02, rect=below)
-        figure = Figure(figsize=inches, dpi=150, layout=layout)
+        figure = Figure(figsize=inches, dpi=150)
+        set_height(figure, inches[1])
         FigureCanvasAgg(figure)
         yield figure
         _escape_unprintable(figure)
         _use_plain_log_ticks(figure)
         figure.savefig(path)
+
+
+def set_height(figure: Figure, inches: float) -> None:
+    """Give a figure its height, and lay its panels out below the room for the heading."""
+    below = (0, 0, 1, 1 - _HEADING_INCHES / inches)
+    figure.set_figheight(inches)
+    figure.set_layout_engine("constrained", w_pad=0.14, h_pad=0.1, hspace=0.03, wspace=0.02, rect=below)
 
 
 def _escape_unprintable(artist: Artist) -> None:

@@ -13,6 +13,7 @@ from nnlo.reporting.plots.series import (
     distinct_metric_names,
     epoch_curve,
     finest_curve,
+    has_changing_rate,
     has_stale_updates,
     metric_title,
     step_curve,
@@ -47,8 +48,8 @@ class Chart(NamedTuple):
 def learning_charts(history: History) -> list[Chart]:
     """One chart for the loss and for each metric, and one for the learning rate if it changed."""
     charts = [_metric_chart(history, name) for name in ("loss", *distinct_metric_names(history))]
-    rate = finest_curve(history, "lr")
-    if len(set(rate.finite_values)) > 1:
+    if has_changing_rate(history):
+        rate = finest_curve(history, "lr")
         markup = svg.line_chart([(rate, "training")], "Learning rate over epochs", zero=True)
         charts.append(Chart("Learning rate", markup))
     return [chart for chart in charts if chart.svg]

@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -27,6 +28,7 @@ from nnlo.reporting.plots.series import (
     train_val_curves,
     vote_shares,
 )
+from nnlo.reporting.plots.style import COLORS
 from tests.support.histories import history
 
 pytestmark = pytest.mark.curves
@@ -165,6 +167,56 @@ def test_runs_beside_one_another_are_named_with_their_last_value(tmp_path: Path)
     text = svg_of(tmp_path, lambda path: draw_overlay(runs, path, "seconds"))
     for part in ("first   0.5000", "other   0.5000 (training)", "Accuracy, validation", "seconds of training"):
         assert part in text
+
+
+@pytest.fixture
+def figures(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
+    """The figures that the test has written."""
+    figure_class = pytest.importorskip("matplotlib.figure").Figure
+    written: list[Any] = []
+    save = figure_class.savefig
+
+    def save_and_keep(figure: Any, path: Path) -> None:
+        save(figure, path)
+        written.append(figure)
+
+    monkeypatch.setattr(figure_class, "savefig", save_and_keep)
+    return written
+
+
+def with_rates(run: dict[str, Any], rates: list[float]) -> dict[str, Any]:
+    return run | {"epochs": [entry | {"lr": rate} for entry, rate in zip(run["epochs"], rates, strict=True)]}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("rates", "metric", "is_drawn"),
+    [([0.1, 0.05, 0.01], None, True), ([0.1, 0.05, 0.01], "loss", True), ([0.1, 0.1, 0.1], None, False)],
+)
+def test_a_rate_that_changes_is_drawn_once(rates, metric, is_drawn, figures, tmp_path: Path) -> None:
+    draw_curves(with_rates(history(3), rates), tmp_path / "plot.png", metric=metric)
+    panels = [panel for panel in figures[0].axes if panel.get_title("left") == "Learning rate"]
+    assert [list(panel.lines[0].get_ydata()) for panel in panels] == ([rates] if is_drawn else [])
+
+
+@pytest.mark.slow
+def test_a_legend_covers_no_panel_and_no_title(figures, tmp_path: Path) -> None:
+    run = history(3, metrics=("acc", "top5", "mae", "a_long_name_" * 6))
+    draw_curves(with_rates(run, [3e-6, 2e-6, 1e-6]), tmp_path / "plot.png")
+    panels = figures[0].axes
+    legends = [panel.get_legend().get_window_extent() for panel in panels if panel.get_legend()]
+    texts = [text for panel in panels for text in (panel._left_title, panel._right_title, panel.yaxis.offsetText)]
+    others = [*(panel.bbox for panel in panels), *(text.get_window_extent() for text in texts if text.get_text())]
+    assert len(legends) == 5
+    assert not any(legend.count_overlaps(others) for legend in legends)
+
+
+@pytest.mark.slow
+def test_no_run_hides_another(figures, tmp_path: Path) -> None:
+    draw_overlay({"parent": history(2), "resumed": history(4), "repeated": history(4)}, tmp_path / "plot.png")
+    repeated, resumed, parent = figures[0].axes[0].lines  # from the lowest to the top
+    assert [line.get_color() for line in (parent, resumed, repeated)] == list(COLORS[:3])
+    assert parent.get_linewidth() == resumed.get_linewidth() < repeated.get_linewidth()
 
 
 def test_what_is_compared_is_what_all_runs_know() -> None:
