@@ -195,7 +195,8 @@ async def _train(
     state.span_trace = Trace()
     if coordinator.failure is None and not job.config.is_trial:
         spent = history["time_spent"]
-        parts = [describe_time(spent, job.has_server, context.checkpointing)]
+        is_alone = job.topology.workers == job.topology.processes == 1
+        parts = [describe_time(spent, job.has_server, context.checkpointing, is_alone)]
         parts.append(coordinator.validation.ranks.describe(is_validation_long(spent)))
         if is_reading_long(spent):
             parts.append(advise_on_reading(job, context.train_data))

@@ -52,7 +52,7 @@ def describe_fewer_steps(job: Job, data: TrainingDataPlan) -> str:
     def describe(epoch_steps: int) -> str:
         if epochs is None:
             return f"{pluralize(epoch_steps, 'step')} an epoch"
-        return pluralize(epochs * epoch_steps, "step") + (f" ({epoch_steps:,} an epoch)" if epochs > 1 else "")
+        return pluralize(epochs * epoch_steps, "step")
 
     subject = "each worker" if has_local_steps else "this run"
     about = "" if has_known_steps(job) and not data.generated_batches else "about "

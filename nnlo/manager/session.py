@@ -40,7 +40,7 @@ from nnlo.errors import NnloError, OptionsError
 from nnlo.logs import LOG, announce, announce_if_slow
 from nnlo.manager.check_data import check_job_data
 from nnlo.manager.data_cache import CachedFiles
-from nnlo.manager.devices import DeviceAssignment, log_assignment, options_for_algorithm, take_devices
+from nnlo.manager.devices import DeviceAssignment, options_for_algorithm, take_devices
 from nnlo.manager.evaluation.run import Evaluator
 from nnlo.manager.evaluation.stored_split import keep_training_split
 from nnlo.manager.evaluation.worker import measure_worker
@@ -57,26 +57,22 @@ from nnlo.manager.resume.take_over import earlier_fingerprint, follow_earlier_ru
 from nnlo.manager.schedule_check import (
     check_optimizer_schedule,
     check_scheduler,
-    describe_epoch_steps,
-    describe_fewer_steps,
 )
 from nnlo.manager.setup.batch_cut import prepare_shares, prepare_sizes
 from nnlo.manager.setup.generator_setup import follow_torch_group
 from nnlo.manager.setup.instances import keep_trained_state
 from nnlo.manager.setup.measured import record_measured
 from nnlo.manager.setup.own_model import collect_local_state
-from nnlo.manager.start_lines import describe_steps
+from nnlo.manager.start_lines import announce_start
 from nnlo.optim.scheduler_length import SchedulerLength, find_length
-from nnlo.reporting.advice import describe_global_batch, describe_repeated_reading
-from nnlo.reporting.devices import describe_carrier, describe_computing
 from nnlo.resume.fingerprint import fingerprint
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.checkpointer import keep_best_monitor, measured_names
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.dispatch import run_role
 from nnlo.roles.local_metrics import keep_metrics_local, list_given_objects
-from nnlo.roles.peers.route import choose_route, describe_missing_overlap
-from nnlo.roles.plan import Backend, ExchangePlan
+from nnlo.roles.peers.route import choose_route
+from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.replay import open_message_order
 from nnlo.roles.shards.server_hosts import warn_of_crowded_servers
 from nnlo.runtime.threads import (
@@ -93,7 +89,6 @@ from nnlo.storage.io.export import ModelExporter
 from nnlo.storage.io.weights import select_saved_tensors
 from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.flat import Layout
-from nnlo.text.formatting import pluralize
 from nnlo.topology import Role
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.default_mode import NeedsDownpour, find_stored_reason
@@ -206,7 +201,7 @@ class Session:
             if transport.rank:
                 await self._run_other_rank(transport, job, context, hosts[transport.rank])
                 return None
-            self._log_start(job, context, assignment, describe_missing_overlap(transport, job, context))
+            announce_start(self.world, transport, job, context, self.settings["mode"], assignment)
             if self.unused_optimizer and not (job.scale and job.scale.takes_model_optimizer):
                 LOG.warning("%s", self.unused_optimizer)
             warn_of_crowded_servers(job.topology, hosts, transport.job_ranks)
@@ -424,57 +419,6 @@ class Session:
         await all_gather_object(transport, [waited, context.warnings.redacted()])
         await raise_on_all(transport, None)
         await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=True)
-
-    def _log_start(self, job: Job, context: RankContext, assignment: DeviceAssignment, overlap: str) -> None:
-        """Log a summary of the model, the data and the ranks. It ends with `overlap`, a remark on the sums."""
-        kind = job.kind
-        if isinstance(self.world, LocalWorld):
-            ranks = "one process (for more: mpirun -np 3 ...)"
-        elif self.world.hosts_coordinator:
-            ranks = f"{job.topology.size - 1} ranks, which all train"
-        else:
-            ranks = job.topology.describe(job.has_master, all_train=False)
-            if job.has_server:
-                timing = "synchronous" if job.algorithm.synchronous else "asynchronous"
-                ranks += f" ({timing} training with a parameter server)"
-        sizes = f"{context.optimized.layout.numel + context.layout.sharded:,} parameters"
-        if kind.has_dataset:
-            sizes += f", {context.train_data.samples:,} training samples"
-        if context.val_data and context.val_data.samples:
-            sizes += f", {context.val_data.samples:,} to validate on"
-        steps = kind.describe_length() if kind.describe_length else describe_epoch_steps(job, context.train_data)
-        batch = describe_global_batch(job, context.train_data)
-        fixed = ""
-        if job.config.ranks.fixed_micro_batches:
-            micro_batch = job.config.ranks.micro_batch
-            fixed = f"fixed micro-batches, so BatchNorm and padding see {micro_batch} samples at a time"
-        name = adapter_of(context.module).display_name(job.builder.name)
-        if kind.other_models:  # the count of parameters includes theirs
-            name += f" and {pluralize(kind.other_models, 'other model')}"
-        parts = [f"{name}: {sizes}", ranks, batch, fixed, job.loss_rule.summary, steps, overlap]
-        announce("; ".join(filter(None, parts)), job.config.verbose)
-        announce(describe_steps(job, context, self.settings["mode"]), job.config.verbose)
-        if not job.config.is_trial:  # a search says it once for all trials
-            exchange = self._describe_exchange(job, context.plan, bool(assignment.gpu_models))
-            announce(describe_computing(assignment.gpu_models, exchange), job.config.verbose)
-            if reading := describe_repeated_reading(job, context.train_data):
-                announce(reading, job.config.verbose)
-        if fewer_steps := describe_fewer_steps(job, context.train_data):
-            announce(fewer_steps, job.config.verbose)
-        LOG.debug("exchange: %s", context.plan)
-        log_assignment(self.job.config.devices, assignment)
-
-    def _describe_exchange(self, job: Job, plan: ExchangePlan, uses_gpus: bool) -> str:
-        """What travels between the processes, and how; "" if only one process trains."""
-        has_one_trainer = job.topology.workers == job.topology.processes == 1 and not job.has_server
-        if has_one_trainer or isinstance(self.world, VirtualWorld):
-            return ""
-        if job.kind.has_wrappers and not plan.route.startswith("by "):
-            return "gradients by torch.distributed"
-        content = "gradients" if plan.sends_gradient or job.kind.is_loop else "updates"
-        if plan.backend is not Backend.MESSAGES:
-            return f"{content} through shared memory"
-        return f"{content} {describe_carrier(plan.route, uses_gpus)}"
 
     def _begin_history(
         self, job: Job, peers: list[int], context: RankContext, hosts: list[str], threads: list[int], devices: list[str]

@@ -1,4 +1,7 @@
-"""The line at the start of a log that says how a run steps: its mode, its optimizer, its rate and its batches."""
+"""The lines that a run logs before it trains: what it trains on which ranks, and how it steps on which devices.
+
+Each fact stands once. Only a run that a user may want to change gets further lines.
+"""
 
 from __future__ import annotations
 
@@ -6,16 +9,100 @@ import math
 
 from nnlo.adapter import adapter_of
 from nnlo.algos import Pattern
+from nnlo.comm.base import Transport, World
+from nnlo.comm.virtual.local import LocalWorld, has_virtual_clock
+from nnlo.comm.virtual.world import VirtualWorld
+from nnlo.logs import LOG, announce
+from nnlo.manager.devices import DeviceAssignment, log_assignment
+from nnlo.manager.schedule_check import describe_epoch_steps, describe_fewer_steps
 from nnlo.optim.optimizer_set import OptimizerSet, as_list
+from nnlo.reporting.advice import describe_global_batch, describe_repeated_reading
+from nnlo.reporting.devices import describe_carrier, describe_computing
 from nnlo.roles.context import RankContext
+from nnlo.roles.peers.route import describe_missing_overlap
+from nnlo.roles.plan import Backend, ExchangePlan
+from nnlo.text.formatting import pluralize
 from nnlo.training.job import Job
 
 
-def describe_steps(job: Job, context: RankContext, mode: str) -> str:
-    """The line for the log. It reads what the set-up has built, and calls no optimizer function of the user's."""
+def announce_start(
+    world: World, transport: Transport, job: Job, context: RankContext, mode: str, assignment: DeviceAssignment
+) -> None:
+    """Log the lines on rank 0. They read what the set-up has built, and call no optimizer function of the user's."""
+    data = context.train_data
+    first_line = [
+        _describe_model(job, context),
+        _describe_ranks(world, job),
+        describe_global_batch(job, data),
+        _describe_fixed_micro_batches(job),
+        job.loss_rule.summary,
+        job.kind.describe_length() if job.kind.describe_length else describe_epoch_steps(job, data),
+        describe_missing_overlap(transport, job, context),
+    ]
+    settings = [_describe_mode(world, job, mode), _describe_optimizer(job, context), _describe_rate(job, context)]
+    second_line = [", ".join(filter(None, settings)), _describe_batches(job)]
+    further_lines = [describe_fewer_steps(job, data)]
+    if not job.config.is_trial:  # a search says these once for all trials
+        exchange = _describe_exchange(world, job, context.plan)
+        second_line.append(describe_computing(assignment.gpu_models, exchange))
+        further_lines.append(describe_repeated_reading(job, data))
+    lines = ["; ".join(filter(None, parts)) for parts in (first_line, second_line)]
+    for line in filter(None, [*lines, *further_lines]):
+        announce(line, job.config.verbose)
+    LOG.debug("exchange: %s", context.plan)
+    log_assignment(job.config.devices, assignment)
+
+
+def _describe_model(job: Job, context: RankContext) -> str:
+    """The model's name and size, and the sizes of its data."""
+    name = adapter_of(context.module).display_name(job.builder.name)
+    if job.kind.other_models:  # the count of parameters includes theirs
+        name += f" and {pluralize(job.kind.other_models, 'other model')}"
+    sizes = f"{context.optimized.layout.numel + context.layout.sharded:,} parameters"
+    if job.kind.has_dataset:
+        sizes += f", {context.train_data.samples:,} training samples"
+    if context.val_data and context.val_data.samples:
+        sizes += f", {context.val_data.samples:,} to validate on"
+    return f"{name}: {sizes}"
+
+
+def _describe_ranks(world: World, job: Job) -> str:
+    if isinstance(world, LocalWorld):
+        return "one process (for more: mpirun -np 3 ...)"
+    if world.hosts_coordinator:
+        return f"{job.topology.size - 1} ranks, which all train"
+    if has_virtual_clock(world):
+        return f"{job.topology} on the virtual clock, so times and speeds are simulated"
+    return str(job.topology)
+
+
+def _describe_fixed_micro_batches(job: Job) -> str:
+    if not job.config.ranks.fixed_micro_batches:
+        return ""
+    return f"fixed micro-batches, so BatchNorm and padding see {job.config.ranks.micro_batch} samples at a time"
+
+
+def _describe_mode(world: World, job: Job, mode: str) -> str:
+    """The mode; "" for the default in one process, where nothing is exchanged."""
+    if isinstance(world, LocalWorld) and job.is_mode_open:
+        return ""
     reason = f" (because of {job.downpour_reason})" if job.downpour_reason else ""
-    parts = [f"mode {mode}{reason}", _describe_optimizer(job, context), _describe_rate(job, context)]
-    return "; ".join(filter(None, [", ".join(filter(None, parts)), _describe_batches(job)]))
+    if not job.has_server:
+        return f"mode {mode}{reason}"
+    return f"{'synchronous' if job.algorithm.synchronous else 'asynchronous'} mode {mode}{reason}"
+
+
+def _describe_exchange(world: World, job: Job, plan: ExchangePlan) -> str:
+    """What travels between the ranks' GPUs, and how; "" if only one process trains."""
+    has_one_trainer = job.topology.workers == job.topology.processes == 1 and not job.has_server
+    if has_one_trainer or isinstance(world, VirtualWorld):
+        return ""
+    if job.kind.has_wrappers and not plan.route.startswith("by "):
+        return "gradients by torch.distributed"
+    content = "gradients" if plan.sends_gradient or job.kind.is_loop else "updates"
+    if plan.backend is not Backend.MESSAGES:
+        return f"{content} through shared memory"
+    return f"{content} {describe_carrier(plan.route)}"
 
 
 def _describe_optimizer(job: Job, context: RankContext) -> str:
@@ -33,8 +120,8 @@ def _describe_rate(job: Job, context: RankContext) -> str:
     rate = _find_rate(job, context)
     if math.isnan(rate):
         return ""
-    if job.scale and job.scale.rate != 1:
-        return f"learning rate {rate * job.scale.rate:.3g} (scaled from {rate:g})"
+    if job.scale and job.scale.rate != 1:  # a line of its own has the factor
+        return f"learning rate {rate * job.scale.rate:.3g}"
     return f"learning rate {rate:g}"
 
 

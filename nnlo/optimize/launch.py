@@ -148,8 +148,7 @@ def announce_devices(
     options: DeviceArguments, assignment: DeviceAssignment, blocks: Blocks | None, verbose: bool
 ) -> None:
     """On rank 0, say what the trials compute on. A block exchanges by MPI, so that it can outlive a failed trial."""
-    carrier = describe_carrier("", bool(assignment.gpu_models))
-    exchange = f"gradients {carrier}" if blocks and blocks.size > 1 else ""
+    exchange = f"gradients {describe_carrier('')}" if blocks and blocks.size > 1 else ""
     announce(describe_computing(assignment.gpu_models, exchange), verbose)
     log_assignment(options, assignment)
 

@@ -154,7 +154,9 @@ def describe_resume(place: str, saved_rate: float | None, rate: float | None) ->
     line = f"goes on from checkpoint {place}"
     if rate is None or math.isnan(rate):
         return line
-    return f"{line}, learning rate {rate:.4g}" + ("" if saved_rate is None else f" (saved: {saved_rate:.4g})")
+    if saved_rate is None or f"{saved_rate:.4g}" == f"{rate:.4g}":
+        return f"{line}, learning rate {rate:.4g}"
+    return f"{line}, learning rate {rate:.4g} (saved: {saved_rate:.4g})"
 
 
 @contextmanager

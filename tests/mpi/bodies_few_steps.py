@@ -23,5 +23,5 @@ def body_a_loop_with_fewer_steps_than_one_process_is_told_both_counts(comm):
                 optimizer.zero_grad()
                 run.backward(torch.nn.functional.mse_loss(model(features), labels))
                 optimizer.step()
-    line = "with 3 workers, this run takes 10 steps (5 an epoch), where one process takes 26 steps (13 an epoch)"
+    line = "with 3 workers, this run takes 10 steps, where one process takes 26 steps"
     assert said.getvalue().count(line) == (comm.rank == 0)

@@ -157,10 +157,9 @@ def body_default_pairs_are_counted_warned_of_and_named_in_the_log(comm):
             nnlo.search(build, {"width": [4]}, TRAIN, VAL, comm=part, **GRID)
         lines = [line.split(" s  ", 1)[1] for line in log.getvalue().splitlines()]
         if part.rank == 0:
-            assert lines[:3] == [
-                "rank 0  computes on the CPU, gradients by MPI",
+            assert lines[:2] == [
+                "rank 0  computes on the CPU",
                 "rank 0  build: a dispatcher and 1 block of 2 ranks, 1 trial; 1 of 3 ranks computes gradients",
-                "rank 0  the dispatcher, rank 0, hands out the trials; each block of ranks runs one trial at a time",
             ]
             [warning] = [line for line in lines if "warning" in line]
             assert "give block_size=1 to train" in warning and "give `split_batches` to let" in warning, warning

@@ -69,6 +69,8 @@ from nnlo.training.job import Job
 
 #: Above this size, a global batch is gathered only if the user asks for it.
 _MOST_BYTES = 256 << 20
+#: From this size on, the log says how to do without gathering.
+_COSTLY_BYTES = 1 << 20
 
 _GATHER_IN_STEP = "compute the loss from output, labels = nnlo.gather((output, labels))"
 _IN_FORWARD = "let the model take what depends on the batch from nnlo.gather(x)"
@@ -398,7 +400,9 @@ def _decide(
         rule = replace(rule, summary=summary, decision="part")
     else:
         most_bytes = math.inf if wanted or nbytes > _MOST_BYTES else 2 * _MOST_BYTES  # with the labels
-        summary = f"the loss gets the global batch, with {format_size(nbytes)} of outputs: {FOR_MEAN}"
+        summary = "the loss gets the global batch"
+        if nbytes >= _COSTLY_BYTES and not wanted:
+            summary += f", with {format_size(nbytes)} of outputs: {FOR_MEAN}"
         rule = LossRule(most_bytes, bool(wanted), calls_gather, summary, "batch")
     rule = _add_padding(rule, steps[0], findings)
     rule = replace(rule, has_sample_sizes=job.config.sample_sizes is not None)

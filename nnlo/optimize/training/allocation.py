@@ -58,9 +58,8 @@ class Allocation:
         return "; ".join(parts)
 
     def announce(self, trials: int, verbose: bool) -> None:
-        """Write the first line of a search, what its words mean, and its warning if there is one."""
+        """Write the first line of a search, and its warning if there is one."""
         announce(self.describe(trials), verbose)
-        LOG.info("the dispatcher, rank 0, hands out the trials; each block of ranks runs one trial at a time")
         self.warn_of_waste()
 
     def warn_of_waste(self) -> None:

@@ -79,12 +79,14 @@ def is_reading_long(parts: Mapping[str, float]) -> bool:
     return parts["data"] > max(_LONG_READING * sum(parts.values()), _LONG_READING_SECONDS)
 
 
-def describe_time(parts: Mapping[str, float], has_server: bool, has_checkpoints: bool) -> str:
-    """The line that a job prints at its end, for a result of `split_time`."""
+def describe_time(parts: Mapping[str, float], has_server: bool, has_checkpoints: bool, is_alone: bool) -> str:
+    """The line that a job prints at its end, for a result of `split_time`. `is_alone` if only one rank trains."""
     labels = PARTS | {"communication": "exchange and waiting for other ranks"} if has_server else PARTS
     total = sum(parts.values())
-    if not has_checkpoints:  # that part then has only the time for writing the results
-        labels = {part: label for part, label in labels.items() if part != "checkpoints"}
-        parts = {**parts, "other": parts["other"] + parts["checkpoints"]}
+    absent = [] if has_checkpoints else ["checkpoints"]  # that part then has only the time for writing the results
+    if is_alone and not has_server:
+        absent.append("communication")
+    labels = {part: label for part, label in labels.items() if part not in absent}
+    parts = {**parts, "other": parts["other"] + sum(parts[part] for part in absent)}
     shares = ", ".join(f"{label} {parts[part] / (total or 1):.0%}" for part, label in labels.items())
     return f"time spent, {total:,.1f} s: {shares}"

@@ -172,14 +172,14 @@ def test_a_scheduler_that_ends_before_the_saved_step_is_refused(interface, tmp_p
 
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("interface", ["fit", "loop"])
-@pytest.mark.parametrize(("lr", "rate"), [(0.1, "0.025"), (0.2, "0.05")])
-def test_the_log_has_the_saved_rate_and_the_present_one(lr, rate, interface, tmp_path, caplog):
+@pytest.mark.parametrize(("lr", "rate"), [(0.1, "0.025"), (0.2, "0.05 (saved: 0.025)")])
+def test_the_log_has_the_present_rate_and_a_saved_one_that_differs(lr, rate, interface, tmp_path, caplog):
     caplog.set_level("INFO", logger="nnlo")
     INTERFACES[interface](Script("StepLR", 2, horizon=3), tmp_path)
     INTERFACES[interface](Script("StepLR", 3, lr=lr), tmp_path)
     [record] = [record for record in caplog.records if "goes on from checkpoint" in record.message]
     assert record.levelname == "INFO"
-    assert record.message.endswith(f": epoch 2, step 6, learning rate {rate} (saved: 0.025)")
+    assert record.message.endswith(f": epoch 2, step 6, learning rate {rate}")
 
 
 def test_the_log_shows_a_schedule_of_the_loop_that_begins_again(tmp_path, caplog):

@@ -23,7 +23,7 @@ def read_counts(capsys):
 @pytest.mark.parametrize(
     ("options", "counts"),
     [
-        (SYNCHRONOUS, "this run takes 10 steps (5 an epoch), where one process takes 26 steps (13 an epoch)"),
+        (SYNCHRONOUS, "this run takes 10 steps, where one process takes 26 steps"),
         ({"mode": "allreduce", "epochs": 1}, "this run takes 5 steps, where one process takes 13 steps"),
         ({"mode": "downpour", "aggregate": 2, "epochs": 1}, "this run takes 7 steps, where one process takes 13 steps"),
         ({"mode": "easgd", "epochs": 1}, "each worker takes 5 steps, where one process takes 13 steps"),

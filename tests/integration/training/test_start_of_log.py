@@ -43,7 +43,7 @@ def build_rmsprop(model):
         ),
         ({"aggregate": 2, "sync_every": 3}, "learning rate 0.001; each step takes 6 batches"),
         ({"workers": 8, "mode": "downpour"}, "learning rate 0.001; each step takes 4 batches"),
-        ({"workers": 8, "synchronous": True}, "learning rate 0.004 (scaled from 0.001); each step takes 8 batches"),
+        ({"workers": 8, "synchronous": True}, "learning rate 0.004; each step takes 8 batches"),
         ({"optimizer": build_rmsprop, "split_batches": True}, "mode allreduce, optimizer rmsprop, learning rate 0.004"),
         ({"mode": "easgd"}, "mode easgd, optimizer sgd on each worker, learning rate 0.1"),
         ({"mode": "easgd", "optimizer": build_rmsprop}, "optimizer rmsprop on each worker, learning rate 0.004"),
@@ -55,7 +55,38 @@ def build_rmsprop(model):
 )
 def test_the_second_line_says_how_the_run_steps(options, line, fit):
     lines = [line for line in fit(**options).splitlines() if "warning" not in line]
-    assert lines[1].endswith(line)
+    assert lines[1].endswith(f"{line}; computes on the CPU")
+
+
+def test_the_default_says_two_lines_before_it_trains(capsys):
+    nnlo.fit(torch.nn.Linear(2, 1), DATA, loss="mse", batch=16, epochs=1)
+    first, second, progress, last = capsys.readouterr().err.splitlines()
+    assert first.endswith(
+        "3 parameters, 64 training samples; one process (for more: mpirun -np 3 ...); 4 steps an epoch"
+    )
+    assert second == "nnlo: optimizer adam, learning rate 0.001; computes on the CPU"
+    assert progress.startswith("epoch 1/1")
+    assert "time spent" in last and "other ranks" not in last
+
+
+def test_a_virtual_run_says_once_that_its_times_are_simulated(fit):
+    assert fit().count("times and speeds are simulated") == 1
+
+
+@pytest.mark.parametrize("synchronous", [False, True])
+def test_the_timing_of_a_server_is_said_once(synchronous, fit):
+    said = fit(mode="downpour", synchronous=synchronous)
+    assert said.count("synchronous") == 1
+    assert f"nnlo: {'' if synchronous else 'a'}synchronous mode downpour" in said
+
+
+def test_a_few_gathered_bytes_get_no_advice(capsys):
+    def loss(output, labels):
+        return (output - labels).square().mean().sqrt()
+
+    nnlo.fit(torch.nn.Linear(2, 1), DATA, comm=VirtualWorld(3), loss=loss, batch=16, epochs=1)
+    said = capsys.readouterr().err
+    assert "the loss gets the global batch;" in said and "gather_loss" not in said
 
 
 @pytest.mark.parametrize(

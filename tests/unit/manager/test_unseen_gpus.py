@@ -126,7 +126,7 @@ def test_the_explanation_has_torchs_build(monkeypatch, cuda, hip, words):
 
 def test_the_line_counts_the_gpus_and_names_the_library(monkeypatch):
     monkeypatch.setattr(torch.version, "hip", None)
-    line = describe_computing(["NVIDIA A100"] * 8, f"gradients {describe_carrier('by nccl', True)}")
+    line = describe_computing(["NVIDIA A100"] * 8, f"gradients {describe_carrier('by nccl')}")
     assert line == "computes on 8 GPUs (NVIDIA A100), gradients by NCCL"
     assert describe_computing(["A100", "V100", "A100"]) == "computes on 3 GPUs (2 x A100, 1 x V100)"
-    assert describe_carrier("", uses_gpus=True) == "through the host and MPI"
+    assert describe_carrier("") == "through the host and MPI"
