@@ -52,6 +52,7 @@ from nnlo.data.hdf5.selection import (
     select_arrays,
     select_sizes,
 )
+from nnlo.data.hdf5.sources import StoredCells, list_places
 from nnlo.data.schema import FileLayout, Schema
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import retry_io
@@ -236,6 +237,20 @@ class H5Data(Data):
         finally:
             reader.drop_handles()
         return [spec.name for spec in specs if spec.flag != WEIGHTS_FLAG or not spec.columns]
+
+    @_retried
+    def locate_samples(self, file: str) -> list[list[StoredCells]]:
+        """Where the values of a file's samples are stored: first the features, then any labels and weights."""
+        reader = copy.copy(self)
+        reader.needs_labels = False
+        try:
+            with reader.__open_files.use(file, reader.schema) as handle:
+                selections = reader.__select_stored(file, handle)
+                return [[place for array in each.arrays for place in list_places(array.dataset)] for each in selections]
+        except (KeyError, RuntimeError, ValueError) as error:
+            raise DataError(f"{file}: cannot be read: damaged ({error.args[0]})") from None
+        finally:
+            reader.drop_handles()
 
     def adopt_schema(self, schema: Schema | None) -> None:
         self.schema = rename_datasets(schema, self.__renamed_datasets) if schema and self.__renamed_datasets else schema

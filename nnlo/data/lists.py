@@ -31,6 +31,10 @@ _WILDCARD = re.compile(r"[*?\[]")
 _FIX = "give an HDF5 file, a folder, a glob or a file with one path per line"
 
 
+class MatchedFile(str):
+    """The path of a file that a folder or a glob has supplied, and that the user has not named itself."""
+
+
 def read_list_lines(path: str | Path) -> list[str]:
     """The paths in a list file, as written there; blank lines and lines that begin with # are skipped.
 
@@ -132,7 +136,7 @@ def _iterate_folder(folder: str | Path) -> Iterator[str]:
             continue
         if path.lower().endswith(_HDF5_SUFFIXES) or _is_hdf5(path):
             has_hdf5 = True
-            yield path
+            yield MatchedFile(path)
         elif is_netcdf3(path):
             netcdf3.append(path)
     if not has_hdf5:
@@ -179,7 +183,7 @@ def _match(pattern: str, folder: Path) -> list[str]:
         return []
     if not _list_folder(folder / os.path.dirname(_WILDCARD.split(pattern)[0])):  # glob would hide an I/O error
         return []
-    return sorted({str(folder / name) for name in glob.glob(pattern, root_dir=folder, recursive=True)})
+    return sorted({MatchedFile(folder / name) for name in glob.glob(pattern, root_dir=folder, recursive=True)})
 
 
 def _read_list_file(path: str) -> Iterator[str]:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -33,6 +32,7 @@ class FileLayout:
         enums: For each dataset or column of an enum type, the number of each name.
         categories: The same for each that holds the codes of categories.
         unwritten: A text on each dataset with rows that were never written.
+        unwritten_end: That text for features whose last rows were never written.
         hint: Which option may help if the samples do not fit the model.
         sources: The real paths of the files that hold its features, if these are virtual or an external link.
         missing_labels: If the file has no labels: their name, what the file has instead, and the flag to name others.
@@ -51,16 +51,7 @@ class FileLayout:
     categories: dict[str, dict[str, int]] = field(default_factory=dict)
     names: DataNames = field(default_factory=dict)
     input_keys: list[str] = field(default_factory=list)
-
-
-def describe_repeated_source(files: Sequence[str], layouts: Sequence[FileLayout]) -> str:
-    """Name the first file whose samples come from another file of the same list; empty if there is none."""
-    listed = {os.path.realpath(file): file for file in files} if any(layout.sources for layout in layouts) else {}
-    for file, layout in zip(files, layouts, strict=True):
-        for source in layout.sources:
-            if source in listed and source != os.path.realpath(file):
-                return f"{file} takes its samples from {listed[source]}, which is listed too, so they count twice"
-    return ""
+    unwritten_end: str = ""
 
 
 @dataclass(frozen=True)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, partial
 from types import SimpleNamespace
@@ -14,8 +15,7 @@ from nnlo.comm import world_comm
 from nnlo.comm.costs import Host
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data.datasets.wrappers import DatasetData
-from nnlo.data.lists import resolve_files
-from nnlo.errors import NnloError, OptionsError
+from nnlo.errors import DataError, NnloError, OptionsError
 from nnlo.experiments.delays import BatchDelay, make_delay_sampler
 from nnlo.experiments.dinno_results import ResultsOptions
 from nnlo.experiments.experiment import Experiment
@@ -29,6 +29,7 @@ from nnlo.logs import SearchWarnings
 from nnlo.manager import MPIManager
 from nnlo.manager.data_setup import plan_training_data
 from nnlo.manager.evaluation.trained_model import TrainedModel
+from nnlo.manager.order.separate_files import list_training_files, refuse_shared_rows
 from nnlo.manager.provenance import fingerprint_data
 from nnlo.resolve.data_lists import with_test_files
 from nnlo.resolve.held_out import HeldOutFiles
@@ -192,7 +193,10 @@ class ExperimentPlanner:
         manager = self.build_manager(run, VirtualWorld(run.ranks))
         manager.close()
         manager.job.builder.build_model()
-        job = replace(manager.job, train_files=resolve_files(manager.train_list, "--train-data"))
+        job = replace(manager.job, train_files=_list_training_files(manager))
+        if job.validate_every != 0:
+            for scored in job.scored_files:
+                refuse_shared_rows(job.train_files, job.data, scored)
         VirtualWorld(1).run(partial(plan_training_data, job=job))
         self._checked_data[run.name] = self._describe_data(run, manager)
 
@@ -210,8 +214,11 @@ class ExperimentPlanner:
     def _describe_data(self, run: RunSpec, manager: MPIManager) -> RunData:
         if self.survey is not None:  # the scans follow from files that the folder hashes
             return RunData({}, is_in_files=True)
+        train_files = manager.train_list
+        with suppress(DataError):  # which the run reports
+            train_files = train_files and _list_training_files(manager)
         lists = {
-            "train_data": manager.train_list,
+            "train_data": train_files,
             "val_data": manager.val_list,
             "test_data": with_test_files(run.training_options).get("test_data"),
         }
@@ -278,7 +285,7 @@ class ExperimentPlanner:
         if options.evaluate_on == "train":
             if manager.job.config.train_split is not None:
                 raise OptionsError("train_split has no effect with 'evaluate_on: train': drop one of them")
-            manager.val_list = manager.train_list
+            manager.val_list = manager.train_list and _list_training_files(manager)
             manager.job = replace(manager.job, val_data=copy.copy(manager.job.data))
         if (val_batch := run.settings.val_batch) is not None and _has_validation(manager):
             manager.job = replace(manager.job, val_data=copy.copy(manager.job.val_data))
@@ -296,3 +303,7 @@ def _has_validation(manager: MPIManager) -> bool:
 
 def _seed_of(run: RunSpec) -> int:
     return int(run.options.get("seed", 0))
+
+
+def _list_training_files(manager: MPIManager) -> list[str]:
+    return list_training_files(manager.train_list, manager.job.data, manager.job.scored_files)

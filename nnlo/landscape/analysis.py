@@ -29,6 +29,7 @@ from nnlo.landscape.samples import LoadedBatches, read_samples
 from nnlo.manager import MPIManager
 from nnlo.manager.data_cache import CachedFiles
 from nnlo.manager.devices import assign_devices
+from nnlo.manager.order.separate_files import list_training_files
 from nnlo.manager.setup.own_model import build_model
 from nnlo.manager.sharing import all_gather_tensors
 from nnlo.model import check_fit, load_weights, user_code
@@ -117,9 +118,10 @@ class Analysis:
         }
 
     def _job_with_files(self) -> Job:
-        train_files = resolve_files(self.manager.train_list, "--train-data")
+        job = self.manager.job
+        train_files = list_training_files(self.manager.train_list, job.data, job.scored_files)
         val_files = resolve_files(self.manager.val_list, "--val-data")
-        return replace(self.manager.job, train_files=train_files, val_files=val_files)
+        return replace(job, train_files=train_files, val_files=val_files)
 
     def _load_points(self, job: Job) -> tuple[nn.Module, list[Point], list[sections.Trajectory]]:
         """The model, the minima and the trajectories."""

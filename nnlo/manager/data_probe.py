@@ -30,10 +30,11 @@ from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.h5 import H5Data
 from nnlo.data.hdf5.limits import OPEN_FILES
 from nnlo.data.hdf5.missing import OTHER_LAYOUTS, SCATTERED_SAMPLES, MissingDatasetError, common_missing_error
+from nnlo.data.hdf5.unwritten import UNWRITTEN_FIX
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import Batch, adopt_batch, join_sides, take_samples
 from nnlo.data.plan import ProbeBatch
-from nnlo.data.schema import FileLayout, Schema, describe_repeated_source
+from nnlo.data.schema import FileLayout, Schema
 from nnlo.errors import DataError, FileSystemError, OptionsError
 from nnlo.io_errors import report_io_error, suppress_bad_file, suppress_unless_io_error
 from nnlo.logs import LOG
@@ -106,7 +107,7 @@ def reads_with_rank_zero(transport: Transport) -> bool:
 async def count_files(
     transport: Transport, data: Data, files: Sequence[str], flag: str, warns: bool = True, keeps_labels: bool = False
 ) -> SampleIndex:
-    """Inspect the files of a list, and count their samples. With `warns`, warn of rows that were never written.
+    """Inspect the files of a list, and count their samples. With `warns`, warn of gaps that were never written.
 
     `keeps_labels` is as for `inspect_files`.
 
@@ -121,17 +122,13 @@ async def count_files(
         await raise_on_all(transport, wrong)
     if any(summary.fault for summary in summaries):
         await raise_on_all(transport, DataError(_describe_faults(summaries, flag)))
-    unwritten = {
-        file: summary.layout.unwritten
-        for file, summary in zip(files, summaries, strict=True)
-        if summary.layout.unwritten
-    }
+    layouts = {file: summary.layout for file, summary in zip(files, summaries, strict=True)}
+    if ends := [f"{file}: {layout.unwritten_end}" for file, layout in layouts.items() if layout.unwritten_end]:
+        await raise_on_all(transport, DataError(f"{_join_first(ends)}: {UNWRITTEN_FIX} ({flag})"))
+    unwritten = {file: layout.unwritten for file, layout in layouts.items() if layout.unwritten}
     if warns and unwritten and transport.rank == 0:
         texts = _join_first([f"{file}: {', '.join(texts)}" for file, texts in unwritten.items()])
-        LOG.warning("%s: they are read as zeros or the fill value: complete the files, or drop them (%s)", texts, flag)
-    layouts = [summary.layout for summary in summaries]
-    if warns and transport.rank == 0 and (repeated := describe_repeated_source(files, layouts)):
-        LOG.warning("%s: list only one of them (%s)", repeated, flag)
+        LOG.warning("%s: they are read as zeros: complete the files, or drop them (%s)", texts, flag)
     if warns and transport.rank == 0 and data.schema:
         named = [(file, each.layout.names) for file, each in zip(files, summaries, strict=True) if each.samples]
         check_names(named, data.schema.names, data.schema.named_file)

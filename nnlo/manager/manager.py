@@ -62,6 +62,7 @@ from nnlo.training.config.legacy_manager import LegacyAttributes
 from nnlo.training.config.manager_keywords import name_manager_keywords
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.run_config import RunConfig
+from nnlo.training.config.scored_set import ScoredFiles
 from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.default_mode import choose_downpour, settle_mode
 from nnlo.training.history import History
@@ -626,6 +627,7 @@ class MPIManager(LegacyAttributes):
         self.train_list = materialize(train_list)
         self.val_list = materialize(val_list)
         self.job = Job.of(config, topology, algo, model_builder, data, val_data)
+        self.job = replace(self.job, scored_files=(ScoredFiles(config.scored_set, self.val_list, val_data),))
         weighted_loss(self.job)  # refuses what cannot be weighted
         self._given_data = data
         self._settings = _recorded_settings(config, algo, data)

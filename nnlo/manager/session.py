@@ -47,6 +47,7 @@ from nnlo.manager.evaluation.worker import measure_worker
 from nnlo.manager.order.file_lookup import share_file_list
 from nnlo.manager.order.generator_state import start_generator, start_replay_check
 from nnlo.manager.order.sample_order import choose_order
+from nnlo.manager.order.separate_files import separate_files
 from nnlo.manager.outputs import prepare_exports, record_late_warnings
 from nnlo.manager.preflight import prepare_rank
 from nnlo.manager.provenance import fingerprint_training_data, fingerprint_validation_data, with_provenance
@@ -153,7 +154,7 @@ class Session:
         self, transport: Transport, exports: Mapping[str, Path], is_shared: bool, restores_model: bool = False
     ) -> dict[str, float] | None:
         """Go through the validation data once, and write `exports`; returns loss and metrics on rank 0."""
-        job = await self._find_files(transport, transport.rank == 0)
+        job = await self._find_files(transport, transport.rank == 0, trains=False)
         model = self.state.model
         evaluator = Evaluator(self.world, transport, job, model, exports, is_shared, restores_model, self.signals)
         return await evaluator.run()
@@ -335,11 +336,15 @@ class Session:
         if transport.rank == 0:
             self.state.warnings.extend(text for texts in gathered for text in texts)
 
-    async def _find_files(self, transport: Transport, needs_val_files: bool = True) -> Job:
-        """The job with the files that this rank's host finds in the file lists."""
+    async def _find_files(self, transport: Transport, needs_val_files: bool = True, trains: bool = True) -> Job:
+        """The job with the files that this rank's host finds in the file lists, without those that it leaves out."""
         train_files = await share_file_list(transport, self.train_list, "--train-data")
         val_files = await share_file_list(transport, self.val_list, self.job.config.scored_set.flag, needs_val_files)
-        return replace(self.job, train_files=train_files, val_files=val_files)
+        scored = tuple(  # so that the list is not looked up again
+            each._replace(files=val_files) if each.files is self.val_list else each for each in self.job.scored_files
+        )
+        job = replace(self.job, train_files=train_files, val_files=val_files, scored_files=scored)
+        return await separate_files(transport, job, trains)
 
     def _check_output_files(self) -> None:
         files = self.reporting.files

@@ -25,6 +25,7 @@ from nnlo.errors import DataError, NnloError, OptionsError, describe_error
 from nnlo.logs import LOG, announce
 from nnlo.manager import MPIManager
 from nnlo.manager.evaluation.trained_model import TrainedModel
+from nnlo.manager.order.separate_files import refuse_shared_rows
 from nnlo.manager.setup.held_generators import HeldStates, find_generators
 from nnlo.manager.setup.own_model import build_model
 from nnlo.manager.validation_data import plan_validation_data
@@ -92,15 +93,21 @@ class HeldOutFiles:
         return replace(manager.job, val_files=resolve_files(manager.val_list, TEST_SET.flag))
 
     def check(self) -> None:
-        """Warn of rows that are not held out, and inspect the files unless nothing precedes the test.
+        """Refuse rows that are trained on, and inspect the files unless nothing precedes the test.
 
         Raises:
             NnloError: If a file cannot be read, or its samples are unlike those of the other files.
         """
         resolved = self.resolved
         val_names = find_val_names(resolved.layers)
-        train_files = _list_files(resolved.train_list)
+        train_files = []
         with RngState():
+            with suppress(DataError):  # which the training reports
+                train_files = resolved.list_training_files()
+            # An evaluation may score the model's own training files on purpose.
+            if train_files and (self.options.get("evaluate") is None or self.options.get("train_data")):
+                data, val_data = resolved.make_readers()
+                refuse_shared_rows(train_files, data, resolved.find_test_files(data, val_data))
             job = self._build_job()
             as_validation = self._build_job(replace(resolved, val_names=val_names, scored_set=TEST_SET))
             if resolved.scored_set is TEST_SET:
@@ -112,7 +119,9 @@ class HeldOutFiles:
             for name in find_test_names(self.options):
                 LOG.warning("%s has no effect, since no HDF5 file is read to test: drop it", flag_of(f"test_{name}"))
         overlap = _describe_overlap(job, "validation", as_validation.val_data, val_files)
-        if overlap := overlap or _describe_overlap(job, "training", job.data, train_files):
+        if not overlap and isinstance(job.data, H5Data):
+            overlap = _describe_overlap(job, "training", job.data, train_files)
+        if overlap:
             LOG.warning("%s %s", TEST_SET.flag, overlap)
 
     def check_data(self, comm: Any) -> None:

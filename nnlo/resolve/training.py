@@ -32,6 +32,7 @@ from nnlo.logs import LOG, announce, announce_if_slow, warn_once
 from nnlo.manager import MPIManager
 from nnlo.manager.data_setup import DATASET_ORDER
 from nnlo.manager.manager import keep_warnings
+from nnlo.manager.order.separate_files import list_training_files
 from nnlo.manager.resume.take_over import earlier_fingerprint
 from nnlo.model import load_model
 from nnlo.model.spec import ModelSpec
@@ -45,12 +46,20 @@ from nnlo.resolve.data_lists import (
     find_test_names,
     find_val_names,
     scores_only_test_data,
+    with_test_files,
 )
 from nnlo.resolve.defaults import model_defaults, resolve_layers
 from nnlo.resolve.foreign_flags import ForeignArguments
 from nnlo.resolve.model_params import read_model_params
 from nnlo.resolve.option_set import OptionSet, Values
-from nnlo.resolve.readers import NAME_OPTIONS, DataPart, configure_reader, find_datasets, find_shared_datasets
+from nnlo.resolve.readers import (
+    NAME_OPTIONS,
+    DataPart,
+    configure_reader,
+    find_datasets,
+    find_shared_datasets,
+    name_files,
+)
 from nnlo.resolve.stored_model import make_builder
 from nnlo.resolve.unused_optimizer import describe_unused_defaults
 from nnlo.runtime.launcher import launched_rank
@@ -78,7 +87,7 @@ from nnlo.training.config.monitoring import MonitoringArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.run_config import RunConfig
-from nnlo.training.config.scored_set import TEST_SET, VALIDATION_SET, ScoredSet
+from nnlo.training.config.scored_set import TEST_SET, VALIDATION_SET, ScoredFiles, ScoredSet
 from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.config.weights import ScoreArguments, WeightsArguments
 from nnlo.training.replay import ReplayArguments
@@ -140,6 +149,8 @@ class ResolvedConfig:
         sample_weights: The weights of the training samples, if they are in no file.
         val_names: The datasets that have other names in the validation data, by the options of the training data.
         scored_set: Which of the user's sets `val_list`, `val_set` and `val_names` describe.
+        test_list: The files of --test-data.
+        test_names: Like `val_names`, for these files.
     """
 
     source: ModelSpec
@@ -153,6 +164,8 @@ class ResolvedConfig:
     sample_weights: SampleWeights | None = None
     val_names: Values = field(default_factory=dict)
     scored_set: ScoredSet = VALIDATION_SET
+    test_list: Any = None
+    test_names: Values = field(default_factory=dict)
 
     @classmethod
     def of(cls, option_set: OptionSet, user_options: Values, source: ModelSpec | None = None) -> ResolvedConfig:
@@ -183,6 +196,8 @@ class ResolvedConfig:
         resolved = cls(
             source, train.files, val.files, dataset_defaults, layers, train.source, val.source, val_names=val_names
         )._with_chosen_reading()
+        test_list = with_test_files(user_options).get("test_data")
+        resolved = replace(resolved, test_list=test_list, test_names={**val_names, **find_test_names(user_options)})
         return resolved.with_test_names(user_options) if tests_only else resolved
 
     def with_test_names(self, user_options: Values) -> ResolvedConfig:
@@ -303,6 +318,28 @@ class ResolvedConfig:
                 val_data = add_sample_weights(val_data, SampleWeights(is_optional=True))
         return data, val_data
 
+    def find_test_files(self, data: Data, val_data: Data | None) -> ScoredFiles:
+        """The files of --test-data and what reads them, given the results of `readers`."""
+        reader = None if self.val_list is None else val_data
+        if self.test_names and isinstance(named := data if reader is None else reader, H5Data):
+            reader = named.with_hdf5_options(self.test_names)
+        return ScoredFiles(TEST_SET, name_files(data if reader is None else reader, self.test_list), reader)
+
+    def make_readers(self) -> tuple[Data, Data | None]:
+        """The results of `readers` for the options, without any warning."""
+        given = self.layers[0]
+        reading = build_options(DataLoadingArguments, given)
+        files = make_data(build_options(DataArguments, *self.layers), reading, self.source, given, warns=False)
+        return self.readers(files, warns=False)
+
+    def list_training_files(self) -> list[str]:
+        """The files of `train_list` without those that a training leaves out. Raises DataError."""
+        if self.train_list is None:
+            return []
+        data, val_data = self.make_readers()
+        scored = [ScoredFiles(self.scored_set, self.val_list, val_data), self.find_test_files(data, val_data)]
+        return list_training_files(self.train_list, data, scored)
+
     def _warn_of_val_names(self, data: Data, val_data: Data | None) -> None:
         """Warn of names that have no effect, and of a dataset that the training and the validation then share."""
         unread = list(self.val_names)
@@ -318,6 +355,8 @@ class ResolvedConfig:
         shared = ["features_name"]
         if isinstance(data, H5Data) and isinstance(val_data, H5Data):
             shared = find_shared_datasets(data, val_data, self.train_list)
+            if "features_name" in shared and not data.whole_files:
+                return  # the manager refuses it
         elif any("labels_name" in layer for layer in self.layers) or not self._has_step:
             shared.append("labels_name")
         for name in shared:
@@ -425,7 +464,13 @@ def build_manager(
     algo = resolved.algo()
     defaults = model_defaults(option_set, resolved.source)
     algo.unused_optimizer = describe_unused_defaults(algo, resolved.source, defaults, ChainMap(*map(dict, layers)))
-    return MPIManager.from_config(config, comm, data, algo, builder, resolved.train_list, resolved.val_list, val_data)
+    manager = MPIManager.from_config(
+        config, comm, data, algo, builder, resolved.train_list, resolved.val_list, val_data
+    )
+    if resolved.test_list is not None:
+        scored_files = (*manager.job.scored_files, resolved.find_test_files(data, val_data))
+        manager.job = replace(manager.job, scored_files=scored_files)
+    return manager
 
 
 def report_batching(resolved: ResolvedConfig, source: Any, reader: Data, name: str, warns: bool, verbose: bool) -> None:

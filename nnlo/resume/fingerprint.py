@@ -103,6 +103,7 @@ def fingerprint(
         "grain": ANY if job.data.is_full_batch else data.batches_per_assignment,
         **job.seeds.recorded(),
         "files": data.files_digest,  # a difference gives only a warning
+        **({"left_out": Path(job.left_out_files[0]).name} if job.left_out_files else {}),
         "order": data.order,  # which a job takes over from its checkpoint
         **({"generator": job.generator_state} if job.generator_state else {}),
         **({"scale": job.scale.recorded()} if job.scale else {}),
@@ -129,6 +130,12 @@ def check_fingerprint(
 ) -> list[str]:
     """Raise OptionsError if the checkpoint in `base` is another job's; return the differences that allow a resume."""
     saved = {**dict.fromkeys(("sharded", "split_batches", "in_order", "drop_last", "cycle_data"), False), **saved}
+    if "left_out" in current and "left_out" not in saved and _has_other_files(saved, current):
+        raise OptionsError(
+            f"--restore {base}: the saved run had other training files than this run, which leaves out "
+            f"{current['left_out']} since that is validated, tested or the source of a virtual dataset: train without "
+            "--restore, or list the saved run's files by name and score other files"
+        )
     if _has_rebatched(saved, current) and not saved["split_batches"]:
         current = {**current, "batch": ANY, "samples": ANY}
     order = saved.get(ORDER_SETTINGS)
@@ -147,6 +154,10 @@ def check_fingerprint(
     if current["files"] not in (saved.get("files", current["files"]), ANY):
         differences.append("other training files or another order: samples of this epoch may count twice")
     return differences
+
+
+def _has_other_files(saved: Mapping[str, Any], current: Mapping[str, Any]) -> bool:
+    return any(current[name] not in (saved.get(name, current[name]), ANY) for name in ("files", "samples"))
 
 
 def _has_rebatched(saved: Mapping[str, Any], current: Mapping[str, Any]) -> bool:

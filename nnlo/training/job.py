@@ -37,6 +37,7 @@ from nnlo.tensors.flat import Layout
 from nnlo.topology import Topology
 from nnlo.training.algo import Algo
 from nnlo.training.config.run_config import RunConfig
+from nnlo.training.config.scored_set import ScoredFiles
 from nnlo.training.kind import TrainingKind
 from nnlo.training.scale import AutoScale, Scale
 from nnlo.training.seeds import JobSeeds, SeedPurpose, derive_seed
@@ -86,6 +87,8 @@ class Job:
         model_provenance: On rank 0, what this process remembers of the training of the model that the user has given.
         earlier_split: The entry "split" of the provenance of the weights that it goes on from; empty without one.
         search_split_seed: In a trial, the seed by which all trials of the search hold out samples.
+        scored_files: The validation and test files, as the user has named them.
+        left_out_files: The files of the training's folder or glob that are not among `train_files`.
         built_modules: What the builder has returned for each rank of this process.
     """
 
@@ -121,6 +124,8 @@ class Job:
     generator_state: str | None = None
     loss_rule: LossRule = field(default_factory=LossRule)
     division: Division | None = field(default=None, kw_only=True)
+    scored_files: tuple[ScoredFiles, ...] = field(default=(), kw_only=True)
+    left_out_files: tuple[str, ...] = field(default=(), kw_only=True)
     whole_reason: str = ""
     stored_digest: str | None = None
     stored_shapes: str | None = None

@@ -19,6 +19,7 @@ from nnlo.data.arrays.rows import (
     count_array_rows,
     is_array_like,
     is_column,
+    require_written_end,
 )
 from nnlo.data.arrays.tables import is_table, iterate_items, name_columns, stack_features, stack_labels
 from nnlo.data.base import is_pair
@@ -41,6 +42,7 @@ class ArrayDataset:
 
     Raises:
         OptionsError: If the arrays differ in length, or lack what `keys` name.
+        DataError: If the features are in an HDF5 dataset whose last rows were never written.
     """
 
     def __init__(self, source: Any, keys: SampleKeys, name: str) -> None:
@@ -51,6 +53,8 @@ class ArrayDataset:
         self.arrays = _convert_parts(source, counts[0] if counts else None, name)
         other_fix = ", or name the arrays to use (--features-name, --labels-name)" if _is_mapping(source) else ""
         self._length = common_length(list_leaves(self.arrays), name, other_fix)
+        for features in list_leaves(self.arrays[0] if isinstance(self.arrays, (tuple, list)) else self.arrays):
+            require_written_end(features)
 
     def __len__(self) -> int:
         return self._length

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from nnlo.data.arrays.names import ArrayNames, find_order
 from nnlo.data.hdf5.dimensions import read_dimensions
-from nnlo.data.hdf5.unwritten import describe_unwritten
+from nnlo.data.hdf5.unwritten import UNWRITTEN_FIX, describe_unwritten, ends_unwritten
 from nnlo.data.hdf5.virtual import VirtualDataset
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import suppress_unless_io_error
@@ -46,6 +46,16 @@ class LazyArray(ABC):
         """The rows with these numbers, as a numpy array or a tensor."""
 
 
+def require_written_end(array: Any) -> None:
+    """Raises DataError if a result of `as_array` reads a dataset of h5py whose last rows were never written."""
+    for part in array.columns if isinstance(array, StackedColumns) else [array]:
+        dataset = part.stored if isinstance(part, _IndexedArray | _VirtualArray) else None
+        if type(dataset) is h5py.Dataset:
+            with _READ_LOCK:
+                if (text := describe_unwritten(dataset, axis=0)) and ends_unwritten(dataset, axis=0):
+                    raise DataError(f"{dataset.file.filename}: {text}: {UNWRITTEN_FIX}")
+
+
 class _SparseArray(LazyArray):
     """A sparse matrix of scipy, whose batches are dense floats."""
 
@@ -63,14 +73,14 @@ class _IndexedArray(LazyArray):
     def __init__(self, array: Any) -> None:
         with _READ_LOCK:
             super().__init__(array.shape[0], read_dimensions(array))
-        self._array = array
+        self.stored = array
 
     def take(self, rows: Rows) -> Any:
         distinct, places = np.unique(rows, return_inverse=True)
         span = slice(int(distinct[0]), int(distinct[-1]) + 1)
         is_consecutive = span.stop - span.start == len(distinct)
         with _READ_LOCK:
-            return np.asanyarray(self._array[span if is_consecutive else distinct])[places]
+            return np.asanyarray(self.stored[span if is_consecutive else distinct])[places]
 
 
 class _VirtualArray(LazyArray):
@@ -78,6 +88,7 @@ class _VirtualArray(LazyArray):
 
     def __init__(self, dataset: h5py.Dataset) -> None:
         super().__init__(len(dataset), read_dimensions(dataset))
+        self.stored = dataset
         self._dataset = VirtualDataset(dataset)
         self._unchecked: h5py.Dataset | None = dataset
 
@@ -85,7 +96,7 @@ class _VirtualArray(LazyArray):
         with _READ_LOCK:
             if self._unchecked is not None and (text := describe_unwritten(self._unchecked, axis=0)):
                 file = self._unchecked.file.filename
-                warn_once(f"{file}: {text}: they are read as zeros or the fill value: complete its sources")
+                warn_once(f"{file}: {text}: they are read as zeros: complete its sources")
             self._unchecked = None
             return self._dataset.take(rows)
 

@@ -42,6 +42,10 @@ class Runs:
         run = self._ends.searchsorted(positions, side="right")
         return np.asarray(self.stops[run] - self._ends[run] + positions)
 
+    def overlaps(self, other: Runs) -> bool:
+        """Whether both have an index in common."""
+        return bool(np.any(self.stops.searchsorted(other.starts, side="right") < self.starts.searchsorted(other.stops)))
+
     def find(self, indices: Indices) -> tuple[Indices, Indices]:
         """Which of these ascending indices are selected, and their positions."""
         first, stop = indices.searchsorted((self.starts[0], self.stops[-1]))

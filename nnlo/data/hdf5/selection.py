@@ -32,7 +32,7 @@ from nnlo.data.hdf5.files import (
 from nnlo.data.hdf5.missing import OTHER_LAYOUTS, MissingDatasetError
 from nnlo.data.hdf5.netcdf import read_packing
 from nnlo.data.hdf5.tables import block_columns, is_data_frame, is_series, open_series, open_table
-from nnlo.data.hdf5.unwritten import describe_unwritten
+from nnlo.data.hdf5.unwritten import describe_unwritten, ends_unwritten
 from nnlo.data.hdf5.virtual import VirtualDataset
 from nnlo.data.schema import FileLayout, Schema
 from nnlo.errors import DataError, OptionsError
@@ -414,9 +414,12 @@ def describe_layout(handle: h5py.File, selections: Sequence[ArraySelection]) -> 
                     layout.enums[what] = {str(key): int(number) for key, number in numbers.items()}
                 elif codes := read_categories(handle.filename, array.dataset):
                     layout.categories[what] = codes
+    feature_datasets = {array.dataset for array in selections[0].arrays}
     for dataset, axis in {array.dataset: array.axis for selection in selections for array in selection.arrays}.items():
         if text := describe_unwritten(dataset, axis):
             layout.unwritten.append(text)
+            if dataset in feature_datasets and ends_unwritten(dataset, axis):
+                layout = replace(layout, unwritten_end=text)
     features = selections[0].arrays[0].dataset
     paths = [path for _, path, _ in find_sources(features) if path]
     if features.file != handle:

@@ -10,18 +10,20 @@ from __future__ import annotations
 
 import errno
 import math
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Hashable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import count
 from typing import Any
 
 import h5py
-from h5py import h5s
+from h5py import h5g, h5s
 
 from nnlo.data.hdf5.files import VirtualMapping, find_member, find_source_file, is_pattern, iterate_mappings, open_file
 from nnlo.data.hdf5.regions import Region, Runs, Shape, find_unlimited_axis
 from nnlo.errors import DataError
+from nnlo.io_errors import stat_file
 
 
 @dataclass(frozen=True)
@@ -78,6 +80,60 @@ def _fit_whole(shape: Shape, target: Region) -> Region | None:
     if shape and shape[0] > rows and rows * math.prod(shape[1:]) == target.size:
         return Region([Runs(0, length) for length in (rows, *shape[1:])])
     return None
+
+
+@dataclass(frozen=True)
+class StoredCells:
+    """Cells of a dataset, however its file and the dataset itself are reached.
+
+    Attributes:
+        file: The result of `identify_file`.
+        dataset: What tells the dataset from the others in that file.
+        is_whole: Whether all cells are meant.
+        cells: Otherwise, which cells; None if that is unknown, as for a part of a virtual dataset's virtual source.
+    """
+
+    file: Hashable
+    dataset: Hashable
+    is_whole: bool = True
+    cells: Region | None = None
+
+    def overlaps(self, other: StoredCells) -> bool:
+        """Whether both places are known to have a cell in common."""
+        if (self.file, self.dataset) != (other.file, other.dataset):
+            return False
+        if self.is_whole or other.is_whole:
+            return True
+        return self.cells is not None and other.cells is not None and _intersect(self.cells, other.cells)
+
+
+def identify_file(path: str) -> Hashable:
+    """A value that is equal for all names and links of a file; `path` itself if there is no such file."""
+    status = stat_file(path)
+    return path if status is None else (status.st_dev, status.st_ino)
+
+
+def list_places(dataset: h5py.Dataset, cells: Region | None = None, is_exact: bool = True) -> list[StoredCells]:
+    """The place of a dataset's `cells` (by default all), and the places in its sources if it is virtual.
+
+    Without `is_exact`, only an unknown part of `cells` is meant. Raises DataError if a source is missing.
+    """
+    is_whole = is_exact and (cells is None or cells.size >= dataset.size)
+    number = h5g.get_objinfo(dataset.id).objno
+    places = [StoredCells(identify_file(dataset.file.filename), number, is_whole, cells if is_exact else None)]
+    by_dataset = defaultdict(list)
+    for source in list_sources(dataset) if dataset.is_virtual else []:
+        if cells is None or _intersect(cells, source.target):
+            by_dataset[source.file, source.name].append(source)
+    for (file, name), mapped in by_dataset.items():
+        with open_source(dataset, file, name) as stored:
+            for source in mapped:
+                places += list_places(stored, source.find_cells(dataset, stored), is_whole)
+    return places
+
+
+def _intersect(first: Region, second: Region) -> bool:
+    return all(map(Runs.overlaps, first.axes, second.axes))
 
 
 def list_sources(virtual: h5py.Dataset) -> list[MappedSource]:

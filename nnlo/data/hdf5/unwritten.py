@@ -19,14 +19,57 @@ Point: TypeAlias = tuple[int, ...]
 #: The first and the last point of a region.
 Box: TypeAlias = tuple[Point, Point]
 
+UNWRITTEN_FIX = "write these rows or cut them off; if zeros are meant, create the dataset with fillvalue=0"
+
 
 def describe_unwritten(dataset: h5py.Dataset, axis: int) -> str | None:
-    """Say from which sample along `axis` a dataset was not written; None if it is complete. Raises DataError."""
+    """Say from which sample along `axis` a dataset was not written. Raises DataError.
+
+    Returns None if the dataset is complete, or if it has a fill value of its own, which is then meant.
+    """
     point = find_unwritten(dataset)
-    if point is None:
+    if point is None or has_own_fill(dataset):
         return None
     what = f"'{dataset.name.lstrip('/')}' of shape {dataset.shape}"
     return f"{what} has rows that were never written, from row {point[axis]} or later"
+
+
+def has_own_fill(dataset: h5py.Dataset) -> bool:
+    """Whether the dataset was created with a fill value."""
+    return bool(dataset.id.get_create_plist().fill_value_defined() == h5d.FILL_VALUE_USER_DEFINED)
+
+
+def ends_unwritten(dataset: h5py.Dataset, axis: int) -> bool:
+    """Whether nothing of the last sample along `axis` was written, and no fill value stands for it."""
+    return bool(dataset.size) and _lacks_last_row(dataset, tuple(size - 1 for size in dataset.shape), axis)
+
+
+def _lacks_last_row(dataset: h5py.Dataset, last: Point, axis: int | None) -> bool:
+    """Whether the sample with the point `last` has no storage. An `axis` of None makes the dataset one sample."""
+    if has_own_fill(dataset):
+        return False
+    if axis is not None and last[axis] >= dataset.shape[axis]:  # a source that has yet to grow
+        return True
+    if dataset.is_virtual:
+        for source in list_sources(dataset):
+            if axis is None or source.target.axes[axis].overlaps(Runs(last[axis], last[axis] + 1)):
+                with open_source(dataset, source.file, source.name) as stored:
+                    end = tuple(int(runs.stops[-1]) - 1 for runs in source.find_cells(dataset, stored).axes)
+                    if not _lacks_last_row(stored, end, axis if len(end) == dataset.ndim else None):
+                        return False
+        return True
+    if dataset.chunks and axis is not None:
+        return not any(0 <= last[axis] - offset[axis] < dataset.chunks[axis] for offset in _list_chunks(dataset))
+    return not (dataset.id.get_storage_size() or dataset.external)
+
+
+def _list_chunks(dataset: h5py.Dataset) -> list[Point]:
+    """The first point of each chunk that has been written."""
+    if not hasattr(dataset.id, "chunk_iter"):  # before HDF5 1.12.3
+        return [dataset.id.get_chunk_info(number).chunk_offset for number in range(dataset.id.get_num_chunks())]
+    offsets: list[Point] = []
+    dataset.id.chunk_iter(lambda info: offsets.append(info.chunk_offset))
+    return offsets
 
 
 def find_unwritten(dataset: h5py.Dataset, box: Box | None = None) -> Point | None:
@@ -68,13 +111,8 @@ def _find_missing_chunk(dataset: h5py.Dataset, box: Box) -> Point | None:
         return None  # a damaged index is reported by the reads that it affects, which may be skipped
     if count == math.prod(grid):
         return None
-    offsets: list[Point] = []
-    if hasattr(dataset.id, "chunk_iter"):
-        dataset.id.chunk_iter(lambda info: offsets.append(info.chunk_offset))
-    else:  # before HDF5 1.12.3
-        offsets = [dataset.id.get_chunk_info(number).chunk_offset for number in range(count)]
     missing = np.ones(grid, bool)
-    missing[tuple((np.array(offsets, int).reshape(-1, len(grid)) // chunk).T)] = False
+    missing[tuple((np.array(_list_chunks(dataset), int).reshape(-1, len(grid)) // chunk).T)] = False
     first = np.array(box[0]) // chunk
     positions = np.argwhere(missing[tuple(map(slice, first, np.array(box[1]) // chunk + 1))])
     return tuple(((positions.min(axis=0) + first) * chunk).tolist()) if len(positions) else None

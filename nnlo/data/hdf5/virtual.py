@@ -15,6 +15,7 @@ from nnlo.data.hdf5.booleans import has_pytables_booleans
 from nnlo.data.hdf5.files import find_source_file, guard_shared_buffer
 from nnlo.data.hdf5.regions import Grid, Indices, Runs, Shape, as_index
 from nnlo.data.hdf5.sources import MappedSource, list_sources, open_source
+from nnlo.data.hdf5.unwritten import has_own_fill
 
 #: A selection with more runs than this is read in halves, since HDF5 takes quadratic time to build it.
 _MOST_RUNS = 256
@@ -34,8 +35,7 @@ class VirtualDataset:
         self._dataset = dataset
         self._shape: Shape = dataset.shape
         self._sources = list_sources(dataset)
-        has_fill = dataset.id.get_create_plist().fill_value_defined() == h5py.h5d.FILL_VALUE_USER_DEFINED
-        self._fill = dataset.fillvalue if has_fill else None
+        self._fill = dataset.fillvalue if has_own_fill(dataset) else None
         bounds = [[(runs.starts[0], runs.stops[-1]) for runs in source.target.axes] for source in self._sources]
         self._bounds = np.array(bounds, np.int64).reshape(len(bounds), len(self._shape), 2)
 

@@ -13,7 +13,7 @@ from typing import Any
 from nnlo.comm.agreement import all_gather_object, run_and_gather, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.index import find_real_paths
-from nnlo.data.lists import FileList, expand_source, resolve_files
+from nnlo.data.lists import FileList, MatchedFile, expand_source, resolve_files
 from nnlo.data.stamps import Stamp, read_stamp
 from nnlo.errors import DataError
 
@@ -29,7 +29,11 @@ async def share_file_list(transport: Transport, source: FileList, flag: str, is_
                 raise
             return [str(source)]  # no list that rank 0 has, which then validates alone
 
-    return list(await _run_once_per_host(transport, partial(find, expand_source), partial(find, resolve_files)))
+    def look_up() -> list[tuple[str, bool]]:
+        return [(file, isinstance(file, MatchedFile)) for file in find(resolve_files)]
+
+    found = await _run_once_per_host(transport, partial(find, expand_source), look_up)
+    return [MatchedFile(file) if is_matched else file for file, is_matched in found]
 
 
 async def look_up_files(transport: Transport, paths: Sequence[str]) -> tuple[dict[str, Stamp], dict[str, str]]:

@@ -47,7 +47,7 @@ def choose_fold_data(search: SearchArguments, resolved: ResolvedConfig, fold: Fo
 
 def _pool_files(resolved: ResolvedConfig) -> list[str]:
     """The files that the folds divide."""
-    return pool_files(resolved.train_list, None if resolved.has_separate_validation else resolved.val_list)
+    return pool_files(resolved.list_training_files(), None if resolved.has_separate_validation else resolved.val_list)
 
 
 def _split_files(search: SearchArguments, resolved: ResolvedConfig) -> list[FileFold]:

@@ -9,14 +9,13 @@ from contextlib import suppress
 from nnlo.data import Data
 from nnlo.data.datasets.lengths import find_length
 from nnlo.data.datasets.wrappers import DatasetData
-from nnlo.data.lists import FileList, resolve_files
 from nnlo.errors import DataError, OptionsError
 from nnlo.optimize.training.names import list_combinations
 from nnlo.optimize.training.options import TrialOptions
 from nnlo.optimize.training.trial_checks import build_algo
 from nnlo.optimize.trial import Parameters
 from nnlo.options import build_options
-from nnlo.resolve.training import ResolvedConfig, make_data
+from nnlo.resolve.training import ResolvedConfig
 from nnlo.runtime.rng import RngState
 from nnlo.training.config.core import DataArguments
 from nnlo.training.config.ranks import RanksArguments
@@ -72,26 +71,24 @@ class TrialLengths:
 
     def _convert_batches(self, batches: int, resolved: ResolvedConfig) -> int:
         """The epochs that so many batches reach into. For a generator, which only a trial runs, an upper bound."""
-        given = resolved.layers[0]
-        reading = build_options(DataLoadingArguments, given)
-        files = make_data(build_options(DataArguments, *resolved.layers), reading, resolved.source, given, warns=False)
-        data = resolved.readers(files, warns=False)[0]
-        self._samples = self._samples or _count_samples(data, resolved.train_list)
+        reading = build_options(DataLoadingArguments, resolved.layers[0])
+        data = resolved.make_readers()[0]
+        self._samples = self._samples or _count_samples(data, resolved)
         if not self._samples:
             return batches
         samples = max(1, round(self._samples * (reading.train_split or 1)))
         return math.ceil(batches * data.batch_size / samples)
 
 
-def _count_samples(data: Data, files: FileList) -> int | None:
+def _count_samples(data: Data, resolved: ResolvedConfig) -> int | None:
     """The samples of an epoch; None if only a pass over the data could tell."""
     if data.makes_batches:
         return None
     if isinstance(data, DatasetData):
         return find_length(data.loader.sampler if data.sampler and data.loader is not None else data.dataset)
     reader = copy.copy(data)
-    if files is not None:
-        reader.file_names = resolve_files(files, "--train-data")
+    if resolved.train_list is not None:
+        reader.file_names = resolved.list_training_files()
     samples = reader.count_data()
     reader.close_files()
     return samples

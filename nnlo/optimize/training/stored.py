@@ -43,7 +43,7 @@ JOB_OPTIONS = {
 
 def summarize_data_files(resolved: ResolvedConfig) -> dict[str, str]:
     """Summaries of the data files, to notice changes on resuming."""
-    lists = {"--train-data": resolved.train_list, "--val-data": resolved.val_list}
+    lists = {"--train-data": resolved.list_training_files(), "--val-data": resolved.val_list}
     return {flag: summarize_files(files, flag) for flag, files in lists.items()}
 
 

@@ -2,6 +2,9 @@
 
 from typing import NamedTuple
 
+from nnlo.data.base import Data
+from nnlo.data.lists import FileList
+
 
 class ScoredSet(NamedTuple):
     """The words for a set of data in messages.
@@ -15,6 +18,20 @@ class ScoredSet(NamedTuple):
     flag: str
     argument: str
     prefix: str
+
+
+class ScoredFiles(NamedTuple):
+    """Files whose samples are scored as held out, and so must not be trained on.
+
+    Attributes:
+        words: How the user has named them.
+        files: The files.
+        reader: What reads them; None if they are read like the training files.
+    """
+
+    words: ScoredSet
+    files: FileList
+    reader: Data | None
 
 
 VALIDATION_SET = ScoredSet("--val-data", "val_data", "--val-")

@@ -226,7 +226,7 @@ def test_enums_are_compared_between_tables_of_different_names(capsys):
 
 
 @pytest.mark.parametrize("is_virtual", [False, True])
-def test_a_source_that_is_listed_too_gets_a_warning(is_virtual, warnings):
+def test_a_source_counts_once(is_virtual, warnings):
     Path("data").mkdir()
     write("data/part.h5", features=X, labels=Y)
     with h5py.File("data/all.h5", "w") as handle:
@@ -237,10 +237,10 @@ def test_a_source_that_is_listed_too_gets_a_warning(is_virtual, warnings):
                 handle.create_virtual_dataset(name, layout)
             else:
                 handle[name] = h5py.ExternalLink("part.h5", name)
-    manager("data/all.h5").train()
+    assert manager("data").train()["train_samples"] == len(X)
     assert not warnings
-    manager("data").train()
-    assert len(warnings) == 1 and warnings[0].startswith("data/all.h5 takes its samples from data/part.h5")
+    with pytest.raises(DataError, match=r"data/all\.h5 takes its samples from data/part\.h5"):
+        manager(["data/all.h5", "data/part.h5"]).train()
 
 
 def write_categorical(file, categories, name="kind/codes"):

@@ -52,18 +52,17 @@ def test_three_sets_in_one_file(files, capsys):
     assert "warning" not in capsys.readouterr().err
 
 
-@pytest.mark.parametrize(
-    ("flags", "words"),
-    [
-        (VALIDATION, "scores the validation rows"),
-        ([], "scores the training rows"),
-        (["--test-features-name", "x_train"], "by --test-features-name and --test-labels-name"),
-    ],
-)
-def test_rows_that_are_not_held_out_get_a_warning(flags, words, capsys):
-    for further in ([], ["--evaluate", "net_t_weights.pt"]):
+@pytest.mark.parametrize("further", [[], ["--evaluate", "net_t_weights.pt"]])
+@pytest.mark.parametrize("flags", [[], ["--test-features-name", "x_train"]])
+def test_the_training_rows_are_refused(flags, further):
+    with pytest.raises(DataError, match=r"trained on: .* by --test-features-name and --test-labels-name"):
         TrainingDriver.train([*COMMON, *flags, "--test-data", "all.h5", *further])
-        assert capsys.readouterr().err.count(words) == 1
+
+
+def test_the_validation_rows_get_a_warning(capsys):
+    for further in ([], ["--evaluate", "net_t_weights.pt"]):
+        TrainingDriver.train([*COMMON, *VALIDATION, "--test-data", "all.h5", *further])
+        assert capsys.readouterr().err.count("scores the validation rows") == 1
 
 
 @pytest.mark.parametrize(("name", "words"), [("x_tset", "--test-features-name"), ("x_narrow", "--test-data")])

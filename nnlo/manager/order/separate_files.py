@@ -1,0 +1,260 @@
+"""Keeps the rows that are validated or tested out of the training, and lets no row count twice.
+
+A file that a folder or a glob has supplied is left out if it has such rows. A file that the user has named is refused.
+Rows are the same if their features are stored in the same cells of an HDF5 dataset, by whatever path, link or virtual
+dataset they are reached. Of a user's class that reads files in its own way, only the files are known.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Hashable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import cached_property, partial
+
+from nnlo.comm.agreement import run_and_broadcast, run_and_gather
+from nnlo.comm.base import Transport
+from nnlo.data import Data, H5Data
+from nnlo.data.hdf5.sources import StoredCells, identify_file
+from nnlo.data.lists import FileList, MatchedFile, resolve_files
+from nnlo.errors import DataError
+from nnlo.io_errors import suppress_bad_file
+from nnlo.logs import LOG
+from nnlo.training.config.scored_set import ScoredFiles
+from nnlo.training.job import Job
+
+_TRAIN_FLAG = "--train-data"
+#: The log names this many of the files that are left out.
+_NAMED_FILES = 5
+#: Up to this many files, rank 0 opens them all. Otherwise the ranks share the search for virtual datasets and links.
+_FEW_FILES = 3
+
+
+class _Files:
+    """The files of one list, with where their rows are stored. A file is opened only when that matters.
+
+    Args:
+        names: The files.
+        reader: What reads them.
+        plain: Files that are known to store all their values themselves.
+    """
+
+    def __init__(self, names: Sequence[str], reader: Data, plain: Collection[str] = ()) -> None:
+        self.names = names
+        self.reader = reader
+        self._plain = plain
+        self._places: dict[str, list[list[StoredCells]]] = {}
+        self._groups: dict[str, dict[Hashable, list[StoredCells]]] = {}
+
+    @property
+    def shows_places(self) -> bool:
+        """Whether the samples are just the rows of the datasets that the reader names."""
+        reader = self.reader
+        if not isinstance(reader, H5Data):
+            return False
+        return not (reader.makes_batches or reader.whole_files) and type(reader).read_rows is H5Data.read_rows
+
+    @cached_property
+    def identities(self) -> dict[str, Hashable]:
+        return {name: identify_file(name) for name in self.names}
+
+    def _locate(self, name: str) -> list[list[StoredCells]]:
+        if name not in self._places:
+            self._places[name] = [[]]
+            if self.shows_places and isinstance(self.reader, H5Data):
+                with suppress_bad_file(name):  # the inspection of the files reports it
+                    self._places[name] = self.reader.locate_samples(name)
+                if self.reader.cached and self.identities[name] == name:  # an address for --copy-command
+                    self._places[name] = [[StoredCells(name, self.reader.features_name)]]
+        return self._places[name]
+
+    def list_features(self, name: str) -> list[StoredCells]:
+        """The places of a file's features; empty if the reader finds none."""
+        return self._locate(name)[0]
+
+    def group_features(self, name: str) -> dict[Hashable, list[StoredCells]]:
+        """The same places by their files, of which a virtual dataset may have thousands."""
+        if name not in self._groups:
+            self._groups[name] = {}
+            for place in self.list_features(name):
+                self._groups[name].setdefault(place.file, []).append(place)
+        return self._groups[name]
+
+    def list_sources(self, name: str) -> set[Hashable]:
+        """The other files from which a file takes values."""
+        if name in self._plain:
+            return set()
+        return {place.file for places in self._locate(name) for place in places} - {self.identities[name]}
+
+    @cached_property
+    def users(self) -> dict[Hashable, list[str]]:
+        """For each of the files and of their sources, the files of the list that read it."""
+        users = defaultdict(list)
+        for name, identity in self.identities.items():
+            for file in (identity, *self.list_sources(name)):
+                users[file].append(name)
+        return dict(users)
+
+    def share_rows(self, name: str, others: _Files, other_name: str) -> bool:
+        """Whether a file has rows in common with a file of `others`."""
+        by_file = others.group_features(other_name)
+        return any(place.overlaps(other) for place in self.list_features(name) for other in by_file.get(place.file, []))
+
+
+def _find_scored_twin(train: _Files, name: str, scored: _Files) -> str | None:
+    """The scored file that has rows of the training file `name`, if there is one."""
+    identity = train.identities[name]
+    if not (train.shows_places and scored.shows_places):
+        # A name that is no file may mean anything to the user's class, and so may a file to two objects.
+        is_known = scored.reader is train.reader and identity != name
+        return scored.users.get(identity, [None])[0] if is_known else None
+    related = (other for file in (identity, *train.list_sources(name)) for other in scored.users.get(file, []))
+    return next((other for other in sorted(set(related)) if train.share_rows(name, scored, other)), None)
+
+
+def _belongs_to_scored(train: _Files, name: str, scored: _Files) -> bool:
+    """Whether a file of the training's folder is there for the scored set."""
+    if _find_scored_twin(train, name, scored):
+        # Rows that only this file leads to would be lost with it, so it stays, and is refused.
+        return all(file in scored.users or _holds(train, file) for file in train.list_sources(name))
+    if train.identities[name] not in scored.users:
+        return False
+    if train.shows_places and scored.shows_places:
+        return not train.list_features(name)
+    if isinstance(train.reader, H5Data) and isinstance(scored.reader, H5Data):
+        return train.reader.features_name == scored.reader.features_name
+    return True
+
+
+def _holds(files: _Files, identity: Hashable) -> bool:
+    return any(files.identities[name] == identity for name in files.users.get(identity, []))
+
+
+def _find_repeats(files: _Files, names: Sequence[str]) -> Iterator[tuple[str, str]]:
+    """Yield each of `names` that is a source of another, and has no other rows to offer, with that other file."""
+    listed = set(names)
+    for name in names if len(names) > 1 else []:
+        identity = files.identities[name]
+        for user in files.users[identity]:
+            is_source = user in listed and files.identities[user] != identity
+            if is_source and (not files.list_features(name) or files.share_rows(name, files, user)):
+                yield name, user
+                break
+
+
+def _select(files: _Files, scored_sets: Sequence[_Files]) -> list[str]:
+    """The files that remain when folders and globs leave out scored files and sources."""
+    kept = list(files.names)
+    for scored in scored_sets:
+        others = [name for name in kept if not (_is_matched(name) and _belongs_to_scored(files, name, scored))]
+        kept = others or kept  # the same files on both sides are refused, unless each side has its own rows
+    sources = {name for name, _ in _find_repeats(files, kept) if _is_matched(name)}
+    return [name for name in kept if name not in sources] or kept
+
+
+def _is_matched(name: str) -> bool:
+    return isinstance(name, MatchedFile)
+
+
+def _refuse_repeats(files: _Files, names: Sequence[str], flag: str) -> None:
+    for source, user in _find_repeats(files, names):
+        if files.list_features(source):
+            raise DataError(
+                f"{flag}: {user} takes its samples from {source}, so they count twice: list only one of them"
+            )
+
+
+def _refuse_shared_rows(train: _Files, names: Sequence[str], scored: _Files, given: ScoredFiles) -> None:
+    for name in names:
+        if twin := _find_scored_twin(train, name, scored):
+            what = "which is" if twin == name else f"whose rows are also in {name}, which is"
+            fix = "name other files"
+            if twin == name and train.shows_places:
+                fix += f", or other datasets by {given.words.prefix}features-name and {given.words.prefix}labels-name"
+            raise DataError(f"{given.words.flag} has {twin}, {what} trained on: {fix}")
+
+
+def _open_scored(given: ScoredFiles, train_reader: Data, plain: Collection[str] = ()) -> _Files:
+    names = []
+    with suppress(DataError):  # which is reported where these files are read
+        names = resolve_files(given.files, given.words.flag)
+    return _Files(names, train_reader if given.reader is None else given.reader, plain)
+
+
+def list_training_files(source: FileList, reader: Data, scored_files: Sequence[ScoredFiles]) -> list[str]:
+    """The files of `source` without those that its folders and globs leave out. Raises DataError if it names none."""
+    names = resolve_files(source, _TRAIN_FLAG)
+    if any(map(_is_matched, names)):
+        names = _select(_Files(names, reader), [_open_scored(given, reader) for given in scored_files])
+    return list(map(str, names))
+
+
+def refuse_shared_rows(train_files: Sequence[str], reader: Data, given: ScoredFiles) -> None:
+    """Raises DataError if the scored files have rows that `reader` finds in the training files."""
+    scored = _open_scored(given, reader)
+    if scored.names:
+        _refuse_shared_rows(_Files(train_files, reader), train_files, scored, given)
+
+
+async def separate_files(transport: Transport, job: Job, trains: bool) -> Job:
+    """The job without the files that its folders and globs leave out. Every rank must call this.
+
+    Args:
+        transport: All ranks of the job.
+        job: The job, with all files of its lists.
+        trains: False for an evaluation, which may score the training files on purpose.
+
+    Raises:
+        DataError: On every rank, if rows would count twice, or would be both trained on and scored.
+    """
+    if not (job.train_files or job.val_files):
+        return job
+    reads_training = trains or job.config.train_split is not None or any(map(_is_matched, job.train_files))
+    train_files = job.train_files if reads_training else []
+
+    def list_plain() -> list[list[str]]:
+        """Of this rank's share of both lists, the files that rank 0 need not open."""
+        own = slice(transport.rank, None, transport.size)
+        return [_list_plain(_Files(train_files[own], job.data)), _list_plain(_Files(job.val_files[own], job.val_data))]
+
+    found = await run_and_gather(transport, list_plain) if len(train_files) + len(job.val_files) > _FEW_FILES else []
+    plain_train, plain_val = ({name for share in found for name in share[side]} for side in range(2))
+    train, val = _Files(train_files, job.data, plain_train), _Files(job.val_files, job.val_data, plain_val)
+    choose = partial(_choose_left_out, job, train, val, plain_val, trains)
+    left_train, left_val = await run_and_broadcast(transport, choose)
+    return replace(
+        job,
+        train_files=_without(job.train_files, set(left_train)),
+        val_files=_without(job.val_files, set(left_val)),
+        left_out_files=tuple(left_train),
+    )
+
+
+def _list_plain(files: _Files) -> list[str]:
+    return [name for name in files.names if files.list_features(name) and not files.list_sources(name)]
+
+
+def _choose_left_out(job: Job, train: _Files, val: _Files, plain_val: set[str], trains: bool) -> list[list[str]]:
+    """The training files and the validation files to leave out."""
+    scored_sets = [
+        _open_scored(given, job.data, plain_val if given.files is job.val_files else ()) for given in job.scored_files
+    ]
+    train_files = _select(train, scored_sets)
+    val_files = _select(val, [])
+    _refuse_repeats(val, val_files, job.config.scored_set.flag)
+    if trains:
+        _refuse_repeats(train, train_files, _TRAIN_FLAG)
+        for scored, given in zip(scored_sets, job.scored_files, strict=True):
+            if scored.names and (job.validate_every != 0 or given.words is not job.config.scored_set):
+                _refuse_shared_rows(train, train_files, scored, given)
+    left_out = _without(train.names, set(train_files))
+    if left_out and trains:
+        more = f" and {len(left_out) - _NAMED_FILES} more files" if len(left_out) > _NAMED_FILES else ""
+        named = ", ".join(left_out[:_NAMED_FILES])
+        LOG.info("%s leaves out %s%s: validated, tested, or read by way of another file", _TRAIN_FLAG, named, more)
+    return [left_out, _without(val.names, set(val_files))]
+
+
+def _without(names: Sequence[str], dropped: Collection[str]) -> list[str]:
+    return [str(name) for name in names if name not in dropped]
