@@ -57,19 +57,18 @@ TRIAL_SECONDS = 0.03
 
 def write_data() -> None:
     features = np.random.default_rng(0).normal(size=(40, 8)).astype("f4")
-    with h5py.File("data.h5", "w") as file:
-        file["features"] = features
-        file["labels"] = (features[:, 0] > 0).astype("i8")
-    Path("data.list").write_text("data.h5\n")
+    for name in ("data", "val"):
+        with h5py.File(f"{name}.h5", "w") as file:
+            file["features"] = features
+            file["labels"] = (features[:, 0] > 0).astype("i8")
+        Path(f"{name}.list").write_text(f"{name}.h5\n")
 
 
 def train(epochs: int, lr: float = 0.01, **options: Any) -> float:
     """Train for epochs of two batches; returns the last validation loss."""
     model = ModelPytorch(None, "mlp", inputs=8, classes=2)
     algo = Algo("sgd", mode="downpour", lr=lr)
-    history = MPIManager(
-        None, H5Data(20), algo, model, epochs, "data.list", "data.list", output=None, **options
-    ).train()
+    history = MPIManager(None, H5Data(20), algo, model, epochs, "data.list", "val.list", output=None, **options).train()
     assert history is not None
     return float(history["epochs"][-1]["val_loss"])
 
@@ -105,7 +104,7 @@ def run_trials(trials: int) -> None:
 def run_experiment(runs: int) -> None:
     """An experiment with its results, table and plots."""
     common = {"workers": 1, "model": "mlp", "model_params": {"inputs": 8, "classes": 2}, "epochs": 2, "batch": 20}
-    data = {"train_data": "data.list", "val_data": "data.list", "show": ["val_loss"]}
+    data = {"train_data": "data.list", "val_data": "val.list", "show": ["val_loss"]}
     sweep = {"name": "run", "seed": list(range(runs))}
     Path("runs.yaml").write_text(json.dumps({"experiment": common | data, "runs": [sweep]}))
     with contextlib.redirect_stdout(io.StringIO()):

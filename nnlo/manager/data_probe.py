@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
-from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_gather, run_on_all
+from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_broadcast, run_and_gather, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.comm.virtual.local import LocalTransport
 from nnlo.comm.virtual.transport import VirtualTransport
@@ -39,6 +39,7 @@ from nnlo.errors import DataError, FileSystemError, OptionsError
 from nnlo.io_errors import report_io_error, suppress_bad_file, suppress_unless_io_error
 from nnlo.logs import LOG
 from nnlo.manager.order.file_lookup import look_up_files
+from nnlo.manager.order.separate_files import refuse_repeats
 from nnlo.manager.setup.file_consistency import check_same_files
 from nnlo.manager.sharing import all_gather_tensors
 from nnlo.model import user_code
@@ -125,6 +126,9 @@ async def count_files(
     layouts = {file: summary.layout for file, summary in zip(files, summaries, strict=True)}
     if ends := [f"{file}: {layout.unwritten_end}" for file, layout in layouts.items() if layout.unwritten_end]:
         await raise_on_all(transport, DataError(f"{_join_first(ends)}: {UNWRITTEN_FIX} ({flag})"))
+    plain = {file for file, layout in layouts.items() if not layout.sources}
+    if len(plain) < len(layouts):
+        await run_and_broadcast(transport, partial(refuse_repeats, files, data, plain, flag))
     unwritten = {file: layout.unwritten for file, layout in layouts.items() if layout.unwritten}
     if warns and unwritten and transport.rank == 0:
         texts = _join_first([f"{file}: {', '.join(texts)}" for file, texts in unwritten.items()])

@@ -8,6 +8,7 @@ import nnlo
 from nnlo.data.batches.memory import BatchMemory
 from nnlo.roles.compute.prefetch import DEPTH
 from nnlo.tensors.staging import HostBlock, Staging
+from tests.support.hdf5 import copy_file
 from tests.support.large_batches import write_numbered_images
 
 SHAPE = (4, 1 << 15)
@@ -58,7 +59,8 @@ def test_fit_uploads_from_a_few_pinned_blocks_without_a_copy(split_batches, vali
     monkeypatch.setattr(HostBlock, "__init__", lambda *given: blocks.append(1) or make_block(*given))
     files = write_numbered_images(tmp_path, samples=32, batch=4)
     options = {"batch": 4, "epochs": 3, "split_batches": split_batches, "device": str(device), "verbose": False}
-    nnlo.fit(nn.Linear(1, 1), files, val_data=files if validates else None, step=step, **options)
+    val_files = list(map(copy_file, files)) if validates else None
+    nnlo.fit(nn.Linear(1, 1), files, val_data=val_files, step=step, **options)
     assert len(needs_copy) >= 3 * 8 * (1 + validates)
     assert not any(needs_copy)
     # The stand-in ends no upload of a validation before the host waits for the scores.

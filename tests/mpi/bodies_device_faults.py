@@ -120,11 +120,11 @@ def get_model():
 """
 
 
-@pytest.mark.parametrize("flags", ["--share-validation", "--val-data=rows.h5", "--no-share-validation"])
+@pytest.mark.parametrize("flags", ["--share-validation", "--val-data=val.h5", "--no-share-validation"])
 def body_the_test_after_a_training_is_scored_in_smaller_batches(comm, flags):
     with shared_folder(comm) as folder, chdir(folder):
         if comm.rank == 0:
-            for name in ("rows.h5", "test.h5"):
+            for name in ("rows.h5", "val.h5", "test.h5"):
                 with h5py.File(name, "w") as file:
                     file.update(features=X, labels=Y)
             Path("net.py").write_text(MODEL_FILE)

@@ -168,10 +168,10 @@ def body_searches_that_cannot_work(comm: MPI.Comm, flags) -> None:
 )
 def body_dry_runs(comm: MPI.Comm, main, topology) -> None:
     """One rank tells, of a training or of a trial, and nothing is left."""
-    with lists(comm):
+    with lists(comm, lambda: write_h5(Path("val.h5"))):
         heard = io.StringIO()
         with redirect_stdout(heard), pytest.raises(SystemExit, match="0"):
-            main([*SMALL, *DATA, "--val-data", "train.list", "--output", "out", "--dry-run"])
+            main([*SMALL, *DATA, "--val-data", "val.h5", "--output", "out", "--dry-run"])
         told = "".join(comm.allgather(heard.getvalue()))
         assert told.count(f" parameters, {topology}; a dry run, nothing was written\n") == 1, told
         assert told.count("  exchange ") == 1 and not Path("out").exists()

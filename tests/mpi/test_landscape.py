@@ -23,7 +23,7 @@ experiment:
   model: mlp
   model_params: {{hidden: 4}}
   train_data: {data}
-  val_data: {data}
+  val_data: {val_data}
   mode: allreduce
   epochs: 1
   landscape: {{lanczos_steps: 5, probes: 2, ascent_steps: 1, points: 3, grid: 3, snapshots_per_epoch: 2}}
@@ -54,7 +54,8 @@ def test_the_command_shares_its_work(mpi: Any, tmp_path: Path) -> None:
 @pytest.mark.sampled(mpi="openmpi")
 def test_an_experiment_has_the_same_columns_on_both_clocks(mpi: Any, tmp_path: Path) -> None:
     file = tmp_path / "minima.yaml"
-    file.write_text(EXPERIMENT.format(folder=tmp_path / "real", data=prepare("digits", tmp_path).test_list))
+    digits = prepare("digits", tmp_path)
+    file.write_text(EXPERIMENT.format(folder=tmp_path / "real", data=digits.test_list, val_data=digits.train_list))
     result = launch(3, ["ExperimentDriver", file], mpi=mpi, timeout=120)
     assert result.code == 0, result
     run_experiment(ExperimentArguments(file=file, virtual=True, folder=tmp_path / "virtual"))

@@ -13,6 +13,7 @@ import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from tests.released import v0_1_0_third
 from tests.released.trainings import FORMAT1, MOMENTUM, EpochCounter
+from tests.support.hdf5 import copy_file
 
 FOLDER = FORMAT1.with_name("v0_8_0")
 FILES = {f"events{number}.h5": rows for number, rows in enumerate((200, 170, 230, 200, 150, 250))}
@@ -72,7 +73,7 @@ def train(data=nnlo.H5Data, chunk_rows=50, is_sorted=False, workers=3, layer=nn.
     torch.manual_seed(5)
     model = layer(6, CLASSES)
     options = {**MOMENTUM, "lr": 0.1, "epochs": 3, "metrics": [], "device": "cpu", "verbose": False, **options}
-    val_data = None if "train_split" in options else ["events0.h5"]
+    val_data = None if "train_split" in options else [copy_file("events0.h5")]
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("nnlo.data.buffer.KEPT_BYTES", 2 * BUFFER_BYTES)
         patch.setattr("nnlo.manager.data_setup.BUFFER_BYTES", BUFFER_BYTES)

@@ -13,6 +13,7 @@ import pytest
 from nnlo.drivers import TrainingDriver
 from nnlo.runtime.launcher import RANK_VARIABLES
 from tests.support.driving import write_h5
+from tests.support.hdf5 import copy_file
 from tests.support.jobs import labelled
 
 MLP = ["--model", "mlp", "--model-params", "inputs=8,hidden=4,classes=4"]
@@ -38,6 +39,7 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     Path("text.h5").write_text("nothing\n" * 100)
     Path("cut.h5").write_bytes(Path("a.h5").read_bytes()[:3000])
     lists = {"train": "a.h5\nb.h5\n", "none": "\n", "uneven": "uneven.h5", "seven": "one_hot.h5", "zero": "empty.h5"}
+    lists["val"] = f"{copy_file('a.h5')}\n{copy_file('b.h5')}\n"
     for name, content in {**lists, "bad": "a.h5\ngone.h5\ntext.h5\ncut.h5\n"}.items():
         Path(f"{name}.list").write_text(content)
     Path("file").touch()

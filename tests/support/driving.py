@@ -13,6 +13,7 @@ import pytest
 
 from nnlo.drivers import TrainingDriver
 from nnlo.runtime.launcher import RANK_VARIABLES
+from tests.support.hdf5 import copy_file
 from tests.support.jobs import labelled
 
 MODEL = ["--model", "mlp", "--model-params", "inputs=8,hidden=4,classes=4", "--train-data", "train.list"]
@@ -36,7 +37,7 @@ def prepare_folder(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write_h5("a.h5", features=x[:40], labels=y[:40])
     write_h5("b.h5", features=x[40:], labels=y[40:])
     Path("train.list").write_text("a.h5\nb.h5\n")
-    Path("val.list").write_text("b.h5\n")
+    Path("val.list").write_text(copy_file("b.h5"))
     monkeypatch.setattr(
         "nnlo.reporting.files.draw_curves", lambda history, path: False
     )  # takes longer than the training

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import shutil
+from pathlib import Path
 from unittest.mock import patch
 
 import h5py
@@ -17,6 +19,11 @@ def write(file="a.h5", attrs=None, **arrays):
         for name, values in (attrs or {}).items():
             handle[name].attrs.update(values)
     return file
+
+
+def copy_file(file):
+    """The path of a copy beside the file, to validate on the very samples that are trained on."""
+    return str(shutil.copy(file, Path(file).with_name(f"copy_{Path(file).name}")))
 
 
 def compound(columns):

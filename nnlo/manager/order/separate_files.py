@@ -157,12 +157,10 @@ def _is_matched(name: str) -> bool:
     return isinstance(name, MatchedFile)
 
 
-def _refuse_repeats(files: _Files, names: Sequence[str], flag: str) -> None:
-    for source, user in _find_repeats(files, names):
-        if files.list_features(source):
-            raise DataError(
-                f"{flag}: {user} takes its samples from {source}, so they count twice: list only one of them"
-            )
+def refuse_repeats(names: Sequence[str], reader: Data, plain: Collection[str], flag: str) -> None:
+    """Raises DataError if a file takes its samples from another of the list. The `plain` files have no sources."""
+    for source, user in _find_repeats(_Files(names, reader, plain), names):
+        raise DataError(f"{flag}: {user} takes its samples from {source}, so they count twice: list only one of them")
 
 
 def _refuse_shared_rows(train: _Files, names: Sequence[str], scored: _Files, given: ScoredFiles) -> None:
@@ -206,12 +204,12 @@ async def separate_files(transport: Transport, job: Job, trains: bool) -> Job:
         trains: False for an evaluation, which may score the training files on purpose.
 
     Raises:
-        DataError: On every rank, if rows would count twice, or would be both trained on and scored.
+        DataError: On every rank, if rows would be both trained on and scored.
     """
-    if not (job.train_files or job.val_files):
+    may_refuse = trains and job.train_files and any(given.files for given in job.scored_files)
+    train_files = job.train_files if may_refuse or any(map(_is_matched, job.train_files)) else []
+    if not (train_files or any(map(_is_matched, job.val_files))):
         return job
-    reads_training = trains or job.config.train_split is not None or any(map(_is_matched, job.train_files))
-    train_files = job.train_files if reads_training else []
 
     def list_plain() -> list[list[str]]:
         """Of this rank's share of both lists, the files that rank 0 need not open."""
@@ -242,9 +240,7 @@ def _choose_left_out(job: Job, train: _Files, val: _Files, plain_val: set[str], 
     ]
     train_files = _select(train, scored_sets)
     val_files = _select(val, [])
-    _refuse_repeats(val, val_files, job.config.scored_set.flag)
     if trains:
-        _refuse_repeats(train, train_files, _TRAIN_FLAG)
         for scored, given in zip(scored_sets, job.scored_files, strict=True):
             if scored.names and (job.validate_every != 0 or given.words is not job.config.scored_set):
                 _refuse_shared_rows(train, train_files, scored, given)

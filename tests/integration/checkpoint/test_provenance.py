@@ -23,6 +23,7 @@ from nnlo.errors import DataError, NnloError, OptionsError
 from nnlo.resolve.training import build_manager
 from nnlo.storage.io.weights import copy_state_dict, save_safetensors, set_provenance
 from tests.support.driving import write_h5
+from tests.support.hdf5 import copy_file
 
 X = torch.randn(40, 4, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] > 0).long()
@@ -40,6 +41,7 @@ def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("net.py").write_text(MODEL_FILE)
     write_h5("d.h5", features=X.numpy(), labels=Y.numpy())
+    copy_file("d.h5")
 
 
 def parse(flags):
@@ -47,7 +49,7 @@ def parse(flags):
 
 
 def manager(flags, comm=None):
-    options = parse(f"--train-data d.h5 --val-data d.h5 --trial-name t --checkpoint cp --restore auto {flags}")
+    options = parse(f"--train-data d.h5 --val-data copy_d.h5 --trial-name t --checkpoint cp --restore auto {flags}")
     return build_manager(command(), options, comm, verbose=False)
 
 

@@ -16,7 +16,7 @@ from nnlo.drivers import TrainingDriver
 from nnlo.keras.backend import import_keras
 from nnlo.logs import WARNED_ONCE
 from nnlo.model.weight_files import KERAS_PROVENANCE
-from tests.support.hdf5 import write
+from tests.support.hdf5 import copy_file, write
 
 pytestmark = pytest.mark.slow
 
@@ -42,7 +42,7 @@ def in_folder(tmp_path, monkeypatch):
     monkeypatch.setattr(TrainingDriver, "world_comm", lambda: None)
     WARNED_ONCE.clear()
     Path("net.py").write_text(NET)
-    write("jets.h5", features=TABLE, labels=Y)
+    copy_file(write("jets.h5", features=TABLE, labels=Y))
 
 
 def run_driver(arguments):
@@ -50,7 +50,7 @@ def run_driver(arguments):
 
 
 def train(further=""):
-    data = "--train-data jets.h5 --val-data jets.h5 --feature-columns pt,eta,phi"
+    data = "--train-data jets.h5 --val-data copy_jets.h5 --feature-columns pt,eta,phi"
     run_driver(f"--model net.py {data} --batch 12 --epochs 1 --trial-name t --save-best val_loss {further}")
 
 

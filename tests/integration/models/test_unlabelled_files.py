@@ -9,6 +9,7 @@ from torch import nn
 import nnlo
 from nnlo.errors import DataError
 from tests.support.driving import write_h5
+from tests.support.hdf5 import copy_file
 
 X = torch.randn(12, 3, generator=torch.Generator().manual_seed(0))
 
@@ -34,7 +35,9 @@ def denoise(model, batch):
 def test_the_step_gets_the_features_alone(names, step, batch):
     model = nn.Linear(3, 3)
     plain = copy.deepcopy(model)
-    history = nnlo.fit(model, "a.h5", "a.h5", step=step, features_name=names, optimizer="sgd", lr=0.1, epochs=1)
+    history = nnlo.fit(
+        model, "a.h5", copy_file("a.h5"), step=step, features_name=names, optimizer="sgd", lr=0.1, epochs=1
+    )
     step(plain, batch).backward()
     torch.optim.SGD(plain.parameters(), lr=0.1).step()
     torch.testing.assert_close(model.state_dict(), plain.state_dict())

@@ -12,7 +12,7 @@ from torch import nn
 
 import nnlo
 from nnlo.comm.virtual.world import VirtualWorld
-from tests.support.hdf5 import write
+from tests.support.hdf5 import copy_file, write
 
 X = np.random.default_rng(0).normal(size=(16, 4)).astype("f4")
 Y = np.arange(16) % 2
@@ -42,10 +42,11 @@ class Failing(nnlo.Callback):
 def make_manager(tmp_path):
     files = [tmp_path / "a.h5"]
     write(files[0], features=X, labels=Y)
+    val_files = [copy_file(files[0])]
 
     def make(comm=None, **options):
         algo = nnlo.Algo("sgd", loss="cross_entropy")
-        return nnlo.MPIManager(comm, nnlo.H5Data(4), algo, Builder(), 1, files, files, output=None, **options)
+        return nnlo.MPIManager(comm, nnlo.H5Data(4), algo, Builder(), 1, files, val_files, output=None, **options)
 
     return make
 

@@ -9,6 +9,7 @@ import pytest
 import torch
 
 import nnlo
+from tests.support.hdf5 import copy_file
 
 BASES = (nnlo.Data, nnlo.ModelBuilder, nnlo.Callback)
 EXPORTED = [getattr(nnlo, name) for name in nnlo.__all__]
@@ -51,8 +52,8 @@ def samples(tmp_path, monkeypatch):
 
 
 def train(data, builder, callbacks=()):
-    files = ["samples.h5"]
-    manager = nnlo.MPIManager(None, data, nnlo.Algo("sgd"), builder, 2, files, files, output=None, callbacks=callbacks)
+    lists = ["samples.h5"], [copy_file("samples.h5")]
+    manager = nnlo.MPIManager(None, data, nnlo.Algo("sgd"), builder, 2, *lists, output=None, callbacks=callbacks)
     return [(epoch["loss"], epoch["val_loss"]) for epoch in manager.train()["epochs"]]
 
 

@@ -6,6 +6,7 @@ otherwise.
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -57,7 +58,7 @@ def samples(start: int, stop: int) -> Batch:
 
 
 def write_files(folder: Path) -> None:
-    """FILES files of ROWS samples, as .npz and as .h5, whose names end in their numbers."""
+    """FILES files of ROWS samples, as .npz and as .h5, whose names end in their numbers; and copies to validate on."""
     for number in range(FILES):
         x, y = samples(number * ROWS, (number + 1) * ROWS)
         np.savez(folder / f"blobs{number}.npz", x=x, y=y)
@@ -65,6 +66,8 @@ def write_files(folder: Path) -> None:
             file["inputs/b_point"] = x[:, 1:]
             file["inputs/a_number"] = x[:, :1]
             file["kind"] = y
+    for name in ("blobs0.npz", "blobs1.npz", "blobs0.h5"):
+        shutil.copy(folder / name, folder / f"val_{name}")
     (folder / "train.txt").write_text("".join(f"{folder}/blobs{number}.h5\n" for number in range(FILES)))
 
 

@@ -21,7 +21,7 @@ def get_train() -> str:
 
 
 def get_val() -> list[str]:
-    return ["blobs0.h5"]
+    return ["val_blobs0.h5"]
 
 
 def get_features() -> str:

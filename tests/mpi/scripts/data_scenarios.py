@@ -67,7 +67,7 @@ def h5_files() -> str:
         copy_command=f"sh -c 'cp $0 $1 && echo copied >> {FOLDER}/copies' {{}} {{}}",
     )
     files = str(FOLDER / "train.txt")
-    history, seen = train(manager_of(data, train_list=files, val_list=[str(FOLDER / "blobs0.h5")]))
+    history, seen = train(manager_of(data, train_list=files, val_list=[str(FOLDER / "val_blobs0.h5")]))
     assert_each_sample_once_an_epoch(seen)
-    assert (FOLDER / "copies").read_text().split() == ["copied"] * FILES, "each file once on this host"
-    return f"{FILES} files copied, {learned(history)}"
+    assert (FOLDER / "copies").read_text().split() == ["copied"] * (FILES + 1), "each file once on this host"
+    return f"{FILES + 1} files copied, {learned(history)}"

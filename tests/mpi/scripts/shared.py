@@ -18,7 +18,7 @@ FOLDER = Path(sys.argv[1])
 WORKERS = max(1, COMM.size - 1)
 EPOCHS = 3
 TRAIN = [str(FOLDER / f"blobs{number}.npz") for number in range(FILES)]
-VALIDATE = TRAIN[:2]
+VALIDATE = [str(FOLDER / f"val_blobs{number}.npz") for number in range(2)]
 Seen = list[list[int]]
 
 

@@ -17,6 +17,7 @@ from nnlo.data import check
 from nnlo.data.check import CheckReport, check_file, check_generator
 from nnlo.errors import DataError, OptionsError
 from nnlo.manager.setup.file_consistency import check_same_files, check_same_sizes
+from tests.support.hdf5 import copy_file
 from tests.support.jobs import Batches, Built, Rows, cut, labelled
 
 
@@ -108,10 +109,15 @@ def manager(comm, data, train, val=None, make=Mean, **options):
 def test_both_lists_are_looked_through(files, ranks, capsys):
     comm = VirtualWorld(ranks) if ranks else None
     with pytest.raises(DataError, match="--check-data: 3 of 6 files or generators are wrong") as caught:
-        manager(comm, H5Data(4), files, ["good.h5"]).check_data()
+        manager(comm, H5Data(4), files, [copy_file("good.h5")]).check_data()
     assert caught.value.agreed
     printed = capsys.readouterr().out.splitlines()
-    assert printed == ["--train-data: 60 samples", *LINES, "--val-data: 20 samples", LINES[0]]
+    assert printed == [
+        "--train-data: 60 samples",
+        *LINES,
+        "--val-data: 20 samples",
+        LINES[0].replace("good", "copy_good"),
+    ]
 
 
 def test_clean_data_give_their_lines(files, capsys):

@@ -19,6 +19,7 @@ from nnlo.data.base import count_rows
 from nnlo.data.h5 import H5Data
 from nnlo.data.hdf5.files import LISTED_NAMES
 from nnlo.errors import DataError, OptionsError, TrainingError
+from tests.support.hdf5 import copy_file
 from tests.support.jobs import Built
 
 
@@ -359,13 +360,14 @@ def test_rows_that_the_script_has_not_flushed_are_read(tmp_path, locking):
 @pytest.mark.parametrize("loss", ["mse", f"{__name__}:broken"])
 def test_no_file_stays_open_after_training(tmp_path, loss):
     paths = pieces(tmp_path, 2)
+    copies = list(map(copy_file, paths))
     manager = MPIManager(
-        None, H5Data(1, preloading=1), Algo(loss=loss), Built(lambda: nn.Linear(2, 1)), 1, paths, paths, output=None
+        None, H5Data(1, preloading=1), Algo(loss=loss), Built(lambda: nn.Linear(2, 1)), 1, paths, copies, output=None
     )
     for work in (manager.check_data, manager.evaluate, manager.train):
         with suppress(TrainingError, ZeroDivisionError):
             work()
-        for path in paths:
+        for path in [*paths, *copies]:
             h5py.File(path, "r+").close()
 
 

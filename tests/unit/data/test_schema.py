@@ -17,7 +17,7 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, NnloError, OptionsError
 from nnlo.logs import LOG
 from tests.support.driving import prepare_folder, run_driver
-from tests.support.hdf5 import compound, write
+from tests.support.hdf5 import compound, copy_file, write
 from tests.support.jobs import Built, labelled
 
 X, Y = labelled(40)
@@ -65,10 +65,10 @@ def test_types_that_differ_are_converted(labels, ranks, split):
     ]
     same = [write("c.h5", features=counts, labels=Y), write("d.h5", features=X, labels=Y + 300)]
     options = {"make": partial(nn.Linear, 8, 304), "ranks": ranks, "train_split": split}
-    assert losses(files, None if split else files[:1], **options) == losses(
-        same, None if split else same[:1], **options
+    assert losses(files, None if split else [copy_file(files[0])], **options) == losses(
+        same, None if split else [copy_file(same[0])], **options
     )
-    assert manager(files, None if split else files[:1], **options).check_data()
+    assert manager(files, None if split else [copy_file(files[0])], **options).check_data()
 
 
 def test_validation_samples_of_another_type():
@@ -124,7 +124,7 @@ def test_a_function_gets_fields_in_one_order():
     write("a.h5", features=compound(columns), labels=Y)
     write("b.h5", features=compound({"more": Y} | dict(reversed(columns.items()))), labels=Y)
     data = H5Data(8, ("features", lambda table: structured_to_unstructured(table)[:, :8].astype("f4")))
-    assert losses(["a.h5", "b.h5"], ["b.h5"], data) == losses(["a.h5", "a.h5"], ["a.h5"], data)
+    assert losses(["a.h5", "b.h5"], [copy_file("b.h5")], data) == losses(["a.h5", "a.h5"], [copy_file("a.h5")], data)
 
 
 def test_rows_that_were_never_written(warnings, capsys):

@@ -219,6 +219,10 @@ def assert_warns_of_first_empty_row(row, caplog):
         f"has rows that were never written, from row {first} or later" for first in empty[:1]
     ]
     with h5py.File(os.path.abspath("whole.h5")) as file:
+        if not file["features"][-1].any():
+            with pytest.raises(DataError, match=f"never written, from row {row} or later"):
+                as_data(file["features"])
+            return
         as_data(file["features"]).read_batch([0])
     assert len(caplog.records) == len(texts)
     assert all(text in caplog.text for text in texts)

@@ -15,7 +15,7 @@ from tests.support.driver_inputs import OK, folder, history, refused, trained
 
 __all__ = ["folder", "refused"]
 
-VALIDATED = [*OK, "--val-data", "train.list", "--trial-name", "t"]
+VALIDATED = [*OK, "--val-data", "val.list", "--trial-name", "t"]
 
 MINE = """
 from nnlo import Callback, Data

@@ -77,7 +77,7 @@ def test_a_run_from_copies_with_a_split() -> None:
 def test_a_split_goes_before_the_lists_that_a_model_names() -> None:
     Path("own.py").write_text(
         "import torch\ndef get_model():\n    return torch.nn.Linear(8, 4)\n"
-        "def get_train():\n    return 'train.list'\ndef get_val():\n    return 'train.list'\n"
+        "def get_train():\n    return 'train.list'\ndef get_val():\n    return 'val.list'\n"
     )
     quiet = ["--model", "own.py", "--epochs", "1", "--log-level", "warning"]
     trained(*quiet, "--trial-name", "t")

@@ -9,6 +9,7 @@ import torch
 
 from nnlo.drivers import ExperimentDriver
 from tests.support.experiments import drive, results
+from tests.support.hdf5 import copy_file
 from tests.support.scored import X, Y
 
 
@@ -29,7 +30,7 @@ def run_experiment(tmp_path, monkeypatch, capsys):
         file.update(features=X[:33], labels=Y[:33])
 
     def run(**further):
-        inputs = {"model": "model.py", "train_data": "data.h5", "val_data": "data.h5"}
+        inputs = {"model": "model.py", "train_data": "data.h5", "val_data": copy_file("data.h5")}
         settings = {"workers": 1, "loss": SIZE, "epochs": 1, "val_batch": 11, **inputs, **further}
         Path("some.yaml").write_text(json.dumps({"experiment": settings, "runs": [{"name": "a"}, {"name": "b"}]}))
         code, _, printed = drive(ExperimentDriver, capsys, "some.yaml", "--virtual", "--processes", "1")

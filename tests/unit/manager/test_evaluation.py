@@ -11,6 +11,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import nnlo
 from nnlo.errors import OptionsError
 from nnlo.logs import WARNED_ONCE
+from tests.support.hdf5 import copy_file
 from tests.support.scored import X, Y, build, contrastive, score_plainly
 
 
@@ -72,7 +73,7 @@ def step_with_size(model, batch):
 )
 @pytest.mark.parametrize(("val_batch", "expected"), [(None, 11), (33, 33)])
 def test_a_file_is_validated_in_the_batches_that_were_asked_for(file_of_33, options, val_batch, expected):
-    history = nnlo.fit(build(), file_of_33, file_of_33, batch=11, val_batch=val_batch, epochs=1, **options)
+    history = nnlo.fit(build(), file_of_33, copy_file(file_of_33), batch=11, val_batch=val_batch, epochs=1, **options)
     assert history["epochs"][-1]["val_size"] == expected
 
 

@@ -13,6 +13,7 @@ from nnlo import Algo, Data, H5Data, MPIManager
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.model import check_fit, get_loss
+from tests.support.hdf5 import copy_file
 from tests.support.jobs import Built, on_one_host, train_here
 
 IDS = torch.randint(0, 7, (16, 5), generator=torch.Generator().manual_seed(0))
@@ -198,7 +199,9 @@ def manager_of_group(tmp_path, mask_name):
     path = str(tmp_path / "group.h5")
     with h5py.File(path, "w") as file:
         file.update({"features/values": X, f"features/{mask_name}": np.ones((16, 1)), "labels": X})
-    return MPIManager(None, H5Data(16), Algo("sgd", lr=0.0, loss="mse"), Built(Masked), 1, [path], [path], output=None)
+    return MPIManager(
+        None, H5Data(16), Algo("sgd", lr=0.0, loss="mse"), Built(Masked), 1, [path], [copy_file(path)], output=None
+    )
 
 
 def test_members_of_a_group_go_to_the_parameters_of_their_names(tmp_path):

@@ -23,6 +23,7 @@ from nnlo.supervisor.hostfile import read_hosts
 from nnlo.text.decoding import MAX_LIST_BYTES
 from nnlo.text.yaml_reader import convert_untyped, format_yaml, read_yaml
 from nnlo.topology.graphs import GraphOptions
+from tests.support.hdf5 import copy_file
 
 COMMAND = TrainingDriver.command()
 FACTORY = TrainingRunFactory()
@@ -134,8 +135,9 @@ def test_columns_and_weights_train_alike_from_flags_a_config_and_an_experiment(t
     table["kind"] = np.arange(40) % 4 - 1
     with h5py.File("jets.h5", "w") as file:
         file["jets"] = table
+    copy_file("jets.h5")
     common = (
-        "model: mlp, model_params: {inputs: 2, classes: 3}, train_data: jets.h5, val_data: jets.h5, batch: 10, "
+        "model: mlp, model_params: {inputs: 2, classes: 3}, train_data: jets.h5, val_data: copy_jets.h5, batch: 10, "
         "epochs: 1, mode: allreduce, label_columns: [kind]"
     )
     typed = "class_weights: [1, 2, 3], feature_columns: [pt, eta], ignore_label: -1"
