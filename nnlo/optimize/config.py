@@ -370,10 +370,15 @@ class SearchConfig:
         """Whether a trial trains with the seed that the user's function has given torch while it built the model."""
         return False
 
+    def _choose_split_seed(self) -> int:
+        """The seed by which all trials hold out samples, whatever their own seeds are."""
+        return self.resolved.training.seed
+
     def build_manager(self, comm: Any, parameters: Parameters, **options: Any) -> MPIManager:
         """Build the manager of a trial, or of one of its folds, on the ranks of `comm`."""
         self._shared.begin_trial()
         manager = self._create_manager(comm, parameters, self._manager_arguments(options))
+        manager.job = replace(manager.job, search_split_seed=self._choose_split_seed())
         manager.after_trial.callback(self._shared.restore)
         if costs := self._choose_costs():
             manager.callbacks.append(CostMeter(costs))

@@ -168,6 +168,7 @@ class PythonSearchConfig(SearchConfig):
         """Build a first model, to learn what kind trials will have. If none can be built, they will report why."""
         self._is_of_keras = False
         self._is_compiled = False
+        self._first_seed: int | None = None
         self._model_summary: dict[str, Any] = {}
         for parameters in list_probe_points(self._given_space):
             point = self._fallbacks | self._given_space.decode(parameters)
@@ -192,7 +193,10 @@ class PythonSearchConfig(SearchConfig):
 
     def _try_model(self, params: Mapping[str, Any], searched: Mapping[str, Any]) -> None:
         try:
-            built = self._call_build(params, searched)
+            with RngState():
+                seed_construction(TrainingArguments.seed)  # which `read_script_seed` does not take for the user's
+                built = self._call_build(params, searched)
+                self._first_seed = read_script_seed()
         except Exception:
             return
         model = check_model(built)
@@ -272,6 +276,17 @@ class PythonSearchConfig(SearchConfig):
         if self._resumed_settings is not None:
             return SEED_OF_BUILD in self._resumed_settings
         return not self._is_seed_given and self.search.n_fold == 1
+
+    def _choose_split_seed(self) -> int:
+        """The seed that `build` has set for the first model, if that counts, so that `fit` can repeat a trial."""
+        if self._first_seed is not None and self._takes_seed_of_build():
+            return self._first_seed
+        return super()._choose_split_seed()
+
+    def follow_rank_zero(self, comm: Any) -> None:
+        super().follow_rank_zero(comm)
+        if self.blocks is not None:  # `build` may seed each rank differently
+            self._first_seed = comm.bcast(self._first_seed)
 
     # Trials.
 

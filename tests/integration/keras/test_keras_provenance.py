@@ -97,5 +97,8 @@ def test_the_defaults_are_named_for_bare_weights(run):
 def test_the_best_model_of_a_search_knows_its_split():
     options = {"train_split": 0.8, "epochs": 1, "split_batches": True, "verbose": False}
     result = nnlo.search(lambda: build(), {"lr": [0.01]}, (X, Y), hyper_opt="grid", seed=2, **options)
-    history = nnlo.fit(result.best_model, (X, Y), seed=0, **options)
-    assert any("trained on: give seed=2" in text for text in history["warnings"])
+    model = result.best_model
+    for _ in range(2):  # and so does the model after a further training
+        with pytest.raises(OptionsError, match=r"give train_split=0\.8"):
+            nnlo.fit(model, (X, Y), **{**options, "train_split": 0.5})
+        nnlo.fit(model, (X, Y), seed=0, **options)

@@ -41,8 +41,10 @@ def test_fit_repeats_each_trial(options):
 
 
 def test_a_searched_seed_outranks_that_of_build():
-    trials = nnlo.search(build, {"lr": [0.1], "seed": [6, 7]}, DATA, trials=2, hyper_opt="grid", **OPTIONS).trials
-    assert [trial["value"] for trial in trials] == [repeat(trial, seed=trial["seed"]) for trial in trials]
+    options = {**OPTIONS, "train_split": None}  # which follows the search, and not the seed of a trial
+    trials = nnlo.search(build, {"lr": [0.1], "seed": [6, 7]}, DATA, DATA, trials=2, hyper_opt="grid", **options).trials
+    histories = [nnlo.fit(build(), DATA, DATA, lr=0.1, seed=trial["seed"], **options) for trial in trials]
+    assert [trial["value"] for trial in trials] == [history["epochs"][-1]["val_loss"] for history in histories]
 
 
 @pytest.mark.parametrize(("is_older", "seed"), [(False, 1), (True, 3)])

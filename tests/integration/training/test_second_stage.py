@@ -233,6 +233,28 @@ def test_the_best_model_of_a_search_knows_its_split(is_dataset):
     assert fit(data, best, train_split=0.8, seed=0) == fit(data, **SPLIT)
 
 
+@pytest.mark.parametrize(
+    ("searched", "options"),
+    [("seed", {"train_split": 0.8}), ("width", {"train_split": 0.8}), ("seed", {"n_fold": 2})],
+)
+def test_all_trials_hold_out_the_same_rows(searched, options):
+    batches = set()
+
+    def build_with_own_seed(width=1):
+        torch.manual_seed(width)
+        return nn.Linear(2, 4)
+
+    def validation_step(model, batch):
+        if len(batch[0]) >= 10:  # the set-up tries fewer rows
+            batches.add(frozenset(batch[0][:, 0].tolist()))
+        return model(batch[0]).mean()
+
+    options = {**options, "validation_step": validation_step, "val_batch": 50, "hyper_opt": "grid"}
+    result = nnlo.search(build_with_own_seed, {searched: [1, 2, 3]}, make_rows(0), **OPTIONS, **options)
+    assert len(result.trials) == 3
+    assert len(batches) == options.get("n_fold", 1)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("fold_by", [{}, {"fold_by": "stratified"}])
 def test_the_weights_of_a_fold_need_new_samples(fold_by, monkeypatch):
