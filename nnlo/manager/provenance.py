@@ -71,7 +71,7 @@ def with_provenance(
         "model": job.builder.name,
         "model_params": describe_params(job.builder),
         "layers": list_layers(context.module),
-        "loss": _describe_loss(job),
+        "loss": describe_loss(job),
         "data": data,
         "split": _describe_split(job, context.train_data, data),
     }
@@ -161,7 +161,7 @@ def describe_params(builder: ModelBuilder) -> dict[str, str]:
     return spell_params(builder.source.default_params, builder.source.drop_output_params(builder.params))
 
 
-def _describe_loss(job: Job) -> str:
+def describe_loss(job: Job) -> str:
     """The name of the loss or of the step that computes it, with its settings and the weights of the classes."""
     if job.kind.own_loss:
         return job.kind.own_loss

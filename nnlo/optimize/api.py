@@ -6,10 +6,14 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
+from weakref import WeakKeyDictionary
+
+from torch import nn
 
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import SearchWarnings
 from nnlo.manager import MPIManager
+from nnlo.manager.provenance import describe_loss
 from nnlo.optimize.arguments import SearchArguments
 from nnlo.optimize.files import SearchFiles, read_search_to_resume
 from nnlo.optimize.first_points import read_points
@@ -23,9 +27,12 @@ from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import as_space
 from nnlo.optimize.training.allocation import Allocation
 from nnlo.optimize.training.stored import SHARES_BATCHES
+from nnlo.optimize.training.varied_loss import LOSSES
 from nnlo.optimize.trial import Parameters
 from nnlo.options import build_options, to_python_number
+from nnlo.runtime.trial_scope import note_trial_loss
 from nnlo.topology.blocks import DEFAULT_SIZE
+from nnlo.training.job import Job
 
 
 class _UnchosenSize(int):
@@ -95,7 +102,8 @@ def optimize(
 
     Raises:
         OptionsError: On every rank, for settings that cannot work.
-        TrainingError: On every rank, if all trials fail, or too many in a row.
+        TrainingError: On every rank, if all trials fail, or too many in a row, or if the objective is a loss that
+            `build` varies.
     """
     blocks = divide_ranks(comm, None if block_size is _DEFAULT_SIZE else block_size, bool(split_batches))
     checked = build_options(SearchArguments, {"rank_by": rank_by, "objectives": objectives})
@@ -127,6 +135,15 @@ def optimize(
         rank_by=checked.rank_by,
     )
 
+    ranks_by_loss = not set(objective.names).isdisjoint(LOSSES)
+    described: WeakKeyDictionary[nn.Module, str] = WeakKeyDictionary()
+
+    def describe_once(job: Job) -> str:
+        """A module that all trials share is the same loss, even if it counts its calls."""
+        function = job.given_loss.function
+        description = describe_loss(job)
+        return described.setdefault(function, description) if isinstance(function, nn.Module) else description
+
     def build_trial(block: Any, parameters: Parameters, **options: Any) -> MPIManager:
         if split_batches is not None:
             options["split_batches"] = split_batches
@@ -136,6 +153,8 @@ def optimize(
         prunes_by_validation = type(plan.pruner) is not Pruner and objective.needs_validation
         if prunes_by_validation and manager.job.config.training.validation_freq not in (None, 1):
             raise OptionsError("the pruner does not know the manager's validation_freq: drop one, or use nnlo.search")
+        if ranks_by_loss and not ("val_loss" in objective.names and manager.job.loss.step.validation):
+            note_trial_loss(describe_once(manager.job))
         return manager
 
     with SearchWarnings():

@@ -130,6 +130,7 @@ class TrialOutcome:
             With a `figure`, they include the values of the other objectives.
         other_figures: Like `figures`, for each objective after the first.
         files: The paths that the trial's callbacks write, each with the name of its callback.
+        loss: The loss that ranks the trial, in words, if the user's `build` has chosen it.
     """
 
     status: Status
@@ -141,6 +142,7 @@ class TrialOutcome:
     metrics: Metrics = field(default_factory=dict)
     other_figures: tuple[tuple[float, ...], ...] = ()
     files: Mapping[str, str] = field(default_factory=dict)
+    loss: str | None = None
 
     def with_epochs(self, values_by_epoch: Iterable[Values]) -> TrialOutcome:
         """This outcome with the values of all objectives after each epoch."""

@@ -71,7 +71,7 @@ class Search:
         stretches: When each block worked on which trial.
         closing: Why no more trials begin; None while they do.
         halts: Whether the running trials are to end too.
-        gave_up: The error message, if too many trials failed.
+        gave_up: The error message, if too many trials failed, or trials are ranked by different losses.
         failures: How many trials have failed since the last one that has ended well or paused.
         devices: Knows the blocks that are to get no more work.
     """
@@ -100,6 +100,7 @@ class Search:
         self.closing: str | None = None
         self.halts = False
         self.gave_up: str | None = None
+        self._first_loss: str | None = None
         self.failures = 0
         self.devices = BrokenDevices()
         self._rows = FailureRows()
@@ -323,7 +324,16 @@ class Search:
         else:
             self._mark_ended(number)
         self._count_failures(trial, block)
+        self._compare_loss(outcome.loss)
         return self.trials[number]
+
+    def _compare_loss(self, loss: str | None) -> None:
+        """Give up if a trial is ranked by another loss than the first one was."""
+        self._first_loss = self._first_loss or loss
+        if loss not in (None, self._first_loss) and self.gave_up is None:
+            problem = f"one trial has the loss {self._first_loss}, and another {loss}"
+            self.gave_up = f"{problem}, so the loss cannot compare them: name a metric, as in figure='val_acc'"
+            self._halt(problem)
 
     def _warn_of_shared_files(self, number: int, files: Mapping[str, str]) -> None:
         """Warn once of each callback that writes the same file in two trials. Its path stays: scripts may read it."""

@@ -1,16 +1,25 @@
-"""Connects the code within a trial to its search: where the trial runs, and which files its callbacks write."""
+"""Connects the code within a trial to its search: where the trial runs, and which files and loss it has."""
 
 from __future__ import annotations
 
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, ClassVar
 
-#: What each open `collect_trial_files` has collected.
-_collected: list[dict[str, str]] = []
+
+@dataclass
+class TrialNotes:
+    """What the code within a trial has told its search; see `TrialOutcome` for the attributes."""
+
+    files: dict[str, str] = field(default_factory=dict)
+    loss: str | None = None
+
+
+#: What each open `collect_trial_notes` has collected.
+_collected: list[TrialNotes] = []
 
 
 @dataclass(frozen=True)
@@ -38,9 +47,9 @@ class TrialScope:
 
 
 @contextmanager
-def collect_trial_files() -> Iterator[dict[str, str]]:
-    """Yield a dict that gets the paths which the body gives to `note_trial_file`, each with its callback's class."""
-    _collected.append({})
+def collect_trial_notes() -> Iterator[TrialNotes]:
+    """Yield the notes that the body takes by `note_trial_file` and `note_trial_loss`."""
+    _collected.append(TrialNotes())
     try:
         yield _collected[-1]
     finally:
@@ -50,4 +59,9 @@ def collect_trial_files() -> Iterator[dict[str, str]]:
 def note_trial_file(callback: object, path: str | os.PathLike[str]) -> None:
     """Tell the search that a callback replaces a file or a folder. Outside a trial, this does nothing."""
     if _collected:
-        _collected[-1][os.path.abspath(path)] = type(callback).__name__
+        _collected[-1].files[os.path.abspath(path)] = type(callback).__name__
+
+
+def note_trial_loss(description: str) -> None:
+    """Tell the search by which loss the running trial is to be ranked."""
+    _collected[-1].loss = description

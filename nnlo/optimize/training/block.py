@@ -17,7 +17,7 @@ from nnlo.logs import SearchWarnings
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, PackedWeights, TrialAssignment, TrialOutcome
 from nnlo.optimize.trial import Metrics
 from nnlo.runtime.scoped import collect_afterwards
-from nnlo.runtime.trial_scope import collect_trial_files
+from nnlo.runtime.trial_scope import collect_trial_notes
 from nnlo.storage.blob_channel import BlobChannel
 
 DISPATCHER = 0
@@ -135,10 +135,10 @@ class TrialTrainer(ABC):
     async def run_trial(
         self, group: Transport, assignment: TrialAssignment, link: DispatcherLink | None
     ) -> tuple[TrialOutcome | None, WeightsSerializer | None]:
-        """Call `train`, and add the files of the trial's callbacks to its outcome."""
-        with collect_trial_files() as files:
+        """Call `train`, and add the trial's notes to its outcome."""
+        with collect_trial_notes() as notes:
             outcome, weights = await self.train(group, assignment, link)
-        return outcome and replace(outcome, files=files), weights
+        return outcome and replace(outcome, files=notes.files, loss=notes.loss), weights
 
     async def drop_lost_ranks(self, group: Transport) -> None:  # noqa: B027
         """Called before each trial, to continue without ranks that have died."""

@@ -36,24 +36,23 @@ def check_objectives(objectives: FigureOfMerit, names: SearchedNames, compiled_l
         if objective.is_of_model:
             continue
         if _is_weighted(objective.name, names, is_compiled=bool(compiled_losses)):
-            metric = "one of compile()" if compiled_losses else "--metrics auc --figure-of-merit val_auc"
-            fix = f"rank by a metric that they leave alone, such as {metric}"
+            metric = "one of compile()" if compiled_losses else "val_auc, with auc in --metrics"
+            fix = f"give {objective.flag} a metric that they leave alone, such as {metric}"
             raise OptionsError(f"the searched class_weights weigh {objective.name} differently in each trial: {fix}")
         if objective.name not in LOSSES:
             continue
         if name := next(_find_names_of_loss(objective.name, names), None):
-            raise OptionsError(explain_refusal(objective, f"the searched {name} changes the loss"))
+            raise OptionsError(_explain_refusal(objective, f"the searched {name} changes the loss"))
         if len(compiled_losses) > 1 and _uses_compiled_loss(objective.name, names):
             first, second, *_ = compiled_losses
-            raise OptionsError(explain_refusal(objective, f"the model is compiled with {first} or {second}"))
+            raise OptionsError(_explain_refusal(objective, f"the model is compiled with {first} or {second}"))
 
 
-def explain_refusal(objective: FigureOfMerit, cause: str) -> str:
+def _explain_refusal(objective: FigureOfMerit, cause: str) -> str:
     """The message for an `objective` that is a loss, and that differs between trials because of `cause`."""
-    keyword = objective.flag.removeprefix("--").replace("-", "_")
     return (
         f"{cause}, so {objective.name} cannot compare the trials: name a metric such as val_acc or val_mse with "
-        f"{objective.flag} ({keyword}= in Python), and measure it with --metrics"
+        f"{objective.flag}, and measure it with --metrics"
     )
 
 

@@ -12,8 +12,8 @@ from torch.nn.functional import cross_entropy
 
 import nnlo
 from nnlo.drivers import OptimizationDriver
-from nnlo.errors import OptionsError
-from nnlo.optimize import config
+from nnlo.errors import OptionsError, TrainingError
+from nnlo.optimize import config, optimize
 from tests.support.experiments import drive
 from tests.support.search_calls import TRAIN, VAL, build, column
 
@@ -94,6 +94,24 @@ def test_a_stored_search_that_ranks_by_such_a_loss_goes_on(tmp_path):
     with patch.object(config.LOG, "warning") as warning:
         assert column(search(build, SMOOTHING, **options), "status") == ["done", "done"]
     assert "its winner cannot be trusted" in warning.call_args_list[0].args[0]
+
+
+class Network(nnlo.ModelBuilder):
+    def build_model(self):
+        return build()
+
+
+def build_manager(comm, parameters, **options):
+    loss = nn.CrossEntropyLoss(label_smoothing=parameters.get("label_smoothing", 0.1))
+    algo = nnlo.Algo("sgd", lr=parameters.get("lr", 0.1), loss=loss, metrics=["acc"])
+    return nnlo.MPIManager(comm, TRAIN, algo, Network(comm), 1, None, None, val_data=VAL, output=None, **options)
+
+
+def test_managers_with_different_losses_end_a_search_that_ranks_by_the_loss():
+    with pytest.raises(TrainingError, match=r"label_smoothing=0.0, and another .*=0.3.* name a metric"):
+        optimize(None, build_manager, SMOOTHING, searcher="grid")
+    assert len(optimize(None, build_manager, SMOOTHING, searcher="grid", figure="val_acc").trials) == 2
+    assert len(optimize(None, build_manager, {"lr": (0.1, 0.2)}, searcher="grid", points=11).trials) == 11
 
 
 @pytest.mark.slow
