@@ -85,8 +85,8 @@ def check_loss_inputs(result: StepResult, loss: Loss) -> None:
         _check_loss(loss, map_tensors(result.loss_input, Tensor.detach), y)
 
 
-def check_metric_inputs(result: StepResult, loss: Loss, metrics: Sequence[Metric]) -> None:
-    """The second half of `check_result`."""
+def check_metric_inputs(result: StepResult, loss: Loss, metrics: Sequence[Metric], validates: bool = False) -> None:
+    """The second half of `check_result`. If the step `validates`, a function may need more samples than it has."""
     output = map_tensors(result.output, Tensor.detach)
     y = result.labels
     if metrics and (output is None or y is None):
@@ -101,6 +101,9 @@ def check_metric_inputs(result: StepResult, loss: Loss, metrics: Sequence[Metric
             fix = metric.advise(output)
             if isinstance(metric, CustomMetric):
                 _check_broadcasting(subject, metric.function, output, y)
+                if validates:
+                    continue
+                fix = f"if it needs more samples than a batch has, give nnlo.model.WholeSetMetric(function); else {fix}"
             else:
                 _require_tensors(subject, output, y)
                 scores, labels, _ = metric.align(output, y)

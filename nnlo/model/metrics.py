@@ -15,6 +15,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
+from nnlo.model.batch_step import BatchWeight
 from nnlo.model.labels import (
     AccuracyLabels,
     ClassLabels,
@@ -32,6 +33,7 @@ from nnlo.model.labels import (
 from nnlo.model.losses import Loss
 from nnlo.model.scores import scikit_learn
 from nnlo.model.scores.class_scores import F1, Auc, MeanScore, ScoreByLabels
+from nnlo.model.scores.function_score import FunctionScore
 from nnlo.model.scores.tokens import Aligned, TokenLayout
 from nnlo.model.scores.whole_set import UnpaddedMetric, WholeSetMetric, set_default_padding
 from nnlo.model.user_code import check_name, load_object, user_code
@@ -124,7 +126,13 @@ class Metric:
 
 
 class CustomMetric(Metric):
-    """A user's function: (all outputs, all labels) -> number or scalar tensor, the mean over the samples."""
+    """A user's function: (all outputs, all labels) -> number or scalar tensor.
+
+    Training has its mean over batches, and validation its value for the whole data set.
+    """
+
+    def for_validation(self) -> Metric:
+        return FunctionMetric(**vars(self))
 
     def __call__(self, output: Tensors, target: Tensors) -> Tensor:
         with EndForks():
@@ -134,7 +142,7 @@ class CustomMetric(Metric):
 
 
 class RegressionMetric(CustomMetric):
-    """A metric of scikit-learn for regression. Training has its mean over batches, and validation its exact value."""
+    """A metric of scikit-learn for regression, for which a validation keeps all outputs."""
 
     def for_validation(self) -> Metric:
         return replace(_wrap(self.name, UnpaddedMetric(self.function)), mode=self.mode)
@@ -185,9 +193,22 @@ class ObjectMetric(DatasetMetric):
                 if hasattr(module, "distributed_available_fn"):  # torchmetrics would wait for ranks that never compute
                     vars(module)["distributed_available_fn"] = lambda: False
         if isinstance(accumulator, WholeSetMetric):
-            set_default_padding(accumulator, getattr(loss.function, "ignore_index", loss.step.ignored_label))
+            set_default_padding(accumulator, _find_ignored_label(loss))
         accumulator.reset()
         return accumulator
+
+
+class FunctionMetric(ObjectMetric):
+    """A `CustomMetric` in a validation."""
+
+    def make_accumulator(self, device: torch.device, loss: Loss) -> Any:
+        counts_tokens = loss.step.weight in (BatchWeight.TOKENS, BatchWeight.NEXT_TOKENS)
+        return FunctionScore(self.name, self.function, device, _find_ignored_label(loss), counts_tokens)
+
+
+def _find_ignored_label(loss: Loss) -> int:
+    is_users = loss.labels is None  # a named loss has an `ignore_index` that no label can have
+    return getattr(loss.function, "ignore_index", loss.step.ignored_label) if is_users else loss.step.ignored_label
 
 
 class _UncheckedLabels:

@@ -91,12 +91,6 @@ def warn_of_metrics(job: Job, training: Sequence[StepFacts], validation: Sequenc
     """Warn of metrics whose values may not be those that the user expects."""
     if training or validation:
         _warn_of_unseen_pairing(job, [*training, *validation])
-    for name in validation[0].batch_dependent if validation else ():
-        LOG.warning(
-            "metric '%s' is averaged over batches, but is not a mean over samples: for its value on the whole "
-            "validation set, give nnlo.model.WholeSetMetric(function)",
-            name,
-        )
 
 
 def _adapt_to_all(job: Job, training: Sequence[StepFacts], validation: Sequence[StepFacts]) -> Job:

@@ -37,13 +37,12 @@ from nnlo.model.inspect.cross_entropies import TargetRecorder
 from nnlo.model.inspect.state import SavedState, find_state_changes
 from nnlo.model.inspect.trial_modes import differentiable_rnns
 from nnlo.model.manual.trial import TrialStep
-from nnlo.model.metrics import CustomMetric, batch_metrics, make_lenient, read_as_tokens
+from nnlo.model.metrics import batch_metrics, make_lenient, read_as_tokens
 from nnlo.model.own_loss import find_label_name, find_loss_weight, may_give_loss
 from nnlo.model.replica import batch_on_device, try_on_device
 from nnlo.model.scores.pairing import Pairing, read_label_use
 from nnlo.model.scores.threshold import is_told_by_loss, observe_threshold, refuse_unused_kind
 from nnlo.model.scores.tokens import TokenLayout, find_class_axis
-from nnlo.model.scores.whole_set import depends_on_batches
 from nnlo.model.step import eval_mode, in_mode
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.flat import StateChanges, is_all_finite
@@ -73,7 +72,6 @@ class StepFacts:
         unscored_label: The label that metrics leave out then, since the loss does.
         pairing: Which output the loss compares with which label.
         is_pairing_seen: False if the batch has not shown that.
-        batch_dependent: The names of metric functions that turned out not to be means over samples in validation.
         gives_loss: Whether the step or the model computes the loss, in place of the job's loss function.
         output_bytes: The size of a sample's output; None unless the rows of output and labels are the samples.
         has_single_value: Whether the output for several samples has a tensor of the shape (1,).
@@ -100,7 +98,6 @@ class StepFacts:
     unscored_label: int = IGNORED_LABEL
     pairing: Pairing = Pairing.SAME
     is_pairing_seen: bool = False
-    batch_dependent: Collection[str] = ()
     gives_loss: bool = False
     output_bytes: float | None = None
     has_single_value: bool = False
@@ -352,8 +349,7 @@ def inspect_validation(
     facts = _read_result(job, module, loss, result, recorder, batch, validates=True)
     facts = _check_loss_for_tokens(job, facts, loss, result, recorder)
     metrics = adapt_to_facts(job, facts).metrics
-    check_metric_inputs(result, loss, metrics)
-    facts = replace(facts, batch_dependent=_list_batch_dependent(metrics, result))
+    check_metric_inputs(result, loss, metrics, validates=True)
     return replace(facts, needs_threshold=_needs_threshold(loss, metrics, result))
 
 
@@ -430,11 +426,6 @@ def _with_threshold(facts: StepFacts, state: SavedState, loss: Loss, batch: Batc
                 return run_step(module, *batch_on_device(batch, module), loss, validates)
 
     return replace(facts, threshold=observe_threshold(module, loss, run)) if facts.needs_threshold else facts
-
-
-def _list_batch_dependent(metrics: Collection[Metric], result: StepResult) -> list[str]:
-    averaged = [metric for metric in metrics if isinstance(metric.for_validation(), CustomMetric)]
-    return [metric.name for metric in averaged if depends_on_batches(metric.function, result.output, result.labels)]
 
 
 def _unadapted_loss(job: Job, state: SavedState, sample: ProbeBatch, label_name: str | None = None) -> Loss:

@@ -77,7 +77,7 @@ class SklearnScore(ClassScore):
         if not (self._takes_probabilities or parameters & {"y_pred", "labels_pred", "y2"}):
             raise OptionsError(
                 f"metric '{plain.__name__}' takes neither classes nor probabilities: call it in a function of "
-                "(output, labels), and give nnlo.model.WholeSetMetric(function)"
+                "(output, labels)"
             )
 
     def _add(self, scores: Tensor, predicted: Tensor, truth: Tensor, weights: Tensor) -> None:

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-import math
-import warnings
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any
 
 import torch
@@ -18,8 +15,8 @@ from nnlo.model.labels import Tensors, first_tensor, with_output_first
 class WholeSetMetric:
     """Calls `function(output, labels)` once for each validation, with all samples, as tensors on the CPU.
 
-    A function that is not a mean over samples, such as a correlation or a tagger's F1, needs this class: its mean over
-    batches depends on their size. Of several outputs, the function gets the first. All samples are kept in memory.
+    Unlike a plain function in `metrics=`, the function is never called with a batch, not in training either, and
+    all samples are kept in memory, however large they are. Of several outputs, the function gets the first.
 
     Batches of unequal length are padded at the end: the outputs with 0, and the labels with the ignored label, which
     the function has to leave out.
@@ -60,7 +57,7 @@ class WholeSetMetric:
     def compute(self) -> Any:
         """The function's value for all batches since `reset`."""
         padding = IGNORED_LABEL if self._padding_label is None else self._padding_label
-        return with_output_first(self.function)(_join(self._outputs, 0), _join(self._labels, padding))
+        return with_output_first(self.function)(join_padded(self._outputs, 0), join_padded(self._labels, padding))
 
 
 def set_default_padding(metric: WholeSetMetric, label: int) -> None:
@@ -76,23 +73,14 @@ class UnpaddedMetric(WholeSetMetric):
         return self.function(torch.cat(self._outputs), torch.cat(self._labels))
 
 
-def _join(batches: list[Tensor], padding: int) -> Tensor:
+def join_padded(batches: list[Tensor], padding: int) -> Tensor:
     """The batches as one tensor, in which each further axis has its largest size."""
     shapes = {batch.shape[1:] for batch in batches}
     if len(shapes) < 2 or len(set(map(len, shapes))) > 1:
         return torch.cat(batches)
     dtype = batches[0].dtype if batches[0].is_signed() or not padding else torch.int64
     sizes = map(max, zip(*shapes, strict=True))
-    joined = torch.full((sum(map(len, batches)), *sizes), padding, dtype=dtype, device="cpu")
+    joined = torch.full((sum(map(len, batches)), *sizes), padding, dtype=dtype, device=batches[0].device)
     for rows, batch in zip(torch.split(joined, list(map(len, batches))), batches, strict=True):
         rows[tuple(map(slice, batch.shape))] = batch
     return joined
-
-
-def depends_on_batches(function: Callable[..., Any], output: Any, labels: Any) -> bool:
-    """Whether a small batch shows that a function of (output, labels) is no mean over the samples."""
-    with suppress(Exception), warnings.catch_warnings(action="ignore"):  # a function may need whole batches
-        halves = zip(output.detach().chunk(2), labels.chunk(2), strict=True)
-        mean = sum(float(function(*half)) * len(half[1]) for half in halves) / len(labels)
-        return not math.isclose(mean, float(function(output.detach(), labels)), rel_tol=1e-2, abs_tol=1e-6)
-    return False

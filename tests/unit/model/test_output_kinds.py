@@ -161,12 +161,6 @@ def test_functions_for_a_regression_of_integers():
     assert entry["val_r2"] == pytest.approx(sk.r2_score(counts, X))
 
 
-def test_only_a_function_that_is_no_mean_gets_a_warning(caplog):
-    metrics = {"r2": lambda output, labels: sk.r2_score(labels, output), "l1": F.l1_loss, "exact": sk.r2_score}
-    measure(make_model(3), VALUES, loss="mse", metrics=metrics)
-    assert [text.split()[1] for text in caplog.messages if "WholeSetMetric" in text] == ["'r2'"]
-
-
 @pytest.mark.parametrize(
     ("metric", "message"),
     [

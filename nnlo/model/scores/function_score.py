@@ -1,0 +1,182 @@
+"""Gives the value of a user's metric function for a whole data set, and keeps the outputs only if that is needed.
+
+A mean adds up to the same total however the samples are grouped. So each batch is scored twice: as it is, and in two
+parts, one of which is joined with a few samples of the first batch. If the totals agree for every batch of a pass, the
+result is the mean over the batches. Otherwise the function is called once, with all samples. Each pass decides anew.
+
+Totals may agree by chance, and always do while a function gives one value, as a Dice score does before a rare class
+appears. So a mean needs `_LEAST_EVIDENCE` agreements between unequal values. Any batch may be the first to show that
+the function is no mean, so outputs are kept until there is that evidence, and `_TRIAL_BYTES` of them have agreed.
+Outputs that are still kept at the end must also agree in batches that mix samples from all over the pass. A function
+that turns out to be no mean after the outputs were dropped is refused.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+import torch
+from numpy.typing import NDArray
+
+from nnlo.errors import OptionsError, describe_with_location
+from nnlo.model.labels import Tensors
+from nnlo.model.scores.batch_rows import BatchRows, join_rows
+from nnlo.tensors.placement import HOST
+from nnlo.tensors.structure import list_arrays
+
+#: The bytes of outputs and labels that are kept of a function that looks like a mean, and of any other function.
+_TRIAL_BYTES = 32 << 20
+_MOST_BYTES = 1 << 30
+#: The share of the largest value by which rounding may change a mean; ten times this once the outputs are dropped.
+_TOLERANCE = 1e-5
+_LEAST_EVIDENCE = 6
+#: The shares at which a batch is cut; once there is enough evidence, only at the first.
+_CUTS = (1 / 2, 1 / 5, 2 / 3)
+#: Those mixed batches have about this many samples, if the batches of the pass have fewer.
+_LEAST_MIXED = 8
+_WRITE_OBJECT = "give an object with update(output, labels), compute() and reset() that keeps sums, as in torchmetrics"
+_KEEP_ALL = f"{_WRITE_OBJECT}; or, to keep all outputs in memory, nnlo.model.WholeSetMetric(function)"
+
+
+class FunctionScore:
+    """The value of `function(output, labels)` for all batches of one pass.
+
+    A mean may be over the samples, over the labels that are not ignored, or over such labels after a sample's first,
+    as for a language model. Arrays in this class have an entry for each of these three kinds.
+
+    Args:
+        name: The metric's name.
+        function: Returns one number.
+        device: Where the function computes.
+        ignored_label: The label that the loss ignores.
+        counts_tokens: Whether the loss is a mean over tokens. That decides if the function fits several kinds of mean.
+    """
+
+    def __init__(
+        self, name: str, function: Callable[..., Any], device: torch.device, ignored_label: int, counts_tokens: bool
+    ) -> None:
+        self._name = name
+        self._function = function
+        self._device = device
+        self._ignored_label = ignored_label
+        self._preference = [1, 2, 0] if counts_tokens else [0, 1, 2]
+        self._reference: BatchRows | None = None
+        self._kept: list[BatchRows] | None = []
+        self._bytes = 0
+        self._is_mean = np.ones(3, dtype=bool)
+        self._totals = np.zeros(3)
+        self._weights = np.zeros(3)
+        self._largest = 0.0
+        self._evidence = 0
+
+    def update(self, output: Any, labels: Tensors) -> None:
+        """Add a batch. Raises OptionsError if the function needs all outputs, and they are too large to keep."""
+        batch = BatchRows.of(output, labels, self._reference)
+        if not len(batch):
+            return
+        if list_arrays(batch.form) or (self._reference and self._reference.axes != batch.axes):
+            raise self._make_error("gets outputs or labels that are not tensors with an axis of samples", _WRITE_OBJECT)
+        if self._reference is None:
+            few = batch.take(slice(max(1, len(batch) // 4)))
+            # Twice, since the median of two samples, for one, is also their mean.
+            self._reference = join_rows([few, few]) if len(few) == 1 else few.copy_to(self._device)
+        if self._is_mean.any():
+            self._add_to_means(batch, self._reference)
+        self._bytes += sum(tensor.nbytes for tensor in batch.tensors)
+        if self._is_mean.any() and self._bytes > (_TRIAL_BYTES if self._has_evidence else _MOST_BYTES):
+            self._kept = None
+        elif self._kept is None:
+            raise self._make_error("is no mean over samples, which only a late batch has shown", _KEEP_ALL)
+        elif self._bytes > _MOST_BYTES:
+            raise self._make_error(f"is no mean over samples, and needs over {_MOST_BYTES >> 20} MiB", _KEEP_ALL)
+        else:
+            self._kept.append(batch.copy_to(HOST))
+
+    def compute(self) -> Any:
+        """The value for all batches. Raises OptionsError if they have to be joined, and cannot be."""
+        kinds = [kind for kind in self._preference if self._is_mean[kind] and self._weights[kind]]
+        means = [float(self._totals[kind] / self._weights[kind]) for kind in kinds]
+        is_mean = means and self._has_evidence and all(math.isclose(mean, means[0]) for mean in means)
+        whole = self._join(self._kept) if self._kept else None
+        if whole and not (is_mean and self._agrees_when_mixed(whole, kinds[0])):
+            try:
+                return self._function(*whole.copy_to(self._device).as_arguments())
+            except Exception as error:
+                fault = f"fails on the outputs of all batches ({describe_with_location(error)})"
+                raise self._make_error(fault, f"correct it, or {_WRITE_OBJECT}") from None
+        if self._kept and not means:
+            fix = f"let it skip the label {self._ignored_label}, or {_WRITE_OBJECT}"
+            raise self._make_error("is no mean over samples, and would count the padding of shorter batches", fix)
+        return means[0] if means else math.nan
+
+    @property
+    def _has_evidence(self) -> bool:
+        return self._evidence >= _LEAST_EVIDENCE
+
+    def _add_to_means(self, batch: BatchRows, reference: BatchRows) -> None:
+        """Add the batch's value, and strike out each kind of mean whose total changes if the samples are regrouped."""
+        value = self._try_function(batch)
+        self._totals += self._compute_total(batch, value)
+        self._weights += self._weigh(batch)
+        if math.isnan(value) and any(tensor.isnan().any() for tensor in batch.tensors):
+            return  # a model that has diverged says nothing about the function
+        if batch.shapes != reference.shapes:
+            batch, reference = batch.crop_to(reference), reference.crop_to(batch)
+            value = self._try_function(batch)
+        reference_value = self._try_function(reference)
+        total = self._compute_total(batch, value) + self._compute_total(reference, reference_value)
+        tolerance = _TOLERANCE * (10 if self._kept is None else 1) * (self._weigh(batch) + self._weigh(reference))
+        for cut in {math.ceil(share * len(batch)) for share in (_CUTS[:1] if self._has_evidence else _CUTS)}:
+            groups = [join_rows([reference, batch.take(slice(cut))]), batch.take(slice(cut, None))]
+            values = [self._try_function(group) for group in groups if len(group)]
+            regrouped = sum(map(self._compute_total, groups, values))
+            seen = set(filter(math.isfinite, [value, reference_value, *values]))
+            self._largest = max([self._largest, *map(abs, seen)])
+            self._is_mean &= abs(total - regrouped) <= tolerance * self._largest
+            self._evidence += max(seen, default=0) - min(seen, default=0) > _TOLERANCE * self._largest
+
+    def _agrees_when_mixed(self, whole: BatchRows, kind: int) -> bool:
+        """Whether batches that take every n-th sample of the pass add up to the same total."""
+        assert self._kept
+        count = math.ceil(len(whole) / max(len(self._kept[0]), _LEAST_MIXED))
+        groups = (whole.take(slice(first, None, count)) for first in range(count))
+        total = sum(self._compute_total(group, self._try_function(group))[kind] for group in groups)
+        return bool(abs(total - self._totals[kind]) <= _TOLERANCE * self._largest * self._weights[kind])
+
+    def _compute_total(self, rows: BatchRows, value: float) -> NDArray[np.float64]:
+        """A value times the weight of its samples. Without weight, the value does not count, even if it is NaN."""
+        weights = self._weigh(rows)
+        return np.where(weights > 0, weights * (value if math.isfinite(value) else math.nan), 0.0)
+
+    def _weigh(self, rows: BatchRows) -> NDArray[np.float64]:
+        labels = rows.labels
+        counted = (labels if labels.is_signed() else labels.long()).reshape(len(rows), -1) != self._ignored_label
+        count = int(counted.count_nonzero())
+        later = count - int(counted[:, 0].count_nonzero()) if counted.shape[1] > 1 else count
+        return np.array([len(rows), count, later], dtype=np.float64)
+
+    def _try_function(self, rows: BatchRows) -> float:
+        """The value for some samples; NaN if there is none, as for an AUC of one class. `compute` reports errors."""
+        with suppress(Exception):
+            return float(self._function(*rows.copy_to(self._device).as_arguments()))
+        return math.nan
+
+    def _join(self, batches: list[BatchRows]) -> BatchRows | None:
+        """All samples; None if they differ in length, and padding changes the value of a batch."""
+        if all(batch.shapes == batches[0].shapes for batch in batches):
+            return join_rows(batches)
+        values = list(map(self._try_function, batches))
+        ends = np.cumsum(list(map(len, batches))).tolist()
+        for padding in (self._ignored_label, 0):
+            whole = join_rows(batches, padding)
+            padded = [self._try_function(whole.take(rows)) for rows in map(slice, [0, *ends], ends)]
+            if np.allclose(padded, values, rtol=_TOLERANCE, atol=0, equal_nan=True):
+                return whole
+        return None
+
+    def _make_error(self, fault: str, fix: str) -> OptionsError:
+        return OptionsError(f"metric '{self._name}' {fault}: {fix}")
