@@ -43,6 +43,14 @@ def test_preempted_run_has_the_state_of_its_optimizer_its_schedule_and_its_rules
     assert_close(v0_14_0.fit(name, **RELEASED_DEFAULTS.get(name, {}))["result"], expected["result"])
 
 
+def test_run_with_a_split_keeps_its_rows_if_the_files_come_in_another_order(monkeypatch):
+    expected = unpack_run(FOLDER, "fits", "train_split_of_files")
+    monkeypatch.setattr(v0_14_0, "TRAIN_FILES", list(v0_14_0.TRAIN_FILES)[::-1])
+    found = v0_14_0.fit("train_split_of_files")
+    assert "0" in expected["trained"]
+    assert [count == "0" for count in found["trained"]] == [count == "0" for count in expected["trained"]]
+
+
 @pytest.mark.parametrize("name", COUNTING)
 def test_run_whose_scheduler_counted_updates_keeps_its_schedule_and_its_optimizer(name):
     """Its steps wait for no worker, so the weights are only close to those of the release."""

@@ -99,7 +99,7 @@ def find_resplit_files(earlier: Sequence[FileEntry], current: Sequence[FileEntry
     resplit = []
     for old in earlier:
         same = [entry for entry in catalog.find_similar(old) if _is_same_file(old, entry)]
-        validated = [entry for entry in same if entry["held_out"] and _has_common_class(old, entry)]
+        validated = [entry for entry in same if entry["held_out"] and has_common_class(old, entry)]
         is_split_alike = any(old["held_out"] == entry["held_out"] for entry in validated)  # a file may have copies
         if old["trained"] and validated and not is_split_alike:
             resplit.append((old, validated[0]))
@@ -150,7 +150,8 @@ def _identify_files(job: Job, data: Data, index: SampleIndex, most_read: int) ->
     return entries
 
 
-def _has_common_class(first: FileEntry, second: FileEntry) -> bool:
+def has_common_class(first: FileEntry, second: FileEntry) -> bool:
+    """Whether the option `classes` of two entries may select the same sample."""
     if not (first["classes"] and second["classes"]):
         return True
     return not set(parse_classes(first["classes"])).isdisjoint(parse_classes(second["classes"]))

@@ -2,7 +2,8 @@
 
 A job takes the split of its weights over (`keep_split`), and then holds out the same rows of the files that it
 recognizes. Where that is not possible, as for a file that was trained on whole, `refuse_trained_rows` ends the job.
-Arrays are recognized by their first rows, files by their first rows or their paths, and a `Dataset` by its length.
+Arrays are recognized by their first rows, files by their first rows or their paths, and a `Dataset` by its length or
+its first sample.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from nnlo.comm.agreement import run_and_broadcast
 from nnlo.comm.base import Transport
 from nnlo.data.fold import Fold
 from nnlo.errors import OptionsError
-from nnlo.manager.evaluation.split_files import FileEntry, digest, find_resplit_files, has_same
+from nnlo.manager.evaluation.split_files import FileEntry, digest, find_resplit_files, has_common_class, has_same
 from nnlo.migrations.held_out import upgrade_split
 from nnlo.storage.provenance import DataFingerprint, Provenance, has_other_samples
 from nnlo.training.job import Job
@@ -58,6 +59,18 @@ def refuse_trained_rows(
     if certain or (resplit and _has_same_samples(earlier, fingerprints, default=bool(resplit[0][0]["held_out"]))):
         old, new = (certain or resplit)[0]
         raise _make_error(job, old, _advise(old, new))
+    if not (earlier["is_of_files"] or job.train_files) and files:
+        old, new = earlier["files"][0], files[0]
+        if old["name"] != new["name"] and has_common_class(old, new) and _begins_alike(earlier, fingerprints):
+            raise _make_error(job, old, _advise(old, new))
+
+
+def _begins_alike(earlier: Provenance, fingerprints: Iterable[DataFingerprint]) -> bool:
+    """Whether a `Dataset` has the first sample of the last training's, as it does if it has only grown or shrunk."""
+    saved = earlier["data"]
+    if not saved or None in saved[0] or saved[0] in saved[1:]:  # a random or a blank sample proves nothing
+        return False
+    return any(current and current[0] == saved[0] for current in fingerprints)
 
 
 def _has_same_samples(earlier: Provenance, fingerprints: Iterable[DataFingerprint], default: bool) -> bool:

@@ -8,6 +8,7 @@ import pytest
 
 import nnlo
 from nnlo.drivers.TrainingDriver import train
+from nnlo.errors import OptionsError
 from nnlo.keras.stored_layers import find_changed_layer
 
 keras = pytest.importorskip("keras")

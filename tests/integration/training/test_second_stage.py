@@ -92,6 +92,9 @@ def test_a_dataset_keeps_its_rows(kind):
     assert fit(data, weights=find_weights(), train_split=0.8, seed=4) == first
     with pytest.raises(OptionsError, match=r"give train_split=0\.8"):
         fit(data, weights=find_weights(), train_split=0.6)
+    with pytest.raises(OptionsError, match="the 50 rows of that training"):
+        fit(kind(make_rows(0, count=70)), weights=find_weights(), **SPLIT)
+    assert fit(kind(make_rows(1, count=70)), weights=find_weights(), **SPLIT)[1]
 
 
 def test_a_later_fit_of_the_model_keeps_the_rows():
