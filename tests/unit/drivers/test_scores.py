@@ -17,6 +17,7 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.keras.backend import import_keras
 from nnlo.model.weight_files import load_weights
 from tests.support.driving import COMMON, prepare_folder, refusal, run_driver, write_h5
+from tests.support.hdf5 import copy_file
 from tests.support.jobs import labelled
 
 X, Y = labelled(60)
@@ -232,7 +233,7 @@ def test_a_scheduler_without_state_dict_may_be_left_out():
 def test_an_evaluation_keeps_its_default_loss_and_names_that_of_the_training(loss, flags, warns, capsys):
     write_h5("hot.h5", features=X, labels=np.eye(4, dtype="f4")[Y])
     Path("train.list").write_text("hot.h5\n")
-    run_driver("--loss", loss, "--val-data", "hot.h5", "--epochs", "1")
+    run_driver("--loss", loss, "--val-data", copy_file("hot.h5"), "--epochs", "1")
     scores = evaluate("mlp_t_weights.pt", "--val-data", "test.h5", *flags)
     assert {"loss": scores["val_loss"], "acc": scores["val_acc"]} == score_plainly(load_model("mlp_t_weights.pt"))
     assert (f"give --loss {loss}" in capsys.readouterr().err) == warns
