@@ -132,6 +132,7 @@ class MPIManager(LegacyAttributes):
         schedule: The learning rate schedule: a name, a `nnlo.optim.Schedule`, or a function from epoch to factor.
         scheduler: A function from the optimizer to one of torch's learning rate schedulers.
         scheduler_interval: When the scheduler steps: after each "epoch", or after each "step" of the centre weights.
+            By default, its class or length decides.
         ema: Validates and saves an exponential moving average of the weights, with this decay per step.
 
     Args: Validation and stopping
@@ -270,7 +271,7 @@ class MPIManager(LegacyAttributes):
         seed: int = TrainingArguments.seed,
         schedule: str | Schedule | ScheduleFunction | None = None,
         scheduler: SchedulerFunction | None = None,
-        scheduler_interval: str = ScheduleArguments.scheduler_interval,
+        scheduler_interval: str | None = ScheduleArguments.scheduler_interval,
         ema: float | None = None,
         output: str | Path | None = _DEFAULT_OUTPUT,
         trial_name: str | None = None,

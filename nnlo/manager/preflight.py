@@ -63,7 +63,7 @@ from nnlo.manager.setup.probe import (
     repeat_samples,
 )
 from nnlo.manager.setup.scale import fit_scale, warn_of_few_batches
-from nnlo.manager.setup.schedulers import adopt_schedulers
+from nnlo.manager.setup.schedulers import adopt_schedulers, settle_intervals
 from nnlo.manager.setup.step_kinds import plan_shared_weights, plan_steps
 from nnlo.manager.setup.whole import apply_whole, follow_data, watch_batch_axis
 from nnlo.manager.validation_data import plan_validation_data
@@ -165,6 +165,7 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
     with report_if_slow(transport, job, CONNECTING):
         agreement = replace(agreement, job=job)
         job, context = await build_rank(transport, agreement, module, train_data, val_data, place, loan)
+    job = await settle_intervals(transport, job, context)
     for trainer in list_stand_ins(module):
         trainer.count_steps = partial(count_optimizer_steps, job, train_data.locator)
         trainer.step = job.loss.step
@@ -414,7 +415,7 @@ async def _with_shared_store(context: RankContext, job: Job) -> RankContext:
     group = context.exchange_group
     plan = context.plan
     layout = context.layout
-    gains = job.config.scheduler_interval == "epoch"  # else the master has to see every step anyway
+    gains = job.config.scheduler_interval != "step"  # else the master has to see every step anyway
     if group is None or not (plan.is_in_place or (gains and _can_use_shared_store(group, job, plan))):
         return context
     optimizer_bytes = 0

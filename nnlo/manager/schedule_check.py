@@ -11,6 +11,7 @@ from nnlo.algos import Pattern
 from nnlo.data.plan import TrainingDataPlan
 from nnlo.data.scheduler import UNBOUNDED
 from nnlo.logs import LOG
+from nnlo.optim.scheduler_interval import RunLength
 from nnlo.optim.scheduler_length import SchedulerLength
 from nnlo.text.formatting import pluralize
 from nnlo.training.job import Job
@@ -92,6 +93,14 @@ def _count_steps(job: Job, data: TrainingDataPlan, step_batches: int) -> tuple[i
         return math.ceil(job.rounds * job.round_batches / step_batches), 0
     has_remainder = data.batches > step_batches and data.batches % step_batches
     return job.epochs * _divide_epoch(job, data, step_batches), job.epochs if has_remainder else 0
+
+
+def measure_run(job: Job, data: TrainingDataPlan) -> RunLength:
+    """The length of the run, to compare with that of a scheduler."""
+    job = job.with_rounds_in_epochs(data.samples)
+    steps, rounding = _count_steps(job, data, job.round_batches)
+    has_own_length = job.rounds is not None or job.data.is_full_batch
+    return RunLength(job.epochs, steps, rounding, steps if has_own_length else job.epochs * data.batches)
 
 
 def check_scheduler(job: Job, data: TrainingDataPlan, length: SchedulerLength | None) -> None:

@@ -25,7 +25,7 @@ class SchedulerConfig:
 
     Attributes:
         scheduler: The scheduler.
-        interval: "epoch" or "step"; None leaves the choice to --scheduler-interval.
+        interval: "epoch" or "step"; None leaves the choice to --scheduler-interval, or else to the set-up.
         frequency: The number of intervals between two steps of the scheduler.
         monitor: The entry of the history that a plateau scheduler follows.
         reduce_on_plateau: Whether a scheduler of another class than torch's follows `monitor`.

@@ -37,6 +37,8 @@ ANY = "any"
 ORDER_SETTINGS = "order_settings"
 #: The key that names the order of a `PyDataset`, as "order" does for other data.
 SEEDED_BATCHES = "seeded_batches"
+#: The key of `Job.scheduler_intervals`. Runs without it have stepped by epoch, unless the user has said otherwise.
+SCHEDULER_INTERVALS = "scheduler_intervals"
 #: A fingerprint has these options for every mode, also for a custom mode that declares nothing.
 OPTIONS_OF_ALL_MODES = (*Easgd.must_agree, *Gem.must_agree)
 
@@ -109,6 +111,7 @@ def fingerprint(
         **({"scale": job.scale.recorded()} if job.scale else {}),
         **({EPOCH_SHARES: True} if data.locator.share else {}),
         **({ORDER_SETTINGS: data.order_settings} if data.order_settings else {}),
+        SCHEDULER_INTERVALS: list(map(list, job.scheduler_intervals)),
         **job.kind.describe_for_resume(job.topology.workers),
         "provenance": provenance,
     }

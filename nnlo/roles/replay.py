@@ -11,7 +11,7 @@ import torch
 from nnlo.comm.base import Channel
 from nnlo.errors import OptionsError, TrainingError
 from nnlo.logs import LOG
-from nnlo.resume.fingerprint import ORDER_SETTINGS, check_provenance
+from nnlo.resume.fingerprint import ORDER_SETTINGS, SCHEDULER_INTERVALS, check_provenance
 from nnlo.tensors.flat import Arena
 from nnlo.text.redaction import equal_but_for_secrets
 from nnlo.training.job import Job
@@ -142,8 +142,9 @@ def open_message_order(job: Job, settings: Mapping[str, Any]) -> MessageOrder:
     recorded = read_recorded_run(job.config.replay.replay)
     for name, value in {**settings, "scale": settings.get("scale")}.items():
         before = recorded.job_info.get(name)
-        # The job has taken over the record's order and its division of batches. Older records lack these keys.
-        if name not in ("provenance", ORDER_SETTINGS, "division") and not equal_but_for_secrets(before, value):
+        # The job has taken over the record's order, division of batches and intervals. Older records lack these keys.
+        is_taken_over = name in (ORDER_SETTINGS, "division") or (name == SCHEDULER_INTERVALS and before is None)
+        if name != "provenance" and not is_taken_over and not equal_but_for_secrets(before, value):
             raise OptionsError(f"{source}: {name} was {before} then and is {value} now: give the same value")
     check_provenance(source, recorded.job_info.get("provenance", {}), settings.get("provenance", {}))
     return ReplayOrder(recorded, source)

@@ -111,6 +111,7 @@ class Job:
     data_split: DataSplit | None
     seeds: JobSeeds
     scheduler: SchedulerFunction | None = None
+    scheduler_intervals: tuple[tuple[str, int | None, str], ...] = field(default=(), kw_only=True)
     rounds_in_epochs: float | None = None
     epoch_steps: int = field(default=1, kw_only=True)
     has_default_metrics: bool = False

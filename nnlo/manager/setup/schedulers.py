@@ -1,7 +1,9 @@
-"""Lets the job use the learning-rate schedulers that the user's optimizer function returns."""
+"""Finds the job's learning-rate schedulers, and settles whether each is stepped by epoch or by step."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -11,15 +13,26 @@ from torch.optim import Optimizer
 
 from nnlo.adapter import adapter_of
 from nnlo.combinations import SCHEDULER
+from nnlo.comm.agreement import run_and_broadcast
+from nnlo.comm.base import Transport
 from nnlo.errors import OptionsError
+from nnlo.logs import LOG
 from nnlo.manager.facts import check_facts
+from nnlo.manager.resume.take_over import earlier_fingerprint
+from nnlo.manager.schedule_check import measure_run
 from nnlo.optim import OptimizerSpec
 from nnlo.optim.module_optimizer import explain_creation
 from nnlo.optim.optimizer_set import as_list
 from nnlo.optim.scheduler_config import SchedulerConfig, split_schedulers
+from nnlo.optim.scheduler_interval import RunLength, UnclearInterval, describe_scheduler, find_interval, starts_at_zero
 from nnlo.optim.user_function import undo_changes
 from nnlo.optim.wrappers import named_optimizers
+from nnlo.resume.fingerprint import SCHEDULER_INTERVALS
+from nnlo.roles.context import RankContext
+from nnlo.roles.coordinator.idle_optimizer import IdleOptimizer
+from nnlo.roles.coordinator.schedulers import build_schedulers
 from nnlo.runtime.rng import isolated_rng
+from nnlo.text.formatting import pluralize
 from nnlo.torch_compat import mark_stepped
 from nnlo.training.job import Job
 
@@ -43,11 +56,86 @@ def adopt_schedulers(job: Job, module: nn.Module) -> Job:
         raise OptionsError(
             f"optimizer '{spec.name}' returns a scheduler: drop --lr, and set the learning rate in that function"
         )
-    interval = "step" if any(config.interval == "step" for config in configs) else "epoch"
-    if job.config.scheduler_interval == "step" and interval != "step":
+    if job.config.scheduler_interval == "step" and all(config.interval == "epoch" for config in configs):
         raise OptionsError(f"optimizer '{spec.name}' returns the interval 'epoch': drop --scheduler-interval step")
-    scheduler = partial(_create_schedulers, job, spec, module)
-    return replace(job, scheduler=scheduler, config=replace(job.config, scheduler_interval=interval))
+    return replace(job, scheduler=partial(_create_schedulers, job, spec, module))
+
+
+async def settle_intervals(transport: Transport, job: Job, context: RankContext) -> Job:
+    """Return the job with an interval for each scheduler. Its `scheduler_interval` is "step" if any scheduler's is.
+
+    Raises:
+        OptionsError: On every rank, if the user has to name the interval.
+    """
+    if job.scheduler is None:
+        return job
+    chosen = await run_and_broadcast(transport, partial(_choose_intervals, job, context))
+    interval = "step" if any(own == "step" for _, _, own in chosen) else "epoch"
+    config = replace(job.config, scheduler_interval=interval)
+    return replace(job, config=config, scheduler_intervals=tuple(map(tuple, chosen)))
+
+
+def _choose_intervals(job: Job, context: RankContext) -> list[list[Any]]:
+    """Build the schedulers on trial, and return the entries of `Job.scheduler_intervals`."""
+    run = measure_run(job, context.train_data)
+    earlier = earlier_fingerprint(job.config.checkpoints.source, job.config.replay.replay)
+    with isolated_rng(job.seed):
+        configs = build_schedulers(job, context, IdleOptimizer(job, context))
+        unstated = [config for config in configs if config.interval is None]
+        try:
+            for number, config in enumerate(configs):
+                config.interval = config.interval or _choose_interval(config, number, run, earlier)
+            for config in configs:
+                config.interval = config.interval or _check_ordinary(config, configs, unstated)
+        except UnclearInterval as reason:
+            length = f"{pluralize(run.epochs, 'epoch')} with {pluralize(run.steps, 'step')}"
+            raise OptionsError(
+                f"{reason}, and this run has {length}: say when to step the scheduler, with --scheduler-interval step "
+                "or --scheduler-interval epoch"
+            ) from None
+    for config in unstated:
+        if config.interval == "step":
+            LOG.info("%s is stepped after each update", type(config.scheduler).__name__)
+    return [[*describe_scheduler(config.scheduler), config.interval] for config in configs]
+
+
+def _choose_interval(
+    config: SchedulerConfig, number: int, run: RunLength, earlier: Mapping[str, Any] | None
+) -> str | None:
+    """The result of `find_interval`, except that a resumed or replayed run keeps the interval of the same scheduler.
+
+    `number` is the scheduler's place among those of the job, and `earlier` is the fingerprint of that run.
+    """
+    if config.is_plateau or config.frequency > 1:
+        return "epoch"
+    name, length = describe_scheduler(config.scheduler)
+    if earlier is not None and SCHEDULER_INTERVALS not in earlier:
+        with suppress(UnclearInterval):
+            if find_interval(config.scheduler, run) == "step":
+                LOG.warning(
+                    "%s counts steps, but goes on by epoch as in the saved run: give --scheduler-interval step", name
+                )
+        return "epoch"
+    saved = earlier[SCHEDULER_INTERVALS][number:] if earlier else []
+    if not saved or saved[0][0] != name:
+        return find_interval(config.scheduler, run)
+    _, saved_length, saved_interval = saved[0]
+    if saved_length != length:
+        with suppress(UnclearInterval):
+            return find_interval(config.scheduler, run) or str(saved_interval)
+    return str(saved_interval)
+
+
+def _check_ordinary(config: SchedulerConfig, configs: list[SchedulerConfig], unstated: list[SchedulerConfig]) -> str:
+    """Return "epoch" for a scheduler that says nothing of its interval. Raises UnclearInterval if that is doubtful."""
+    name = type(config.scheduler).__name__
+    optimizer = config.scheduler.optimizer
+    stepwise = [other for other in configs if other.interval == "step" and other.scheduler.optimizer is optimizer]
+    if any(other in unstated for other in stepwise):
+        raise UnclearInterval(f"{name} shares its optimizer with a scheduler that counts steps")
+    if not stepwise and starts_at_zero(config.scheduler):
+        raise UnclearInterval(f"{name} begins with the learning rate 0")
+    return "epoch"
 
 
 def _call_function(job: Job, spec: OptimizerSpec, module: nn.Module) -> tuple[list[Any], list[SchedulerConfig]]:

@@ -191,7 +191,6 @@ class Coordinator(ABC):
     async def run(self) -> None:
         """Train. Afterwards, `validation.model` holds the final weights, and `failure` any error that ended the run."""
         self.controller.log_monitors()
-        self.controller.warn_of_zero_rate()
         self.controller.publish()
         if self._restored and not self.job.kind.is_loop:  # whose first worker knows the rate
             self._announce_resume(self._restored)

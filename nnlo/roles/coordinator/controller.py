@@ -126,18 +126,6 @@ class TrainingController:
         if monitors and not isinstance(self._job.config.schedule, Plateau):
             LOG.info("ReduceLROnPlateau follows %s", " and ".join(monitors))
 
-    def warn_of_zero_rate(self) -> None:
-        """Warn if a new run's first epoch cannot train, as with a warm-up that counts steps but is stepped by epoch."""
-        intervals = {config.interval for config in self.schedulers}
-        has_several_steps = self._context.train_data.batches > 1 and not self._job.data.is_full_batch
-        if self._context.resuming or intervals != {"epoch"} or not has_several_steps:
-            return
-        if all(group.get("lr") == 0 for group in self.idle.optimizer.param_groups):
-            LOG.warning(
-                "the learning rate is 0 for the whole first epoch, since the scheduler is stepped once an epoch: if it "
-                "counts steps, give --scheduler-interval step"
-            )
-
     def _step_scheduler(self, config: SchedulerConfig, *value: float) -> None:
         try:
             config.end_interval(*value)

@@ -26,6 +26,8 @@ def build_schedulers(job: Job, context: RankContext, idle: IdleOptimizer) -> lis
         configs = [SchedulerConfig(built, job.config.scheduler_interval)]
     else:
         raise OptionsError("scheduler: the function must return an lr_scheduler for the optimizer that it is given")
+    for config, (_, _, interval) in zip(configs, job.scheduler_intervals, strict=False):
+        config.interval = interval
     for config in configs:
         config.monitor = _find_monitor(job, context, config) if config.is_plateau else None
     return configs

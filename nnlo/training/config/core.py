@@ -329,9 +329,9 @@ class ScheduleArguments(Options):
         "kept; steps never become synchronous)",
         choices=lambda: ("auto", "off"),
     )
-    scheduler_interval: str = option(
-        "epoch",
-        help="step the scheduler of the model file's get_scheduler() after each epoch, or after each update",
+    scheduler_interval: str | None = option(
+        None,
+        help="step the scheduler after each epoch, or after each update (default: as its class or length says)",
         choices=lambda: ("epoch", "step"),
     )
     ema: float | None = option(

@@ -149,10 +149,3 @@ def test_a_keras_schedule_goes_by_the_steps_of_its_optimizer(options, caplog):
     model.compile(keras.optimizers.SGD(schedule), "sparse_categorical_crossentropy")
     nnlo.fit(model, DATA, epochs=3, batch=2, comm=VirtualWorld(3), verbose=False, **options)
     assert read_advice(caplog) == f"write decay_steps={int(model.optimizer.iterations) - 2}"
-
-
-@pytest.mark.parametrize(("interval", "first_factor", "warnings"), [("epoch", 0, 1), ("step", 0, 0), ("epoch", 0.1, 0)])
-def test_a_first_epoch_at_the_rate_zero_gets_one_warning(interval, first_factor, warnings, caplog):
-    fit(partial(schedulers.LambdaLR, lr_lambda=lambda step: first_factor + step / 36), scheduler_interval=interval)
-    texts = [text for text in caplog.messages if "learning rate is 0" in text]
-    assert ["scheduler_interval='step'" in text for text in texts] == [True] * warnings

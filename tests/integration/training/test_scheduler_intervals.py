@@ -1,0 +1,153 @@
+"""Without `scheduler_interval`, a scheduler's class or length says when it is stepped."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+import torch
+from torch import nn
+from torch.optim import lr_scheduler as schedulers
+from torch.utils.data import DataLoader, IterableDataset, TensorDataset
+
+import nnlo
+from nnlo.comm.virtual import VirtualWorld
+from nnlo.errors import OptionsError
+from nnlo.resume.fingerprint import SCHEDULER_INTERVALS, fingerprint
+
+# Each training has 3 epochs of 8 batches.
+X = torch.linspace(-1, 1, 160, dtype=torch.float64).view(40, 4).sin()
+LOADER = DataLoader(TensorDataset(X, X[:, :1] * X[:, 1:2]), 5)
+
+
+def cosine(steps):
+    return partial(schedulers.CosineAnnealingLR, T_max=steps)
+
+
+def one_cycle(steps):
+    return partial(schedulers.OneCycleLR, max_lr=0.1, total_steps=steps)
+
+
+def by_function(function):
+    return partial(schedulers.LambdaLR, lr_lambda=function)
+
+
+def after_warm_up(make):
+    return lambda optimizer: schedulers.SequentialLR(optimizer, [schedulers.LinearLR(optimizer), make(optimizer)], [5])
+
+
+def build(make):
+    torch.manual_seed(0)
+    model = nn.Linear(4, 1).double()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1, 0.9)
+    return model, optimizer, make(optimizer)
+
+
+def fit(make, data=LOADER, **options):
+    model, optimizer, scheduler = build(make)
+    nnlo.fit(
+        model, data, loss="mse", optimizer=optimizer, scheduler=scheduler, verbose=False, **{"epochs": 3} | options
+    )
+    return model.weight
+
+
+def train_plainly(make, interval, epochs=3):
+    model, optimizer, scheduler = build(make)
+    for _ in range(epochs):
+        for x, y in LOADER:
+            optimizer.zero_grad()
+            nn.functional.mse_loss(model(x), y).backward()
+            optimizer.step()
+            if interval == "step":
+                scheduler.step()
+        if interval == "epoch":
+            scheduler.step()
+    return model.weight
+
+
+@pytest.mark.parametrize(
+    ("make", "interval"),
+    [
+        (one_cycle(24), "step"),
+        (one_cycle(60), "step"),
+        (partial(schedulers.CyclicLR, base_lr=0.01, max_lr=0.1, step_size_up=4), "step"),
+        (cosine(24), "step"),
+        (after_warm_up(cosine(19)), "step"),
+        (
+            lambda optimizer: schedulers.ChainedScheduler([schedulers.LinearLR(optimizer), cosine(24)(optimizer)]),
+            "step",
+        ),
+        (by_function(lambda step: min(step / 4, (24 - step) / 20)), "step"),
+        (partial(schedulers.CosineAnnealingWarmRestarts, T_0=24), "step"),
+        (one_cycle(3), "epoch"),
+        (cosine(3), "epoch"),
+        (cosine(6), "epoch"),
+        (partial(schedulers.StepLR, step_size=24), "epoch"),
+        (schedulers.LinearLR, "epoch"),
+        (by_function(lambda epoch: 0.1**epoch), "epoch"),
+        (by_function(lambda epoch: [1, 0.5, 0.2, 0.1][epoch]), "epoch"),
+    ],
+)
+def test_a_scheduler_is_stepped_as_in_its_plain_loop(make, interval):
+    torch.testing.assert_close(fit(make), train_plainly(make, interval))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["linear", "cosine", "polynomial", "constant_with_warmup", "inverse_sqrt"])
+def test_the_warm_ups_of_transformers_count_steps(name):
+    transformers = pytest.importorskip("transformers")
+    make = partial(transformers.get_scheduler, name, num_warmup_steps=3, num_training_steps=40)
+    torch.testing.assert_close(fit(make, comm=VirtualWorld(4)), train_plainly(make, "step"))
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        cosine(99),
+        one_cycle(20),
+        by_function(lambda step: min(1, step / 5)),
+        partial(schedulers.LinearLR, total_iters=500),
+        lambda optimizer: [schedulers.LinearLR(optimizer), cosine(24)(optimizer)],
+    ],
+)
+def test_an_unclear_scheduler_needs_an_interval(make):
+    with pytest.raises(OptionsError, match=r"3 epochs with 24 steps: .*scheduler_interval='step'"):
+        fit(make, comm=VirtualWorld(3))
+    assert fit(make, scheduler_interval="epoch").isfinite().all()
+
+
+def test_a_stream_without_a_length_counts_its_steps():
+    class Stream(IterableDataset):
+        def __iter__(self):
+            return iter(LOADER.dataset)
+
+    torch.testing.assert_close(fit(cosine(24), DataLoader(Stream(), 5)), train_plainly(cosine(24), "step"))
+
+
+def test_rounds_are_the_steps_of_the_run():
+    torch.testing.assert_close(fit(cosine(24), epochs=None, rounds=24), train_plainly(cosine(24), "step"))
+
+
+def test_the_length_for_one_process_counts_steps_in_a_named_mode():
+    train = partial(fit, cosine(24), mode="allreduce")
+    torch.testing.assert_close(train(comm=VirtualWorld(3)), train(comm=VirtualWorld(3), scheduler_interval="step"))
+
+
+def test_an_extended_run_keeps_its_interval(tmp_path):
+    fit(cosine(8), epochs=1, checkpoint=tmp_path)
+    extended = fit(cosine(8), epochs=8, checkpoint=tmp_path, restore="auto")
+    torch.testing.assert_close(extended, train_plainly(cosine(8), "step", 8))
+
+
+def test_a_run_that_has_stored_no_interval_goes_on_by_epoch(tmp_path, monkeypatch, caplog):
+    def without_intervals(*arguments, **keywords):
+        stored = fingerprint(*arguments, **keywords)
+        del stored[SCHEDULER_INTERVALS]
+        return stored
+
+    with monkeypatch.context() as patch:
+        patch.setattr("nnlo.roles.coordinator.checkpointer.fingerprint", without_intervals)
+        fit(one_cycle(24), epochs=1, checkpoint=tmp_path, scheduler_interval="epoch")
+    resumed = fit(one_cycle(24), checkpoint=tmp_path, restore="auto")
+    torch.testing.assert_close(resumed, train_plainly(one_cycle(24), "epoch"))
+    assert "goes on by epoch as in the saved run" in caplog.text
