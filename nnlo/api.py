@@ -125,6 +125,7 @@ def fit(
     - `restore`: "auto" resumes from the folder of `checkpoint` if that has a checkpoint.
 
     `restore_best_weights=True` ends with the weights of the best validation, which `nnlo.evaluate` can then test.
+    It is the default with `early_stopping`.
 
     If samples differ in size, give `sample_sizes`: a number for each training sample, such as its
     tokens or atoms. Each batch is then sorted by size, and cut into parts of equal cost, which pad less.

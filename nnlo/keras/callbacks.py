@@ -126,7 +126,8 @@ class KerasCallbacks(ScoreKeeper):
     def _warn_of_other_best(self) -> None:
         """`restore_best_weights` follows nnlo's `early_stopping`, which is easily taken for Keras' callback."""
         monitors = [callback.monitor for callback in self._callbacks if is_keras(callback, "EarlyStopping")]
-        for other in self.manager.callbacks if monitors else ():
+        is_asked_for = self.manager.job.config.training.restore_best_weights
+        for other in self.manager.callbacks if monitors and is_asked_for else ():
             if isinstance(other, BestWeightsRestorer) and monitors[0] not in _list_names(other.metric):
                 LOG.warning(
                     "restore_best_weights goes by %s, and not by Keras' EarlyStopping: for that, pass save_best=%r",

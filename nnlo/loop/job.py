@@ -92,6 +92,7 @@ def build_loop_manager(
     roles = stepping.roles(stepping.handover, state, optimizers, length, data is not None, "log_every" in options)
     options = options | describe_optimizer(options["mode"], optimizers.first, objects.module)
     options |= {"epochs": length.epochs, "scale": "off"}  # the learning rate is the script's own
+    options["restore_best_weights"] = False  # and so are the weights with which it goes on after the loop
     # The batch size is only for the history. As an option, it would apply to the placeholder loader below.
     roles.batch_size = options.pop("batch", first.batch_size if first else 0)
     model = trained[0] if trained else objects.module

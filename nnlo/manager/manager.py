@@ -142,7 +142,7 @@ class MPIManager(LegacyAttributes):
         min_delta: For `early_stopping`, a metric improves only if it gets better by more than this amount.
         target_metric: A rule such as "val_acc,>,0.97"; see `TargetMetric`.
         restore_best_weights: Ends with the best weights. They are chosen by the metric of a `SaveBest` callback, else
-            by the metric of `early_stopping`, else by val_loss.
+            by the metric of `early_stopping`, else by val_loss. It is the default with `early_stopping`.
         share_validation: Whether all ranks share the batches of validation and of `evaluate()`.
         thread_validation: Accepted for NNLO's scripts; the mode decides where validation runs.
         model_accuracy: Measures the centre weights on all training samples, after each epoch and at each validation.
@@ -267,7 +267,7 @@ class MPIManager(LegacyAttributes):
         early_stopping: str | EarlyStopping | None = None,
         min_delta: float | None = None,
         target_metric: str | TargetMetric | None = None,
-        restore_best_weights: bool = False,
+        restore_best_weights: bool | None = None,
         seed: int = TrainingArguments.seed,
         schedule: str | Schedule | ScheduleFunction | None = None,
         scheduler: SchedulerFunction | None = None,
@@ -514,7 +514,7 @@ class MPIManager(LegacyAttributes):
                 with self._accept_finished(transport.rank):
                     result = await session.train(transport)
             except TrainingError as error:
-                if type(error) is TrainingError and error.agreed and self.job.config.training.restore_best_weights:
+                if type(error) is TrainingError and error.agreed and self.job.config.restores_best:
                     await broadcast_model(transport, model, is_trained=True, is_loaded=True)  # the best weights
                 raise
             is_loaded = result is None or "best_weights" in result.history  # on rank 0, no result means a finished run
@@ -745,10 +745,13 @@ def keep_warnings(build: Callable[P, MPIManager]) -> Callable[P, MPIManager]:
 def _collect_callbacks(config: RunConfig) -> list[Callback]:
     """Return the user's callbacks, with the callbacks that the stopping rules and `restore_best_weights` need."""
     callbacks: list[Callback] = [*config.callbacks, *config.rules]
-    if not config.training.restore_best_weights:
+    if not config.restores_best:
         return callbacks
     if not (config.is_trial or Observer.current):  # a search keeps the best weights itself
-        callbacks.insert(0, BestWeightsRestorer.following(callbacks))
+        restorer = BestWeightsRestorer.following(callbacks)
+        if not config.training.restore_best_weights:  # the default must not undo a target that has been reached
+            restorer.targets = [callback for callback in callbacks if isinstance(callback, TargetMetric)]
+        callbacks.insert(0, restorer)
     if config.folder is None:  # `save_best` then only names the metric
         callbacks = [callback for callback in callbacks if type(callback) is not SaveBest]
     return callbacks

@@ -37,7 +37,7 @@ from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import ALIASES, as_space, read_space
 from nnlo.optimize.training.allocation import Allocation, BlockRoles
 from nnlo.optimize.training.binding import FunctionArguments
-from nnlo.optimize.training.command import build_trial_command
+from nnlo.optimize.training.command import build_trial_command, choose_final_weights
 from nnlo.optimize.training.costs import CostFunction, CostMeter, is_taken
 from nnlo.optimize.training.cross_validation import fold_groups
 from nnlo.optimize.training.first_model import list_probe_points
@@ -416,9 +416,10 @@ class SearchConfig:
             overrides |= choose_fold_data(self.search, self.resolved, given["train_split"], sizes)
         return overrides
 
-    def trial_command(self, trial: Trial) -> str:
+    def trial_command(self, trial: Trial, rank_by: str = LAST) -> str:
         """The shell command that trains a trial again, on as many ranks as trained it or one of its folds."""
-        overrides = {}
+        options = self.trial_options.build(trial.parameters)
+        overrides = choose_final_weights(replace(self.objective, rank_by=rank_by), self.resolved.training, options)
         ranks = None
         if self.blocks is not None and self.blocks.size > 1:
             sizes = dict(enumerate(map(len, self.blocks), 1))
@@ -471,13 +472,15 @@ class SearchConfig:
         restores_best = self.resolved.training.restore_best_weights
         if restores_best and search.rank_by == LAST:
             raise OptionsError("--restore-best-weights ranks each trial by its best epoch: drop it, or --rank-by last")
+        if restores_best is None:
+            restores_best = self._stops_early(space)
         searcher = search.build_searcher(space)
         names = ("hyper_opt", "pruner", "random_state", "n_fold", "fold_by", *SEARCHERS[search.hyper_opt].settings)
         pruner = self._choose_pruner(searcher.trials)
         plan = SearchPlan(
             searcher,
             pruner,
-            replace(self.objective, rank_by=BEST if restores_best or self._stops_early(space) else LAST),
+            replace(self.objective, rank_by=BEST if restores_best else LAST),
             limits=search.limits,
             folder=self.folder,
             restore=search.opt_restore,

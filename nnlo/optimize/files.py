@@ -87,7 +87,7 @@ class SearchFiles:
     Args:
         folder: The output folder of the search.
         name: The name of the search, for the titles of the plots.
-        command: Returns the command line that repeats a trial; None if there is none.
+        command: Returns the command line that repeats a trial, given the search's `rank_by`; None if there is none.
 
     Attributes:
         paths: The files that were written.
@@ -98,7 +98,7 @@ class SearchFiles:
     training_ranks: tuple[int, int] | None = None
     write_error: WriteError | None = None
 
-    def __init__(self, folder: Path, name: str, command: Callable[[Trial], str] | None = None) -> None:
+    def __init__(self, folder: Path, name: str, command: Callable[[Trial, str], str] | None = None) -> None:
         self.folder = folder
         self._name = name
         self._command = command
@@ -245,7 +245,8 @@ class SearchFiles:
             return
         path = self.folder / COMMAND_FILE
         with atomic_write(path) as scratch:
-            scratch.write_text(f"cd {quote(os.getcwd())}\n{self._command(search.best)}\n", encoding="utf-8")
+            command = self._command(search.best, search.figure.rank_by)
+            scratch.write_text(f"cd {quote(os.getcwd())}\n{command}\n", encoding="utf-8")
         self.paths.append(path)
 
     def _write_plots(self, search: Search) -> None:

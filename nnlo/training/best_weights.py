@@ -25,20 +25,26 @@ from nnlo.training.history import History
 from nnlo.training.metric_monitor import make_monitor
 from nnlo.training.save_best import SaveBest
 from nnlo.training.score_rules import BestWeights, ScoreKeeper
-from nnlo.training.stopping import EarlyStopping
+from nnlo.training.stopping import EarlyStopping, TargetMetric
 
 FLAG = "--restore-best-weights"
 
 
 class BestWeightsRestorer(ScoreKeeper):
-    """Copies the weights whenever `metric` has a new best value. Checkpoints store its class name and its state."""
+    """Copies the weights whenever `metric` has a new best value. Checkpoints store its class name and its state.
+
+    Attributes:
+        targets: Weights that reach one of these targets count as the best.
+    """
 
     may_stop = False
+    targets: Sequence[TargetMetric] = ()
 
-    def __init__(self, metric: str, mode: str | None, min_delta: float = 0.0) -> None:
+    def __init__(self, metric: str, mode: str | None, rule: EarlyStopping | None = None) -> None:
         self.metric = metric
         self._mode = mode
-        self._min_delta = min_delta
+        self._rule = rule
+        self._min_delta = rule.get_run_min_delta() if rule else 0.0
         self._names: Collection[str] = ()
         self._changing: Collection[str] = ()
         self._state: dict[str, Any] = {}
@@ -52,12 +58,12 @@ class BestWeightsRestorer(ScoreKeeper):
                 return cls(*callback.get_monitor_and_mode())
         for callback in callbacks:
             if isinstance(callback, EarlyStopping):
-                return cls(
-                    callback.metric, "min" if "<" in callback.comparison else "max", callback.get_run_min_delta()
-                )
+                return cls(callback.metric, "min" if "<" in callback.comparison else "max", callback)
         return cls("val_loss", None)
 
     def check(self, measured: Collection[str]) -> None:
+        if self._rule:  # first, so that an error names the option that the user has given
+            self._rule.check(measured)
         self._monitor = make_monitor(self.metric, self._mode, measured, FLAG)
 
     def select_tensors(self, model: nn.Module, layout: Layout) -> None:
@@ -114,7 +120,8 @@ class BestWeightsRestorer(ScoreKeeper):
         value = logs[self._monitor.name]
         best_value = self._state["best"]["value"] if self._state else math.nan
         margin = self._min_delta if self._monitor.mode == "min" else -self._min_delta
-        self._is_latest_best = self._monitor.is_better(value + margin, best_value)
+        has_target = any(rule.is_reached(logs.get(rule.metric, math.nan)) for rule in self.targets)
+        self._is_latest_best = has_target or self._monitor.is_better(value + margin, best_value)
         if not self._is_latest_best:
             return
         model = self.manager.model

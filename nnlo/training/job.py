@@ -62,6 +62,7 @@ class Job:
         optimizer: The master's; None if the mode has none.
         topology: The roles of the ranks.
         epochs: The number of epochs; with `rounds`, of those that they reach into.
+        scheduler_intervals: The class, the length and the interval of each scheduler, once the set-up has chosen.
         rounds_in_epochs: The length of `rounds` in epochs, with a fraction; None without `rounds`.
         epoch_steps: The steps of an epoch, once the data are known; only `warmup_steps` needs them.
         has_default_metrics: The user has named no metrics, so a step or a model with a loss of its own has none.

@@ -209,8 +209,12 @@ class TargetMetric(StoppingRule):
         except ValueError:
             raise OptionsError(f"{cls.flag}: the target must be a finite number, not {target!r}") from None
 
+    def is_reached(self, value: float) -> bool:
+        """Whether a value of the metric meets the target."""
+        return bool(_COMPARISONS[self.comparison](value, self.target))
+
     def observe_value(self, value: float) -> str | None:
-        return f"reached {value:g}" if _COMPARISONS[self.comparison](value, self.target) else None
+        return f"reached {value:g}" if self.is_reached(value) else None
 
 
 def _split_rule(text: Any, flag: str, form: str, example: str) -> list[str]:

@@ -132,6 +132,8 @@ def _list_other_settings(
     """The differences that a run may go on with silently, but that would have given a finished run another result."""
     if has_other_validation(restored.provenance, context.provenance):
         yield "the saved run had other validation data, or another order of them"
+    if job.config.training.restore_best_weights is False and find_saved_best(restored.record.callbacks):
+        yield "the saved run has ended with its best weights, and this run asks for the last ones"
     changes = find_other_settings(restored.provenance.get("settings", {}), context.provenance["settings"])
     if not job.kind.is_loop:  # a loop's workers compare its optimizers, in `follow_script`
         controller = TrainingController(job, replace(context, restored=restored), CallbackList(callbacks), lambda: 0)

@@ -10,6 +10,7 @@ from typing import Any
 
 from nnlo.algos import MODES
 from nnlo.errors import OptionsError
+from nnlo.optimize.objective import LAST, RESOURCES, FigureOfMerit
 from nnlo.optimize.training.options import TrialOptions
 from nnlo.optimize.trial import Parameters, Trial
 from nnlo.options import Options, fields_of, flag_of, hints_of, parse_params, to_plain_value, unwrap_optional
@@ -22,9 +23,32 @@ from nnlo.training.config.core import (
     ScheduleArguments,
     TrainingArguments,
 )
+from nnlo.training.stopping import EarlyStopping
 
 PROG = "TrainingDriver"
 MODEL_PARAMS = "model_params"
+
+
+def choose_final_weights(
+    objective: FigureOfMerit, training: TrainingArguments, options: Mapping[str, Any]
+) -> dict[str, Any]:
+    """The options with which a single training ends with the weights of the epoch that counts in the search.
+
+    Args:
+        objective: What ranks the trials, and by which epoch.
+        training: The options that all trials share, with the model's defaults.
+        options: The options of the trial.
+    """
+    rule = options.get("early_stopping", training.early_stopping)
+    may_stop_early = bool(rule or options.get("callback"))
+    metrics = [one for one in objective.all if not (one.is_of_model or one.name in RESOURCES)]
+    if objective.rank_by == LAST or not metrics:
+        return {"restore_best_weights": False} if may_stop_early or training.restore_best_weights else {}
+    metric = metrics[0]
+    has_margin = options.get("min_delta", training.min_delta)  # which the search's choice of an epoch ignores
+    if isinstance(rule, str) and EarlyStopping.of(rule).metric == metric.name and not has_margin:
+        return {"restore_best_weights": True}
+    return {"restore_best_weights": True, "save_best": (metric.name, metric.mode)}
 
 
 def build_trial_command(

@@ -22,6 +22,7 @@ from nnlo.optimize.training.block import DispatcherLink, TrialTrainer, WeightsSe
 from nnlo.optimize.training.callbacks import ReportingCallback, TimeLimit, measure_epoch
 from nnlo.optimize.trial import TIMED_OUT, Parameters, Status
 from nnlo.runtime.watchdog import interrupt_hangs, watched_build
+from nnlo.training.best_weights import BestWeightsRestorer
 from nnlo.training.config.checkpoint import AUTO
 from nnlo.training.signals import SignalCatcher
 
@@ -133,6 +134,8 @@ class ManagerTrainer(TrialTrainer):
         try:
             with interrupt_hangs(assignment.seconds):
                 manager = self._runner.build_manager(assignment.parameters, checkpoints, TimeLimit(assignment.seconds))
+                if not manager.job.config.training.restore_best_weights:  # `rank_by` chooses a trial's weights
+                    manager.callbacks = [one for one in manager.callbacks if not isinstance(one, BestWeightsRestorer)]
                 callback = ReportingCallback(link, objective, assignment.reported_epochs) if link else None
                 manager.callbacks += [callback] if callback else []
                 self._runner.train(manager)

@@ -518,7 +518,7 @@ def _find_centre_to_validate(
         return None
     if callbacks.may_change_training:
         return None
-    if job.config.training.restore_best_weights and job.config.training.worker_accuracy:  # which needs the last ones
+    if job.config.restores_best and job.config.training.worker_accuracy:  # which needs the last ones
         return None
     if context.common_weights and context.plan.step is not StepKind.MANUAL:  # whose gradient may outlast a round
         return context.common_weights.arena.vector

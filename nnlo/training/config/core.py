@@ -208,10 +208,11 @@ class TrainingArguments(Options):
         metavar="AMOUNT",
         at_least=0,
     )
-    restore_best_weights: bool = option(
-        False,
+    restore_best_weights: bool | None = option(
+        None,
         help="end with the best weights instead of the last, by the metric that is watched for saving or "
-        "early stopping, else by val_loss; a search ranks each trial by its best epoch",
+        "early stopping, else by val_loss; a search ranks each trial by its best epoch. It is the default with "
+        "--early-stopping, unless you give --no-restore-best-weights",
     )
     target_metric: str | None = option(
         None, help="stop when a metric reaches a value, as metric,comparison,value: 'val_acc,>,0.97'", metavar="RULE"

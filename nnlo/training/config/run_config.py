@@ -133,6 +133,13 @@ class RunConfig:
         return self.data.shuffle is False
 
     @property
+    def restores_best(self) -> bool:
+        """Whether the run ends with its best weights, as it does by default with nnlo's early stopping."""
+        if self.training.restore_best_weights is None:
+            return any(isinstance(one, EarlyStopping) for one in (*self.callbacks, *self.rules))
+        return self.training.restore_best_weights
+
+    @property
     def may_checkpoint(self) -> bool:
         """Whether the run may write or read a checkpoint, if only a rescue checkpoint beside its output files."""
         return self.checkpoints.is_used or (self.folder is not None and not self.is_trial)

@@ -2,6 +2,7 @@
 
 import argparse
 import json
+import shlex
 from pathlib import Path
 
 import numpy as np
@@ -74,6 +75,50 @@ def test_save_best_or_else_early_stopping_names_the_metric(flags, metric):
     assert history["best_weights"] == {"metric": metric, "value": best[metric]} | {
         name: best[name] for name in ("epoch", "samples")
     }
+
+
+@pytest.mark.parametrize(("flags", "choose"), [([], min), (["--no-restore-best-weights"], lambda losses: losses[-1])])
+def test_early_stopping_ends_with_the_best_weights_unless_told_otherwise(flags, choose):
+    history = run_driver(*WORSENING, "--early-stopping", "val_loss,<,2", "--test-data", "test.h5", *flags)
+    losses = [entry["val_loss"] for entry in history["epochs"]]
+    model = load_model("mlp_t_weights.pt")
+    assert min(losses) < losses[-1]
+    assert choose(losses) == score_plainly(model, X, (Y + 1) % 4)["loss"]
+    assert history["test"] == score_plainly(model)
+
+
+def test_early_stopping_keeps_the_weights_that_have_reached_a_target():
+    reached = run_driver(*WORSENING)["epochs"][-1]["val_loss"]
+    run_driver(*WORSENING, "--early-stopping", "val_loss,<,9", "--target-metric", f"val_loss,>=,{reached}")
+    assert reached == score_plainly(load_model("mlp_t_weights.pt"), X, (Y + 1) % 4)["loss"]
+
+
+def test_a_finished_run_does_not_give_its_best_weights_for_the_last(capsys):
+    flags = [*WORSENING, "--early-stopping", "val_loss,<,2", "--checkpoint", "cp", "--restore", "auto"]
+    run_driver(*flags)
+    capsys.readouterr()
+    assert "asks for the last ones" in refusal(capsys)(*flags, "--no-restore-best-weights")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "flags",
+    [
+        ["--early-stopping", "val_loss,<,2"],
+        ["--early-stopping", "loss,<,2"],
+        ["--early-stopping", "val_loss,<,2", "--rank-by", "last"],
+        ["--early-stopping", "val_loss,<,2", "--no-restore-best-weights"],
+        ["--rank-by", "best"],
+    ],
+    ids=str,
+)
+def test_the_command_of_a_search_gives_the_weights_of_its_winner(flags):
+    Path("space.json").write_text('{"lr": {"low": 0.05, "high": 0.1}}')
+    search = ["--val-data", "wrong.h5", "--epochs", "4", "--search-space", "space.json", "--num-iterations", "1"]
+    OptimizationDriver.search([*COMMON, *search, *flags])
+    words = shlex.split(Path("mlp_t_search/best_command.sh").read_text().splitlines()[1])
+    TrainingDriver.train([*words[1:], "--trial-name", "again"])
+    torch.testing.assert_close(torch.load("mlp_again_weights.pt"), torch.load("mlp_t_search/best_weights.pt"))
 
 
 def test_bad_test_files_and_a_missing_metric_end_the_job_before_the_training(capsys):

@@ -35,7 +35,7 @@ SPACE: dict[str, Any] = {"lr": {"low": 0.1, "high": 1.0}, "optimizer": ["sgd", "
 
 def plan(folder: Path | None, space: dict[str, Any] = SPACE, pruner: str = "none", **options: Any) -> SearchPlan:
     searcher = SEARCHERS["random"](parse_space(space), 0, 6)
-    files = SearchFiles(folder, "search", lambda trial: f"train {trial.number}") if folder else None
+    files = SearchFiles(folder, "search", lambda trial, _: f"train {trial.number}") if folder else None
     return SearchPlan(
         searcher, pruner_of(pruner, 4, 6), FigureOfMerit.of("loss"), folder=folder, files=files, **options
     )
