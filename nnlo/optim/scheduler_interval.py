@@ -7,6 +7,7 @@ All other schedulers count epochs, except those that make little sense that way:
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -70,8 +71,8 @@ def find_interval(scheduler: Any, run: RunLength) -> str | None:
         if length and length.remaining < run.steps / 2:
             raise UnclearInterval(str(length))
         return "step"
-    # A schedule that is shorter than one epoch's steps does not count steps.
-    if length and length.start + length.value >= max(run.epochs, run.steps // run.epochs):
+    # A schedule counts epochs if it is shorter than one epoch's steps, or by ratio nearer to the epochs than the steps.
+    if length and length.start + length.value >= max(run.steps // run.epochs, math.sqrt(run.epochs * run.steps)):
         raise UnclearInterval(str(length))
     warm_up = max(map(_count_warm_up, parts))
     if warm_up > max(run.epochs, _LONGEST_EPOCH_WARM_UP):

@@ -87,7 +87,8 @@ class BestWeightsRestorer(ScoreKeeper):
         elif has_epochs:
             fault = f"the checkpoint has no best weights by {self._monitor.name}, so only later epochs count"
             kept = keep_earlier_best(self._list_final_files() if saved else [])
-            LOG.warning("%s: %s", FLAG, "; ".join([fault, *kept]))
+            is_unexpected = saved or self.manager.job.config.training.restore_best_weights
+            (LOG.warning if is_unexpected else LOG.info)("%s: %s", FLAG, "; ".join([fault, *kept]))
         saved.clear()
 
     def find_best_weights(self) -> BestWeights | None:
