@@ -27,6 +27,7 @@ from nnlo.errors import OptionsError
 from nnlo.logs import configure_logging, keep_logging, warn_once
 from nnlo.manager.checks import choose_masterless_world
 from nnlo.manager.evaluation.ranks import OneModel, choose_ranks
+from nnlo.manager.evaluation.same_data import require_same_data
 from nnlo.manager.setup.held_generators import save_loop_generators
 from nnlo.manager.setup.instances import load_trained_state, warn_of_lost_progress
 from nnlo.manager.sharing import lend_model
@@ -241,7 +242,7 @@ def evaluate(
 
     Raises:
         OptionsError: If the model, the loss or a metric does not fit the data.
-        DataError: If the data cannot be read.
+        DataError: If the data cannot be read, or differ between ranks.
 
     Example:
         >>> x = torch.randn(50, 8)
@@ -251,6 +252,7 @@ def evaluate(
     """
     ranks = choose_ranks("evaluate", comm, model, data)
     if isinstance(ranks, OneModel):
+        require_same_data(ranks.comm, data, "evaluate")
         return ranks.share(partial(evaluate, model, data, step=step, sample_weights=sample_weights, **options))
     model, samples = _resolve_arguments(model, data, comm, predicts=False)
     keywords: dict[str, Any] = {**options, "step": step, "sample_weights": sample_weights}
@@ -259,6 +261,7 @@ def evaluate(
     seeds = JobSeeds.of_script()
     # The lock, since a training may be reading ahead.
     with RNG_LOCK, RngState(), _keep_generators(data), as_evaluation(), keep_current_gpu(model):
+        require_same_data(ranks, samples, "evaluate", reads_datasets=False)
         manager = build_evaluation_manager(model, samples, keywords, ranks)
         if keywords.get("seed") is None:
             manager.job = replace(manager.job, seeds=seeds)
@@ -301,7 +304,7 @@ def predict(
 
     Raises:
         OptionsError: If the model does not fit the data.
-        DataError: If the data cannot be read.
+        DataError: If the data cannot be read, or differ between ranks.
 
     Example:
         >>> logits = nnlo.predict(torch.nn.Linear(8, 2), torch.randn(50, 8), batch=20)
@@ -310,6 +313,7 @@ def predict(
     """
     ranks = choose_ranks("predict", comm, model, data)
     if isinstance(ranks, OneModel):
+        require_same_data(ranks.comm, data, "predict")
         return ranks.share(partial(predict, model, data, step=step, verbose=verbose, **options))
     model, samples = _resolve_arguments(model, data, comm, predicts=True)
     if step is not None and not callable(step):
@@ -322,6 +326,8 @@ def predict(
         values.setdefault("device", str(device_of(model)))
     values = adapt_to_trial(values)
     world = choose_masterless_world(ranks)
+    # Virtual ranks have one object as their data, and a prepared loader stands for the same samples on all ranks.
+    reads_own_stream = not isinstance(world, VirtualWorld) and not isinstance(data, ShardedLoader)
 
     async def run(transport: Transport) -> Tensor | dict[str, Any]:
         with ExitStack() as loan:
@@ -330,10 +336,11 @@ def predict(
             inputs = await align_batches(transport, samples)
             predictor = await run_on_all(transport, partial(_make_predictor, model, inputs, step, values, verbose))
             async with noise.draw(transport):
-                return await predictor.collect(transport)
+                return await predictor.collect(transport, reads_own_stream)
 
     # The lock, since a training may be reading ahead.
     with RNG_LOCK, ScriptNoise() as noise, _keep_generators(data), keep_torch_threads(), keep_current_gpu(model):
+        require_same_data(ranks, samples, "predict")
         return run_everywhere(world, run)
 
 

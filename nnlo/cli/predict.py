@@ -8,12 +8,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from nnlo.adapter import KERAS_SUFFIXES
 from nnlo.cli.command import Command
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.base import Data, count_at_once
 from nnlo.data.h5 import H5Data
-from nnlo.errors import DataError
+from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.checks import choose_masterless_world
 from nnlo.manager.devices import take_devices
@@ -84,6 +85,11 @@ def write_predictions(command_line: Command, user_options: Values, comm: Any) ->
 def _prepare(
     command_line: Command, user_options: Values, source: ModelSpec, rank: int
 ) -> tuple[Predictor, list[Path], list[dict[str, str]]]:
+    if source.training_step and not source.predict_step:
+        raise OptionsError(
+            f"--predict cannot tell what the training_step of {source.what} gives the model: add a "
+            "predict_step(model, features) that prepares the features likewise, and returns the model's outputs"
+        )
     weights = build_options(WeightsArguments, user_options)
     output = build_options(OutputArguments, user_options)
     layers = resolve_layers(command_line, source, {}, user_options)
@@ -100,16 +106,9 @@ def _prepare(
         found = read_model_params(source, [inputs[0].file], name, data.labels_name, reading)
     params = found | build_options(ModelArguments, *layers).model_params
     builder = make_builder(None, source, user_options, params)
-    if builder.origin is None and rank == 0:
-        LOG.warning("--predict without --weights or --restore: the model has the weights that get_model() gives it")
-    skipped = [step for step in ("training_step", "validation_step") if getattr(source, step)]
-    if skipped and source.predict_step is None and rank == 0:
-        LOG.warning(
-            "--predict calls the model itself, and does not run the %s of %s: if a step changes the inputs or the "
-            "outputs, do the same in a predict_step(model, features)",
-            " and ".join(skipped),
-            source.what,
-        )
+    is_keras_file = build_options(ModelArguments, user_options).model.endswith(KERAS_SUFFIXES)  # which has weights
+    if builder.origin is None and not is_keras_file:
+        raise OptionsError("--predict needs trained weights: give --weights FILE, or --restore FOLDER for a checkpoint")
     devices = build_options(DeviceArguments, user_options)
     model = builder.build_model()
     if (description := source.describe_output(model)) and rank == 0:
@@ -135,7 +134,7 @@ def _choose_reader(
 ) -> Data:
     """The `Data` of the model file that reads the files to predict for, or else a reader of HDF5 files."""
     files = build_options(WeightsArguments, user_options).predict
-    reader = find_prediction_reader(source, files, build_options(TrainingArguments, *layers).seed, rank == 0)
+    reader = find_prediction_reader(source, files, build_options(TrainingArguments, *layers).seed)
     options = {name: user_options[name] for name in _READING_OPTIONS if name in user_options}
     reading_layers = resolve_layers(command_line, source, {}, options)
     log_overrides(command_line, ResolvedConfig(source, files, None, {}, reading_layers, train_set=reader))
@@ -145,7 +144,7 @@ def _choose_reader(
         return configure_reader(reader, options, rank == 0)
     data = build_options(DataArguments, *layers)
     reading = build_options(DataLoadingArguments, options)
-    features = choose_dataset("features", data.features_name, source.features, options, rank == 0)
+    features = choose_dataset("features", data.features_name, source.features, options)
     return H5Data(
         data.batch,
         features,

@@ -18,6 +18,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 import h5py
 import numpy as np
 
+from nnlo.data.arrays.names import FIRST_INPUT, DataNames, find_labels_key
 from nnlo.data.base import (
     Arrays,
     BatchSize,
@@ -204,6 +205,17 @@ class H5Data(Data):
             clone.sample_weights_name = values["sample_weights_name"]
             clone.__weights_specs = [ArraySpec.of(values["sample_weights_name"], WEIGHTS_FLAG)]
             clone.has_sample_weights = True
+        return clone
+
+    def with_trained_order(self, known: DataNames) -> H5Data:
+        """A reader of named columns in the order that they have in `known`, the names of the training data."""
+        features = self.__features_spec.with_trained_order(known, FIRST_INPUT)
+        labels = self.__labels_spec.with_trained_order(known, find_labels_key(known))
+        if (features, labels) == (self.__features_spec, self.__labels_spec):
+            return self
+        clone = copy.copy(self)
+        clone.__features_spec = features
+        clone.__labels_spec = labels
         return clone
 
     def with_validation_names(self, names: Mapping[str, str]) -> H5Data:

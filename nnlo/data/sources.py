@@ -94,10 +94,14 @@ def find_names(data: Data, sample: ProbeBatch | None = None) -> DataNames:
     return sample.schema.names if sample and sample.schema else {}
 
 
-def reorder_columns(data: Data, known: DataNames) -> None:
-    """Have the tables among the arrays of `data` stack their columns in the order that they have in `known`."""
+def reorder_columns(data: Data, known: DataNames) -> Data:
+    """Return a reader of `data` that reads named columns in the order that they have in `known`.
+
+    Tables among arrays are reordered in place, and so for all readers that share them.
+    """
     if isinstance(data, DatasetData) and isinstance(data.dataset, ArrayDataset):
         data.dataset.reorder_columns(known)
+    return data.with_trained_order(known) if isinstance(data, H5Data) else data
 
 
 def _list_items(source: Any) -> Sequence[Any]:

@@ -19,6 +19,7 @@ from nnlo.manager import MPIManager
 from nnlo.manager.checks import choose_masterless_world
 from nnlo.manager.evaluation.ranks import choose_ranks
 from nnlo.model import ModelBuilder, user_code
+from nnlo.model.weight_files import get_trained_names, set_trained_names
 from nnlo.options import build_options
 from nnlo.tensors.loading.new_buffers import note_copy
 from nnlo.tensors.placement import HOST, copy_to
@@ -42,6 +43,7 @@ class _CopyBuilder(ModelBuilder):
         with user_code("the landscape is measured on a copy of the model, and copy.deepcopy(model) fails"):
             module = copy_to(self._model, HOST)
         note_copy(self._model, module)  # snapshots may have other sizes of such buffers
+        set_trained_names(module, get_trained_names(self._model))
         module.zero_grad()
         return module
 

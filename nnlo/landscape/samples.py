@@ -17,11 +17,13 @@ from nnlo.data.plan import ProbeBatch, TrainingDataPlan, ValidationDataPlan
 from nnlo.errors import DataError
 from nnlo.manager.data_setup import plan_training_data
 from nnlo.manager.evaluation.stored_split import keep_training_split
+from nnlo.manager.order.columns import with_column_order
 from nnlo.manager.setup.probe import adapt_to_facts, probe_validation
 from nnlo.manager.validation_data import plan_validation_data
 from nnlo.manager.weighting import resolve_weights
 from nnlo.model.inspect.state import SavedState
 from nnlo.model.replica import place_objective
+from nnlo.model.weight_files import get_trained_names
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.placement import device_of
@@ -49,6 +51,7 @@ def read_samples(job: Job, module: nn.Module, limit: int) -> LoadedBatches:
     Raises:
         OptionsError, DataError: If the data cannot be read, or do not fit the model.
     """
+    job = with_column_order(job, get_trained_names(module))
     alone = replace(job, topology=Topology.of(2, 1, 1), data_split=None)
 
     async def plan(transport: Transport) -> tuple[Job, TrainingDataPlan, ValidationDataPlan | None]:

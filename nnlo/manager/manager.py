@@ -22,7 +22,7 @@ from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data.base import Data
 from nnlo.data.fold import Fold
 from nnlo.data.lists import FileList, materialize
-from nnlo.data.sources import check_val_batch, find_names, reorder_columns
+from nnlo.data.sources import check_val_batch
 from nnlo.errors import Finished, OptionsError, TrainingError
 from nnlo.logs import LOG, RunWarnings, announce_if_slow, log_as_master
 from nnlo.manager.checks import check_split, check_types, choose_world, make_topology, resolve_devices, wrap_data
@@ -606,7 +606,6 @@ class MPIManager(LegacyAttributes):
         data = with_label_weights(data, algo.weighting)
         if val_data is not None:
             val_data = with_label_weights(val_data, algo.weighting)
-            reorder_columns(val_data, find_names(data))
         check_split(config.train_split, val_list, val_data)
 
         algo = algo.with_model_metrics(model_builder.model_metrics).for_builder(model_builder)

@@ -40,6 +40,7 @@ from nnlo.logs import LOG, announce_if_slow
 from nnlo.manager.data_probe import read_first_batch
 from nnlo.manager.data_setup import plan_training_data, unsharded_copy
 from nnlo.manager.facts import check_facts, warn_of_unread_options
+from nnlo.manager.order.columns import find_earlier_order, with_column_order
 from nnlo.manager.order.shard_check import check_shards
 from nnlo.manager.provenance import adopt_names
 from nnlo.manager.resume.take_over import take_over_constants
@@ -130,10 +131,14 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
     place = torch.device(device)
     plan, workers = await plan_exchange(transport, job, device)
     validates = job.validate_every != 0
+    given_job = job
     job, train_data, val_data = await inspect_data(transport, job, plan_training_data)
     with report_if_slow(transport, job, BUILDING):
         module = await borrow_model(transport, job, loan)
         old_views = OldViews(list_models(job, transport.rank, module))
+        if earlier := await find_earlier_order(transport, job, module, find_names(job.data, train_data.sample)):
+            job = with_column_order(given_job, earlier)
+            job, train_data, val_data = await inspect_data(transport, job, plan_training_data)
         adopt_names(module, find_names(job.data, train_data.sample), warns=transport.rank == 0)
         await run_on_all(transport, partial(refuse_unused_methods, job, module))
         attach_stand_ins(module, transport.rank, workers.hosts, loan)

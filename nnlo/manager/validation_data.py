@@ -17,7 +17,7 @@ from nnlo.data.index import SampleIndex
 from nnlo.data.order.shuffle import SequentialOrder
 from nnlo.data.partition import select_classes
 from nnlo.data.plan import ProbeBatch, ValidationDataPlan, ValidationSource
-from nnlo.data.sources import has_own_batches
+from nnlo.data.sources import find_names, has_own_batches
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import raise_if_io_error, suppress_bad_file
 from nnlo.logs import LOG
@@ -35,6 +35,7 @@ from nnlo.manager.data_setup import (
     require_full_batch,
     require_samples,
 )
+from nnlo.manager.order.columns import with_column_order
 from nnlo.manager.order.file_samples import select_classes_on_all
 from nnlo.manager.setup.generator_setup import plan_generator_validation
 from nnlo.runtime.rng import has_random_draws
@@ -62,6 +63,7 @@ async def plan_validation_data(
         epoch_samples: The samples in an epoch of the training, if there is one.
     """
     flag = job.config.scored_set.flag
+    job = with_column_order(job, find_names(job.data, train_sample))
     data = _copy_reader(job)
     if data.makes_batches:
         if not job.val_files and job.val_data is job.data:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -26,7 +26,7 @@ from torch.utils.data import (
 from nnlo.adapter import is_keras
 from nnlo.data.arrays.dataset import ArrayDataset
 from nnlo.data.arrays.named_inputs import name_inputs
-from nnlo.data.arrays.names import FIRST_INPUT, DataNames, find_order
+from nnlo.data.arrays.names import FIRST_INPUT, DataNames, has_other_order
 from nnlo.data.base import Arrays, Data, count_rows, list_input_keys, slice_rows
 from nnlo.data.batches.library_loaders import with_graph_filter
 from nnlo.data.buffer import map_arrays
@@ -76,22 +76,20 @@ class FileInputs:
     Attributes:
         members: The names of the arrays, if the features are the members of a group.
         names: The names of their columns and dimensions.
-        picked_columns: The columns that the user has named, in the user's order.
 
     Raises:
         DataError: If the file has no such features.
     """
 
     has_rows = True
+    is_stream = False
 
     def __init__(self, file: str, spec: ArraySpec, samples_last: bool, read_threads: int | None = None) -> None:
         self.file = file
-        self.picked_columns: Sequence[str] = spec.columns
         self._spec = spec
         self._samples_last = samples_last
         self._read_threads = read_threads
         self._opened: tuple[h5py.File, ArraySelection] | None = None
-        self._fields: Sequence[str] = ()
         retry_io(file, self._inspect)
 
     def _inspect(self) -> None:
@@ -112,12 +110,9 @@ class FileInputs:
 
     def reorder_columns(self, known: DataNames) -> None:
         """Read a table's columns in the order that they have in `known`. Call this before the first `read`."""
-        wanted = known.get(FIRST_INPUT, {})
-        self._fields = wanted.get("fields", ())
-        if columns := self._spec.columns:
-            columns = tuple(columns[position] for position in find_order(columns, wanted.get("columns", ())))
-            self._spec = replace(self._spec, columns=columns)
-            self.names[FIRST_INPUT]["columns"] = list(columns)
+        self._spec = self._spec.with_trained_order(known, FIRST_INPUT)
+        if has_other_order(self.names, known):
+            retry_io(self.file, self._inspect)
 
     def _select(self, handle: h5py.File) -> ArraySelection:
         return select_arrays(self.file, handle, [self._spec], self._samples_last, None, self._read_threads)[0]
@@ -147,7 +142,7 @@ class FileInputs:
             with self._stamps.guard(self.file, list(map(os.path.realpath, [first.dataset.file.filename, *paths]))):
                 values = read_arrays(selection.arrays, [(start, stop)])
             on_error.pop_all()
-        return selection.assemble(values, self._fields)
+        return selection.assemble(values)
 
     def read(self, start: int, stop: int, batch: int, dtype: torch.dtype) -> Iterator[tuple[Any, int]]:
         """The inputs of the model for the rows [start, stop): each batch with its number of rows. Raises DataError."""
@@ -167,7 +162,6 @@ class LoadedInputs(FileInputs):
     def __init__(self, file: str, data: Data) -> None:
         self.file = file
         self.members = ()
-        self.picked_columns = ()
         self.names = {}
         self._data = data
         self._features: Arrays | None = None
@@ -175,7 +169,9 @@ class LoadedInputs(FileInputs):
         self._input_keys = list_input_keys(data)
 
     def reorder_columns(self, known: DataNames) -> None:
-        """Leave the arrays as they are, since they have no names."""
+        """Have an `H5Data` give its `load_data` the columns in the order that they have in `known`."""
+        self._data = reorder_columns(self._data, known)
+        self._features = None
 
     def _load(self) -> Arrays:
         try:
@@ -196,7 +192,7 @@ class LoadedInputs(FileInputs):
 class DatasetInputs:
     """The batches of any data that are no files, as a training gets them, but in the order of the samples.
 
-    Samples that can only be iterated over count as a single row, so that one rank reads them all.
+    Samples that can only be iterated over count as a single row, so that they are never divided among ranks.
 
     Args:
         source: The user's data.
@@ -208,7 +204,6 @@ class DatasetInputs:
     """
 
     def __init__(self, source: Any, keys: SampleKeys, batch: int) -> None:
-        self.picked_columns: Sequence[str] = keys.feature_columns
         self.members = keys.features if len(keys.features) > 1 else ()
         if is_keras(source, "PyDataset"):
             source = DataLoader(source, batch_size=None)
@@ -233,12 +228,17 @@ class DatasetInputs:
 
     def reorder_columns(self, known: DataNames) -> None:
         """Read the columns of tables in the order that they have in `known`."""
-        reorder_columns(self._data, known)
+        self._data = reorder_columns(self._data, known)
 
     @property
     def has_rows(self) -> bool:
         """Whether any number of samples can be read as a batch, and read again."""
         return not self._is_batched and isinstance(self._data, DatasetData)
+
+    @property
+    def is_stream(self) -> bool:
+        """Whether the samples can only be iterated over."""
+        return self._data.makes_batches
 
     def __len__(self) -> int:
         return len(self._data.dataset) if isinstance(self._data, DatasetData) else 1

@@ -23,7 +23,7 @@ from nnlo.adapter import adapter_of
 from nnlo.comm.agreement import all_gather_object, run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport
 from nnlo.comm.unasked_group import UnaskedGroup
-from nnlo.data.arrays.names import FIRST_INPUT, DataNames, check_names
+from nnlo.data.arrays.names import DataNames, check_names
 from nnlo.data.datasets.layout import BatchLayout
 from nnlo.data.datasets.micro_batches import take_micro_batches
 from nnlo.data.hdf5.files import open_file
@@ -104,11 +104,17 @@ class Predictor:
         self._row_shapes: dict[str, tuple[int, ...]] = {}
         self._unwatched: SavedState | None = None  # until the first batch has shown which weights it writes to
 
-    async def collect(self, transport: Transport) -> Tensor | dict[str, Any]:
-        """The outputs for all rows: a tensor or list, or several by name or position. Raises NnloError on all ranks."""
+    async def collect(self, transport: Transport, reads_own_stream: bool) -> Tensor | dict[str, Any]:
+        """The outputs for all rows: a tensor or list, or several by name or position. Raises NnloError on all ranks.
+
+        The ranks can neither divide a stream nor compare theirs. With `reads_own_stream`, each rank goes through its
+        own stream, and otherwise rank 0 does that for all.
+        """
         self._keeps_lists = True
-        parts = [outputs async for results in self._predict(transport) for _, outputs in results if outputs]
-        joined = parts[0] if len(parts) == 1 else await run_on_all(transport, partial(_concatenate, parts))
+        is_apart = reads_own_stream and self.sources[0].is_stream
+        parts = [outputs async for results in self._predict(transport, is_apart) for _, outputs in results if outputs]
+        is_joined = len(parts) == 1 and not is_apart  # another rank's stream may be empty
+        joined = parts[0] if is_joined else await run_on_all(transport, partial(_concatenate, parts))
         joined = {name: rows if isinstance(rows, Tensor) else rows.tolist() for name, rows in joined.items()}
         if PREDICTIONS in joined:
             return cast(Tensor, joined[PREDICTIONS])
@@ -128,8 +134,13 @@ class Predictor:
             async for results in self._predict(transport):
                 await run_on_all(transport, partial(writer.add, [] if transport.rank else results))
 
-    async def _predict(self, transport: Transport) -> AsyncIterator[list[tuple[Chunk, Outputs]]]:
-        """Yield the chunks of each round, in which every rank computes one, with their outputs."""
+    async def _predict(
+        self, transport: Transport, is_apart: bool = False
+    ) -> AsyncIterator[list[tuple[Chunk, Outputs]]]:
+        """Yield the chunks of each round, in which every rank computes one, with their outputs.
+
+        If `is_apart`, every rank computes all chunks by itself.
+        """
         trained = (await all_gather_object(transport, get_trained_names(self.model) if transport.rank == 0 else {}))[0]
         self._match_names(trained, warns=transport.rank == 0)
         assignment = await assign_devices(transport, self.devices, range(transport.size), keeps_trained=True)
@@ -151,10 +162,11 @@ class Predictor:
             await run_on_all(transport, partial(self._place_model, torch.device(device), loan))
             if find_unfinished_loop():  # which must not train on what `forward` writes, as with `max_norm`
                 self._unwatched = loan.enter_context(SavedState(self.model, is_sparing=True))
-            while turn := list(islice(chunks, transport.size)):
-                has_chunk = transport.rank < len(turn)
-                compute = partial(self._compute, device, turn[transport.rank]) if has_chunk else Outputs
-                gathered = await _gather_outputs(transport, await run_on_all(transport, compute))
+            sharing_ranks, place = (1, 0) if is_apart else (transport.size, transport.rank)
+            while turn := list(islice(chunks, sharing_ranks)):
+                compute = partial(self._compute, device, turn[place]) if place < len(turn) else Outputs
+                own = await run_on_all(transport, compute)
+                gathered = [own] if is_apart else await _gather_outputs(transport, own)
                 bar.update(sum(chunk.stop - chunk.start for chunk in turn))
                 yield list(zip(turn, gathered[: len(turn)], strict=True))
         if self._dropped_item and transport.rank == 0:
@@ -174,9 +186,6 @@ class Predictor:
             return
         named = [(getattr(source, "file", "data"), source.names) for source in self.sources]
         check_names(named, known, "the training data" if trained else named[0][0])
-        columns = first.names.get(FIRST_INPUT, {}).get("columns")
-        if columns and first.picked_columns and list(first.picked_columns) != columns:
-            LOG.warning("--feature-columns are read in the order of the training: give %s", ",".join(columns))
 
     def _place_model(self, device: torch.device, loan: ExitStack) -> None:
         """Move the model to `device` until `loan` is closed, unless it is there."""

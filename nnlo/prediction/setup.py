@@ -10,7 +10,7 @@ import numpy as np
 from torch import nn
 
 from nnlo.adapter import is_keras
-from nnlo.comm.agreement import run_on_all
+from nnlo.comm.agreement import all_gather_object, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.arrays.dataset import holds_arrays
 from nnlo.data.arrays.rows import count_array_rows, is_array_like
@@ -53,8 +53,8 @@ async def align_batches(transport: Transport, data: Any) -> Any:
     """Return the data to predict for, such that the ranks agree on the order of the rows. Every rank must call this.
 
     The ranks divide the batches of a Keras `PyDataset` by their numbers. If it has shuffled itself differently on each
-    rank, that would repeat some samples and miss others. Such a dataset is returned as a stream, which rank 0 reads
-    alone. Any other data are returned unchanged.
+    rank, that would repeat some samples and miss others. Such a dataset is returned as a stream, which each rank
+    reads whole. Any other data are returned unchanged.
     """
     if transport.is_one_process or not is_keras(data, "PyDataset") or not data.num_batches:
         return data
@@ -65,12 +65,13 @@ async def align_batches(transport: Transport, data: Any) -> Any:
             return PyDatasetData(data, "data")
 
     batches = await run_on_all(transport, open_batches)  # an error on one rank must not leave the others waiting
-    if not await compare_samples(transport, batches, name):  # no rank differs from rank 0
+    have_one_length = len(set(await all_gather_object(transport, data.num_batches))) == 1
+    if have_one_length and not await compare_samples(transport, batches, name):  # no rank differs from rank 0
         return data
     if transport.rank == 0:
         LOG.warning(
-            "%s has other batches on each rank, so rank 0 predicts alone, and all ranks get the rows in its order: "
-            "turn the shuffle off, or seed it",
+            "%s has other batches on each rank, so each rank predicts all of its own: to share the work, turn the "
+            "shuffle off, or seed it",
             name,
         )
     return batches

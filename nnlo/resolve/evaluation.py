@@ -81,7 +81,7 @@ def _open_reader(resolved: ResolvedConfig, config: RunConfig, warns: bool) -> Da
     given = resolved.val_set
     reader: Data
     if given is None:
-        reader = make_data(config.data, config.data_loading, resolved.source, options, warns)
+        reader = make_data(config.data, config.data_loading, resolved.source, options)
     else:
         if resolved.val_list is not None:
             given = configure_reader(given, options, warns)

@@ -109,7 +109,7 @@ def _find_functions(resolved: ResolvedConfig) -> Iterator[Override]:
     for kind, function in (("features", source.get_features), ("labels", source.get_labels)):
         name = f"{kind}_name"
         own = source.call(function) if name in options else None
-        if isinstance(own, str) and own != options[name]:  # `choose_dataset` warns of a name with a function
+        if isinstance(own, str) and own != options[name]:  # a function applies under any name
             yield name, f"get_{kind}()"
     for name in ("optimizer", "worker_optimizer"):
         if source.get_optimizer and options.get(name, MODEL_OPTIMIZER) != MODEL_OPTIMIZER:

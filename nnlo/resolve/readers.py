@@ -28,7 +28,7 @@ from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.datasets.wrappers import DatasetData, IterableData
 from nnlo.data.lists import FileList, find_first_file, resolve_files
 from nnlo.data.sources import list_own_files
-from nnlo.errors import DataError, NnloError
+from nnlo.errors import DataError, NnloError, OptionsError
 from nnlo.io_errors import raise_if_io_error, suppress_unless_io_error
 from nnlo.logs import LOG, warn_once
 from nnlo.manager.setup.held_generators import HeldStates, find_generators
@@ -200,21 +200,24 @@ def name_files(reader: Data, files: FileList) -> FileList:
     return split_paths(str(files))
 
 
-def find_prediction_reader(source: ModelSpec, files: FileList, seed: int, warns: bool) -> Data | None:
+def find_prediction_reader(source: ModelSpec, files: FileList, seed: int) -> Data | None:
     """The `Data` of get_datasets() that reads the files of --predict; None if it returns none.
 
     The validation's comes first, since the training's may augment the samples.
+
+    Raises:
+        OptionsError: If its `generate_data` prepares the features, and no `predict_step` stands in for that.
     """
     seed_construction(seed, SeedPurpose.SPLIT)
     train, val = try_datasets(source, "--predict")
     reader: Data | None = next((given for given in (val, train) if reads_files(given, files)), None)
     if reader is None or not reader.makes_batches:
         return reader
-    if warns:
-        LOG.warning(
-            "--predict does not run generate_data() of %s, which need not keep the order of the rows: if it changes "
-            "the features, do the same in load_data() or in a predict_step(model, features)",
-            type(reader).__name__,
+    if source.predict_step is None:
+        raise OptionsError(
+            f"--predict does not run generate_data() of {type(reader).__name__}, which need not keep the order of the "
+            "rows: add a predict_step(model, features) that prepares the features likewise, and returns the model's "
+            "outputs"
         )
     return None if type(reader).load_data is Data.load_data else reader
 

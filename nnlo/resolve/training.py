@@ -329,7 +329,7 @@ class ResolvedConfig:
         """The results of `readers` for the options, without any warning."""
         given = self.layers[0]
         reading = build_options(DataLoadingArguments, given)
-        files = make_data(build_options(DataArguments, *self.layers), reading, self.source, given, warns=False)
+        files = make_data(build_options(DataArguments, *self.layers), reading, self.source, given)
         return self.readers(files, warns=False)
 
     def list_training_files(self) -> list[str]:
@@ -414,7 +414,7 @@ def build_manager(
     layers = resolved.layers
     is_rank_zero = getattr(comm, "rank", 0) == 0
     reading = build_options(DataLoadingArguments, user_options)
-    files = make_data(build_options(DataArguments, *layers), reading, resolved.source, user_options, is_rank_zero)
+    files = make_data(build_options(DataArguments, *layers), reading, resolved.source, user_options)
     arguments = {
         name: value for section in _RECORDED for name, value in build_options(section, *layers).recorded().items()
     }
@@ -522,14 +522,12 @@ def make_algo(
     return algo if "mode" in options else algo.with_open_mode(find_downpour_setting(options))
 
 
-def make_data(
-    data: DataArguments, reading: DataLoadingArguments, source: ModelSpec, user_options: Values, warns: bool
-) -> H5Data:
-    """The reader of the files. `warns`: whether this rank logs that a function of the model file is not used."""
+def make_data(data: DataArguments, reading: DataLoadingArguments, source: ModelSpec, user_options: Values) -> H5Data:
+    """The reader of the files."""
     return H5Data(
         data.batch,
-        choose_dataset("features", data.features_name, source.features, user_options, warns),
-        choose_dataset("labels", data.labels_name, source.labels, user_options, warns),
+        choose_dataset("features", data.features_name, source.features, user_options),
+        choose_dataset("labels", data.labels_name, source.labels, user_options),
         reading.preload_data,
         cache=reading.cache_data,
         copy_command=reading.copy_command,
@@ -541,18 +539,9 @@ def make_data(
     )
 
 
-def choose_dataset(kind: str, name: str, of_model: Any, user_options: Values, warns: bool) -> Any:
-    """The dataset that an option names, else the model's. The model's function stays with the model's dataset."""
+def choose_dataset(kind: str, name: str, of_model: Any, user_options: Values) -> Any:
+    """The dataset that an option names, else the model's. The model's function applies to either."""
     if f"{kind}_name" not in user_options:
         return of_model or name
-    if isinstance(of_model, (tuple, list)) and of_model:
-        own = ",".join(map(str, of_model[0])) if isinstance(of_model[0], list) else str(of_model[0])
-        if own.strip("/") == name.strip("/"):
-            return of_model
-        if warns:
-            LOG.warning(
-                "--%s-name %s is read without the function that get_%s() of the model gives for '%s': "
-                "to apply it, change the name there",
-                kind, name, kind, own,
-            )  # fmt: skip
-    return name
+    has_function = isinstance(of_model, (tuple, list)) and len(of_model) == 2 and callable(of_model[1])
+    return (name, of_model[1]) if has_function else name

@@ -6,6 +6,7 @@ from pathlib import Path
 import h5py
 import numpy as np
 import pytest
+import torch
 
 from nnlo.drivers import OptimizationDriver, TrainingDriver
 from tests.mpi.launch import launch
@@ -58,7 +59,8 @@ def test_a_training_builds_its_model_once():
 def test_a_prediction():
     with h5py.File("inputs.h5", "w") as file:
         file["features"] = np.ones((4, 3), np.float32)
-    TrainingDriver.train([*TRAIN, "--predict", "inputs.h5"])
+    torch.save(torch.nn.Sequential(torch.nn.Linear(3, 2), torch.nn.Linear(2, 1)).state_dict(), "w.pt")
+    TrainingDriver.train([*TRAIN, "--weights", "w.pt", "--predict", "inputs.h5"])
 
 
 @pytest.mark.slow

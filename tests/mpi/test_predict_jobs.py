@@ -7,6 +7,7 @@ import os
 import h5py
 import numpy as np
 import pytest
+import torch
 
 from tests.mpi.launch import Job, launch
 from tests.support.driving import write_h5
@@ -28,11 +29,13 @@ def predict_step(model, x):
 
 
 def command(file, *flags):
-    return ["TrainingDriver", "--model", "net.py", "--batch", "1", "--output", "out", "--predict", file, *flags]
+    model = ["--model", "net.py", "--weights", "w.pt"]
+    return ["TrainingDriver", *model, "--batch", "1", "--output", "out", "--predict", file, *flags]
 
 
 def test_a_running_job_keeps_its_names_and_a_killed_one_does_not(tmp_path):
     (tmp_path / "net.py").write_text(MODEL_FILE)
+    torch.save(torch.nn.Linear(4, 2).state_dict(), tmp_path / "w.pt")
     features = np.zeros((40, 4), "float32")
     features[-1] = 1  # so that the job hangs with a half-written file
     for name in ("a.h5", "b.h5"):

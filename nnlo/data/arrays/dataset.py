@@ -10,7 +10,7 @@ from typing import Any, TypeGuard
 import numpy as np
 from torch.utils.data import Dataset
 
-from nnlo.data.arrays.names import DataNames
+from nnlo.data.arrays.names import DataNames, find_trained_order
 from nnlo.data.arrays.rows import (
     LazyArray,
     StackedColumns,
@@ -73,7 +73,7 @@ class ArrayDataset:
         """Give each table the order of columns that it has in `known`, if it has the same columns there."""
         for key, array in _key_leaves(self.arrays).items():
             if isinstance(array, StackedColumns):
-                array.reorder(known.get(key, {}).get("columns", []))
+                array.reorder(find_trained_order(known, key, array.names["columns"]))
 
 
 def _key_leaves(arrays: Any) -> dict[str, Any]:

@@ -9,15 +9,9 @@ without names. Numbered columns get a warning if the training data have names.
 If your own `load_data`, or a function from a model file's `get_features()` or `get_labels()`, transforms an array, nnlo
 compares the names as they are stored. So it warns even if your code corrects the order.
 
-If such a function reads a compound dataset, it gets the fields in the order that they have in the training data, with a
-warning if the file has another.
-
-If `feature_columns` lists the training's columns in another order, a prediction warns and uses the order of the
-training. `--evaluate` warns too, but reads the columns in the order of your list, so list the columns in the training's
-order.
-
-If you train a model a second time, nnlo does not reorder the new training data. It warns if the model's earlier
-training had the same names in another order.
+The same columns in another order are read in the order of the training: by a validation, an evaluation, a prediction,
+and a further training of the model. This holds for tables, for the columns that an option picks, for the blocks of a
+pandas store, and for the fields of a compound dataset that a function of yours gets.
 """
 
 from __future__ import annotations
@@ -53,8 +47,6 @@ class ArrayNames(TypedDict, total=False):
 
     #: The columns of a table, in the order in which they are stacked.
     columns: list[str]
-    #: The same in the table's own order, if nnlo has changed that.
-    given_columns: list[str]
     #: The fields of a compound dataset that a function of the user's gets.
     fields: list[str]
     #: The dimensions, with that of the samples first.
@@ -139,6 +131,31 @@ def find_order(columns: Sequence[str], wanted: Sequence[str]) -> list[int]:
     return [positions[name].popleft() for name in wanted]
 
 
+def find_trained_order(known: DataNames, key: str, columns: Sequence[str] = ()) -> Sequence[str]:
+    """The order that the columns or fields of the array `key` have in the `known` names; empty if there is none.
+
+    If only another array has these `columns`, its order counts: a table has another key in a dict than in a file.
+    """
+    orders = [names.get("columns") or names.get("fields", []) for names in (known.get(key, {}), *known.values())]
+    return next((order for order in orders if columns and _have_same_names(columns, order)), orders[0])
+
+
+def find_labels_key(known: DataNames) -> str:
+    """The key that labels with named columns or fields have in the `known` names: they follow all inputs."""
+    tables = [int(key) for key, names in known.items() if key.isdecimal() and names.keys() & {"columns", "fields"}]
+    return str(max([1, *tables]))
+
+
+def has_other_order(names: DataNames, known: DataNames) -> bool:
+    """Whether an array has the columns or fields of a `known` array in another order."""
+    for key, own in names.items():
+        columns = own.get("columns") or own.get("fields", [])
+        wanted = find_trained_order(known, key, columns)
+        if columns != wanted and _have_same_names(columns, wanted):
+            return True
+    return False
+
+
 def find_difference(names: DataNames, known: DataNames, subject: str, source: str) -> Difference | None:
     """Compare the arrays for which two sets of data both have names.
 
@@ -161,7 +178,7 @@ def find_difference(names: DataNames, known: DataNames, subject: str, source: st
 
 
 def check_names(sets: Sequence[tuple[str, DataNames]], known: DataNames, source: str) -> None:
-    """Warn if sets of data differ from the data that they should match, or if nnlo has reordered their columns.
+    """Warn if sets of data differ from the data that they should match.
 
     No difference is refused: a pointwise model does not depend on the order, and the user's code may correct it.
 
@@ -173,18 +190,6 @@ def check_names(sets: Sequence[tuple[str, DataNames]], known: DataNames, source:
     found = (find_difference(names, known, subject, source) for subject, names in sets)
     if difference := _choose_gravest(filter(None, found)):
         warn_once(difference.message)
-    for subject, names in sets:
-        for own in names.values():
-            if "given_columns" in own:
-                warn_once(describe_reordering(subject, own["given_columns"], own["columns"], source))
-
-
-def describe_reordering(subject: str, given: Sequence[str], wanted: Sequence[str], source: str) -> str:
-    """The warning that a table's columns are put into the order of `source`: they may be swapped on purpose."""
-    return (
-        f"{subject}: the columns are {_list(given)}, and nnlo puts them into the order {_list(wanted)} of {source}: "
-        "give them in that order, or rename them if you have swapped them on purpose"
-    )
 
 
 def _choose_gravest(differences: Iterable[Difference]) -> Difference | None:

@@ -129,16 +129,13 @@ class StackedColumns(LazyArray):
 
     def __init__(self, columns: Sequence[tuple[Any, Any]], name: str, fix: str) -> None:
         self.columns = [_require_numbers(column, f"{name}: the column '{key}'", fix) for key, column in columns]
-        self._given_names = [str(key) for key, _ in columns]
-        super().__init__(common_length(self.columns, name), {"columns": self._given_names})
+        super().__init__(common_length(self.columns, name), {"columns": [str(key) for key, _ in columns]})
 
     def reorder(self, wanted: Sequence[str]) -> None:
         """Stack the columns in the order of `wanted`, if that has the same names."""
         order = find_order(self.names["columns"], wanted)
         self.columns = [self.columns[position] for position in order]
         self.names = {"columns": [self.names["columns"][position] for position in order]}
-        if self.names["columns"] != self._given_names:
-            self.names["given_columns"] = self._given_names
 
     def take(self, rows: Rows) -> Any:
         parts = [np.asanyarray(take_rows(column, rows)) for column in self.columns]

@@ -13,7 +13,7 @@ import h5py
 import numpy as np
 from numpy.lib.recfunctions import repack_fields
 
-from nnlo.data.arrays.names import ArrayNames, DataNames, describe_reordering
+from nnlo.data.arrays.names import ArrayNames, DataNames, find_order, find_trained_order
 from nnlo.data.base import Array, Arrays, Span
 from nnlo.data.hdf5.arrays import StoredArray
 from nnlo.data.hdf5.categories import read_categories
@@ -37,7 +37,6 @@ from nnlo.data.hdf5.virtual import VirtualDataset
 from nnlo.data.schema import FileLayout, Schema
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import find_io_error, report_io_error
-from nnlo.logs import warn_once
 from nnlo.options import split_words
 
 Adaptor: TypeAlias = Callable[[Arrays], Arrays]
@@ -63,6 +62,7 @@ class ArraySpec:
         flag: The flag that sets `name`.
         columns: The columns to pick, if it is a table.
         prefix: What the flag for the name begins with instead, such as "--val-" in the validation set.
+        trained_order: The order in which to read the fields of a compound dataset, or the columns of a pandas block.
     """
 
     name: str
@@ -70,6 +70,7 @@ class ArraySpec:
     flag: str
     columns: tuple[str, ...] = ()
     prefix: str = "--"
+    trained_order: tuple[str, ...] = ()
 
     @property
     def name_flag(self) -> str:
@@ -80,6 +81,12 @@ class ArraySpec:
     def is_default(self) -> bool:
         """Whether the user has named neither a dataset, nor columns, nor a function."""
         return self.name == _DEFAULT_NAMES[self.flag] and not self.columns and self.adaptor is None
+
+    def with_trained_order(self, known: DataNames, key: str) -> ArraySpec:
+        """The spec that reads named columns in the order that the array `key` has in the `known` names."""
+        wanted = find_trained_order(known, key, self.columns) or self.trained_order
+        columns = tuple(self.columns[position] for position in find_order(self.columns, wanted))
+        return replace(self, columns=columns, trained_order=() if columns else tuple(wanted))
 
     @classmethod
     def of(cls, name: DatasetName, flag: str, columns: str | Sequence[str] | None = None) -> ArraySpec:
@@ -112,18 +119,30 @@ class ArraySelection:
         spec: What was asked for, with the name that it has in this file.
         arrays: A dataset, the members of a group or the picked columns.
         members: The names of the group's members, if the arrays are those.
+        block_order: The positions at which to take the columns of a pandas block; empty to take them as stored.
     """
 
     spec: ArraySpec
     arrays: list[StoredArray]
     members: tuple[str, ...] = ()
+    block_order: tuple[int, ...] = ()
+
+    def list_block_columns(self) -> list[str]:
+        """The columns of a pandas block in the order in which they are read; empty for other arrays."""
+        columns = block_columns(self.arrays[0].dataset)
+        return [columns[position] for position in self.block_order] or columns
+
+    def list_fields(self, fields: Sequence[str] = ()) -> list[str]:
+        """The fields of a compound dataset: in the order of the training, or else of `fields`. Others follow."""
+        stored = self.arrays[0].dtype.names or ()
+        return [name for name in dict.fromkeys((*self.spec.trained_order, *fields, *stored)) if name in stored]
 
     def assemble(self, values: list[Array], fields: Sequence[str] = ()) -> Arrays:
         """Turn what was read from `arrays` into what is trained on.
 
         Args:
             values: The same rows of each array.
-            fields: The order in which the user's function gets the fields of a compound dataset; others follow.
+            fields: The order of a compound dataset's fields in the first file, as for `list_fields`.
 
         Returns:
             An array, or a list of them for a group, or whatever the user's function makes of that.
@@ -133,10 +152,11 @@ class ArraySelection:
             return values[0].reshape(-1).astype(np.result_type(values[0], np.float32), copy=False)
         if self.spec.columns:
             result = self._stack(values)
-        elif fields and not self.members and (stored_fields := values[0].dtype.names):
-            order = [name for name in dict.fromkeys((*fields, *stored_fields)) if name in stored_fields]
-            if order != list(stored_fields):
-                warn_once(describe_reordering(f"'{self.spec.name}'", stored_fields, order, "the training data"))
+        elif self.block_order:
+            result = values[0].take(self.block_order, axis=1)
+        elif not self.members and values[0].dtype.names:
+            order = self.list_fields(fields)
+            if order != list(values[0].dtype.names):
                 result = repack_fields(values[0][order])
         if self.spec.adaptor is None:
             return result
@@ -155,7 +175,7 @@ class ArraySelection:
 
     def fill(self, spans: Sequence[Span], targets: Sequence[Array]) -> bool:
         """Read spans straight into `targets`, one for each array; False, with nothing read, if that is impossible."""
-        if self.spec.adaptor or self.spec.columns or len(targets) != len(self.arrays):
+        if self.spec.adaptor or self.spec.columns or self.block_order or len(targets) != len(self.arrays):
             return False
         if not all(array.can_fill(spans, target) for array, target in zip(self.arrays, targets, strict=True)):
             return False
@@ -284,11 +304,17 @@ class _ArrayFinder:
         ]
         if spec.adaptor is None:
             arrays = [replace(array, packing=read_packing(self.file, array.dataset, not_missing)) for array in arrays]
-        return replace(selection, arrays=arrays)
+        selection = replace(selection, arrays=arrays)
+        if spec.trained_order and not selection.members:
+            order = find_order(selection.list_block_columns(), spec.trained_order)
+            if order != sorted(order):
+                return replace(selection, block_order=tuple(order))
+        return selection
 
     def _select_several(self, spec: ArraySpec, not_missing: int | None) -> ArraySelection:
         """The datasets in a list of names, as if they were the members of a group, but in the order of the list."""
-        parts = [self.select(replace(spec, name=name), not_missing) for name in split_words(spec.name)]
+        specs = [replace(spec, name=name, trained_order=()) for name in split_words(spec.name)]
+        parts = [self.select(each, not_missing) for each in specs]
         members = [member for part in parts for member in part.members or [part.spec.name.rpartition("/")[2]]]
         if len(set(members)) < len(members):
             members = [f"{part.spec.name}/{member}".rstrip("/") for part in parts for member in part.members or [""]]
@@ -401,8 +427,8 @@ def describe_layout(handle: h5py.File, selections: Sequence[ArraySelection]) -> 
     for selection in selections:
         name = selection.spec.name
         if not selection.spec.columns:
-            layout.members[name] = list(selection.members) or block_columns(selection.arrays[0].dataset)
-            layout.fields[name] = list(selection.arrays[0].dtype.names or ())
+            layout.members[name] = list(selection.members) or selection.list_block_columns()
+            layout.fields[name] = selection.list_fields()
         for member, array in zip(selection.members or selection.spec.columns or [""], selection.arrays, strict=True):
             types = {field: array.dtype[field] for field in array.dtype.names or ()} or {member: array.dtype}
             for field, dtype in types.items():
@@ -437,8 +463,12 @@ def _read_names(selections: Sequence[ArraySelection]) -> DataNames:
         if selection.spec.columns:
             by_position.append({"columns": list(selection.spec.columns)})
             by_column |= zip(selection.spec.columns, stored, strict=True)
-        else:
-            by_position += stored
+            continue
+        if selection.block_order:
+            stored[0]["columns"] = selection.list_block_columns()
+        if "fields" in stored[0] and not selection.members:
+            stored[0]["fields"] = selection.list_fields()
+        by_position += stored
     names = by_column | {str(position): each for position, each in enumerate(by_position)}
     return {key: each for key, each in names.items() if each}
 

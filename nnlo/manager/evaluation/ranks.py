@@ -8,7 +8,7 @@ from typing import Any, Literal, TypeVar
 
 from nnlo.comm import choose_comm
 from nnlo.comm.agreement import run_everywhere, run_on_rank_zero
-from nnlo.comm.base import Transport, World
+from nnlo.comm.base import Transport
 from nnlo.data.datasets.sharded import ShardedLoader
 from nnlo.manager.checks import choose_masterless_world
 from nnlo.manager.sharing import all_gather_tensors
@@ -21,7 +21,7 @@ T = TypeVar("T")
 class OneModel:
     """The ranks of a call in which only rank 0 has a model, as after `MPIManager.train()`."""
 
-    world: World
+    comm: Any
 
     def share(self, compute: Callable[..., T]) -> T:
         """Call `compute` on rank 0, with the keyword `comm` for that rank alone, and return its result on all ranks."""
@@ -32,7 +32,7 @@ class OneModel:
             first: T = (await all_gather_tensors(transport, own))[0]
             return first
 
-        return run_everywhere(self.world, run)
+        return run_everywhere(choose_masterless_world(self.comm), run)
 
 
 def choose_ranks(call: Literal["evaluate", "predict", "landscape"], comm: Any, model: object, data: Any) -> Any:
@@ -60,5 +60,5 @@ def choose_ranks(call: Literal["evaluate", "predict", "landscape"], comm: Any, m
         return None
     turnout = world.attend(Intent[call.upper()], has_model=model is not None)
     if turnout is Turnout.ALL_WITH_ONE_MODEL:
-        return OneModel(world)
+        return OneModel(ranks)
     return ranks if turnout is Turnout.ALL else None

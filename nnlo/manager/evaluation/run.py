@@ -27,7 +27,7 @@ from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data.arrays.names import check_names
 from nnlo.data.base import DEFAULT_MICRO_BATCH
 from nnlo.data.plan import ProbeBatch, ValidationDataPlan
-from nnlo.data.sources import find_names, reorder_columns
+from nnlo.data.sources import find_names
 from nnlo.errors import OptionsError, describe_error
 from nnlo.evaluation.messages import CannotShare, pack, unpack
 from nnlo.logs import LOG
@@ -37,6 +37,7 @@ from nnlo.manager.evaluation.class_weights import ClassTables, find_trained_weig
 from nnlo.manager.evaluation.exporter import make_exporter
 from nnlo.manager.evaluation.scoring import RankScoring, read_first_batch
 from nnlo.manager.evaluation.stored_split import plan_stored_split
+from nnlo.manager.order.columns import with_column_order
 from nnlo.manager.setup.lightning import attach_stand_ins
 from nnlo.manager.setup.loss_rule import needs_whole_batch, with_one_batch
 from nnlo.manager.setup.own_model import build_model
@@ -203,7 +204,7 @@ class Evaluator:
     async def _plan_data(self, module: nn.Module) -> ValidationDataPlan:
         transport = self.transport
         trained = await run_and_broadcast(transport, lambda: get_trained_names(module) or find_names(self.job.data))
-        reorder_columns(self.job.val_data, trained)
+        self.job = with_column_order(self.job, trained)
         scored_set = self.job.config.scored_set
         self._held_out = None
         train_sample = None

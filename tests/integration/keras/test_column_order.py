@@ -90,10 +90,14 @@ def test_all_files_of_a_run_give_the_same_predictions():
     assert [source for source in sources if predict(source) != expected] == []
 
 
-def test_an_evaluation_compares_the_columns_with_those_of_the_file(capfd):
+def test_an_evaluation_reads_the_columns_in_the_order_of_the_file(capfd):
     train()
-    run_driver("--model net.py --evaluate net_t_model.keras --val-data jets.h5 --feature-columns phi,pt,eta")
-    assert "(phi, pt, eta), but (pt, eta, phi) in the training data" in capfd.readouterr().err
+    capfd.readouterr()
+    scores = []
+    for columns in ("pt,eta,phi", "phi,pt,eta"):
+        run_driver(f"--model net.py --evaluate net_t_model.keras --val-data jets.h5 --feature-columns {columns}")
+        scores.append(capfd.readouterr().out)
+    assert "loss" in scores[0] and scores[1] == scores[0]
 
 
 def test_the_files_of_model_checkpoint_know_their_columns():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import re
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from numpy.lib.recfunctions import repack_fields, unstructured_to_structured
 from torch import nn
 
 import nnlo
+from nnlo import landscape
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.drivers import TrainingDriver
 from nnlo.logs import WARNED_ONCE
@@ -25,7 +27,6 @@ X = np.random.default_rng(0).normal(size=(24, 3)).astype("f4")
 Y = (X[:, 0] > X[:, 2]).astype("i8")
 GRIDS = np.random.default_rng(1).normal(size=(24, 3, 3)).astype("f4")
 OPTIONS = {"batch": 12, "epochs": 1, "lr": 0.1, "split_batches": True, "verbose": False}
-REORDERED = "the columns are (phi, pt, eta), and nnlo puts them into the order (pt, eta, phi) of the training data"
 
 
 @pytest.fixture(autouse=True)
@@ -61,20 +62,58 @@ def list_warnings(caplog):
 
 
 @pytest.mark.parametrize("kind", ["records", "compound", "pandas", "arrow"])
-def test_columns_in_another_order_are_read_by_name_with_a_warning(kind, caplog):
+def test_columns_in_another_order_are_read_by_name(kind, caplog):
     model = nn.Linear(3, 2)
     other = make_table(kind, OTHER_ORDER)
     history = nnlo.fit(model, (make_table(kind, NAMES), Y), (other, Y), **OPTIONS)
     assert history["epochs"][-1]["val_loss"] == compute_loss(model)
     torch.testing.assert_close(nnlo.predict(model, other), model(torch.tensor(X)))
-    assert [text.split(": ")[:2] for text in list_warnings(caplog)] == [["val_data", REORDERED], ["data", REORDERED]]
-
-
-def test_columns_in_the_same_order_get_no_warning(caplog):
-    model = nn.Linear(3, 2)
-    nnlo.fit(model, (make_records(), Y), (make_records(), Y), **OPTIONS)
-    nnlo.predict(model, make_records())
+    assert nnlo.evaluate(model, (other, Y))["loss"] == compute_loss(model)
     assert list_warnings(caplog) == []
+
+
+@pytest.mark.parametrize("kind", ["table", "file"])
+def test_picked_columns_of_features_and_labels_are_scored_in_the_order_of_the_training(kind, caplog):
+    write("a.h5", table=make_records())
+    data = make_records() if kind == "table" else "a.h5"
+    model = nn.Linear(3, 2)
+    nnlo.fit(model, data, feature_columns=NAMES, label_columns=["pt", "phi"], loss="mse", **OPTIONS)
+    expected = (model(torch.tensor(X)) - torch.tensor(X[:, [0, 2]])).square().mean().item()
+    for scored in (make_records(), "a.h5"):
+        scores = nnlo.evaluate(model, scored, feature_columns=OTHER_ORDER, label_columns=["phi", "pt"], loss="mse")
+        assert scores["loss"] == pytest.approx(expected, rel=1e-5)
+    assert "by position" not in caplog.text
+
+
+def write_block(path, order):
+    """A pandas store in the fixed format, as `DataFrame.to_hdf` writes it."""
+    with h5py.File(path, "w") as file:
+        group = file.create_group("jets")
+        group.attrs["pandas_type"] = np.bytes_("frame")
+        group["block0_items"] = np.array(order, "S")
+        group["block0_values"] = X[:, [NAMES.index(name) for name in order]]
+        file["labels"] = Y
+    return path
+
+
+def test_the_block_of_a_pandas_store_is_read_by_name(caplog):
+    model = nn.Linear(3, 2)
+    name = {"features_name": "jets/block0_values"}
+    other = write_block("b.h5", OTHER_ORDER)
+    history = nnlo.fit(model, write_block("a.h5", NAMES), other, **name, **OPTIONS)
+    assert history["epochs"][-1]["val_loss"] == compute_loss(model)
+    assert nnlo.evaluate(model, other, **name)["loss"] == compute_loss(model)
+    torch.testing.assert_close(nnlo.predict(model, other, **name), model(torch.tensor(X)))
+    assert list_warnings(caplog) == []
+
+
+def test_a_table_validates_a_training_on_files():
+    write("a.h5", features=make_records(), labels=Y)
+    model = nn.Linear(3, 2)
+    reader = nnlo.H5Data(12, feature_columns=NAMES)
+    reader.set_file_names(["a.h5"])
+    history = nnlo.fit(model, reader, (make_records(OTHER_ORDER), Y), **OPTIONS)
+    assert history["epochs"][-1]["val_loss"] == compute_loss(model)
 
 
 def test_tables_in_a_dict_and_tables_of_labels_are_read_by_name(caplog):
@@ -85,7 +124,7 @@ def test_tables_in_a_dict_and_tables_of_labels_are_read_by_name(caplog):
     outputs = model(torch.tensor(X))
     assert history["epochs"][-1]["val_loss"] == pytest.approx((outputs - torch.tensor(X)).square().mean().item())
     torch.testing.assert_close(nnlo.predict(model, {"input": val["input"]}, comm=VirtualWorld(2)), outputs)
-    assert ["nnlo puts them into the order" in text for text in list_warnings(caplog)] == 3 * [True]
+    assert list_warnings(caplog) == []
 
 
 @pytest.mark.parametrize("names", [["a", "b", "c"], ["eta", "phi", "mass"]])
@@ -107,20 +146,48 @@ def test_columns_that_are_only_numbered_are_read_by_position_with_a_warning(capl
     assert ["matched by position" in text for text in list_warnings(caplog)] == [True]
 
 
-def test_a_further_training_warns_of_another_order_and_adopts_it(caplog):
+@pytest.mark.parametrize("ranks", [1, 3])
+def test_a_further_training_keeps_the_order(ranks, caplog):
+    models = [nn.Linear(3, 2)]
+    models.append(copy.deepcopy(models[0]))
+    for model, order in zip(models, (NAMES, OTHER_ORDER), strict=True):
+        nnlo.fit(model, (make_records(), Y), **OPTIONS)
+        nnlo.fit(model, (make_records(order), Y), comm=VirtualWorld(ranks) if ranks > 1 else None, **OPTIONS)
+    torch.testing.assert_close(models[1].weight, models[0].weight)
+    torch.testing.assert_close(nnlo.predict(models[1], make_records(OTHER_ORDER)), models[0](torch.tensor(X)))
+    assert "by position" not in caplog.text
+
+
+@pytest.mark.parametrize("start", ["--restore saved --epochs 2", "--weights net_t_weights.pt --epochs 1"])
+def test_a_run_goes_on_in_the_order_of_the_stored_run(start, tmp_path, monkeypatch, capfd):
+    weights = []
+    for columns in ("pt,eta,phi", "phi,pt,eta"):
+        (tmp_path / columns).mkdir()
+        monkeypatch.chdir(tmp_path / columns)
+        Path("net.py").write_text("from torch import nn\nget_model = lambda: nn.Linear(3, 2)\n")
+        write("a.h5", features=make_records(), labels=Y)
+        run_driver("--train-data a.h5 --feature-columns pt,eta,phi --epochs 1 --checkpoint saved")
+        run_driver(f"--train-data a.h5 --feature-columns {columns} {start} --output next")
+        weights.append(torch.load("next/net_t_weights.pt"))
+    torch.testing.assert_close(weights[1], weights[0])
+    assert "by position" not in capfd.readouterr().err
+
+
+def test_a_landscape_reads_the_columns_in_the_order_of_the_training():
     model = nn.Linear(3, 2)
     nnlo.fit(model, (make_records(), Y), **OPTIONS)
-    nnlo.fit(model, (make_records(OTHER_ORDER), Y), **OPTIONS)
-    assert "(phi, pt, eta), but (pt, eta, phi) in the model's earlier training" in caplog.text
-    torch.testing.assert_close(nnlo.predict(model, make_records()), model(torch.tensor(X[:, [2, 0, 1]])))
+    analyses = [
+        landscape.analyze(model, "cross_entropy", (make_records(order), Y), measure="spectrum", eigenvalues=1)
+        for order in (NAMES, OTHER_ORDER)
+    ]
+    assert analyses[1]["eigenvalues"] == pytest.approx(analyses[0]["eigenvalues"])
 
 
-def test_the_best_model_of_a_search_knows_its_columns(caplog):
+def test_the_best_model_of_a_search_knows_its_columns():
     other = make_records(OTHER_ORDER)
     options = {name: value for name, value in OPTIONS.items() if name != "lr"}
     result = nnlo.search(lambda: nn.Linear(3, 2), {"lr": [0.1]}, (make_records(), Y), (other, Y), trials=1, **options)
     assert result.best_value == compute_loss(result.best_model)
-    assert REORDERED in caplog.text
     torch.testing.assert_close(nnlo.predict(result.best_model, other), result.best_model(torch.tensor(X)))
 
 
@@ -130,11 +197,20 @@ def test_a_function_gets_the_fields_in_the_order_of_the_training(capfd):
         "from numpy.lib.recfunctions import structured_to_unstructured\nfrom torch import nn\n"
         "get_model = lambda: nn.Linear(3, 2)\nget_features = lambda: ('features', structured_to_unstructured)\n"
     )
-    write("b.h5", features=make_records(OTHER_ORDER))
+    write("b.h5", features=make_records(OTHER_ORDER), labels=Y)
     run_driver("--train-data a.h5 --epochs 1")
     run_driver("--predict b.h5 --weights net_t_weights.pt")
     check_predictions()
-    assert f"'features': {REORDERED}" in capfd.readouterr().err
+    assert evaluate("--val-data b.h5", capfd) == evaluate("--val-data a.h5", capfd)
+
+
+def evaluate(flags, capfd):
+    """The scores that --evaluate prints."""
+    capfd.readouterr()
+    run_driver(f"--evaluate net_t_weights.pt {flags}")
+    printed = capfd.readouterr()
+    assert "loss" in printed.out and "warning" not in printed.err
+    return printed.out
 
 
 def run_driver(flags):
@@ -159,9 +235,9 @@ def test_stored_weights_know_their_columns(weights, capfd):
     run_driver("--train-data b.h5 --feature-columns pt,eta,phi --epochs 1 --checkpoint saved")
     run_driver(f"--predict b.h5 --feature-columns phi,pt,eta {weights}")
     check_predictions()
-    assert "are read in the order of the training: give pt,eta,phi" in capfd.readouterr().err
-    run_driver("--evaluate net_t_weights.pt --val-data b.h5 --feature-columns phi,pt,eta")
-    assert "(phi, pt, eta), but (pt, eta, phi) in the training data" in capfd.readouterr().err
+    for flag in ("--val-data", "--test-data"):
+        scores = [evaluate(f"{flag} b.h5 --feature-columns {order}", capfd) for order in ("phi,pt,eta", "pt,eta,phi")]
+        assert scores[0] == scores[1]
 
 
 def write_grids(path, dimensions=("time", "lat", "lon"), lat=(10, 20, 30)):

@@ -337,12 +337,46 @@ def test_a_model_without_noise_leaves_the_scripts_random_numbers():
     assert torch.equal(torch.get_rng_state(), before)
 
 
-@pytest.mark.parametrize(
-    ("steps", "factor", "warnings"), [("other", 1, 0), ("training_step", 1, 1), ("training_step = predict_step", 2, 0)]
-)
-def test_only_the_predict_step_of_a_file_is_run(model, steps, factor, warnings, caplog):
+@pytest.mark.parametrize(("steps", "factor"), [("validation_step", 1), ("training_step = predict_step", 2)])
+def test_only_the_predict_step_of_a_file_is_run(model, steps, factor):
     Path("net.py").write_text(f"{MODEL_FILE}\n{steps} = lambda model, x: model(2 * x)")
     write_h5("a.h5", features=X.numpy())
     [path] = write("--predict", "a.h5")
     torch.testing.assert_close(read(path), model(factor * X))
-    assert caplog.text.count("does not run the training_step") == warnings
+
+
+GENERATOR = """
+import nnlo
+
+class Scaling(nnlo.H5Data):
+    def generate_data(self):
+        for file in self.file_names:
+            x, y = self.load_data(file)
+            yield 2 * x, y
+
+get_datasets = lambda: (Scaling(3), None)
+"""
+
+
+@pytest.mark.parametrize("code", ["training_step = lambda model, x: model(2 * x)", GENERATOR], ids=["step", "data"])
+def test_code_that_prepares_the_batches_of_the_training_needs_a_predict_step(model, code):
+    Path("net.py").write_text(f"{MODEL_FILE}\n{code}")
+    write_h5("a.h5", features=X.numpy(), labels=Y.numpy())
+    with pytest.raises(OptionsError, match="add a predict_step"):
+        write("--predict", "a.h5")
+    Path("net.py").write_text(f"{MODEL_FILE}\n{code}\npredict_step = lambda model, x: model(2 * x)")
+    [path] = write("--predict", "a.h5")
+    torch.testing.assert_close(read(path), model(2 * X))
+
+
+def test_a_prediction_without_weights_is_refused(model):
+    write_h5("a.h5", features=X.numpy())
+    with pytest.raises(OptionsError, match="--predict needs trained weights"):
+        write_predictions(command(), command().parse(["--model", "net.py", "--predict", "a.h5"]), None)
+
+
+def test_the_function_for_the_features_applies_under_another_name(model):
+    Path("net.py").write_text(f"{MODEL_FILE}\nget_features = lambda: ('features', lambda x: 2 * x)")
+    write_h5("a.h5", new=X.numpy())
+    [path] = write("--predict", "a.h5", "--features-name", "new")
+    torch.testing.assert_close(read(path), model(2 * X))

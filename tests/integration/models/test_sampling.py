@@ -19,6 +19,7 @@ from nnlo.training.seeds import SeedPurpose, derive_seed
 GENERATOR = "--model-params network=generator"
 ADVICE = f"the discriminator: for the generator, add {GENERATOR}"
 ENERGIES = torch.linspace(0.5, 4, 6)
+NET = "--model net.py --weights net.pt"
 SEEDING_MODEL = """
 import torch
 
@@ -50,6 +51,7 @@ def folder(tmp_path, monkeypatch, caplog):
     monkeypatch.setattr(gan, "VALIDATION_SAMPLES", 64)
     caplog.set_level(logging.INFO, "nnlo")
     Path("net.py").write_text(SEEDING_MODEL)
+    torch.save(torch.nn.Linear(2, 2).state_dict(), "net.pt")
     with h5py.File("in.h5", "w") as file:
         file["features"] = torch.ones(6, 2)
         file["X"] = torch.ones(6, 8, 8, 8, 1)
@@ -108,10 +110,12 @@ def test_the_choice_of_the_network_changes_only_the_export(caplog):
 
 
 def test_wrong_inputs_of_a_generator_are_named():
+    torch.save(gan.get_model().state_dict(), "gan.pt")
+    torch.save(gan3d.get_model().state_dict(), "gan3d.pt")
     with pytest.raises(OptionsError, match="--features-name y/b"):
-        predict(f"--model gan3d {GENERATOR}")
+        predict(f"--model gan3d --weights gan3d.pt {GENERATOR}")
     with pytest.raises(OptionsError, match="network is both, give discriminator or generator"):
-        predict("--model gan --model-params network=both")
+        predict("--model gan --weights gan.pt --model-params network=both")
     Path("own.py").write_text(WRONG_EXPORT_INPUTS)
     with pytest.raises(OptionsError, match="export_inputs must return the arguments of forward"):
         train("--model own.py --mode allreduce --export torch-export")
@@ -119,14 +123,14 @@ def test_wrong_inputs_of_a_generator_are_named():
 
 @pytest.mark.parametrize("ranks", [1, 3])
 def test_a_given_seed_decides_the_noise_although_the_model_file_seeds(ranks, caplog):
-    first, again, other = (predict(f"--model net.py --batch 2 --seed {seed}", ranks) for seed in (0, 0, 1))
+    first, again, other = (predict(f"{NET} --batch 2 --seed {seed}", ranks) for seed in (0, 0, 1))
     assert torch.equal(first, again)
     assert len(torch.cat([first, other]).unique()) == 24
     assert "other jobs draw the same" not in caplog.text
 
 
 def test_without_a_seed_only_a_model_that_draws_gets_a_line(caplog):
-    predict("--model net.py --model-params noisy=false")
+    predict(f"{NET} --model-params noisy=false")
     assert "other jobs draw the same" not in caplog.text
-    assert torch.equal(predict("--model net.py"), torch.randn(6, 2, generator=torch.Generator().manual_seed(5)))
+    assert torch.equal(predict(NET), torch.randn(6, 2, generator=torch.Generator().manual_seed(5)))
     assert caplog.text.count("other jobs draw the same") == 1

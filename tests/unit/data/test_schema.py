@@ -208,12 +208,11 @@ def get_features(): return {name!r}, lambda x: x * 0
 """
 
 
-@pytest.mark.parametrize(("name", "applied"), [("/features", True), ("other", False)])
-def test_naming_the_dataset_keeps_the_function_of_the_model_or_warns(name, applied, warnings):
+@pytest.mark.parametrize("name", ["/features", "other"])
+def test_the_function_of_the_model_applies_under_any_name_of_the_dataset(name):
     Path("mlp.py").write_text(MODEL.format(name=name))
     history = run_driver("--model", "mlp.py", "--features-name", "features", "--val-data", "val.list", "--lr", "0.1")
-    assert (history["epochs"][-1]["val_acc"] < 0.6) == applied
-    assert any("without the function that get_features()" in text for text in warnings) != applied
+    assert history["epochs"][-1]["val_acc"] < 0.6
 
 
 def test_enums_are_compared_between_tables_of_different_names(capsys):
