@@ -158,16 +158,17 @@ def test_a_further_training_keeps_the_order(ranks, caplog):
     assert "by position" not in caplog.text
 
 
+@pytest.mark.parametrize("split", ["", "--train-split 0.75"])
 @pytest.mark.parametrize("start", ["--restore saved --epochs 2", "--weights net_t_weights.pt --epochs 1"])
-def test_a_run_goes_on_in_the_order_of_the_stored_run(start, tmp_path, monkeypatch, capfd):
+def test_a_run_goes_on_in_the_order_of_the_stored_run(start, split, tmp_path, monkeypatch, capfd):
     weights = []
     for columns in ("pt,eta,phi", "phi,pt,eta"):
         (tmp_path / columns).mkdir()
         monkeypatch.chdir(tmp_path / columns)
         Path("net.py").write_text("from torch import nn\nget_model = lambda: nn.Linear(3, 2)\n")
         write("a.h5", features=make_records(), labels=Y)
-        run_driver("--train-data a.h5 --feature-columns pt,eta,phi --epochs 1 --checkpoint saved")
-        run_driver(f"--train-data a.h5 --feature-columns {columns} {start} --output next")
+        run_driver(f"--train-data a.h5 --feature-columns pt,eta,phi --epochs 1 --checkpoint saved {split}")
+        run_driver(f"--train-data a.h5 --feature-columns {columns} {start} --output next {split}")
         weights.append(torch.load("next/net_t_weights.pt"))
     torch.testing.assert_close(weights[1], weights[0])
     assert "by position" not in capfd.readouterr().err
