@@ -234,7 +234,7 @@ class Job:
 
     @property
     def has_master(self) -> bool:
-        """Whether logs and reports call rank 0 the master, and not the coordinator."""
+        """Whether the log marks the lines of rank 0 with "master", and not with "rank"."""
         return self.has_server or self.is_mode_open
 
     @property

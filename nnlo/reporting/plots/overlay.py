@@ -93,7 +93,7 @@ def _draw_runs(panel: Axes, curves: Sequence[Curve]) -> None:
         equal_above = sum(_are_equal(curve, above) for above, _ in from_top[:depth])
         border = min(2.4 * equal_above, _WIDEST_BORDER)
         widths = {"linewidth": 1.6 + border, "markersize": 4 + border} if border else {}
-        draw_curve(panel, curve, color, style, **widths)
+        draw_curve(panel, curve, color, style, label=None, **widths)
 
 
 def _are_equal(first: Curve, second: Curve) -> bool:
