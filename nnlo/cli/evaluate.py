@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Mapping
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -12,12 +13,12 @@ from nnlo.comm.agreement import broadcast_result
 from nnlo.logs import LOG, announce
 from nnlo.manager import MPIManager
 from nnlo.manager.resume.take_over import earlier_fingerprint
-from nnlo.model.losses import Loss
+from nnlo.model.scores.trained_loss import LossKind, TrainedLoss
 from nnlo.model.weight_files import read_provenance
 from nnlo.options import build_options
 from nnlo.reporting.files import OutputFiles
 from nnlo.resolve.data_lists import scores_only_test_data
-from nnlo.resolve.evaluation import is_same_loss
+from nnlo.resolve.evaluation import require_class_labels
 from nnlo.resolve.held_out import HeldOutFiles
 from nnlo.resolve.option_set import Values
 from nnlo.resolve.stored_model import StoredModel
@@ -33,17 +34,21 @@ def format_metrics(metrics: Mapping[str, float], prefix: str = "") -> str:
 
 
 def complete_options(user_options: Values) -> dict[str, Any]:
-    """The options, with the seed of the weights' training as the default. All ranks call this."""
+    """The options, with the seed and the loss of the weights' training as defaults. All ranks call this."""
     stored = broadcast_result(lambda: _read_stored_options(user_options))
-    stored.pop("loss", None)  # it may refuse labels that the default loss takes, or give no accuracy
     return stored | dict(user_options)
 
 
-def _warn_of_other_loss(user_options: Values, loss: Loss) -> None:
-    stored = _read_stored_options(user_options).get("loss")
-    is_chosen = "loss" in user_options or loss.step.function(validates=True)
-    if stored and not is_chosen and not is_same_loss(stored, loss.name):
-        LOG.warning("--evaluate does not take the --loss of the training: to use that, give --loss %s", stored)
+def _take_trained_loss(manager: MPIManager, user_options: Values) -> None:
+    """Raises OptionsError on all ranks if the weights need a loss or a step that the model file does not bring."""
+    stored = broadcast_result(lambda: asdict(TrainedLoss.read(_read_stored(user_options)[1])))
+    trained = TrainedLoss(LossKind(stored["kind"]), stored["name"])
+    loss = manager.job.given_loss
+    if trained.is_users and not (loss.step.function(validates=True) or loss.name == trained.name):
+        manager.close()  # so that the error ends all ranks alike
+        raise trained.make_error("give --loss, by a name or as file.py:function, or a model file with the step")
+    if trained.kind is LossKind.UNKNOWN:
+        manager.job = require_class_labels(manager.job)
 
 
 def _warn_of_other_seed(user_options: Values) -> None:
@@ -56,16 +61,21 @@ def _warn_of_other_seed(user_options: Values) -> None:
         LOG.warning("the weights were trained with --seed %d: %s: drop --seed", stored, danger)
 
 
-def _read_stored_options(user_options: Values) -> dict[str, Any]:
+def _read_stored(user_options: Values) -> tuple[Mapping[str, Any], Mapping[str, Any]]:
+    """The fingerprint of the checkpoint, if the weights are from one, and their provenance."""
     weights = build_options(WeightsArguments, user_options)
     earlier: Mapping[str, Any] = {}
     if weights.evaluate == FROM_CHECKPOINT:
         earlier = earlier_fingerprint(build_options(CheckpointArguments, user_options).source, None) or {}
-    provenance = earlier.get("provenance") or (read_provenance(weights.initial) if weights.initial else {})
+    return earlier, earlier.get("provenance") or (read_provenance(weights.initial) if weights.initial else {})
+
+
+def _read_stored_options(user_options: Values) -> dict[str, Any]:
+    earlier, provenance = _read_stored(user_options)
     seed = provenance.get("split", {}).get("seed", earlier.get("split_seed", earlier.get("seed")))
     options = {} if seed is None else {"seed": seed}
-    if "loss_name" in provenance:
-        options["loss"] = provenance["loss_name"]
+    if (trained := TrainedLoss.read(provenance)).kind is LossKind.NAMED:
+        options["loss"] = trained.name
     return options
 
 
@@ -81,9 +91,8 @@ def evaluate(manager: MPIManager, user_options: Values, test_files: HeldOutFiles
         subject = f"--output {files.folder}"
         advice = "give another --trial-name"
         broadcast_result(lambda: check_writable(files.folder, paths, files.overwrite, subject, advice))
-    # Before the evaluation, since the labels may not suit the default loss.
-    if world_comm().rank == 0:
-        _warn_of_other_loss(user_options, manager.job.given_loss)
+    if "loss" not in user_options:
+        _take_trained_loss(manager, user_options)
     metrics = manager.evaluate_and_export()
     tests_only = scores_only_test_data(user_options)
     tested = test_files.score(world_comm()) if test_files and not tests_only else None

@@ -42,7 +42,7 @@ from nnlo.manager.data_setup import plan_training_data, unsharded_copy
 from nnlo.manager.facts import check_facts, warn_of_unread_options
 from nnlo.manager.order.columns import find_earlier_order, with_column_order
 from nnlo.manager.order.shard_check import check_shards
-from nnlo.manager.provenance import adopt_names
+from nnlo.manager.provenance import note_training
 from nnlo.manager.resume.take_over import take_over_constants
 from nnlo.manager.schedule_check import count_epoch_steps
 from nnlo.manager.setup.agree import Agreement, agree
@@ -139,7 +139,7 @@ async def prepare_rank(transport: Transport, job: Job, device: str, loan: ExitSt
         if earlier := await find_earlier_order(transport, job, module, find_names(job.data, train_data.sample)):
             job = with_column_order(given_job, earlier)
             job, train_data, val_data = await inspect_data(transport, job, plan_training_data)
-        adopt_names(module, find_names(job.data, train_data.sample), warns=transport.rank == 0)
+        note_training(module, job, find_names(job.data, train_data.sample), warns=transport.rank == 0)
         await run_on_all(transport, partial(refuse_unused_methods, job, module))
         attach_stand_ins(module, transport.rank, workers.hosts, loan)
         if transport.rank == 0:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import zlib
 from collections.abc import Iterator
-from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -21,7 +20,6 @@ from nnlo.data.fold import Fold
 from nnlo.data.index import SampleIndex
 from nnlo.data.plan import TrainingDataPlan
 from nnlo.data.split import split_index
-from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.data_probe import read_first_batch, reads_with_rank_zero
 from nnlo.manager.data_setup import unsharded_copy
@@ -30,8 +28,8 @@ from nnlo.manager.evaluation.trained_rows import refuse_trained_rows
 from nnlo.manager.order.loader_state import LoaderState
 from nnlo.manager.weighting import has_balanced_weights, weighting_of
 from nnlo.model import ModelBuilder, ModelPytorch
-from nnlo.model.losses import get_loss
-from nnlo.model.weight_files import get_trained_names, set_trained_names
+from nnlo.model.scores.trained_loss import TrainedLoss
+from nnlo.model.weight_files import get_trained_names, set_trained_loss, set_trained_names
 from nnlo.model.weighted_loss import LabelWeightedLoss
 from nnlo.roles.context import RankContext
 from nnlo.runtime.rng import isolated_rng
@@ -75,8 +73,7 @@ def with_provenance(
         "data": data,
         "split": _describe_split(job, context.train_data, data),
     }
-    if name := _find_loss_name(job):
-        provenance["loss_name"] = name
+    provenance |= _find_trained_loss(job).describe()
     if names := get_trained_names(context.module):
         provenance["names"] = names
     if isinstance(job.loss, LabelWeightedLoss) and has_balanced_weights(job):
@@ -135,23 +132,18 @@ def _is_stored(job: Job) -> bool:
     return bool(config.folder or config.checkpoints.is_used)
 
 
-def _find_loss_name(job: Job) -> str | None:
-    """The built-in loss that the user has named, if any."""
-    loss = job.given_loss
-    name = str(job.config.arguments.get("loss", ""))  # the default, if the loss is an object
-    if job.kind.own_loss or loss.step.training or loss.step.prefers_model_loss or not name.isidentifier():
-        return None
-    with suppress(OptionsError):  # the arguments of an `MPIManager` are the user's own entries
-        return name if get_loss(name).name == loss.name else None
-    return None
+def _find_trained_loss(job: Job) -> TrainedLoss:
+    """What an evaluation has to know of the job's loss."""
+    return TrainedLoss() if job.kind.own_loss else TrainedLoss.of(job.given_loss)
 
 
-def adopt_names(module: nn.Module, names: DataNames, warns: bool) -> None:
-    """Note the names of the data that a model is about to be trained on; `warns` if it has learnt another order."""
+def note_training(module: nn.Module, job: Job, names: DataNames, warns: bool) -> None:
+    """Note the loss and the data's names with which a model is about to train; `warns` if it knows another order."""
     difference = find_difference(names, get_trained_names(module), "train_data", "the model's earlier training")
     if warns and difference and difference.is_reordered:
         LOG.warning("%s", difference.message)
     set_trained_names(module, names)
+    set_trained_loss(module, _find_trained_loss(job))
 
 
 def describe_params(builder: ModelBuilder) -> dict[str, str]:

@@ -218,6 +218,21 @@ class DefaultLossLabels(ClassLabels):
         warn_once(f"some labels {fault}: {fix}")
 
 
+class UnknownLossLabels(ClassLabels):
+    """Labels for scoring a model whose loss is not known. Only classes show that the cross entropy is meant."""
+
+    def prepare(self, output: Tensor, target: Tensor) -> Tensor:
+        if target.shape == output.shape and not is_single_logit(output):
+            is_binary = bool(((target == 0) | (target == 1)).all())
+            # `check_class_axis` reports classes on the last axis.
+            if not (is_binary and any(_adds_up(target.float(), axis) for axis in (1, -1))):
+                raise OptionsError(
+                    f"labels {format_shapes(target)} are no classes, and nnlo does not know the loss that the model "
+                    "was trained with: give --loss, such as mse, binary_crossentropy or categorical_crossentropy"
+                )
+        return super().prepare(output, target)
+
+
 def _adds_up(rows: Tensor, axis: int) -> bool:
     """Whether all sums over several labels on an axis are 0, or about 1."""
     sums = rows.sum(axis).nan_to_num()

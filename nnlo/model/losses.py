@@ -413,6 +413,14 @@ def name_torch_loss(loss: Loss) -> Loss:
     return _from_torch(kind).with_step(loss.step)
 
 
+def find_loss_name(loss: Loss) -> str | None:
+    """The name for which `get_loss` gives this loss, or one with the same values; None if there is no such name."""
+    named = name_torch_loss(loss)
+    if named.labels is not None:
+        return named.name
+    return next((kind for name, kind in _FUNCTION_NAMES.items() if loss.function is getattr(F, name)), None)
+
+
 def _unknown_loss_error(spec: str) -> OptionsError:
     """The error for an unknown loss; it suggests similar names first, since there are many."""
     classes = [name.removesuffix("Loss") for name in torch_losses()]

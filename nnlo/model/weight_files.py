@@ -9,6 +9,7 @@ import zipfile
 from collections import OrderedDict
 from collections.abc import Collection, Mapping, MutableMapping
 from contextlib import suppress
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -27,6 +28,7 @@ from nnlo.errors import DataError, describe_error
 from nnlo.io_errors import is_file, raise_if_io_error, retry_io
 from nnlo.logs import LOG
 from nnlo.migrations.keras_names import list_twin_files
+from nnlo.model.scores.trained_loss import TrainedLoss
 from nnlo.runtime.launcher import launched_rank
 from nnlo.tensors.extra_state import EXTRA_KEY, Decoder
 from nnlo.tensors.loading.new_buffers import NEW_BUFFERS_KEY, load_with_new_buffers, note_built_buffers
@@ -57,6 +59,7 @@ _MISMATCH_ADVICE = f"give weights of this model ({_FLAGS}), or the --model-param
 _SAVE_ADVICE = "write it with torch.save(model.state_dict(), ...)"
 #: For each model of the user's, the entry "names" of the provenance of its weights.
 _TRAINED_NAMES: WeakKeyDictionary[object, dict[str, Any]] = WeakKeyDictionary()
+_TRAINED_LOSSES: WeakKeyDictionary[object, TrainedLoss] = WeakKeyDictionary()
 
 
 def get_trained_names(module: nn.Module) -> dict[str, Any]:
@@ -67,6 +70,24 @@ def get_trained_names(module: nn.Module) -> dict[str, Any]:
 def set_trained_names(module: nn.Module, names: dict[str, Any]) -> None:
     """Note the names of the data that a model's weights are from, for as long as the model lives."""
     _TRAINED_NAMES[unwrap_model(module)] = names
+
+
+def get_trained_loss(module: nn.Module) -> TrainedLoss:
+    """The loss of a model's last training in this process, or of the weights that nnlo has loaded into it."""
+    return _TRAINED_LOSSES.get(unwrap_model(module), TrainedLoss())
+
+
+def set_trained_loss(module: nn.Module, loss: TrainedLoss) -> None:
+    """Note the loss that a model's weights are from.
+
+    Only the latest function of the user's is kept, since each may refer to its model, which would never be freed.
+    """
+    if loss.function is not None:
+        for model, other in list(_TRAINED_LOSSES.items()):
+            is_torchs = type(other.function).__module__.startswith("torch.nn.modules.loss")
+            if other.function is not loss.function and not is_torchs:
+                _TRAINED_LOSSES[model] = replace(other, function=None)
+    _TRAINED_LOSSES[unwrap_model(module)] = loss
 
 
 def unwrap_model(module: nn.Module) -> object:
@@ -98,7 +119,7 @@ def load_weights(model: nn.Module, path: Path, *, varying: Collection[str] = ())
 def adopt_archive_names(model: nn.Module, path: Path) -> None:
     """Note the names of the data that a file of Keras was trained on. `model` has just got its weights."""
     provenance = read_provenance(path) or _read_twin_provenance(model, path)
-    _adopt_names(model, provenance)
+    _adopt_provenance(model, provenance)
 
 
 def _read_twin_provenance(model: nn.Module, path: Path) -> dict[str, Any]:
@@ -114,11 +135,12 @@ def _read_twin_provenance(model: nn.Module, path: Path) -> dict[str, Any]:
     return {}
 
 
-def _adopt_names(model: nn.Module, provenance: Mapping[str, Any]) -> None:
+def _adopt_provenance(model: nn.Module, provenance: Mapping[str, Any]) -> None:
     names = {}
     with suppress(TypeError, ValueError):  # a damaged provenance does not keep the weights from loading
         names = dict(provenance.get("names", {}))
     set_trained_names(model, names)
+    set_trained_loss(model, TrainedLoss.read(provenance))
 
 
 def _choose_entry(model: nn.Module, saved: Mapping[str, Any], path: Path) -> Mapping[str, Any]:
@@ -183,7 +205,7 @@ def load_stored_state(model: nn.Module, stored: Mapping[str, Any], path: Path, v
     except Exception as error:  # from the module's own load_state_dict hooks
         reason = textwrap.shorten(str(error) or describe_error(error), width=400)
         raise DataError(f"weights file '{path}' does not fit the model: {reason}: {_MISMATCH_ADVICE}") from error
-    _adopt_names(model, find_provenance(stored))
+    _adopt_provenance(model, find_provenance(stored))
 
 
 def find_provenance(state: Mapping[str, Any]) -> dict[str, Any]:

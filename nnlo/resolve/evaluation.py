@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
@@ -16,21 +16,22 @@ from nnlo.data import Data
 from nnlo.data.batches.own_iterators import choose_reading
 from nnlo.data.sources import add_sample_weights, check_val_batch, open_data
 from nnlo.errors import OptionsError
-from nnlo.logs import LOG
 from nnlo.manager import MPIManager
 from nnlo.model import ModelPytorch
-from nnlo.model.losses import DEFAULT_LOSS, get_loss
+from nnlo.model.labels import ClassLabels, UnknownLossLabels
+from nnlo.model.metrics import get_metrics
+from nnlo.model.scores.trained_loss import LossKind, TrainedLoss
 from nnlo.model.spec import ModelSpec
+from nnlo.model.weight_files import get_trained_loss
 from nnlo.observer import Observer
 from nnlo.resolve.fit import check_keywords, plain_options, with_objects
 from nnlo.resolve.in_trial import adapt_to_trial
 from nnlo.resolve.option_set import Values
 from nnlo.resolve.readers import configure_reader, find_given_part
 from nnlo.resolve.training import ResolvedConfig, make_data, report_batching, training_options
-from nnlo.runtime.launcher import launched_rank
-from nnlo.storage.io.weights import get_provenance
 from nnlo.training.config.run_config import RunConfig
 from nnlo.training.config.scored_set import GIVEN_SET
+from nnlo.training.job import Job
 
 EVALUATION_OPTIONS = (
     *("loss", "metrics", "output_kind", "class_axis", "class_weights", "ignore_label", "batch", "micro_batch"),
@@ -38,15 +39,33 @@ EVALUATION_OPTIONS = (
     *("classes", "seed", "device", "max_gpus", "deterministic", "val_batch", "read_threads"),
 )
 _OTHER_KEYWORDS = ("step", "sample_weights", "batch_size", "class_weight", "sample_weight")
-_CROSS_ENTROPIES = {"categorical_crossentropy", "sparse_categorical_crossentropy", "CrossEntropyLoss"}
 
 
-def is_same_loss(stored: str, name: str) -> bool:
-    """Whether the `loss_name` of a provenance means the loss that is called `name`."""
-    if stored.isidentifier():  # never 'module:callable', by which a file could run code
-        with suppress(OptionsError):  # a later release may know more losses
-            stored = get_loss(stored).name
-    return stored == name or {stored, name} <= _CROSS_ENTROPIES
+def require_class_labels(job: Job) -> Job:
+    """The job for a model whose loss is unknown. If it falls back on the cross entropy, the labels must be classes."""
+    labels = job.loss.labels
+    if isinstance(labels, ClassLabels) and not (labels.as_indices or job.loss.step.function(validates=True)):
+        return replace(job, loss=replace(job.loss, labels=UnknownLossLabels()))
+    return job
+
+
+def _agree_on_trained_loss(model: nn.Module, comm: Any) -> TrainedLoss:
+    """The loss of rank 0's model, whose weights are scored. It has its function only if every rank has that."""
+    own = get_trained_loss(model)
+    if not hasattr(comm, "Get_group") or comm.size == 1:  # no other process is involved
+        return own
+    records = comm.allgather((own.kind, own.name, own.function is None))
+    return own if len(set(records)) == 1 else TrainedLoss(*records[0][:2])
+
+
+def _select_trained_loss(trained: TrainedLoss) -> Values:
+    """The keyword by which `evaluate` scores as the training did. Raises OptionsError if the user's code is missing."""
+    keyword = "step" if trained.kind is LossKind.STEP else "loss"
+    if trained.function is not None:
+        return {keyword: trained.function}
+    if trained.is_users:
+        raise trained.make_error(f"give evaluate() the {keyword} to score by, as {keyword}=")
+    return {keyword: trained.name} if trained.kind is LossKind.NAMED else {}
 
 
 def build_evaluation_manager(model: nn.Module, data: Any, keywords: Values, comm: Any) -> MPIManager:
@@ -57,10 +76,10 @@ def build_evaluation_manager(model: nn.Module, data: Any, keywords: Values, comm
         raise OptionsError("evaluate() needs data, and has got None")
     option_set = training_options()
     values = adapt_to_trial(check_keywords(option_set, keywords, "evaluate()", adapter_of(model).is_keras))
-    trained_loss = get_provenance(model).get("loss_name")
-    is_other_loss = trained_loss and not is_same_loss(trained_loss, DEFAULT_LOSS)
-    if is_other_loss and not (values.keys() & {"loss", "step"} or launched_rank()):
-        LOG.warning("evaluate() does not take the loss of fit(): to use that, pass loss=%r", trained_loss)
+    trained = None
+    if values.get("loss") is None and values.get("step") is None:
+        trained = _agree_on_trained_loss(model, comm)
+        values = {**values, **_select_trained_loss(trained)}
     source = ModelSpec(type(model).__name__, "evaluate()", lambda: model, training_step=values.get("step"))
     part = find_given_part(data)
     options = plain_options(values)
@@ -72,7 +91,13 @@ def build_evaluation_manager(model: nn.Module, data: Any, keywords: Values, comm
     config = replace(config, facts=config.facts | dict.fromkeys((FILES, TRAINING_FILES), part.files is not None))
     reader = _open_reader(resolved, config, warns=getattr(comm, "rank", 0) == 0)
     builder = ModelPytorch(comm, source)
-    return MPIManager.from_config(config, comm, reader, resolved.algo(), builder, [], part.files, reader)
+    manager = MPIManager.from_config(config, comm, reader, resolved.algo(), builder, [], part.files, reader)
+    job = manager.job
+    if trained and trained.kind is LossKind.UNKNOWN:
+        manager.job = require_class_labels(job)
+    elif trained and job.has_default_metrics and job.loss.labels is None:
+        manager.job = replace(job, metrics=get_metrics(["acc"], job.loss))  # which is dropped unless the labels fit it
+    return manager
 
 
 def _open_reader(resolved: ResolvedConfig, config: RunConfig, warns: bool) -> Data:

@@ -11,6 +11,7 @@ import nnlo
 from tests.mpi.bodies import bodies_test
 from tests.support.collective_validation import CASES, TRAIN, VAL, Net, compare, compare_searches, fit
 from tests.support.rank_files import shared_folder
+from tests.support.scored import Size
 
 test = bodies_test(ranks=(3,), seconds=120, sampled=True)
 
@@ -61,17 +62,14 @@ def body_by_default_a_hook_on_rank_0_collects_all_batches(comm):
     [(None, 12, [264, 252, 252]), (64, 64, [256] * 3)],
     ids=["batch", "val_batch"],
 )
-def body_a_metric_function_gets_batches_of_a_file_in_the_given_size(comm, shares, val_batch, expected, shared_rows):
-    def size(output, labels):
-        return torch.tensor(float(len(labels)))
-
+def body_a_metric_gets_batches_of_a_file_in_the_given_size(comm, shares, val_batch, expected, shared_rows):
     with shared_folder(comm) as folder:
         path = f"{folder}/val.h5"
         if comm.rank == 0:
             with h5py.File(path, "w") as file:
                 file.update(features=TRAIN[0].repeat(32, 1), labels=TRAIN[1].repeat(32))
         comm.barrier()
-        options = {"metrics": [size], "val_batch": val_batch, "share_validation": shares}
+        options = {"metrics": [Size], "val_batch": val_batch, "share_validation": shares}
         _, (scores,), rows, _ = fit(comm, val_data=path, epochs=1, **options)
     assert scores["val_size"] == expected
     assert rows == (shared_rows if shares else [768, 0, 0])

@@ -86,6 +86,26 @@ def body_a_metric_gets_the_samples_in_their_order(comm):
     assert nnlo.evaluate(build(), (X, Y), metrics={"in_order": in_order}, batch=16, comm=comm)["in_order"] == 1
 
 
+def body_a_metric_function_gives_its_value_for_the_whole_set(comm):
+    metrics = {"spread": lambda output, labels: output.std(), "count": lambda output, labels: labels.sum()}
+    scores = nnlo.evaluate(build(), (X, Y), metrics=metrics, batch=16, comm=comm)
+    assert [scores["spread"], scores["count"]] == pytest.approx([build().eval()(X).std().item(), Y.sum().item()])
+
+
+def body_all_ranks_score_by_the_loss_of_rank_0s_training(comm):
+    shares = X[:, :2].softmax(1)
+    model = build()
+    nnlo.fit(model, (X, shares), loss=lambda output, labels: F.l1_loss(output, labels), epochs=1, comm=comm)
+    expected = F.l1_loss(model.eval()(X), shares).item()
+    assert nnlo.evaluate(model, (X, shares), comm=comm)["loss"] == pytest.approx(expected)
+    alone = comm.Split(comm.rank)
+    if comm.rank == 0:
+        nnlo.fit(model, (X, shares), loss="mse", epochs=1, comm=alone)
+    alone.Free()
+    expected = comm.bcast(F.mse_loss(model.eval()(X), shares).item())
+    assert nnlo.evaluate(model, (X, shares), comm=comm)["loss"] == pytest.approx(expected)
+
+
 def body_sample_weights_and_steps(comm):
     weights = X[:, 0].abs()
     losses = F.cross_entropy(build().eval()(X), Y, reduction="none").detach()

@@ -69,3 +69,16 @@ FORMS = {
     "files": lambda folder: f"{folder}/*.h5",
     "load_data": Archives,
 }
+
+
+class Size:
+    """A metric: the samples in the largest batch."""
+
+    def reset(self):
+        self.largest = 0
+
+    def update(self, output, labels):
+        self.largest = max(self.largest, len(labels))
+
+    def compute(self):
+        return self.largest

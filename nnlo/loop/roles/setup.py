@@ -44,7 +44,7 @@ from nnlo.loop.roles.sync_points import Announcer, Follower, IdleSyncPoints
 from nnlo.loop.state import LoopState
 from nnlo.manager import preflight
 from nnlo.manager.data_probe import count_dataset
-from nnlo.manager.provenance import adopt_names
+from nnlo.manager.provenance import note_training
 from nnlo.manager.resume.take_over import take_over_constants
 from nnlo.manager.setup.agree import agree
 from nnlo.manager.setup.own_model import borrow_model, shape_and_place
@@ -171,7 +171,7 @@ class LoopRoles(TrainingKind):
         job, train_data, val_data = await preflight.inspect_data(transport, job, self._plan_data)
         with preflight.report_if_slow(transport, job, preflight.BUILDING):
             module = await borrow_model(transport, job, loan, warns_of_modes=False)  # the script sets the modes
-            adopt_names(module, find_names(job.data), warns=transport.rank == 0)
+            note_training(module, job, find_names(job.data), warns=transport.rank == 0)
             await shape_and_place(transport, job, module, train_data.sample, place)
             job = await take_over_constants(transport, job, module)
         job = await preflight.adapt_to_model(transport, job, module, train_data, place)

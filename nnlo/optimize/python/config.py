@@ -22,7 +22,14 @@ from nnlo.logs import LOG
 from nnlo.manager import MPIManager
 from nnlo.model.losses import LOSSES
 from nnlo.model.spec import ModelSpec
-from nnlo.model.weight_files import find_provenance, get_trained_names, load_stored_state, set_trained_names
+from nnlo.model.weight_files import (
+    find_provenance,
+    get_trained_loss,
+    get_trained_names,
+    load_stored_state,
+    set_trained_loss,
+    set_trained_names,
+)
 from nnlo.optimize.arguments import SearchArguments
 from nnlo.optimize.config import YIELDING_OPTIONS, SearchConfig
 from nnlo.optimize.files import SearchFiles, read_search_to_resume
@@ -366,6 +373,7 @@ class PythonSearchConfig(SearchConfig):
             self._shared.keep_changes()
             return adapter_of(module).unwrap()
         set_trained_names(check_model(model), get_trained_names(module))  # the model may be a copy
+        set_trained_loss(check_model(model), get_trained_loss(module))
         return model
 
     # The whole search.

@@ -67,7 +67,7 @@ class RanksArguments(Options):
     share_validation: bool | None = option(
         None,
         help="let all ranks share the batches of validation, --test-data and --evaluate; your steps, hooks and "
-        "metric functions then see only the batches of their rank",
+        "loss then see only the batches of their rank",
     )
     master_trains: bool = option(
         False,

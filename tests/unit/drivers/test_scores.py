@@ -18,7 +18,6 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.keras.backend import import_keras
 from nnlo.model.weight_files import load_weights
 from tests.support.driving import COMMON, prepare_folder, refusal, run_driver, write_h5
-from tests.support.hdf5 import copy_file
 from tests.support.jobs import labelled
 
 X, Y = labelled(60)
@@ -271,17 +270,27 @@ def test_a_scheduler_without_state_dict_may_be_left_out():
         run.prepare(Warmup())
 
 
-@pytest.mark.parametrize(
-    ("loss", "flags", "warns"),
-    [("mse", [], True), ("mse", ["--loss", "categorical_crossentropy"], False), ("CrossEntropy", [], False)],
-)
-def test_an_evaluation_keeps_its_default_loss_and_names_that_of_the_training(loss, flags, warns, capsys):
-    write_h5("hot.h5", features=X, labels=np.eye(4, dtype="f4")[Y])
-    Path("train.list").write_text("hot.h5\n")
-    run_driver("--loss", loss, "--val-data", copy_file("hot.h5"), "--epochs", "1")
-    scores = evaluate("mlp_t_weights.pt", "--val-data", "test.h5", *flags)
+@pytest.mark.parametrize("source", [["mlp_t_weights.pt"], ["mlp_t_weights.safetensors"], ["--restore", "cp"]])
+def test_an_evaluation_takes_the_loss_of_the_training(source):
+    for name, features in (("trained.h5", -X), ("shares.h5", X)):
+        write_h5(name, features=features, labels=np.full((len(X), 4), 0.25, dtype="f4"))
+    Path("train.list").write_text("trained.h5\n")
+    run_driver("--loss", "mse", "--val-data", "shares.h5", "--epochs", "1", "--checkpoint", "cp")
+    model = load_model("mlp_t_weights.pt")
+    expected = (model(torch.from_numpy(X)) - 0.25).square().mean().item()
+    assert evaluate(*source, "--val-data", "shares.h5")["val_loss"] == pytest.approx(expected)
+    torch.save(model.state_dict(), "bare.pt")
+    with pytest.raises(OptionsError, match="are no classes"):
+        evaluate("bare.pt", "--val-data", "shares.h5")
+
+
+def test_an_evaluation_asks_for_the_function_that_the_weights_were_trained_with():
+    Path("own.py").write_text("def loss(output, labels): return output.square().mean()\n")
+    run_driver("--loss", "own.py:loss", "--epochs", "1")
+    with pytest.raises(OptionsError, match=r"trained with the loss 'own\.py:loss'.*give --loss"):
+        evaluate("mlp_t_weights.pt", "--val-data", "test.h5")
+    scores = evaluate("mlp_t_weights.pt", "--val-data", "test.h5", "--loss", "categorical_crossentropy")
     assert {"loss": scores["val_loss"], "acc": scores["val_acc"]} == score_plainly(load_model("mlp_t_weights.pt"))
-    assert (f"give --loss {loss}" in capsys.readouterr().err) == warns
 
 
 @pytest.mark.parametrize("rows", [60, 2])

@@ -12,7 +12,7 @@ import nnlo
 from nnlo.errors import OptionsError
 from nnlo.logs import WARNED_ONCE
 from tests.support.hdf5 import copy_file
-from tests.support.scored import X, Y, build, contrastive, score_plainly
+from tests.support.scored import Size, X, Y, build, contrastive, score_plainly
 
 
 def step(model, batch):
@@ -60,16 +60,12 @@ def file_of_33(tmp_path):
     return tmp_path / "data.h5"
 
 
-def size(output, labels):
-    return torch.tensor(float(len(labels)))
-
-
 def step_with_size(model, batch):
-    return {"loss": step(model, batch)["loss"], "size": size(*batch)}
+    return {"loss": step(model, batch)["loss"], "size": float(len(batch[1]))}
 
 
 @pytest.mark.parametrize(
-    "options", [{"metrics": [size]}, {"step": step_with_size}, {"validation_step": step_with_size}]
+    "options", [{"metrics": [Size]}, {"step": step_with_size}, {"validation_step": step_with_size}]
 )
 @pytest.mark.parametrize(("val_batch", "expected"), [(None, 11), (33, 33)])
 def test_a_file_is_validated_in_the_batches_that_were_asked_for(file_of_33, options, val_batch, expected):
@@ -79,12 +75,12 @@ def test_a_file_is_validated_in_the_batches_that_were_asked_for(file_of_33, opti
 
 @pytest.mark.parametrize(("val_batch", "expected"), [(None, 3), (11, 11)])
 def test_evaluate_takes_the_same_batches_as_fit(file_of_33, val_batch, expected):
-    assert nnlo.evaluate(build(), file_of_33, batch=3, val_batch=val_batch, metrics=[size])["size"] == expected
+    assert nnlo.evaluate(build(), file_of_33, batch=3, val_batch=val_batch, metrics=[Size])["size"] == expected
 
 
 def test_val_batch_replaces_the_size_of_a_loader_but_not_of_its_batches(caplog):
     loader = DataLoader(TensorDataset(X[:33], Y[:33]), 3)
-    assert nnlo.evaluate(build(), loader, val_batch=11, metrics=[size])["size"] == 11
+    assert nnlo.evaluate(build(), loader, val_batch=11, metrics=[Size])["size"] == 11
     assert "give only one" not in caplog.text
     with pytest.raises(OptionsError, match="its items look like batches"):
         nnlo.evaluate(build(), list(loader), val_batch=11)
