@@ -52,6 +52,7 @@ class Allreduce(MeanGradient, CollectiveAlgorithm):
     """Every worker steps its optimizer with the mean gradient of all workers."""
 
     sends_gradient = True
+    follows_batches = False
     alike = frozenset(("optimizer",))
 
     def __init__(self, options: AllreduceOptions) -> None:

@@ -166,6 +166,9 @@ class Algorithm(ABC):
     pattern: Pattern
     synchronous = False
     sync_every = 1
+    #: Running statistics, such as BatchNorm's, follow each batch of each worker, as in one process. Otherwise they are
+    #: averaged like other buffers, so that the workers' batches count as one, as in DDP.
+    follows_batches = True
     #: The backward pass may write the gradient straight into the memory that is sent.
     gradient_is_update = False
     #: The learning rate of the workers' own steps, for the history; NaN if they take none.
@@ -288,9 +291,6 @@ class ServerAlgorithm(Algorithm):
     #: `merge` and `step` change nothing but through `state["optimizer"]`, and workers keep nothing of an update. A
     #: device can then leave out one that is not finite, without telling the host first.
     steps_by_optimizer = False
-    #: The master's running statistics, such as BatchNorm's, follow each batch of each worker, as in one process.
-    #: Otherwise they are averaged like other buffers.
-    follows_batches = False
     #: The number of updates that a synchronous step does not wait for.
     backup_workers = 0
     #: The number of updates that `step` adds up before it changes the centre weights. Versions count each of them.

@@ -173,7 +173,6 @@ class Downpour(MeanGradient, ServerAlgorithm):
 
         # How the master steps.
         self.synchronous = options.synchronous
-        self.follows_batches = not options.synchronous  # a synchronous step stands for one large batch
         self.backup_workers = options.backup_workers
         self.aggregate = options.aggregate or 1
         self.divisor = DIVISORS[options.staleness]

@@ -186,7 +186,6 @@ class Easgd(ServerAlgorithm):
     """The steps of the module's docstring. `exchanged`, the memory that is sent, holds x_i and later e_i."""
 
     rate_flag = "--elastic-lr"
-    follows_batches = True
     fixed = frozenset(("alpha",))
     must_agree = (SAME_OPTIMIZER, AgreedOption("elastic_momentum", "elastic", "elastic momentum: {}", bool))
 

@@ -89,7 +89,7 @@ class Gem(ServerAlgorithm):
     rate_flag = "--gem-lr"
     must_agree = (AgreedOption("gem_adaptive", "gem_adaptive", "--gem-adaptive: {}", bool, stores_false=False),)
     pull_first = True
-    reply_is_weights = workers_may_step = meets = follows_batches = True
+    reply_is_weights = workers_may_step = meets = True
 
     def __init__(self, options: GemOptions) -> None:
         self.options = options

@@ -44,7 +44,7 @@ class _EmptyCodec(Codec[Options]):
 class Hogwild(ServerAlgorithm):
     """The steps of the module's docstring. x is w."""
 
-    in_place = reply_is_weights = gradient_is_update = keeps_missing = follows_batches = True
+    in_place = reply_is_weights = gradient_is_update = keeps_missing = True
 
     def __init__(self, options: DownpourOptions) -> None:
         self.options = options

@@ -331,14 +331,11 @@ class Progress:
     def keep_buffers(self, resume_role: Callable[[], object]) -> None:
         """Call `resume_role`, then restore the model's buffers, so that the last forward pass's updates are kept."""
         restore_buffers = self.state.objects.save_tensors(with_parameters=False)
-        if self._handover.stage is Stage.SYNC_POINT and (norms := self.driver.engine.norms):
-            norms.note()  # the engine itself notes only what runs during training
+        if self._handover.stage is Stage.SYNC_POINT:
+            self.driver.engine.note_early_pass()
         resume_role()
-        if self.is_halted:
-            return
-        restore_buffers()
-        if norms := self.driver.engine.norms:  # the forward pass must not count again
-            norms.begin()
+        if not self.is_halted:
+            self.driver.engine.set_buffers(restore_buffers)
 
     def leave_sync_point(self) -> None:
         """Resume training if the workers are paused at a sync point. This is a collective call."""

@@ -129,7 +129,7 @@ class Layout:
         counter_shapes: the shapes of the tensors behind `counters`.
         earlier_digest: the digest of the same model in the run that is resumed or repeated, if that is another.
         shapes_digest: as `digest`, but of only the shapes of those constants that checkpoints hold.
-        norms: the normalisation layers whose statistics on the master follow the batches of all workers.
+        norms: the normalisation layers whose statistics follow the batches of all workers.
     """
 
     dtype: torch.dtype

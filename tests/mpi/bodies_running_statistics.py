@@ -1,4 +1,4 @@
-"""The master's running statistics follow every batch over real MPI: in `fit` and in custom loops."""
+"""Running statistics follow every batch over real MPI: in `fit` and in custom loops."""
 
 import itertools
 
@@ -20,6 +20,7 @@ from tests.support.running_statistics import (
     fit,
     list_order,
     make_data,
+    make_equal_samples,
     noting_steps,
 )
 
@@ -33,6 +34,13 @@ OPTIONS = {
     "servers": {"mode": "downpour", "n_servers": 2},
     "aggregate": {"mode": "downpour", "aggregate": 2},
     "aggregator": {"mode": "downpour", "n_masters": 2},
+}
+IN_ROUNDS = {
+    "synchronous": {"mode": "downpour", "synchronous": True},
+    "sign": {"mode": "sign"},
+    "collective_sign": {"mode": "sign", "exchange": "collective"},
+    "local": {"mode": "local", "sync_every": 2},
+    "dsgd": {"mode": "dsgd"},
 }
 
 
@@ -50,9 +58,19 @@ def body_fit_follows_the_batches(comm, name, transport):
     assert_same_statistics(model, feed_in_order(Norms(), x, order))
 
 
+@pytest.mark.parametrize("name", list(IN_ROUNDS))
+def body_fit_follows_the_batches_of_a_round(comm, name):
+    """The last round lacks a batch, except on a graph, whose nodes always have one."""
+    batches = BATCHES if name == "dsgd" else BATCHES - 1
+    x, y = make_equal_samples(batches)
+    model = Norms()
+    fit(model, (x, y), comm, **IN_ROUNDS[name])
+    assert_same_statistics(model, feed_in_order(Norms(), x, [0] * 2 * batches))
+
+
 def check_loop(comm, list_batches=lambda loader, own: loader, accumulates=1, **options):
     """Three epochs of equal batches, before each of which the script lowers a momentum."""
-    x, y = make_data(repeats=True)
+    x, y = make_equal_samples()
     model = Norms()
     plain = Norms()
     for each in (model, plain):
@@ -96,6 +114,20 @@ def body_a_loop_may_go_on_with_batches_of_its_own(comm, name):
 @pytest.mark.parametrize("name", ["downpour", "easgd"])
 def body_a_loop_may_accumulate_gradients(comm, name):
     check_loop(comm, lambda loader, own: own, accumulates=2, **OPTIONS[name])
+
+
+@pytest.mark.parametrize("name", list(IN_ROUNDS))
+def body_a_loop_follows_the_batches_of_a_round(comm, name):
+    check_loop(comm, itertools.chain, **IN_ROUNDS[name])
+
+
+@pytest.mark.parametrize("name", ["collective_sign", "local"])
+def body_a_loop_may_accumulate_gradients_between_rounds(comm, name):
+    check_loop(comm, lambda loader, own: own, accumulates=2, **IN_ROUNDS[name])
+
+
+def body_the_workers_of_a_loop_may_have_unequal_work(comm):
+    check_loop(comm, lambda loader, own: own[:1] * (1 + 2 * comm.rank), **IN_ROUNDS["local"])
 
 
 def body_looking_at_the_centre_counts_no_batch(comm):

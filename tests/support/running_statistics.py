@@ -28,6 +28,12 @@ def make_data(batches=BATCHES, repeats=False):
     return x, (x[:, 0].sum(1) > x[:, 1].sum(1)).long()
 
 
+def make_equal_samples(batches=BATCHES):
+    """Data whose batches are all the same, however the samples are dealt to the nodes of a graph."""
+    x, y = make_data(batches)
+    return x[:1].expand_as(x), y
+
+
 class OwnForward(nn.BatchNorm1d):
     """A subclass that does not count its batches."""
 

@@ -107,8 +107,19 @@ class LoopEngine(GradientEngine):
             await self._handover.pause(stage)
         self._is_script_training = False
         if self.norms and stage is Stage.TRAINING:
-            self.norms.note()
+            self.norms.note(is_batch=self._handover.micro_step is not None)
         self._keep_weights()
+
+    def note_early_pass(self) -> None:
+        """Count the forward pass that the script has run at a sync point, before it has resumed the worker."""
+        if self.norms:
+            self.norms.note()
+
+    def set_buffers(self, change: Callable[[], None]) -> None:
+        """Call `change`, which sets the model's buffers. The running statistics count no batch for that."""
+        change()
+        if self.norms:
+            self.norms.begin()
 
     def _keep_weights(self) -> None:
         """Copy the model's parameters, which the script may have changed, back to the flat weights."""
@@ -271,16 +282,11 @@ class LoopEngine(GradientEngine):
         own = (flat.vector.to("cpu", copy=True), flat.buffers.clone(), counters)
         if self.norms and self._is_script_training:
             self.norms.note()
-        self._load(arena.vector, arena.buffers, arena.counters.to(self._device))
+        self.set_buffers(lambda: flat.load(arena.vector, arena.buffers, arena.counters.to(self._device)))
         try:
             yield
         finally:
-            self._load(*own)
-
-    def _load(self, vector: Tensor, buffers: Tensor, counters: Tensor) -> None:
-        self.flat.load(vector, buffers, counters)
-        if self.norms:  # no batch has made this change
-            self.norms.begin()
+            self.set_buffers(lambda: flat.load(*own))
 
     # Checkpoints.
 

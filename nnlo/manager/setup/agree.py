@@ -8,7 +8,6 @@ from functools import partial
 
 from torch import nn
 
-from nnlo.algos import ServerAlgorithm
 from nnlo.combinations import LOSES_MUTATION, MUTATION
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_broadcast, run_on_all
 from nnlo.comm.base import Transport
@@ -78,13 +77,12 @@ async def agree(transport: Transport, job: Job, plan: ExchangePlan, module: nn.M
 
 
 async def _follows_batches(transport: Transport, job: Job) -> bool:
-    """Whether a master's running statistics are to follow each batch. Those of a single worker do so by themselves."""
-    if not isinstance(job.algorithm, ServerAlgorithm) or job.topology.workers == 1:
+    """Whether the running statistics are to follow each batch. Those of a single worker do so by themselves."""
+    if job.topology.workers == 1 or job.splits_batches:  # the parts of a split batch count as one
         return False
     if record := job.config.replay.replay:
         return bool(await run_and_broadcast(transport, lambda: FOLLOWS_BATCHES in read_recorded_run(record).job_info))
-    # Only a stored run has a scale with synchronous steps. Its statistics go on as they have begun.
-    return job.algorithm.follows_batches or (job.scale is not None and "synchronous" in job.scale.options)
+    return job.algorithm.follows_batches
 
 
 def warn_of_metrics(job: Job, training: Sequence[StepFacts], validation: Sequence[StepFacts]) -> None:

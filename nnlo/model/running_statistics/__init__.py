@@ -1,1 +1,1 @@
-"""The running statistics of normalisation layers on a parameter server: finding them, and how batches change them."""
+"""The running statistics of normalisation layers: finding them, and how batches change them."""

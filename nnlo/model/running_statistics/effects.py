@@ -12,7 +12,8 @@ b1, then decay = (1 - m)^k, weight = 1 - decay and total = b1 - decay * b0.
 With `momentum=None`, a layer keeps the plain mean of all n batches so far. Then the weight is k, the total is the sum
 of the batches' statistics, and the decay is n / (n + k), with the n of the master.
 
-The updates of one step have no order, so their totals and weights are added up, and their decays multiplied.
+The updates of one step have no order, so their totals and weights are added up, and their decays multiplied. Workers
+without a master do so by one sum, in which the decays are logarithms.
 
 A new value always lies between the old one and a mean of the batches' statistics. So no variance gets negative.
 """
@@ -56,6 +57,10 @@ class BatchEffect(NamedTuple):
     def write(self, memory: Tensor) -> None:
         """Write it to the `effect` of an arena."""
         torch.cat(self, out=memory)
+
+    def to_summand(self) -> Tensor:
+        """A vector that can be added to those of other workers, for `RunningStatistics.read_sum`."""
+        return torch.cat(self._replace(decay=self.decay.log()))
 
 
 class RunningStatistics:
@@ -107,6 +112,11 @@ class RunningStatistics:
     def read_effect(self, memory: Tensor) -> BatchEffect:
         """Views of the `effect` of an arena."""
         return BatchEffect(*memory.split_with_sizes([len(self._layer_of), *[self._layers] * EFFECT_ROWS]))
+
+    def read_sum(self, total: Tensor) -> BatchEffect:
+        """The effect of all batches, from the sum of the workers' `BatchEffect.to_summand`."""
+        effect = self.read_effect(total)
+        return effect._replace(decay=effect.decay.exp())
 
     def find_effect(self, before: Statistics, after: Statistics, settings: Tensor) -> BatchEffect:
         """The effect of the forward passes that have turned `before` into `after`.

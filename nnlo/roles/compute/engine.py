@@ -125,7 +125,7 @@ class GradientEngine:
 
     Attributes:
         saved_buffers: The float buffers from before the last `compute`.
-        norms: If it is set, it is told of every batch.
+        norms: Has what the batches do to the running statistics, if these follow the batches of all workers.
         missing: On a device, notes the parameters without a gradient for this rank's optimizer.
         before_discard: Called before the gradient of a batch without weight is overwritten with zeros.
     """
@@ -165,7 +165,8 @@ class GradientEngine:
             self._joiner = LossJoiner(job.loss_rule, self.batch_gradient.step.loss, context.local_state.warns)
             self.batch_gradient.step.complete = self._joiner
         self.saved_buffers = arena.buffers.clone()
-        self.norms: NormTracker | None = None
+        has_micro_batches = bool(job.loss.step.micro_batching or job.config.ranks.micro_batch)
+        self.norms = NormTracker(self.flat, has_micro_batches) if context.layout.norms else None
         self.missing = context.optimized.missing
         self.before_discard: Callable[[], None] = lambda: None
         self._local_state = context.local_state
@@ -456,6 +457,8 @@ class GradientEngine:
     def restore_buffers(self) -> None:
         """Return to the float buffers from before the last `compute`, whose update is dropped."""
         self.flat.buffers.copy_(self.saved_buffers)
+        if self.norms:
+            self.norms.discard()
         self.missing.void()
 
     async def state_dict(self) -> dict[str, Any]:

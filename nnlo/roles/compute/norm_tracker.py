@@ -1,4 +1,4 @@
-"""Observes what a worker's batches do to the running statistics, so that the master can repeat it on its own."""
+"""Observes what a worker's batches do to the running statistics, so that those of all workers can be combined."""
 
 from __future__ import annotations
 
@@ -18,6 +18,9 @@ class NormTracker:
     BatchNorm counts how often it has run. InstanceNorm and Keras' layer do not, but torch counts their writes to the
     running mean. So no hook is needed, and a device is never waited for.
 
+    Only the engine calls `begin`, `note` and `discard`. A master's worker sends the effect by `take`. Workers without
+    a master add up their `make_summand`, and `follow` the sum.
+
     Args:
         flat: The worker's model, whose layout has `norms`.
         has_micro_batches: Whether the model runs several times for a batch, which changes its statistics only once.
@@ -32,14 +35,21 @@ class NormTracker:
         self._counters = torch.zeros(count_elements(flat.layout.counters), dtype=torch.int64, device=self._device)
         self._settings: tuple[list[list[float]], Tensor] | None = None  # the last ones, which seldom change
         self._unsent: BatchEffect | None = None
+        self._start: Tensor | None = None  # the statistics before the first batch of `_unsent`
         self.begin()
 
     def begin(self) -> None:
         """Start from the statistics as they are, since a reply may have replaced them."""
         self._before, self._writes = self._read()
 
-    def note(self) -> None:
-        """Add the effect of the forward passes since the last `begin` or `note`."""
+    def note(self, is_batch: bool = True) -> None:
+        """Add the effect of the forward passes since the last `begin` or `note`.
+
+        Args:
+            is_batch: False for what a script runs after its last batch. It may yet set the statistics before the next.
+        """
+        if is_batch and self._start is None:
+            self._start = self._before.values
         after, writes = self._read()
         effect = self._statistics.find_effect(self._before, after, self._read_settings(writes))
         self._unsent = effect if self._unsent is None else self._statistics.chain(self._unsent, effect)
@@ -50,7 +60,53 @@ class NormTracker:
         """Move the effect that has been noted to the `effect` of an update."""
         assert self._unsent is not None
         self._unsent.write(memory)
-        self._unsent = None
+        self._unsent = self._start = None
+
+    def discard(self) -> None:
+        """Forget the batches that have been noted, and return to the statistics from before them."""
+        if self._unsent is not None:
+            self._write(self._read_start())
+        self._unsent = self._start = None
+
+    def make_summand(self, has_batches: bool) -> Tensor:
+        """This worker's part of the sum for `follow`: its statistics before the batches, and their effect.
+
+        The workers start from the same statistics unless a script has set them, so the sum yields their mean.
+        """
+        start = self._read_start().values
+        if not has_batches:
+            return start.new_zeros(len(start) + self._flat.layout.effect_bytes // start.itemsize)
+        assert self._unsent is not None
+        return torch.cat([start, self._unsent.to_summand()])
+
+    def follow(self, total: Tensor, workers: int) -> None:
+        """Set the statistics to those after all batches, from the `total` of so many workers that had batches."""
+        start = self._read_start()
+        size = len(start.values)
+        effect = self._statistics.read_sum(total[size:])
+        self._write(self._statistics.apply(effect, start._replace(values=total[:size] / workers)))
+        self._unsent = self._start = None
+
+    @property
+    def values(self) -> Tensor:
+        """A copy of the model's statistics, in one vector."""
+        return self._read()[0].values
+
+    @values.setter
+    def values(self, values: Tensor) -> None:
+        self._write(self._read()[0]._replace(values=values))
+
+    def _read_start(self) -> Statistics:
+        """The statistics before the batches that have been noted."""
+        values, counts = self._read()[0]
+        if self._unsent is not None:
+            counts = counts - self._unsent.counted.long()
+        return Statistics(values if self._start is None else self._start, counts)
+
+    def _write(self, statistics: Statistics) -> None:
+        """Set the model's statistics. `_read` must have brought the other counters up to date."""
+        self._statistics.write(statistics, self._flat.buffers, self._counters)
+        self._flat.write_counters(self._counters)
 
     def _read(self) -> tuple[Statistics, list[int]]:
         """The statistics, and the number of writes to each layer's mean so far."""

@@ -84,6 +84,8 @@ class CollectiveWorker(PeerWorker):
     _stats_end_calls = False
     #: The weight of this round's batches, as the engine has told it.
     _weight = 0.0
+    #: The sum of what all workers' batches of this round do to the running statistics.
+    _norms_sum: Tensor
 
     def _set_group(self, workers: CollectiveTransport) -> None:
         self._bucket_group = workers.duplicates[0] if workers.duplicates else workers
@@ -336,7 +338,11 @@ class CollectiveWorker(PeerWorker):
 
     def _finalize_update(self, result: ComputeResult) -> RoundStats:
         stats = super()._finalize_update(result)
-        buffer_bytes = round(2 * (1 - 1 / self._workers.size) * self.model.arena.buffers.nbytes)
+        nbytes = self.model.arena.buffers.nbytes if self._averages_buffers else 0
+        if norms := self._engine.norms:
+            self._norms_sum = norms.make_summand(has_batches=stats.samples > 0)
+            nbytes += self._norms_sum.nbytes
+        buffer_bytes = round(2 * (1 - 1 / self._workers.size) * nbytes)
         stats.bytes_up += buffer_bytes
         stats.bytes_down += buffer_bytes
         if self._cut and self._workers.rank:  # a split batch counts once
@@ -344,6 +350,13 @@ class CollectiveWorker(PeerWorker):
         if self._cut and stats.non_finite:  # one process would drop the whole batch
             return replace(stats, samples=stats.non_finite, non_finite=0, poisoned_sum=True)
         return stats
+
+    @cached_property
+    def _averages_buffers(self) -> bool:
+        """Whether there are float buffers apart from the running statistics that follow the batches."""
+        layout = self._context.layout
+        followed = sum(one.size for norm in layout.norms for one in norm.statistics if one.dtype == layout.dtype)
+        return self.model.arena.buffers.numel() > followed
 
     def _weigh(self, samples: int, sums: Sequence[float] | Tensor) -> float:
         return update_weight(samples, sums, self._plan.weight_index, self._job.least_weight)
@@ -382,12 +395,14 @@ class CollectiveWorker(PeerWorker):
         buffers = self.model.arena.buffers
         if isinstance(self._stats_gather, StatsWithBuffers):
             buffers.copy_(self._stats_gather.buffer_sum / sum(samples))
-        elif buffers.numel():  # they become their mean, weighted by samples
+        elif self._averages_buffers:  # they become their mean, weighted by samples
             if self._buffer_sum:
                 buffers.copy_(self._buffer_sum.total)
             else:
                 await self._add_up(multiply_by_samples(buffers, samples[self._workers.rank]))
             divide_by_samples(buffers, sum(samples))
+        if self._engine.norms:
+            await self._add_up(self._norms_sum)
         if self._cut and not all(samples) and self.model.arena.counters.numel():
             await self._share_counters(samples)
         return await self._combine(stats)
@@ -418,13 +433,15 @@ class CollectiveWorker(PeerWorker):
             if not bad_updates:  # else the round has been counted already
                 self._count_bad_updates(1)
             self._reducer.on_dropped()
-            if self._cut:
+            if self._cut or self._engine.norms:
                 self._engine.restore_buffers()
             self._roll_back()
         else:
             sums = next(worker.sums for worker in stats if worker.samples)  # custom loops may differ in their steps
             if (groups := self._job.kind.read_loop_settings(sums)) is not None:
                 self._follow_loop(groups)
+            if norms := self._engine.norms:
+                norms.follow(self._norms_sum, sum(worker.samples > 0 for worker in stats))
             self._context.layout.apply_mutations(self.model.x, self.model.arena.buffers)
             self._job.collective.apply(self.model.x, merged, self.model.state)
             self.progress.version += 1

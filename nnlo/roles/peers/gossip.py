@@ -9,6 +9,9 @@ All nodes wait at each validation if rank 0 may stop or change the training, as 
 search or a callback. They wait after each round for a schedule function, a scheduler by steps, or a callback with
 `on_train_batch_end`.
 
+A node sees only its own batches, so for the running statistics each of them stands for one batch of every node. It then
+mixes the statistics with its neighbours'. So their mean over the nodes moves as if it followed every batch.
+
 If the graph changes, a node keeps the memory of one message for each neighbour that it has had. In `choco`, a change of
 neighbours costs an uncompressed message.
 """
@@ -158,9 +161,15 @@ class GossipWorker(CyclingWorker):
         update = self.model.make_update()
         self._reducer.attach_estimate(self.model.state)
         is_finite = self._reducer.submit(update, buffers, result.samples)
-        if not is_finite:
+        is_good = is_finite and bool(has_good_gradients)
+        if not is_good:
             self._engine.restore_buffers()
-        return is_finite and bool(has_good_gradients)
+        if norms := self._engine.norms:
+            if is_good and result.samples:
+                nodes = len(self._nodes)
+                norms.follow(nodes * norms.make_summand(has_batches=True), nodes)
+            self._reducer.attach_statistics(norms.values)
+        return is_good
 
     async def _exchange(self, own_stats: RoundStats) -> None:
         """Send the update to the neighbours and commit the round.
@@ -185,6 +194,9 @@ class GossipWorker(CyclingWorker):
         if estimates:
             self._job.gossip.reweigh(estimates, self._reducer.own_index, self.model.state)
         self._job.gossip.mix(self.model.x, values, self._reducer.own_index, self.model.state)
+        if norms := self._engine.norms:
+            norms.values = self._reducer.mix_statistics()
+            self.model.gather_int_buffers()
         self.progress.version += 1
 
     # After a round.

@@ -111,8 +111,9 @@ class _LazyValues(Sequence[Value]):
 class NeighbourExchange(Exchange):
     """Exchanges a node's update with its neighbours on the graph of each round.
 
-    A round calls `begin_round`; `attach_estimate` and `submit` once nothing is `unsent`; `send`; and `collect` once
-    nothing is `pending`. Until there is a graph without it, a lost neighbour counts as one that agrees with this node.
+    A round calls `begin_round`; `attach_estimate`, `submit` and `attach_statistics` once nothing is `unsent`; `send`;
+    and `collect` and `mix_statistics` once nothing is `pending`. Until there is a graph without it, a lost neighbour
+    counts as one that agrees with this node.
 
     Args:
         transport: A group with all nodes.
@@ -140,8 +141,15 @@ class NeighbourExchange(Exchange):
         self._algorithm = algorithm
         self.reset_codec(init)
         nbytes = self._compressor.codec.nbytes if self._compressor else update.nbytes
-        self._channels = NeighbourChannels(transport, tags.NEIGHBOURS, nbytes, lost)
-        self._encoded = staging.mirror(self._channels.outgoing) if self._compressor else update
+        # A message has the update, and behind it the running statistics, if they follow the batches.
+        self._statistics_dtype = init.layout.effect_dtype
+        size = sum(statistic.size for norm in init.layout.norms for statistic in norm.statistics)
+        self._statistics_start = align_up(nbytes) if size else nbytes
+        message_bytes = self._statistics_start + size * self._statistics_dtype.itemsize
+        self._channels = NeighbourChannels(transport, tags.NEIGHBOURS, message_bytes, lost)
+        self._payload = self._channels.outgoing[:nbytes]
+        self._received: list[Tensor | None] = []  # the messages of the round, in the order of `_row`
+        self._encoded = staging.mirror(self._payload) if self._compressor else update
         self._estimate = update[:0]
         self._estimate_channels: NeighbourChannels | None = None  # opened once the graph changes
         self._open_estimates = partial(
@@ -205,9 +213,9 @@ class NeighbourExchange(Exchange):
         if self._compressor:
             if not is_finite:
                 vector.zero_()
-            self._compressor.encode(vector, self._channels.outgoing)
+            self._compressor.encode(vector, self._payload)
         else:
-            self._channels.outgoing.view(self._dtype).copy_(vector)
+            self._payload.view(self._dtype).copy_(vector)
         return is_finite
 
     def _submit_from_device(self, vector: Tensor, buffers: Tensor) -> bool:
@@ -216,7 +224,7 @@ class NeighbourExchange(Exchange):
             self._compressor.encode_if(flag, vector.masked_fill_(~flag, 0), self._encoded)
         is_finite = HostFlag(self._staging, flag)
         payload = self._encoded if self._compressor else vector
-        self._staging.download((self._channels.outgoing, payload.view(torch.uint8)))
+        self._staging.download((self._payload, payload.view(torch.uint8)))
         return bool(is_finite)
 
     def attach_estimate(self, state: State) -> None:
@@ -225,6 +233,22 @@ class NeighbourExchange(Exchange):
             outgoing = channels.outgoing.view(self._dtype)
             self._estimate = self._staging.mirror(outgoing).copy_(self._algorithm.estimate(state))
             self._staging.start_download(outgoing, self._estimate)
+
+    def attach_statistics(self, values: Tensor) -> None:
+        """Add this node's running statistics to the message."""
+        self._view_statistics(self._channels.outgoing).copy_(values)
+
+    def mix_statistics(self) -> Tensor:
+        """After `collect`, the mean of this node's and its neighbours' running statistics, by the graph's weights."""
+        own = self._view_statistics(self._channels.outgoing)
+        mean = own.clone()
+        for (_, weight), message in zip(self._row, self._received, strict=True):
+            if message is not None:
+                mean.add_(self._view_statistics(message) - own, alpha=weight)
+        return mean.to(self._staging.device)
+
+    def _view_statistics(self, message: Tensor) -> Tensor:
+        return message[self._statistics_start :].view(self._statistics_dtype)
 
     def send(self) -> None:
         """Send what was submitted and, to neighbours that need it, the estimate."""
@@ -246,15 +270,18 @@ class NeighbourExchange(Exchange):
             There are no estimates unless this node has to `reweigh` them.
         """
         own = self._compressor.sent if self._compressor else vector  # as the neighbours decode it
-        values = self._take(self._channels, own, self._decode)
+        self._received = self._take(self._channels)
+        values = self._read(self._received, own, self._decode)
         estimates = []
         if self._reweighs and (channels := self._estimate_channels):
-            estimates = list(self._take(channels, self._estimate, lambda memory, _: memory.view(self._dtype)))
+            messages = self._take(channels)
+            estimates = list(self._read(messages, self._estimate, lambda memory, _: memory.view(self._dtype)))
         return values if self._algorithm.mixes_in_turn else list(values), estimates
 
-    def _take(self, channels: NeighbourChannels, own: Tensor, decode: Callable[[Tensor, int], Tensor]) -> _LazyValues:
-        messages = [None if peer == self._id else channels.take(peer) for peer, _ in self._row]
+    def _take(self, channels: NeighbourChannels) -> list[Tensor | None]:
+        return [None if peer == self._id else channels.take(peer) for peer, _ in self._row]
 
+    def _read(self, messages: list[Tensor | None], own: Tensor, decode: Callable[[Tensor, int], Tensor]) -> _LazyValues:
         def read(index: int) -> Value:
             received = messages[index]
             vectors = own if received is None else decode(self._to_device(received), index)
@@ -268,7 +295,8 @@ class NeighbourExchange(Exchange):
             self._staging.upload(memory, received)
         return memory
 
-    def _decode(self, memory: Tensor, index: int) -> Tensor:
+    def _decode(self, message: Tensor, index: int) -> Tensor:
+        memory = message[: len(self._payload)]
         if not self._compressor:
             return memory.view(self._dtype)
         if self._algorithm.mixes_in_turn:

@@ -19,7 +19,6 @@ from nnlo.errors import PeerLost, ProtocolError
 from nnlo.logs import EACH_TIME, LOG
 from nnlo.roles.attributes import AttributeFollower
 from nnlo.roles.compute.gradient_download import GradientDownload
-from nnlo.roles.compute.norm_tracker import NormTracker
 from nnlo.roles.compute.team_engine import choose_engine
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control, ControlReceiver
@@ -119,9 +118,6 @@ class Worker:
             )
         make_engine = choose_engine(job, context)
         self._engine = make_engine(transport, job, context, self.x, self._gradient, arena, self._sums)
-        if context.layout.norms:
-            has_micro_batches = bool(job.loss.step.micro_batching or job.config.ranks.micro_batch)
-            self._engine.norms = NormTracker(self._engine.flat, has_micro_batches)
         self._download = None
         if self._can_download_early(context):
             arena.counters = arena.counters.data  # else torch counts a write to them as a change of the gradient

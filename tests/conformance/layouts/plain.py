@@ -82,11 +82,13 @@ class Rule:
     Attributes:
         local_rate: The rate of a worker's own step after each batch.
         shares_buffers: Whether the workers continue from the centre's buffers.
+        follows_batches: Whether BatchNorm's statistics follow every batch, instead of being averaged.
         factor: What a callback has multiplied the rates by.
     """
 
     local_rate = 0.0
     shares_buffers = True
+    follows_batches = True
 
     def __init__(self, centre: nn.Module) -> None:
         self.centre = centre
@@ -99,13 +101,29 @@ class Rule:
 
     def exchange_buffers(self, senders: Sequence[Worker], workers: Sequence[Worker]) -> None:
         """Give the centre the mean of the senders' float buffers, and the first sender's counters."""
+        old = copy.deepcopy(self.centre.norm.state_dict())
         rows = [worker.rows for worker in senders]
         for name, buffer in self.centre.named_buffers():
             values = [worker.model.get_buffer(name) for worker in senders]
             buffer.copy_(average(values, rows) if buffer.is_floating_point() else values[0])
+        if self.follows_batches and len(workers) > 1:
+            self.follow_batches(senders, old)
         if self.shares_buffers:
             for worker in workers:
                 worker.model.load_state_dict(self.centre.state_dict())
+
+    def follow_batches(self, senders: Sequence[Worker], old: dict[str, Tensor]) -> None:
+        """Move BatchNorm's `old` statistics by each batch. A worker's batches have an order; the workers have none."""
+        norm = self.centre.norm
+        batches = [(age, *pair) for worker in senders for age, pair in enumerate(reversed(worker.statistics))]
+        for name, buffer in norm.named_buffers():
+            if name == "num_batches_tracked":
+                buffer.copy_(old[name] + len(batches))
+                continue
+            kept = 1 - norm.momentum
+            values = [(after[name] - kept * before[name]) / norm.momentum for _, before, after in batches]
+            mean = average(values, [kept**age for age, _, _ in batches])
+            buffer.copy_(mean.lerp(old[name], kept ** len(batches)))
 
     def end_epoch(self, workers: Sequence[Worker]) -> None:
         """Most modes go on as within an epoch."""
@@ -128,6 +146,12 @@ class MeanGradient(Rule):
         self.optimizer.step()
         for worker in workers:
             worker.x = self.w.clone()
+
+
+class Allreduce(MeanGradient):
+    """As in DDP, the batches of a step count as one for BatchNorm's statistics."""
+
+    follows_batches = False
 
 
 class LocalRate(MeanGradient):
@@ -183,21 +207,6 @@ class Elastic(Rule):
         for worker, pull in zip(senders, pulls, strict=True):
             worker.x = worker.x - pull
             self.w += pull
-
-    def exchange_buffers(self, senders: Sequence[Worker], workers: Sequence[Worker]) -> None:
-        """BatchNorm's statistics follow every batch. A worker's batches have an order, and the workers have none."""
-        norm = self.centre.norm
-        old = {name: buffer.clone() for name, buffer in norm.named_buffers()}
-        super().exchange_buffers(senders, workers)
-        batches = [(age, *pair) for worker in senders for age, pair in enumerate(reversed(worker.statistics))]
-        for name, buffer in norm.named_buffers():
-            if name == "num_batches_tracked":
-                buffer.copy_(old[name] + len(batches))
-                continue
-            kept = 1 - norm.momentum
-            values = [(after[name] - kept * before[name]) / norm.momentum for _, before, after in batches]
-            mean = average(values, [kept**age for age, _, _ in batches])
-            buffer.copy_(mean.lerp(old[name], kept ** len(batches)))
 
 
 class EnergyMatching(Rule):

@@ -63,7 +63,7 @@ MODES = [
     Mode("easgd_sync", plain.Elastic, 2, {**EASGD, "synchronous": True, "sync_every": 2}),
     Mode("gem", plain.EnergyMatching, 1, {**GEM, "sync_every": 2}),
     Mode("sign", plain.MajorityVote, 2, {"mode": "sign", **SGD}),
-    Mode("allreduce", plain.MeanGradient, 2, {"mode": "allreduce", "master_trains": False, **SGD}, has_server=False),
+    Mode("allreduce", plain.Allreduce, 2, {"mode": "allreduce", "master_trains": False, **SGD}, has_server=False),
     Mode("local", plain.MeanWeights, 2, {**LOCAL, "master_trains": False, "sync_every": 2}, has_server=False),
 ]
 

@@ -1,4 +1,4 @@
-"""The master's running statistics follow every batch of every worker, as those of a plain loop do."""
+"""Running statistics follow every batch of every worker, as those of a plain loop do."""
 
 import json
 
@@ -20,10 +20,12 @@ from tests.support.running_statistics import (
     fit,
     list_order,
     make_data,
+    make_equal_samples,
     noting_steps,
 )
 
 DOWNPOUR = {"mode": "downpour"}
+SYNCHRONOUS = {**DOWNPOUR, "synchronous": True}
 ASYNCHRONOUS = {
     "downpour": DOWNPOUR,
     "easgd": {"mode": "easgd", "sync_every": 3},
@@ -85,6 +87,12 @@ def test_a_scripted_layer_follows_the_batches():
         (7, {**DOWNPOUR, "n_masters": 3}),
         (7, {"mode": "gem", "n_masters": 3}),
         (4, {"mode": "easgd", "synchronous": True, "sync_every": 2}),
+        (6, SYNCHRONOUS),
+        (6, {**SYNCHRONOUS, "pipeline": True}),
+        (6, {"mode": "sign"}),
+        (6, {"mode": "vote", "exchange": "collective"}),
+        (6, {"mode": "local", "sync_every": 2}),
+        (4, {"mode": "local", "sync_every": 3, "compress": "topk"}),
     ],
     ids=str,
 )
@@ -96,21 +104,42 @@ def test_a_step_with_several_updates_counts_each_of_their_batches(ranks, options
     assert_same_statistics(model, feed_in_order(Norms(), x, range(BATCHES)))
 
 
-@pytest.mark.parametrize(("ranks", "options"), [(5, {}), (7, {"n_masters": 3})])
+@pytest.mark.parametrize(
+    ("ranks", "options"),
+    [(5, SYNCHRONOUS), (7, {**SYNCHRONOUS, "n_masters": 3}), (5, {"mode": "local", "sync_every": 1})],
+    ids=str,
+)
 def test_the_batches_of_a_synchronous_step_count_alike(ranks, options):
     x, y = make_data()
     model = single(nn.BatchNorm1d(CHANNELS))
-    fit(model, (x, y), VirtualWorld(ranks), epochs=1, lr=0.01, **DOWNPOUR, synchronous=True, **options)
+    fit(model, (x, y), VirtualWorld(ranks), epochs=1, **options)
     expected = torch.ones(CHANNELS)
     for step in x.view(-1, 4, ROWS, CHANNELS, 4):
-        expected.lerp_(step.var((1, 3)).mean(0), 0.1)
+        expected.lerp_(step.var((1, 3)).mean(0), 1 - 0.9**4)
     torch.testing.assert_close(model[0].running_var, expected)
 
 
-def test_steps_that_the_user_has_made_synchronous_count_as_one_batch():
+@pytest.mark.parametrize("options", [{"mode": "dsgt"}, {"mode": "choco", "compress": "sign", "sync_every": 2}], ids=str)
+def test_the_nodes_of_a_graph_follow_the_batches_of_all(options):
+    x, y = make_equal_samples()
+    model = Norms()
+    fit(model, (x, y), uneven_world(4), epochs=1, **options)
+    assert_same_statistics(model, feed_in_order(Norms(), x, range(BATCHES)))
+
+
+def test_the_mean_over_a_graph_counts_the_batches_of_all_nodes_alike():
+    """The order of the batches does not matter to a plain mean, so it shows that mixing loses none of them."""
+    x, y = make_data()
+    model = single(nn.BatchNorm1d(CHANNELS, momentum=None))
+    fit(model, (x, y), uneven_world(7), mode="dsgd", graph="cycle")
+    assert model[0].num_batches_tracked == 2 * BATCHES
+    torch.testing.assert_close(model[0].running_mean, x.mean((0, 2)))
+
+
+def test_a_step_of_allreduce_counts_as_one_batch():
     x, y = make_data(repeats=True)
     model = single(nn.BatchNorm1d(CHANNELS))
-    fit(model, (x, y), VirtualWorld(5), epochs=1, lr=0.01, mode="downpour", synchronous=True)
+    fit(model, (x, y), VirtualWorld(5), epochs=1, lr=0.01, mode="allreduce")
     assert_same_statistics(model, feed_in_order(single(nn.BatchNorm1d(CHANNELS)), x, range(BATCHES // 4)))
 
 
@@ -130,11 +159,12 @@ class LookAlike(nn.Module):
         return x
 
 
-def test_the_buffers_of_other_modules_are_averaged_beside_a_norm_as_without():
+@pytest.mark.parametrize("options", [SYNCHRONOUS, {"mode": "local", "sync_every": 2}], ids=str)
+def test_the_buffers_of_other_modules_are_averaged_beside_a_norm_as_without(options):
     data = make_data()
     layers = [LookAlike(), LookAlike()]
     for layer, norm in zip(layers, (nn.BatchNorm1d(CHANNELS), nn.Identity()), strict=True):
-        fit(single(nn.Sequential(layer, norm)), data, VirtualWorld(4), lr=0.01, **DOWNPOUR, synchronous=True)
+        fit(single(nn.Sequential(layer, norm)), data, VirtualWorld(4), **options)
     assert layers[0].num_batches_tracked == 2 * BATCHES // 3
     assert_same_statistics(*layers, tolerance=0)
 
@@ -212,6 +242,16 @@ def test_an_update_that_is_not_finite_leaves_no_trace():
         fit(model, (x, y), uneven_world(4), mode="easgd", sync_every=2)
     assert 5 not in list_order(steps)
     assert_same_statistics(model, feed_in_order(single(nn.BatchNorm1d(CHANNELS)), x, list_order(steps)))
+
+
+@pytest.mark.parametrize("options", [{"mode": "local", "sync_every": 1}, {"mode": "sign", "exchange": "collective"}])
+def test_a_worker_of_a_collective_whose_update_is_not_finite_leaves_no_trace(options):
+    x, y = make_data(repeats=True)
+    x = x.clone()
+    x[4 * ROWS] = torch.nan
+    model = single(nn.BatchNorm1d(CHANNELS))
+    fit(model, (x, y), uneven_world(4), epochs=1, **options)
+    assert_same_statistics(model, feed_in_order(single(nn.BatchNorm1d(CHANNELS)), x, [0] * (BATCHES - 1)))
 
 
 @pytest.mark.slow
