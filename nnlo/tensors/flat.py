@@ -169,6 +169,18 @@ class Layout:
         return size * self.effect_dtype.itemsize
 
     @cached_property
+    def summand_bytes(self) -> int:
+        """The size of what a worker without a master exchanges for the `norms`: their statistics, and an effect."""
+        size = sum(statistic.size for norm in self.norms for statistic in norm.statistics)
+        return size * self.effect_dtype.itemsize + self.effect_bytes
+
+    @cached_property
+    def has_averaged_buffers(self) -> bool:
+        """Whether there are float buffers apart from the statistics of the `norms`."""
+        followed = sum(one.size for norm in self.norms for one in norm.statistics if one.dtype == self.dtype)
+        return count_elements(self.buffers) > followed
+
+    @cached_property
     def batch_counts(self) -> Tensor:
         """A mask of the elements of the counters in which normalisation layers count their batches."""
         mask = torch.zeros(count_elements(self.counters), dtype=torch.bool, device="cpu")

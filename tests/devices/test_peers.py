@@ -15,6 +15,7 @@ from tests.support.peer_runs import (
     BUFFER_BYTES,
     COLLECTIVES,
     INNER,
+    SUMMAND_BYTES,
     SUMS_BYTES,
     VECTOR_BYTES,
     assert_same,
@@ -87,11 +88,11 @@ def test_a_bucket_waits_for_the_mark_of_a_missing_gradient(device):
         ("allreduce", VECTOR_BYTES + BUFFER_BYTES + 1, VECTOR_BYTES + BUFFER_BYTES),
         ("buckets", VECTOR_BYTES + BUFFER_BYTES + 2, VECTOR_BYTES + BUFFER_BYTES),
         ("sync-every", VECTOR_BYTES + BUFFER_BYTES + 1, VECTOR_BYTES + BUFFER_BYTES),
-        ("local", VECTOR_BYTES + BUFFER_BYTES + 1, VECTOR_BYTES + BUFFER_BYTES),
-        ("local fp16", VECTOR_BYTES / 2 + BUFFER_BYTES + 1, VECTOR_BYTES / 2 + BUFFER_BYTES),
-        ("dsgd", VECTOR_BYTES + 2, VECTOR_BYTES),
-        ("dsgt", 2 * VECTOR_BYTES + 2, 2 * VECTOR_BYTES),
-        ("choco", VECTOR_BYTES / 2 + 2, VECTOR_BYTES / 2),
+        ("local", VECTOR_BYTES + SUMMAND_BYTES + 1, VECTOR_BYTES + SUMMAND_BYTES),
+        ("local fp16", VECTOR_BYTES / 2 + SUMMAND_BYTES + 1, VECTOR_BYTES / 2 + SUMMAND_BYTES),
+        ("dsgd", VECTOR_BYTES + SUMMAND_BYTES + 2, VECTOR_BYTES + SUMMAND_BYTES),
+        ("dsgt", 2 * VECTOR_BYTES + SUMMAND_BYTES + 2, 2 * VECTOR_BYTES + SUMMAND_BYTES),
+        ("choco", VECTOR_BYTES / 2 + SUMMAND_BYTES + 2, VECTOR_BYTES / 2 + SUMMAND_BYTES),
     ],
 )
 def test_an_exchange_through_the_host_is_one_vector_each_way(setup, down, up, device, count):
@@ -104,7 +105,7 @@ def test_only_packed_votes_cross(setup, device, count):
     added = count_exchange(count, three_ranks, device, SETUPS[setup], 2)
     assert added["blocking"] == 1
     assert (
-        max(added["to host"] - SUMS_BYTES, added["to device"]) - BUFFER_BYTES <= VECTOR_BYTES / 8 + 1
+        max(added["to host"] - SUMS_BYTES, added["to device"]) - SUMMAND_BYTES <= VECTOR_BYTES / 8 + 1
     )  # at most 4 bits a weight
 
 

@@ -81,7 +81,7 @@ def normalised() -> nn.Module:
 
 
 def one_process(steps: list[list[Batch]]) -> nn.Module:
-    """A step takes the mean gradient of its batches, and the mean of the statistics that each alone would leave."""
+    """A step takes the mean gradient of its batches, and moves the statistics once for each, towards their mean."""
     module = normalised()
     optimizer = torch.optim.SGD(module.parameters(), lr=0.1, foreach=False)
     for step in steps:
@@ -94,7 +94,9 @@ def one_process(steps: list[list[Batch]]) -> nn.Module:
             loss = nn.functional.cross_entropy(module(torch.from_numpy(x)), torch.from_numpy(y))
             (loss * (len(y) / samples)).backward()
             for total, value in zip(after, (module[1].running_mean, module[1].running_var), strict=True):
-                total += value * (len(y) / samples)
+                total += value / len(step)
+        if len(step) > 1:
+            after = [old + (new - old) / 0.1 * (1 - 0.9 ** len(step)) for old, new in zip(before, after, strict=True)]
         module[1].running_mean, module[1].running_var = after
         optimizer.step()
     return module
@@ -102,7 +104,7 @@ def one_process(steps: list[list[Batch]]) -> nn.Module:
 
 @pytest.mark.sampled(2)
 def body_batch_norm_validates_as_in_one_process(comm: MPI.Intracomm) -> None:
-    """Exactly with one worker; with more the statistics are the mean of the workers'."""
+    """Exactly with one worker; with more the statistics follow the batches of all."""
     m = workers(comm)
     x, y, vx = X.astype("float64"), Y, VX.astype("float64")
     sizes = [6 + 3 * k % 7 for k in range(4 * m)]
@@ -114,7 +116,7 @@ def body_batch_norm_validates_as_in_one_process(comm: MPI.Intracomm) -> None:
     module = one_process([batches[k : k + m] for k in range(0, len(batches), m)])
     for name, value in module.state_dict().items():
         if name == "1.num_batches_tracked":
-            assert run.state[name].item() == 4
+            assert run.state[name].item() == 4 * m
         elif m == 1:
             assert torch.equal(run.state[name], value), name
         else:

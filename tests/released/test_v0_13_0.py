@@ -5,7 +5,15 @@ import pytest
 from torch import nn
 
 from tests.released import v0_13_0
-from tests.released.trainings import SAMPLES, assert_close, assert_trains_on, needs_mpich, read_adam_steps, unpack_run
+from tests.released.trainings import (
+    SAMPLES,
+    assert_close,
+    assert_same_loop,
+    assert_trains_on,
+    needs_mpich,
+    read_adam_steps,
+    unpack_run,
+)
 
 pytestmark = pytest.mark.usefixtures("inputs")
 
@@ -65,7 +73,7 @@ def test_loop_that_was_left_by_break_goes_on_with_its_next_epoch(name):
     assert expected["steps"] == [0, 0, 6, 6]
     job = v0_13_0.launch_loop(name)
     assert job.code == 0, job
-    assert_close(v0_13_0.read_loop_result(), expected)
+    assert_same_loop(name, v0_13_0.read_loop_result(), expected)
 
 
 @pytest.mark.parametrize("name", v0_13_0.SEARCHES)

@@ -6,7 +6,14 @@ import numpy as np
 import pytest
 
 from tests.released import commands, v0_14_0
-from tests.released.trainings import assert_close, assert_trains_on, needs_mpich, read_adam_steps, unpack_run
+from tests.released.trainings import (
+    assert_close,
+    assert_same_loop,
+    assert_trains_on,
+    needs_mpich,
+    read_adam_steps,
+    unpack_run,
+)
 from tests.released.v0_14_0 import FOLDER
 
 pytestmark = pytest.mark.usefixtures("inputs")
@@ -113,7 +120,7 @@ def test_loop_goes_on_after_its_last_step_with_its_optimizer_and_its_scheduler(n
     assert expected["steps"] == [0, 2 if name.startswith("within_pass") else 0, 6]
     job = v0_14_0.launch_loop(name)
     assert job.code == 0, job
-    assert_close(v0_14_0.read_loop_result(), expected)
+    assert_same_loop(name, v0_14_0.read_loop_result(), expected)
 
 
 @pytest.mark.parametrize("name", v0_14_0.SEARCHES)

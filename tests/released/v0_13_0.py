@@ -39,7 +39,7 @@ FITS = {
     "gem": (4, {"mode": "gem", "gem_lr": 0.002}),
 }
 #: The runs in `FITS` whose running statistics stay. In the others, those of version 0.13.0 lag behind the weights.
-KEEP_STATISTICS = ("synchronous", "synchronous_servers", "sign", "vote", "one_worker")
+KEEP_STATISTICS = ("one_worker",)
 #: The runs in `FITS` that are also stopped within the second epoch, with the `rounds` that stop them.
 STOPPED = {"synchronous": 11, "asynchronous": STOP_ROUNDS, "pipelined": STOP_ROUNDS, "easgd": 16}
 

@@ -18,6 +18,8 @@ BATCH_BYTES = BATCH * (8 * 4 + 8)
 #: The parameters of `normalised`, and its float buffers.
 VECTOR_BYTES = 4 * (8 * 13 + 2 * 13 + 13 * 4 + 4)
 BUFFER_BYTES = 4 * 2 * 13
+#: Outside `allreduce`, its statistics travel with the effect of the batches on them.
+SUMMAND_BYTES = 2 * BUFFER_BYTES + 4 * 4
 #: The sums of loss and accuracy. Beside them, a byte or two say whether the update is finite.
 SUMS_BYTES = 2 * 8
 INNER = {"optimizer": None, "worker_optimizer_params": {"lr": 0.05}}

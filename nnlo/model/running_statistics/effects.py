@@ -116,7 +116,7 @@ class RunningStatistics:
     def read_sum(self, total: Tensor) -> BatchEffect:
         """The effect of all batches, from the sum of the workers' `BatchEffect.to_summand`."""
         effect = self.read_effect(total)
-        return effect._replace(decay=effect.decay.exp())
+        return effect._replace(decay=effect.decay.exp(), counted=effect.counted.round())
 
     def find_effect(self, before: Statistics, after: Statistics, settings: Tensor) -> BatchEffect:
         """The effect of the forward passes that have turned `before` into `after`.

@@ -68,33 +68,23 @@ class NormTracker:
             self._write(self._read_start())
         self._unsent = self._start = None
 
-    def make_summand(self, has_batches: bool) -> Tensor:
+    def make_summand(self) -> Tensor:
         """This worker's part of the sum for `follow`: its statistics before the batches, and their effect.
 
-        The workers start from the same statistics unless a script has set them, so the sum yields their mean.
+        The workers' statistics may differ, as on a graph or if a script has set them. The sum yields their mean.
         """
         start = self._read_start().values
-        if not has_batches:
-            return start.new_zeros(len(start) + self._flat.layout.effect_bytes // start.itemsize)
-        assert self._unsent is not None
+        if self._unsent is None:
+            return torch.cat([start, start.new_zeros(self._flat.layout.effect_bytes // start.itemsize)])
         return torch.cat([start, self._unsent.to_summand()])
 
     def follow(self, total: Tensor, workers: int) -> None:
-        """Set the statistics to those after all batches, from the `total` of so many workers that had batches."""
+        """Set the statistics to those after all batches, from the `total` of so many workers' summands."""
         start = self._read_start()
         size = len(start.values)
         effect = self._statistics.read_sum(total[size:])
         self._write(self._statistics.apply(effect, start._replace(values=total[:size] / workers)))
         self._unsent = self._start = None
-
-    @property
-    def values(self) -> Tensor:
-        """A copy of the model's statistics, in one vector."""
-        return self._read()[0].values
-
-    @values.setter
-    def values(self, values: Tensor) -> None:
-        self._write(self._read()[0]._replace(values=values))
 
     def _read_start(self) -> Statistics:
         """The statistics before the batches that have been noted."""

@@ -189,7 +189,7 @@ class CollectiveWorker(PeerWorker):
         link = self._link or CpuLink(self._bucket_group, self.model.staging)
         algorithm = self._job.collective
         feedback = self._plan.error_feedback
-        self._buffer_sum = BufferSum(link, self.model.arena.buffers) if self._link else None
+        self._buffer_sum = BufferSum(link, self._engine) if self._link else None
         if not self._plan.gathers and getattr(algorithm.merge, "__func__", None) is Algorithm.merge:
             if codec.is_cast and not feedback and self._has_several_buckets:
                 if self._link:
@@ -209,7 +209,7 @@ class CollectiveWorker(PeerWorker):
 
     def _make_device_reducer(self, link: DeviceLink, compressor: Compressor | None) -> Reducer:
         layout = self._context.optimized.layout
-        self._buffer_sum = buffers = BufferSum(link, self.model.arena.buffers)
+        self._buffer_sum = buffers = BufferSum(link, self._engine)
         if 0 < self._bucket_bytes < self.model.gradient.nbytes:
             return BucketedDeviceMean(link, layout, buffers, self._bucket_source())
         if compressor:
@@ -338,10 +338,8 @@ class CollectiveWorker(PeerWorker):
 
     def _finalize_update(self, result: ComputeResult) -> RoundStats:
         stats = super()._finalize_update(result)
-        nbytes = self.model.arena.buffers.nbytes if self._averages_buffers else 0
-        if norms := self._engine.norms:
-            self._norms_sum = norms.make_summand(has_batches=stats.samples > 0)
-            nbytes += self._norms_sum.nbytes
+        layout = self._context.layout
+        nbytes = layout.summand_bytes + (self.model.arena.buffers.nbytes if layout.has_averaged_buffers else 0)
         buffer_bytes = round(2 * (1 - 1 / self._workers.size) * nbytes)
         stats.bytes_up += buffer_bytes
         stats.bytes_down += buffer_bytes
@@ -350,13 +348,6 @@ class CollectiveWorker(PeerWorker):
         if self._cut and stats.non_finite:  # one process would drop the whole batch
             return replace(stats, samples=stats.non_finite, non_finite=0, poisoned_sum=True)
         return stats
-
-    @cached_property
-    def _averages_buffers(self) -> bool:
-        """Whether there are float buffers apart from the running statistics that follow the batches."""
-        layout = self._context.layout
-        followed = sum(one.size for norm in layout.norms for one in norm.statistics if one.dtype == layout.dtype)
-        return self.model.arena.buffers.numel() > followed
 
     def _weigh(self, samples: int, sums: Sequence[float] | Tensor) -> float:
         return update_weight(samples, sums, self._plan.weight_index, self._job.least_weight)
@@ -395,14 +386,17 @@ class CollectiveWorker(PeerWorker):
         buffers = self.model.arena.buffers
         if isinstance(self._stats_gather, StatsWithBuffers):
             buffers.copy_(self._stats_gather.buffer_sum / sum(samples))
-        elif self._averages_buffers:  # they become their mean, weighted by samples
+        elif self._context.layout.has_averaged_buffers:  # they become their mean, weighted by samples
             if self._buffer_sum:
                 buffers.copy_(self._buffer_sum.total)
             else:
                 await self._add_up(multiply_by_samples(buffers, samples[self._workers.rank]))
             divide_by_samples(buffers, sum(samples))
-        if self._engine.norms:
-            await self._add_up(self._norms_sum)
+        if self._buffer_sum:
+            self._norms_sum = self._buffer_sum.norms_total
+        elif norms := self._engine.norms:
+            self._norms_sum = norms.make_summand()
+            await self._add_up(self._norms_sum if samples[self._workers.rank] else self._norms_sum.zero_())
         if self._cut and not all(samples) and self.model.arena.counters.numel():
             await self._share_counters(samples)
         return await self._combine(stats)

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from nnlo.compress import Compressor
+from nnlo.roles.compute.engine import GradientEngine
 from nnlo.roles.peers.buckets import Buckets, BucketSource
 from nnlo.roles.peers.device_link import DeviceLink, HostFlag
 from nnlo.roles.peers.reducers import AllReduceMean, CompressedAllReduce
@@ -28,25 +29,31 @@ def flag_summable(vector: Tensor, factor: float) -> Tensor:
 
 
 class BufferSum:
-    """The sum of all workers' float `buffers`, each times its samples, as a part of the exchange of updates."""
+    """Sums what the workers' batches have left in their float buffers, as a part of the exchange of updates.
 
-    def __init__(self, link: DeviceLink, buffers: Tensor) -> None:
+    Attributes:
+        total: The sum of the buffers, each times its samples; empty if none are averaged.
+        norms_total: The sum for `NormTracker.follow`; empty if no running statistics follow the batches.
+    """
+
+    def __init__(self, link: DeviceLink, engine: GradientEngine) -> None:
         self._link = link
-        self.own = buffers
+        self._norms = engine.norms
+        self.own = engine.flat.buffers
         self.samples = 0
-        self.total = torch.empty_like(buffers)
+        self.total = torch.empty_like(self.own if engine.flat.layout.has_averaged_buffers else self.own[:0])
+        self.norms_total = self.own[:0]
 
     def add(self, is_finite: Tensor | None) -> None:
         """Take part with this worker's buffers if `is_finite`; None if it has no update."""
-        if not self.total.numel():
-            return
-        self.total.copy_(self.own)
-        if is_finite is None:
-            multiply_by_samples(self.total, 0)
-        else:
-            multiply_by_samples(self.total, self.samples)
-            self.total.masked_fill_(~is_finite, -0.0)
-        self._link.all_reduce(self.total)
+        if self.total.numel():
+            self._add(multiply_by_samples(self.total.copy_(self.own), self.samples), is_finite)
+        if self._norms:
+            self.norms_total = self._norms.make_summand()
+            self._add(self.norms_total, is_finite)
+
+    def _add(self, vector: Tensor, is_finite: Tensor | None) -> None:
+        self._link.all_reduce(vector.fill_(-0.0) if is_finite is None else vector.masked_fill_(~is_finite, -0.0))
 
 
 class DeviceMean(AllReduceMean):

@@ -9,8 +9,8 @@ All nodes wait at each validation if rank 0 may stop or change the training, as 
 search or a callback. They wait after each round for a schedule function, a scheduler by steps, or a callback with
 `on_train_batch_end`.
 
-A node sees only its own batches, so for the running statistics each of them stands for one batch of every node. It then
-mixes the statistics with its neighbours'. So their mean over the nodes moves as if it followed every batch.
+For the running statistics, a node mixes what its own and its neighbours' batches do to them, and counts that mixture
+once for every node. So the mean over the nodes moves as if it followed every batch.
 
 If the graph changes, a node keeps the memory of one message for each neighbour that it has had. In `choco`, a change of
 neighbours costs an uncompressed message.
@@ -160,16 +160,17 @@ class GossipWorker(CyclingWorker):
             self._engine.restore_buffers()
         update = self.model.make_update()
         self._reducer.attach_estimate(self.model.state)
-        is_finite = self._reducer.submit(update, buffers, result.samples)
-        is_good = is_finite and bool(has_good_gradients)
-        if not is_good:
-            self._engine.restore_buffers()
-        if norms := self._engine.norms:
-            if is_good and result.samples:
-                nodes = len(self._nodes)
-                norms.follow(nodes * norms.make_summand(has_batches=True), nodes)
-            self._reducer.attach_statistics(norms.values)
-        return is_good
+        self._attach_statistics()
+        if self._reducer.submit(update, buffers, result.samples) and has_good_gradients:
+            return True
+        self._engine.restore_buffers()
+        self._attach_statistics()  # now without this round's batches
+        self.model.staging.finish_downloads()
+        return False
+
+    def _attach_statistics(self) -> None:
+        if self._engine.norms:
+            self._reducer.attach_statistics(self._engine.norms.make_summand())
 
     async def _exchange(self, own_stats: RoundStats) -> None:
         """Send the update to the neighbours and commit the round.
@@ -195,7 +196,8 @@ class GossipWorker(CyclingWorker):
             self._job.gossip.reweigh(estimates, self._reducer.own_index, self.model.state)
         self._job.gossip.mix(self.model.x, values, self._reducer.own_index, self.model.state)
         if norms := self._engine.norms:
-            norms.values = self._reducer.mix_statistics()
+            nodes = len(self._nodes)
+            norms.follow(nodes * self._reducer.mix_statistics(), nodes)
             self.model.gather_int_buffers()
         self.progress.version += 1
 

@@ -111,7 +111,7 @@ class _LazyValues(Sequence[Value]):
 class NeighbourExchange(Exchange):
     """Exchanges a node's update with its neighbours on the graph of each round.
 
-    A round calls `begin_round`; `attach_estimate`, `submit` and `attach_statistics` once nothing is `unsent`; `send`;
+    A round calls `begin_round`; `attach_estimate`, `attach_statistics` and `submit` once nothing is `unsent`; `send`;
     and `collect` and `mix_statistics` once nothing is `pending`. Until there is a graph without it, a lost neighbour
     counts as one that agrees with this node.
 
@@ -143,9 +143,8 @@ class NeighbourExchange(Exchange):
         nbytes = self._compressor.codec.nbytes if self._compressor else update.nbytes
         # A message has the update, and behind it the running statistics, if they follow the batches.
         self._statistics_dtype = init.layout.effect_dtype
-        size = sum(statistic.size for norm in init.layout.norms for statistic in norm.statistics)
-        self._statistics_start = align_up(nbytes) if size else nbytes
-        message_bytes = self._statistics_start + size * self._statistics_dtype.itemsize
+        self._statistics_start = align_up(nbytes) if init.layout.norms else nbytes
+        message_bytes = self._statistics_start + init.layout.summand_bytes
         self._channels = NeighbourChannels(transport, tags.NEIGHBOURS, message_bytes, lost)
         self._payload = self._channels.outgoing[:nbytes]
         self._received: list[Tensor | None] = []  # the messages of the round, in the order of `_row`
@@ -234,18 +233,18 @@ class NeighbourExchange(Exchange):
             self._estimate = self._staging.mirror(outgoing).copy_(self._algorithm.estimate(state))
             self._staging.start_download(outgoing, self._estimate)
 
-    def attach_statistics(self, values: Tensor) -> None:
-        """Add this node's running statistics to the message."""
-        self._view_statistics(self._channels.outgoing).copy_(values)
+    def attach_statistics(self, summand: Tensor) -> None:
+        """Add this node's `NormTracker.make_summand` to the message. `submit` completes its copy from a device."""
+        self._staging.start_download(self._view_statistics(self._channels.outgoing), summand)
 
     def mix_statistics(self) -> Tensor:
-        """After `collect`, the mean of this node's and its neighbours' running statistics, by the graph's weights."""
-        own = self._view_statistics(self._channels.outgoing)
-        mean = own.clone()
+        """After `collect`, the mean of this node's and its neighbours' summands, by the weights of the graph."""
+        own = self._channels.outgoing
+        mean = torch.zeros_like(self._view_statistics(own))
         for (_, weight), message in zip(self._row, self._received, strict=True):
-            if message is not None:
-                mean.add_(self._view_statistics(message) - own, alpha=weight)
-        return mean.to(self._staging.device)
+            if weight:  # a summand may hold -inf
+                mean.add_(self._view_statistics(own if message is None else message), alpha=weight)
+        return self._to_device(mean)
 
     def _view_statistics(self, message: Tensor) -> Tensor:
         return message[self._statistics_start :].view(self._statistics_dtype)
@@ -274,8 +273,7 @@ class NeighbourExchange(Exchange):
         values = self._read(self._received, own, self._decode)
         estimates = []
         if self._reweighs and (channels := self._estimate_channels):
-            messages = self._take(channels)
-            estimates = list(self._read(messages, self._estimate, lambda memory, _: memory.view(self._dtype)))
+            estimates = list(self._read(self._take(channels), self._estimate, self._read_plain))
         return values if self._algorithm.mixes_in_turn else list(values), estimates
 
     def _take(self, channels: NeighbourChannels) -> list[Tensor | None]:
@@ -284,7 +282,7 @@ class NeighbourExchange(Exchange):
     def _read(self, messages: list[Tensor | None], own: Tensor, decode: Callable[[Tensor, int], Tensor]) -> _LazyValues:
         def read(index: int) -> Value:
             received = messages[index]
-            vectors = own if received is None else decode(self._to_device(received), index)
+            vectors = own if received is None else decode(received, index)
             return Value(self._row[index][1], vectors.view(-1, self._shape[1]))
 
         return _LazyValues(read, len(messages))
@@ -295,10 +293,14 @@ class NeighbourExchange(Exchange):
             self._staging.upload(memory, received)
         return memory
 
+    def _read_plain(self, payload: Tensor, index: int) -> Tensor:
+        return self._to_device(payload).view(self._dtype)
+
     def _decode(self, message: Tensor, index: int) -> Tensor:
-        memory = message[: len(self._payload)]
+        payload = message[: len(self._payload)]
         if not self._compressor:
-            return memory.view(self._dtype)
+            return self._read_plain(payload, index)
+        memory = self._to_device(payload)
         if self._algorithm.mixes_in_turn:
             index = 0
         if index not in self._decoded:
