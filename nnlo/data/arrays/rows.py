@@ -49,8 +49,8 @@ class LazyArray(ABC):
 def require_written_end(array: Any) -> None:
     """Raises DataError if a result of `as_array` reads a dataset of h5py whose last rows were never written."""
     for part in array.columns if isinstance(array, StackedColumns) else [array]:
-        dataset = part.stored if isinstance(part, _IndexedArray | _VirtualArray) else None
-        if type(dataset) is h5py.Dataset:
+        if isinstance(part, _IndexedArray | _VirtualArray) and type(part.stored) is h5py.Dataset:
+            dataset: h5py.Dataset = part.stored
             with _READ_LOCK:
                 if (text := describe_unwritten(dataset, axis=0)) and ends_unwritten(dataset, axis=0):
                     raise DataError(f"{dataset.file.filename}: {text}: {UNWRITTEN_FIX}")
