@@ -162,13 +162,14 @@ def _has_known_validation(case):
 
 def _check_validation(problem, model, history):
     x, y, weights = problem.rows_in_use(problem.validation)
+    samples = history.get("best_weights", history["validations"][-1])["samples"]  # when the model's weights were scored
     if problem.case.get("callback") == "anneal":  # on the virtual clock, the callback has changed a copy
         ends = [epoch["samples"] for epoch in history["epochs"]]
         model.gain = 1 + ends.index(ends[-1]) / 2  # epochs that one long round ends together have the first one's gain
     with torch.no_grad():
         losses = functional.cross_entropy(model.cpu().eval()(x), y, reduction="none")
     expected = float((losses * weights).sum() / weights.sum())
-    reported = history["validations"][-1]["val_loss"]
+    reported = {entry["samples"]: entry["val_loss"] for entry in history["validations"]}[samples]
     assert abs(reported - expected) < 1e-5 * max(1, expected), f"val_loss is {reported}, not {expected}"
 
 

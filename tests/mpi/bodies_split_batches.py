@@ -73,6 +73,7 @@ def resume_on_more_ranks(comm, make_case, seed, **changes):
 def body_an_extended_run_stops_with_the_epoch_and_the_rates_of_a_plain_loop(comm, transport):
     with shared_folder(comm) as folder:
         options = {"transport": transport, "checkpoint": folder, "restore": "auto", "early_stopping": "val_loss,<,4"}
+        options["restore_best_weights"] = False
         worsening.fit(comm, 3, scheduler=worsening.plateau, **options)
         wait_for_all(comm)
         extended = worsening.fit(comm, 9, scheduler=worsening.plateau, **options)

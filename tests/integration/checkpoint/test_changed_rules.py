@@ -158,7 +158,8 @@ class Watcher(nnlo.Callback):
 def test_reordered_and_added_rules_keep_their_states_without_a_warning(first_job, caplog):
     first_job(2, callbacks=[EarlyStopping("val_loss", "<", 3), Watcher()])
     watcher = Watcher()
-    history = fit(20, callbacks=[watcher, EarlyStopping("loss", "<", 3), EarlyStopping("val_loss", "<", 3)])
+    rules = [EarlyStopping("loss", "<", 3), EarlyStopping("val_loss", "<", 3)]
+    history = fit(20, callbacks=[watcher, *rules], restore_best_weights=False)  # which would follow the added rule
     assert len(history["epochs"]) == 4
     assert watcher.best == history["epochs"][0]["val_loss"]
     assert not caplog.text

@@ -41,7 +41,7 @@ STOPS = {
     "callback at every validation": lambda: {"callbacks": [StopAtValidation()], "validate_every": 1},
     "callback after a step": lambda: {"callbacks": [StopAtStep()]},
     "target": lambda: {"target_metric": "val_loss,<,2000", "validate_every": 11},
-    "early stopping": lambda: {"early_stopping": "val_loss,<,1", "validate_every": 11},
+    "early stopping": lambda: {"early_stopping": "val_loss,<,1", "validate_every": 11, "restore_best_weights": False},
 }
 
 

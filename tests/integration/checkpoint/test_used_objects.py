@@ -2,6 +2,7 @@
 
 import copy
 from dataclasses import dataclass
+from functools import partial
 
 import pytest
 from torch.optim import SGD, Adagrad, Adam, lr_scheduler
@@ -145,7 +146,7 @@ def test_used_objects_resume_as_new_ones_do(train, schedule, kind, origin, saved
     assert "restore" not in caplog.text
 
 
-@pytest.mark.parametrize("train", [Notebook.loop, Notebook.fit])
+@pytest.mark.parametrize("train", [Notebook.loop, partial(Notebook.fit, scheduler_interval="epoch")])
 def test_a_cycled_momentum_is_that_of_the_checkpoint(train, resuming, caplog):
     train(Notebook("momentum", "OneCycleLR"), 2, **resuming)
     notebook = train(Notebook("momentum", "OneCycleLR").train_plainly(5), EPOCHS, **resuming)

@@ -42,7 +42,7 @@ def world(workers):
     ],
 )
 def test_split_batches_stop_with_the_epoch_of_a_plain_loop(rule, epochs, workers):
-    result = fit(world(workers), 9, **rule)
+    result = fit(world(workers), 9, restore_best_weights=False, **rule)
     assert_like_plain_loop(result, epochs)
     assert result[1]["outcome"] == "stopped"
 
@@ -59,6 +59,7 @@ def test_a_stop_within_an_epoch_has_the_validated_weights_and_a_last_snapshot(tm
 @pytest.mark.parametrize("samples", [24, 48])
 def test_a_preemption_does_not_move_the_stop(samples, tmp_path):
     options = {"early_stopping": "val_loss,<,2", "scheduler": plateau, "checkpoint": tmp_path, "restore": "auto"}
+    options["restore_best_weights"] = False
     with pytest.raises(Preempted):
         fit(world(3), 9, callbacks=[Told(samples)], **options)
     assert_like_plain_loop(fit(world(2), 9, **options), 3, plateau)
@@ -77,8 +78,10 @@ def test_a_rule_counts_on_in_an_extended_run_and_the_best_weights_stay(tmp_path)
     options = {"early_stopping": "val_loss,<,3", "save_best": "val_loss", "output": tmp_path, "trial_name": "t"}
     for epochs in (2, 9):
         result = fit(world(3), epochs, checkpoint=tmp_path / "checkpoints", restore="auto", **options)
-    assert_like_plain_loop(result, 4)
-    assert torch.equal(load_file(tmp_path / "Linear_t_best.safetensors")["weight"], fit(world(3), 1)[0])
+    best = fit(world(3), 1)[0]
+    assert len(result[1]["epochs"]) == 4
+    assert torch.equal(result[0], best)
+    assert torch.equal(load_file(tmp_path / "Linear_t_best.safetensors")["weight"], best)
 
 
 @pytest.mark.parametrize(("rounds", "warns"), [(7, True), (6, False)])
