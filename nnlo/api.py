@@ -236,6 +236,7 @@ def evaluate(
         **options: `loss`, `metrics`, `batch`, `micro_batch` and `device`, as for `fit` and with the same defaults.
             So are `val_batch`, `output_kind`, `class_axis`, `class_weights`, `ignore_label`, `classes`, `seed`,
             `max_gpus`, `deterministic`, and the options that name datasets and columns. `val_batch` replaces `batch`.
+            Without `loss` and `step`, the model is scored by the loss or the step that `fit` has trained it with.
 
     Returns:
         On every rank, the means by name, such as {"loss": 0.1, "acc": 0.98}.

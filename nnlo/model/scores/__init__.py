@@ -1,1 +1,1 @@
-"""Metrics that are computed over a whole data set, and not averaged over its batches."""
+"""What scoring a data set needs: metrics that are no means over its batches, and the loss of a model's training."""

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -72,6 +71,7 @@ class FunctionScore:
         self._weights = np.zeros(3)
         self._largest = 0.0
         self._evidence = 0
+        self._failure = ""
 
     def update(self, output: Any, labels: Tensors) -> None:
         """Add a batch. Raises OptionsError if the function needs all outputs, and they are too large to keep."""
@@ -86,32 +86,40 @@ class FunctionScore:
             self._reference = join_rows([few, few]) if len(few) == 1 else few.copy_to(self._device)
         if self._is_mean.any():
             self._add_to_means(batch, self._reference)
+        fault = self._failure or "is no mean over samples"
         self._bytes += sum(tensor.nbytes for tensor in batch.tensors)
-        if self._is_mean.any() and self._bytes > (_TRIAL_BYTES if self._has_evidence else _MOST_BYTES):
+        if self._list_kinds() and self._bytes > (_TRIAL_BYTES if self._has_evidence else _MOST_BYTES):
             self._kept = None
         elif self._kept is None:
-            raise self._make_error("is no mean over samples, which only a late batch has shown", _KEEP_ALL)
+            raise self._make_error(f"{fault}, which only a late batch has shown", _KEEP_ALL)
         elif self._bytes > _MOST_BYTES:
-            raise self._make_error(f"is no mean over samples, and needs over {_MOST_BYTES >> 20} MiB", _KEEP_ALL)
+            raise self._make_error(f"{fault}, and all outputs take over {_MOST_BYTES >> 20} MiB", _KEEP_ALL)
         else:
             self._kept.append(batch.copy_to(HOST))
 
     def compute(self) -> Any:
         """The value for all batches. Raises OptionsError if they have to be joined, and cannot be."""
-        kinds = [kind for kind in self._preference if self._is_mean[kind] and self._weights[kind]]
+        kinds = self._list_kinds()
         means = [float(self._totals[kind] / self._weights[kind]) for kind in kinds]
         is_mean = means and self._has_evidence and all(math.isclose(mean, means[0]) for mean in means)
         whole = self._join(self._kept) if self._kept else None
         if whole and not (is_mean and self._agrees_when_mixed(whole, kinds[0])):
+            self._kept = None  # which makes room for the function's own tensors
             try:
                 return self._function(*whole.copy_to(self._device).as_arguments())
             except Exception as error:
                 fault = f"fails on the outputs of all batches ({describe_with_location(error)})"
+                if any(leaf is None for leaf in whole.leaves):
+                    fault += ", with None for each tensor that has no axis of samples"
                 raise self._make_error(fault, f"correct it, or {_WRITE_OBJECT}") from None
         if self._kept and not means:
             fix = f"let it skip the label {self._ignored_label}, or {_WRITE_OBJECT}"
             raise self._make_error("is no mean over samples, and would count the padding of shorter batches", fix)
         return means[0] if means else math.nan
+
+    def _list_kinds(self) -> list[int]:
+        """The kinds of mean that the function may still be, the likeliest first."""
+        return [kind for kind in self._preference if self._is_mean[kind] and self._weights[kind]]
 
     @property
     def _has_evidence(self) -> bool:
@@ -160,10 +168,14 @@ class FunctionScore:
         return np.array([len(rows), count, later], dtype=np.float64)
 
     def _try_function(self, rows: BatchRows) -> float:
-        """The value for some samples; NaN if there is none, as for an AUC of one class. `compute` reports errors."""
-        with suppress(Exception):
+        """The value for some samples; NaN if there is none, as for an AUC of one class."""
+        try:
             return float(self._function(*rows.copy_to(self._device).as_arguments()))
-        return math.nan
+        except torch.OutOfMemoryError:  # the pass may be repeated in smaller batches
+            raise
+        except Exception as error:
+            self._failure = f"fails on some samples ({describe_with_location(error)})"
+            return math.nan
 
     def _join(self, batches: list[BatchRows]) -> BatchRows | None:
         """All samples; None if they differ in length, and padding changes the value of a batch."""

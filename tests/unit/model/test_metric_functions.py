@@ -134,3 +134,10 @@ def test_totals_that_agree_by_chance_make_no_mean(size):
         for function in (dice, balanced_accuracy):
             batches = zip(output.split(size), labels.split(size), strict=True)
             assert score(function, batches) == pytest.approx(float(function(output, labels)))
+
+
+@pytest.mark.parametrize("most", [1000, 1 << 30])
+def test_the_error_of_a_function_is_reported(monkeypatch, most):
+    monkeypatch.setattr(function_score, "_MOST_BYTES", most)
+    with pytest.raises(OptionsError, match=r"'own' fails on .*no attribute 'typo'"):
+        score(lambda output, labels: output.typo, in_batches())
