@@ -64,7 +64,7 @@ def find_interval(scheduler: Any, run: RunLength) -> str | None:
     if any(one.fits(run.epochs) and one.remaining != run.steps for one in lengths):
         return "epoch"
     if length and length.is_strict and length.remaining < run.steps:  # a step beyond its end would fail
-        raise UnclearInterval(str(length))
+        raise UnclearInterval(f"{length} (to step it after each update, {length.advise(run.steps)})")
     if any(map(run.has_steps_of, lengths)) or any(_ends_with_run(part, run) for part in parts):
         return "step"
     if any(map(_is_made_for_steps, parts)):

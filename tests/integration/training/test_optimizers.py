@@ -291,6 +291,7 @@ def test_a_scheduler_may_give_sgd_a_momentum_on_one_host():
     def train(world):
         algo = Algo("sgd", synchronous=True)
         scheduler = partial(torch.optim.lr_scheduler.OneCycleLR, max_lr=0.1, total_steps=10)
-        return train_here(world, Batches(HALVES), algo, Experts, epochs=2, scheduler=scheduler).state
+        options = {"epochs": 2, "scheduler": scheduler, "scheduler_interval": "epoch"}
+        return train_here(world, Batches(HALVES), algo, Experts, **options).state
 
     assert same_bits(train(on_one_host(3)), train(VirtualWorld(3)))
