@@ -279,7 +279,7 @@ class ServerAlgorithm(Algorithm):
     #: A worker computes its next update while the last one is in flight, so each is one step staler.
     pipelined = False
     #: Workers update the centre weights directly in shared memory (x is w): messages carry no vector, and each worker
-    #: keeps buffers (BatchNorm statistics) of its own.
+    #: keeps buffers of its own.
     in_place = False
     #: Every worker takes part in every step, even without a batch, since each keeps a copy of the centre's state.
     lockstep = False

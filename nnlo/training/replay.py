@@ -8,7 +8,7 @@ The optional key `whole_pipeline` of the JSON line marks a run with --pipeline w
 a stop, and in which a single worker's buffers see every batch.
 Without that key, a replay drops buffers and updates as the recorded run did.
 
-The optional key `follows_batches` marks a run in which the master's running statistics follow every batch.
+The optional key `follows_batches` marks a run in which the running statistics follow every batch.
 Without that key, a replay averages them like other buffers.
 """
 

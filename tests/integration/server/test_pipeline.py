@@ -96,16 +96,16 @@ def batch_norm() -> nn.Module:
     return nn.Sequential(nn.Linear(8, 6), nn.BatchNorm1d(6), nn.Tanh(), nn.Linear(6, 4))
 
 
-@pytest.mark.parametrize(("workers", "stride"), [(1, 1), (3, 2)])
-def test_statistics_see_every_step_of_one_worker_and_every_second_of_several(workers: int, stride: int) -> None:
-    """Such a step moves the running mean as the samples of all its workers do in plain torch."""
+@pytest.mark.parametrize("workers", [1, 3])
+def test_statistics_see_every_batch(workers: int) -> None:
+    """A step moves the running mean once for each worker, as the samples of all its workers do in plain torch."""
     x, y = labelled(STEPS * ROWS * workers)
     algo = Algo("sgd", lr=0.0, pipeline=True, synchronous=workers > 1)
     data = Batches(cut(x, y, [ROWS] * STEPS * workers))
     run = train_here(VirtualWorld(workers + 1, costs=FREE), data, algo, batch_norm)
     module = batch_norm()
     steps = torch.from_numpy(x).chunk(STEPS)
-    seen = [steps[0], *steps[1::stride]]  # the second step has begun before the first reply
+    seen = [rows for rows in steps for _ in range(workers)]
     for rows in seen:
         module(rows)
     torch.testing.assert_close(run.state["1.running_mean"], module[1].running_mean, rtol=1e-5, atol=1e-6)
