@@ -30,8 +30,11 @@ class Net(nn.Module):
         self.register_buffer("scale", torch.arange(1.0, 5.0))
         self.register_buffer("order", torch.tensor([2, 0, 3, 1]), persistent=False)
 
+    def prepare(self, x):
+        return x[:, self.order] * self.scale + self.offset
+
     def forward(self, x):
-        return self.head(self.norm(x[:, self.order] * self.scale + self.offset))
+        return self.head(self.norm(self.prepare(x)))
 
 
 class Builder(ModelBuilder):

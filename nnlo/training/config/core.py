@@ -211,8 +211,7 @@ class TrainingArguments(Options):
     restore_best_weights: bool | None = option(
         None,
         help="end with the best weights instead of the last, by the metric that is watched for saving or "
-        "early stopping, else by val_loss; a search ranks each trial by its best epoch. It is the default with "
-        "--early-stopping, unless you give --no-restore-best-weights",
+        "early stopping, else by val_loss; a search ranks each trial by its best epoch (default with early stopping)",
     )
     target_metric: str | None = option(
         None, help="stop when a metric reaches a value, as metric,comparison,value: 'val_acc,>,0.97'", metavar="RULE"

@@ -13,6 +13,7 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.model.metric_sums import weighted_sum_names
 from nnlo.reporting.loggers.progress import RecentMeans
 from nnlo.training.recorder import EpochRecorder
+from tests.support.hdf5 import copy_file
 from tests.support.jobs import Batches, Built, labelled, on_one_host, train_here
 
 TABLE = torch.tensor([1.0, 6.0, 0.5, 2.0])
@@ -57,7 +58,7 @@ def files(tmp_path):
 
 def manager_of(files, world=None, algo=None, data=None, epochs=1, val=None, model=linear, **options):
     data = data or H5Data(5, sample_weights_name="w", class_weights="balanced", ignore_label=-1)
-    val = None if "train_split" in options else val or files
+    val = None if "train_split" in options else val or list(map(copy_file, files))
     return MPIManager(world, data, algo or Algo(lr=0.0), Built(model), epochs, files, val, output=None, **options)
 
 

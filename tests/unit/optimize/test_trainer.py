@@ -26,6 +26,7 @@ from nnlo.optimize.training.block import DispatcherLink
 from nnlo.optimize.training.callbacks import ReportingCallback
 from nnlo.optimize.training.trainer import ManagerTrainer
 from nnlo.optimize.trial import Status
+from nnlo.training.config.core import TrainingArguments
 from tests.support.jobs import Rows, labelled, train_here
 
 
@@ -68,7 +69,8 @@ def test_the_weights_are_those_that_the_last_metric_was_measured_with() -> None:
 def test_a_trial_that_was_over_before_the_verdict_is_done_with_its_last_metric_and_weights(say: EpochDecision) -> None:
     """Small models train for epochs while the figure of an earlier one is on its way."""
     history = {"outcome": "done", "epochs": [{"val_loss": 3.0}, {"val_loss": 2.0}]}
-    manager = SimpleNamespace(callbacks=[], history=history, model=nn.Linear(1, 1))
+    job = SimpleNamespace(config=SimpleNamespace(training=TrainingArguments()))
+    manager = SimpleNamespace(callbacks=[], history=history, model=nn.Linear(1, 1), job=job)
     group: Any = SimpleNamespace(build_manager=lambda *_: manager, train=lambda manager: history)
     link = ScriptedLink()
     link.verdict = EpochVerdict(say)
