@@ -46,9 +46,20 @@ def to_snake_case(name: str) -> str:
     return "_".join(re.findall(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+", name)).lower()
 
 
+@lru_cache(maxsize=1024)
 def _is_secret_name(name: str) -> bool:
     words = to_snake_case(name)
     return bool(_SECRET_NAME.search(words)) and not _ORDINARY_NAME.search(words)
+
+
+def _list_environment_secrets() -> dict[str, str]:
+    """The environment's secrets, the longest first, each with the name of its variable.
+
+    Commands are left out: launchers set variables such as OMPI_COMMAND to the name of the script.
+    """
+    names = (name for name in os.environ if _is_secret_name(name) and not name.upper().endswith(("COMMAND", "CMD")))
+    secrets = {os.environ[name]: name for name in names}
+    return {secret: secrets[secret] for secret in sorted(secrets, key=len, reverse=True) if len(secret) >= _MIN_LENGTH}
 
 
 @lru_cache
@@ -80,6 +91,7 @@ def redact(value: Any, name: str = "", mark: Callable[[str, str], str] = _mark_w
         name: The name of its option or parameter.
         mark: Makes the mark from the name and the text of a secret.
     """
+    variables = _list_environment_secrets()
 
     def hide(name: str, secret: str) -> str:
         _seen.add(secret)
@@ -90,7 +102,18 @@ def redact(value: Any, name: str = "", mark: Callable[[str, str], str] = _mark_w
         if is_text and leaf and _is_secret_name(name) and not _SECRET_MARK.fullmatch(str(leaf)):
             _redact_text(str(leaf), name, hide)  # a message may quote only a part of a command
             return hide(name, str(leaf))
-        return _redact_text(leaf, name, hide) if isinstance(leaf, str) else leaf
+        if isinstance(leaf, bytes | int):  # the command line makes a number of a secret that has only digits
+            text = os.fsdecode(leaf) if isinstance(leaf, bytes) else str(leaf)
+            return hide(name, text) if text in variables else leaf
+        if not isinstance(leaf, str):
+            return leaf
+        if leaf in variables:
+            return hide(name, leaf)
+        text = _redact_text(leaf, name, hide)
+        for secret, variable in variables.items():
+            if secret in text:  # as in "hub=...,width=3"
+                text = text.replace(secret, hide(variable, secret))
+        return text
 
     return _map_leaves(redact_leaf, value, name)
 

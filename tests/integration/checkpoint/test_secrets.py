@@ -54,6 +54,18 @@ def test_a_job_resumes_with_rotated_secrets(monkeypatch, caplog):
     assert find_leaks() == []
 
 
+def test_a_secret_of_the_environment_is_hidden_under_any_name(monkeypatch, caplog):
+    monkeypatch.setenv("HF_TOKEN", "madeup-value")
+    train("token=1,extra=madeup-value")
+    assert train("token=1,extra=madeup-value", epochs=2)["restored"]
+    assert "one value of" not in caplog.text
+    assert find_leaks() == []
+    rebuild()
+    assert "had another extra" in caplog.text
+    assert rebuild(extra="madeup-value")["extra"] == "madeup-value"
+    assert "NNLO_EXTRA" in build_command({}, {"extra": "madeup-value"}, ["extra"])
+
+
 def test_predicting_asks_for_a_secret():
     train("token=madeup-one")
     with pytest.raises(OptionsError, match="add token to --model-params"):

@@ -26,6 +26,18 @@ def test_ordinary_names_and_numbers_stay(name):
     assert redact(value) == value
 
 
+def test_secrets_of_the_environment_become_marks_under_any_name(monkeypatch):
+    for name, text in {"HF_TOKEN": "madeup-value", "PIN_SECRET": "7654321098", "OMPI_COMMAND": "train_it.py"}.items():
+        monkeypatch.setenv(name, text)
+    value = {"hub": ["madeup-value", b"madeup-value"], "params": "hub=madeup-value,width=3", "pin": 7654321098}
+    stored = redact(value)
+    assert "madeup" not in str(stored) and "7654321098" not in str(stored)
+    assert redact(stored) == stored
+    assert equal_but_for_secrets(stored, value)
+    assert not equal_but_for_secrets(stored, value | {"params": "hub=madeup-value,width=4"})
+    assert redact({"model": "train_it.py"}) == {"model": "train_it.py"}
+
+
 def test_the_rest_of_a_url_is_compared():
     stored = redact("s3://me:one@host/a")
     assert equal_but_for_secrets(stored, redact("s3://me:two@host/a"))
