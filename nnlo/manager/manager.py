@@ -47,7 +47,7 @@ from nnlo.runtime.forks import EndForks
 from nnlo.runtime.memory import keep_freed_memory
 from nnlo.runtime.rng import RngState
 from nnlo.runtime.scoped import deterministic_kernels, freeze_heap, keep_torch_threads
-from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
+from nnlo.runtime.worker_info import ModelContext, WorkerInfo
 from nnlo.storage.io.files import write_history
 from nnlo.torch_compat import skip_compiler_import
 from nnlo.training.algo import Algo
@@ -701,7 +701,7 @@ class MPIManager(LegacyAttributes):
             with (
                 self._name_options(),
                 deterministic_kernels(self.job.config.devices.deterministic),
-                WorkerContext(WorkerInfo),
+                ModelContext(WorkerInfo),
                 keep_torch_threads(),
                 lend_backend_to(self.job.builder),
             ):

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import NamedTuple
+from typing import NamedTuple, Self
+
+from nnlo.torch_compat import is_in_backward_pass
 
 
 class WorkerInfo(NamedTuple):
@@ -26,6 +28,8 @@ class WorkerInfo(NamedTuple):
 
 
 _SOURCE: ContextVar[Callable[[], WorkerInfo | None] | None] = ContextVar("nnlo worker", default=None)
+#: The open `ModelContext`s of all threads, newest last.
+_ENTERED: list[ModelContext] = []
 
 
 def get_worker_info() -> WorkerInfo | None:
@@ -44,9 +48,9 @@ def get_worker_info() -> WorkerInfo | None:
         ...     return error + warm_up * divergence
     """
     source = _SOURCE.get()
-    if source is None:
-        return None
-    return source()
+    if source is None and _ENTERED and is_in_backward_pass():
+        source = _ENTERED[-1]._answer
+    return None if source is None else source()
 
 
 class WorkerContext:
@@ -67,9 +71,25 @@ class WorkerContext:
         self.was_asked = True
         return self._source(*self._arguments)
 
-    def __enter__(self) -> WorkerContext:
+    def __enter__(self) -> Self:
         self._token = _SOURCE.set(self._answer)
         return self
 
     def __exit__(self, *_: object) -> None:
         _SOURCE.reset(self._token)
+
+
+class ModelContext(WorkerContext):
+    """A `WorkerContext` for code that runs the model, which also holds within its backward passes.
+
+    On a GPU, autograd repeats a checkpointed `forward` in a thread of its own, which has no ContextVars. The contexts
+    of datasets must not answer there, since other threads read later batches at the same time.
+    """
+
+    def __enter__(self) -> Self:
+        _ENTERED.append(self)
+        return super().__enter__()
+
+    def __exit__(self, *_: object) -> None:
+        super().__exit__()
+        _ENTERED.remove(self)

@@ -23,7 +23,7 @@ from nnlo.model.user_code import user_code
 from nnlo.runtime.forks import EndForks
 from nnlo.runtime.status import supervised_status
 from nnlo.runtime.watchdog import Watchdog, watched
-from nnlo.runtime.worker_info import WorkerContext
+from nnlo.runtime.worker_info import ModelContext
 
 Logs = dict[str, Any]
 
@@ -345,7 +345,7 @@ def _wrap_hook(callback: Callback, hook: str) -> Callable[..., None]:
 
     def call(*args: Any) -> None:
         try:
-            with WorkerContext(lambda: None), inside_job(), timer(), EndForks():
+            with ModelContext(lambda: None), inside_job(), timer(), EndForks():
                 function(*args)
         except (PeerLost, StrandedError, LauncherLost):
             raise

@@ -25,7 +25,7 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.heartbeats import HeartbeatSender
 from nnlo.runtime.accelerator import has_streams
 from nnlo.runtime.work_clock import WorkClock
-from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
+from nnlo.runtime.worker_info import ModelContext, WorkerInfo
 from nnlo.tensors.flat import Arena, count_elements
 from nnlo.tensors.gradients import GradientVector
 from nnlo.tensors.named import find_parameter
@@ -103,7 +103,7 @@ class LoopEngine(GradientEngine):
         if self.norms:
             self.norms.begin()
         self._is_script_training = stage is Stage.TRAINING
-        with WorkerContext(self._locate), self.flat.lend_buffers():
+        with ModelContext(self._locate), self.flat.lend_buffers():
             await self._handover.pause(stage)
         self._is_script_training = False
         if self.norms and stage is Stage.TRAINING:

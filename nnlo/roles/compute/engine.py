@@ -36,7 +36,7 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.plan import StepKind
 from nnlo.runtime.accelerator import device_generator
 from nnlo.runtime.rng import RngState
-from nnlo.runtime.worker_info import WorkerContext
+from nnlo.runtime.worker_info import ModelContext
 from nnlo.tensors.flat import Arena, FlatModel
 from nnlo.tensors.gather.joining import Joined
 from nnlo.tensors.gather.parts import ListMemory
@@ -407,11 +407,11 @@ class GradientEngine:
 
     def _start_step(self, x: Any, y: Any, samples: int) -> StepResult:
         self._lists.batches.note((x, y), samples)
-        with WorkerContext(self._locator, *self.prefetcher.taken), GatherContext(self._gather), self._same_numbers:
+        with ModelContext(self._locator, *self.prefetcher.taken), GatherContext(self._gather), self._same_numbers:
             return self.batch_gradient.start(x, y, samples)
 
     def _run_step(self, x: Any, y: Any, sums: Tensor, samples: int) -> Tensor:
-        with WorkerContext(self._locator, *self.prefetcher.taken), GatherContext(self._gather), self._same_numbers:
+        with ModelContext(self._locator, *self.prefetcher.taken), GatherContext(self._gather), self._same_numbers:
             return self._step(x, y, sums, samples)
 
     def _gather(self, value: Any) -> Joined | None:

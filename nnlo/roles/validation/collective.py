@@ -36,7 +36,7 @@ from nnlo.roles.validation.sharing import LOST_WORKER, describe_few_batches
 from nnlo.roles.validation.validator import Validator, copy_objective
 from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.watchdog import MIN_SECONDS, VALIDATION, watched
-from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
+from nnlo.runtime.worker_info import ModelContext, WorkerInfo
 from nnlo.storage.blob_channel import BlobChannel
 from nnlo.tensors.flat import FlatModel
 from nnlo.tensors.module_state import encode_extra, keep_state, read_extra, write_encoded_extra
@@ -183,7 +183,7 @@ class ValidationHelper:
                     part.copy_((await self._channel.receive_tree("rank 0"))["part"])
             flat.load(flat.vector, invitation["buffers"], counters)
             adapter_of(module).enforce_constraints()
-            with isolated_rng(seed), WorkerContext(WorkerInfo, *invitation["place"]), ExitStack() as mode:
+            with isolated_rng(seed), ModelContext(WorkerInfo, *invitation["place"]), ExitStack() as mode:
                 with watched(VALIDATION):  # a model's own `train` may hang, as in a collective call
                     mode.enter_context(eval_mode(module))
                 await serve_requests(self._channel, Scorer(module, loss, metrics, seed), self._data)

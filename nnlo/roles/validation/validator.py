@@ -25,7 +25,7 @@ from nnlo.model.step import eval_without_grad
 from nnlo.roles.validation.model import ValidationModel
 from nnlo.roles.validation.shared_pass import SharedPass
 from nnlo.runtime.rng import has_random_draws, isolated_rng
-from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
+from nnlo.runtime.worker_info import ModelContext, WorkerInfo
 from nnlo.tensors.named import list_parts
 from nnlo.tensors.placement import HOST, deep_copy, device_of
 from nnlo.training.seeds import SeedPurpose, derive_seed
@@ -111,7 +111,7 @@ class Validator:
         if train_loader is not None:
             probes.append(partial(self._probe, train_loader.iter_batches(0)))
         self._draws = is_exclusive or any(loader.draws_random_numbers for loader in loaders)
-        with WorkerContext(WorkerInfo) as context:
+        with ModelContext(WorkerInfo) as context:
             self._draws = self._draws or any(has_random_draws(partial(_try_quietly, probe)) for probe in probes)
         self._asks_for_progress = context.was_asked  # which only rank 0 knows
         self.is_exclusive |= self._draws
@@ -151,7 +151,7 @@ class Validator:
     def open_pass(self) -> Iterator[tuple[Scorer, int]]:
         """A context for a pass that the caller shares with helpers; yields a scorer and the epoch of the loader."""
         self._passes += 1
-        with isolated_rng(self._seed), WorkerContext(self.locate), eval_without_grad(self._module):
+        with isolated_rng(self._seed), ModelContext(self.locate), eval_without_grad(self._module):
             yield Scorer(self._module, self._loss, self._metrics, self._seed), self._passes
 
     def complete(self, means: dict[str, float], with_training_set: bool) -> dict[str, Any]:
@@ -206,7 +206,7 @@ class Validator:
         randomness = isolated_rng(self._seed) if self._draws else nullcontext()
         scorer = Scorer(module, self._loss, self._metrics, self._seed if self._draws else None)
         loader.pin_for(scorer.device)
-        with randomness, WorkerContext(self.locate), eval_without_grad(module):
+        with randomness, ModelContext(self.locate), eval_without_grad(module):
             return scorer.finish(wanted)
 
 
