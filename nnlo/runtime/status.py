@@ -19,6 +19,7 @@ import json
 import logging
 import os
 import re
+import shutil
 import threading
 import traceback
 import uuid
@@ -74,13 +75,16 @@ class StatusFile:
 
     def write(self, status: dict[str, Any]) -> None:
         """Replace the file at once."""
-        path = self.folder / STATUS_FILE
-        temporary = self.folder / f".nnlo-{uuid.uuid4().hex}"
+        path = Path(os.path.realpath(self.folder / STATUS_FILE))
+        temporary = path.with_name(f".nnlo-{uuid.uuid4().hex}")
         if status.get("error"):
             status = status | {"error": redact_message(status["error"])}
         text = json.dumps(status, indent=1)
         try:
-            temporary.write_text(text, encoding="utf-8")
+            with open(temporary, "w", encoding="utf-8") as file:
+                with suppress(OSError):  # the first status has no predecessor
+                    shutil.copymode(path, temporary)
+                file.write(text)
             fsync_path(temporary)
             os.replace(temporary, path)
         except OSError:

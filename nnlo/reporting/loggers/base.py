@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Collection
+from contextlib import suppress
 from io import FileIO
 from pathlib import Path
 from typing import ClassVar
@@ -78,11 +79,11 @@ class LineLogger(OutputCallback):
             self.reserve_path(self.path, f"{type(self).__name__} {self.path.parent}", "name another file")
 
     def on_train_begin(self, logs: Logs) -> None:
-        """Delete an earlier run's file."""
+        """Empty an earlier run's file, which keeps its mode and any link to it."""
         with catch_write_errors(self.path):
             if self.path.is_file():  # never a pipe, or a device such as /dev/stdout
-                self.path.unlink(missing_ok=True)
-        if not self.path.exists():
+                self.path.write_bytes(b"")
+        if self.path.is_file() or not self.path.exists():
             note_trial_file(self, self.path)
         self._log = LogFile(self.path)
 
@@ -95,3 +96,6 @@ class LineLogger(OutputCallback):
         if self._log is not None:
             self._log.close()
             self._log = None
+            with suppress(OSError):
+                if self.path.is_file() and not self.path.is_symlink() and not self.path.stat().st_size:
+                    self.path.unlink()  # an earlier run's file, to which this run has added nothing

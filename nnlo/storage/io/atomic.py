@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import stat
 import tempfile
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -18,6 +19,9 @@ from nnlo.storage.io.temporary import TEMPORARY_PREFIX as TEMPORARY_PREFIX
 from nnlo.storage.io.temporary import remove_stale_files, temporary_path
 
 _FULL_DISK = (errno.ENOSPC, errno.EDQUOT)
+_OWNER_ONLY = 0o600
+#: The files that `try_overwrite` holds in memory, whose successors get their permissions.
+_removed: dict[Path, os.stat_result] = {}
 
 
 class WriteError(StorageError):
@@ -82,8 +86,10 @@ def try_overwrite(write: Callable[[], object]) -> WriteError | None:
     is_full = error and names_full_disk(str(error.reason))  # safetensors has only text
     if error and is_full and (earlier := list(filter(os.path.isfile, error.paths))):
         with ExitStack() as stack:
-            for path in earlier:
+            for path in map(_follow_link, earlier):
                 with suppress(OSError, MemoryError):
+                    _removed[path] = path.stat()
+                    stack.callback(_removed.pop, path, None)
                     stack.callback(_put_back, path, path.read_bytes())
                     path.unlink()
             error = try_write(write)
@@ -98,7 +104,9 @@ def _put_back(path: Path, content: bytes) -> None:
         return
     temporary = temporary_path(path)
     try:
+        temporary.touch(_OWNER_ONLY)
         temporary.write_bytes(content)
+        _copy_permissions(_removed[path], temporary)
         os.replace(temporary, path)
     except OSError:
         remove_if_possible(temporary)
@@ -143,23 +151,43 @@ def atomic_write(path: Path) -> Iterator[Path]:
     """Yield an empty temporary file next to `path`, which is synced to disk and replaces `path` at the end.
 
     If the body raises or leaves the file empty, `path` is unchanged and the temporary file is removed. Creates the
-    folder if necessary. Raises WriteError if the file cannot be written.
+    folder if necessary. A file that is replaced keeps its permissions, and a symbolic link is written through.
+    Raises WriteError if the file cannot be written.
     """
-    temporary = temporary_path(path)
+    target = _follow_link(path)
+    temporary = temporary_path(target.with_name(path.name))  # writers choose the format by the suffix
     try:
         with catch_write_errors(path):
             path.parent.mkdir(parents=True, exist_ok=True)
-            _clean_once(path.parent)
-            temporary.touch()
-            mode = temporary.stat().st_mode
+            _clean_once(target.parent)
+            earlier = target.stat() if target.is_file() else _removed.get(target)
+            temporary.touch(_OWNER_ONLY if earlier else 0o666)
+            permissions = earlier or temporary.stat()  # safetensors makes its files for the owner, whatever the umask
             yield temporary
             if temporary.stat().st_size:
-                with suppress(OSError):  # shares and buckets have fixed modes
-                    temporary.chmod(mode)  # safetensors makes its files for the owner alone, whatever the umask
                 fsync_path(temporary)
-                os.replace(temporary, path)
+                _copy_permissions(permissions, temporary)
+                os.replace(temporary, target)
     finally:
         remove_if_possible(temporary)
+
+
+def _follow_link(path: Path) -> Path:
+    """The file that a write to `path` replaces. A link to a device or a folder is not followed, so that these stay."""
+    is_followed = os.path.islink(path) and (os.path.isfile(path) or not os.path.exists(path))
+    return Path(os.path.realpath(path)) if is_followed else path
+
+
+def _copy_permissions(source: os.stat_result, path: Path) -> None:
+    """Give a file the group and the mode of `source`. If it cannot have that group, its own group gets no access."""
+    mode = stat.S_IMODE(source.st_mode)
+    if path.stat().st_gid != source.st_gid:
+        try:
+            os.chown(path, -1, source.st_gid)
+        except OSError:
+            mode &= ~stat.S_IRWXG
+    with suppress(OSError):  # shares and buckets have fixed modes
+        path.chmod(mode)
 
 
 @contextmanager

@@ -9,7 +9,7 @@ import shutil
 import zipfile
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from copy import deepcopy
 from functools import cache, partial
 from pathlib import Path
@@ -164,9 +164,11 @@ def save_safetensors(state: Mapping[str, Any], path: Path) -> None:
     metadata = safetensors_metadata(state)
     # safetensors makes a temporary file of its own. After a kill, it is found by the name of this folder.
     folder = path.with_name(f"{path.name}.parts")
-    folder.mkdir(exist_ok=True)
+    folder.mkdir(0o700, exist_ok=True)
     try:
         save_file(encode_unknown_dtypes(drop_tied_tensors(state), _can_save), folder / path.name, metadata=metadata)
+        with suppress(OSError):  # `path` may be new, or on a share with fixed modes
+            shutil.copymode(path, folder / path.name)
         os.replace(folder / path.name, path)
     finally:
         shutil.rmtree(folder, ignore_errors=True)
