@@ -169,6 +169,14 @@ def steady_checkpoints(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("nnlo.roles.coordinator.checkpoint_timing._FIRST_SECONDS", 2.0)
 
 
+@pytest.fixture(autouse=True, scope="session")
+def trust_own_pt_files() -> Iterator[None]:
+    """With the lowest torch too, the tests load the .pt files that they write. test_unsafe_torch.py has the refusal."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("nnlo.tensors.pt_files.SAFE_TORCH", "2.0")
+        yield
+
+
 @pytest.fixture(autouse=True)
 def fresh_log() -> None:
     reset_log()

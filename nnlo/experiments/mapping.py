@@ -9,8 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import torch
-
+from nnlo.errors import DataError
 from nnlo.experiments.file_names import file_stems
 from nnlo.experiments.results import RunResult
 from nnlo.experiments.runs import RunSpec
@@ -18,7 +17,9 @@ from nnlo.experiments.settings import parse_section
 from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.lidar import LidarOptions, Survey
 from nnlo.lidar.pictures import LossCurve, draw_animation, draw_losses, draw_maps, draw_plan
+from nnlo.logs import LOG
 from nnlo.reporting.plots.style import try_drawing
+from nnlo.tensors.pt_files import read_pt
 
 #: The file of a run's maps, by the stem of the run.
 MAPS_FILE = "runs/{}.maps.pt"
@@ -53,7 +54,11 @@ def draw_survey(
     folder: Path, title: str, survey: Survey, results: Sequence[RunResult], maps: Mapping[str, Path]
 ) -> list[Path]:
     """Write the pictures of the plan and of the runs whose file in `maps` exists; returns their paths."""
-    kept = {name: torch.load(path, weights_only=True) for name, path in maps.items() if path.is_file()}
+    kept = {}
+    try:
+        kept = {name: read_pt(path) for name, path in maps.items() if path.is_file()}
+    except DataError as error:
+        LOG.warning("the maps are not drawn: %s", error)
     plots = {"lidar_plan.png": partial(draw_plan, title=title, survey=survey)}
     if kept:
         last = {name: contents["frames"][-1]["maps"] for name, contents in kept.items()}

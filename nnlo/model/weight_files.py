@@ -7,21 +7,18 @@ import pickle
 import textwrap
 import zipfile
 from collections import OrderedDict
-from collections.abc import Collection, Mapping, MutableMapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from functools import cache
 from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary
 
 import h5py
-import torch
 from safetensors import safe_open
 from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
-from torch.torch_version import TorchVersion
 
 from nnlo.adapter import KERAS_SUFFIXES, adapter_of
 from nnlo.errors import DataError, describe_error
@@ -113,7 +110,7 @@ def load_weights(model: nn.Module, path: Path, *, varying: Collection[str] = ())
     if adapter_of(model).load_archive(path):
         adopt_archive_names(model, path)
     else:
-        load_stored_state(model, _choose_entry(model, _read_state_dict(path), path), path, varying)
+        load_stored_state(model, _choose_entry(model, read_weights_file(path), path), path, varying)
 
 
 def adopt_archive_names(model: nn.Module, path: Path) -> None:
@@ -129,7 +126,9 @@ def _read_twin_provenance(model: nn.Module, path: Path) -> dict[str, Any]:
         if "names" not in provenance:
             continue
         with suppress(DataError):  # the user has not asked for this file
-            stored = {compute_checksum(value) for value in _read_state_dict(twin).values() if isinstance(value, Tensor)}
+            stored = {
+                compute_checksum(value) for value in read_weights_file(twin).values() if isinstance(value, Tensor)
+            }
             if all(compute_checksum(weights) in stored for weights in model.parameters() if weights.requires_grad):
                 return provenance
     return {}
@@ -234,7 +233,6 @@ def _read_provenance(path: Path) -> dict[str, Any]:
     if path.suffix in KERAS_SUFFIXES:
         with h5py.File(path) as file:
             return dict(json.loads(file.attrs[PROVENANCE_KEY]))
-    _warn_of_unsafe_torch(path)
     return find_provenance(read_pt(path, mmap=True))
 
 
@@ -272,19 +270,20 @@ def _omitted_tensors(model_state: Mapping[str, Any], checksums: Mapping[str, int
     return tensors
 
 
-def _read_state_dict(path: Path) -> MutableMapping[str, Any]:
-    """The tensors of a file by name, on the CPU. From torch 2.10 on, runs no code from the file. Raises DataError."""
+def read_weights_file(path: Path) -> dict[str, Any]:
+    """The tensors of a file by name, on the CPU. Runs no code from the file. Raises DataError."""
     if not is_file(path):
         raise DataError(f"weights file '{path}' is not there: give a .safetensors or .pt file ({_FLAGS})")
     try:
         if path.suffix == ".safetensors":
             return retry_io(path, lambda: _read_safetensors(path))
-        _warn_of_unsafe_torch(path)
         state = retry_io(path, lambda: _read_checkpoint(path))
+    except DataError:
+        raise
     except Exception as error:
         raise_if_io_error(path, error)
         raise _unreadable_error(path, error) from error
-    if not isinstance(state, MutableMapping) or not all(isinstance(name, str) for name in state):
+    if not isinstance(state, dict) or not all(isinstance(name, str) for name in state):
         raise DataError(f"weights file '{path}' holds no state_dict: {_SAVE_ADVICE}")
     return state
 
@@ -302,7 +301,7 @@ def _read_checkpoint(path: Path) -> Any:
         raise
 
 
-def _read_safetensors(path: Path) -> MutableMapping[str, Any]:
+def _read_safetensors(path: Path) -> dict[str, Any]:
     """The tensors of a file, with the entries of its header where torch keeps the metadata of a state_dict."""
     state: OrderedDict[str, Tensor] = OrderedDict()
     for key, tensor in load_file(path).items():
@@ -316,18 +315,6 @@ def _read_safetensors(path: Path) -> MutableMapping[str, Any]:
     provenance = {"json": header.get(PROVENANCE_KEY, "{}")}
     set_metadata(state, {OMITTED_KEY: omitted, EXTRA_KEY: extra, PROVENANCE_KEY: provenance})
     return state
-
-
-@cache
-def _warn_of_unsafe_torch(path: Path) -> None:
-    """Warn once in a job if this torch's `weights_only=True` can be made to run code."""
-    if TorchVersion(torch.__version__) < "2.10.0" and launched_rank() == 0:
-        LOG.warning(
-            "with torch %s, a crafted file can run code when it is loaded (GHSA-63cw-57p8-fm3p): unless you trust "
-            "'%s', use a .safetensors file or torch 2.10 or later",
-            torch.__version__,
-            path,
-        )
 
 
 def _unreadable_error(path: Path, error: Exception) -> DataError:

@@ -16,9 +16,14 @@ from typing import Any, BinaryIO
 
 import torch
 from torch import Tensor, serialization
+from torch.torch_version import TorchVersion
 
+from nnlo.errors import DataError
 from nnlo.tensors.extra_state import EXTRA_KEY
 from nnlo.torch_compat import get_metadata
+
+#: Before this version, a crafted file can run code in spite of `weights_only=True` (GHSA-63cw-57p8-fm3p).
+SAFE_TORCH = "2.10"
 
 
 @dataclass
@@ -47,11 +52,35 @@ class _Placeholder:
         """Ignore the state."""
 
 
+def _is_torch_safe() -> bool:
+    """Whether the installed torch loads a .pt file without running its code."""
+    return not TorchVersion(torch.__version__) < f"{SAFE_TORCH}.0"
+
+
+def _refuse_unsafe_torch(path: Path) -> None:
+    """Raise DataError if the installed torch could run code from this file."""
+    if not _is_torch_safe():
+        twin = path.with_suffix(".safetensors")
+        other_way = f"give '{twin}', or " if twin.is_file() else ""
+        raise DataError(
+            f"'{path}' is not loaded, since torch {torch.__version__} could run code from it: {other_way}install "
+            f"torch {SAFE_TORCH} or later"
+        )
+
+
+def choose_readable(path: Path) -> Path:
+    """Which of its own weights nnlo reads: the .pt file `path`, or its .safetensors twin if torch is too old."""
+    return path if _is_torch_safe() else path.with_suffix(".safetensors")
+
+
 def read_pt(file: Path | BinaryIO, mmap: bool = False) -> Any:
     """`torch.load(weights_only=True)` to the CPU, also for a file in which nnlo has written objects.
 
-    Such objects are not built: `load_stored_state` restores them from the metadata.
+    Such objects are not built: `load_stored_state` restores them from the metadata. Raises DataError for a path if
+    torch is too old.
     """
+    if isinstance(file, Path):
+        _refuse_unsafe_torch(file)
     try:
         return torch.load(file, map_location="cpu", weights_only=True, mmap=mmap)
     except pickle.UnpicklingError:

@@ -12,11 +12,11 @@ from torch import nn
 
 from nnlo.errors import DataError
 from nnlo.logs import LOG
-from nnlo.model.weight_files import load_weights
+from nnlo.model.weight_files import load_weights, read_weights_file
 from nnlo.storage.io.atomic import atomic_write, remove_if_possible
 from nnlo.storage.io.weights import WeightFiles, write_keras, write_weights
 from nnlo.tensors.module_state import list_tensors, write_changed_tensors
-from nnlo.tensors.pt_files import read_pt
+from nnlo.tensors.pt_files import choose_readable
 from nnlo.training.callbacks import Logs
 from nnlo.training.metric_monitor import check_mode, make_monitor
 from nnlo.training.output_callback import OutputCallback
@@ -135,11 +135,12 @@ class SaveBest(OutputCallback, ScoreKeeper):
         return BestWeights(self._monitor, self.best, self.epoch, self._load, self._set_score, may_be_newer=True)
 
     def _load(self, model: nn.Module) -> None:
-        state = read_pt(self.weights.pt)
+        path = choose_readable(self.weights.pt)
+        state = read_weights_file(path)
         if state.keys() <= list_tensors(model).keys():
             write_changed_tensors(model, state)
         else:  # the model has extra state, or a `state_dict` of its own
-            load_weights(model, self.weights.pt)
+            load_weights(model, path)
 
     def _set_score(self, score: float) -> None:
         self.best = score

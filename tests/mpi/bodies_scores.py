@@ -5,6 +5,7 @@ import json
 import h5py
 import pytest
 import torch
+from safetensors.torch import save_file
 from torch.utils.data import DataLoader, TensorDataset
 
 import nnlo
@@ -28,7 +29,7 @@ def write_files(folder, form):
         with h5py.File(folder / f"{number}.h5", "w") as file:
             file.update(features=X[rows], labels=Y[rows])
         torch.save((X[rows], Y[rows]), folder / f"{number}.rows")
-    torch.save(build().state_dict(), folder / "start.pt")
+    save_file(build().state_dict(), folder / "start.safetensors")
     (folder / "net.py").write_text(MODEL_FILE.format(form=form, folder=str(folder)))
 
 
@@ -59,7 +60,7 @@ def run_driver(comm, folder, options, ending, *flags):
 
 
 def by_evaluate_flag(comm, folder, form, options):
-    options = {"evaluate": folder / "start.pt", "seed": 0, **options}
+    options = {"evaluate": folder / "start.safetensors", "seed": 0, **options}
     scores = run_driver(comm, folder, options, "evaluation", "--share-validation")
     return scores and scores["val_loss"]
 

@@ -5,17 +5,17 @@ from __future__ import annotations
 import json
 import shutil
 from collections.abc import Iterable
-from functools import partial
 from pathlib import Path
-from pickle import UnpicklingError
 from typing import Any
 
-from nnlo.io_errors import read_file, retry_io
+from nnlo.errors import DataError, FileSystemError
+from nnlo.io_errors import read_file
+from nnlo.model.weight_files import read_weights_file
 from nnlo.optimize.protocol import PackedWeights, write_packed_weights
 from nnlo.optimize.trial import Trial
 from nnlo.storage.io.atomic import TEMPORARY_PREFIX, atomic_write, earlier_path, remove_if_possible
 from nnlo.storage.io.weights import WeightFiles
-from nnlo.tensors.pt_files import read_pt
+from nnlo.tensors.pt_files import choose_readable
 from nnlo.text.redaction import equal_but_for_secrets
 
 
@@ -39,11 +39,13 @@ class StoredWeights:
 
     def copy_from(self, other: StoredWeights) -> None:
         """Raises WriteError."""
-        self.remove()
+        remove_if_possible(self.origin)
         for source, target in zip(other.paths, self.paths, strict=True):
             if source.exists():
                 with atomic_write(target) as scratch:
                     shutil.copyfile(source, scratch)
+            else:
+                remove_if_possible(target)
 
     def belongs_to(self, trial: Trial | None) -> bool:
         """Whether the files are complete, and from this trial in its present state."""
@@ -54,10 +56,12 @@ class StoredWeights:
             return False
 
     def read(self, trial: Trial) -> dict[str, Any] | None:
-        """The `state_dict` in the .pt file; None if the file is unreadable, or of another trial."""
+        """The `state_dict` in the files; None if they are damaged, or of another trial."""
         try:
-            return retry_io(self.files.pt, partial(read_pt, self.files.pt)) if self.belongs_to(trial) else None
-        except (OSError, EOFError, RuntimeError, UnpicklingError):
+            return read_weights_file(choose_readable(self.files.pt)) if self.belongs_to(trial) else None
+        except FileSystemError:
+            raise
+        except DataError:
             return None
 
     def remove(self) -> None:
