@@ -45,10 +45,12 @@ class TensorBoard(OutputCallback):
         self._guard = TrackerGuard("--tensorboard")
         with self._guard:
             for old in self.path.glob("events.out.tfevents.*"):
-                old.unlink()
-        self._log = LogFile(self.path / f"events.out.tfevents.{time.time():.0f}.{socket.gethostname()}.{os.getpid()}")
+                os.truncate(old, 0)  # an open TensorBoard would never leave a deleted file for the next one
+        self._log = LogFile(self.path / f"events.out.tfevents.{time.time():.6f}.{socket.gethostname()}.{os.getpid()}")
         self._training_set_samples = -1
         self._add_event(file_version="brain.Event:2")
+        for _ in range(2):  # TensorBoard drops the points that it has read at each start but the first that it sees
+            self._add_event(step=0, session_log={"status": "START"})
 
     def on_steps_logged(self, logs: Logs) -> None:
         values = split_metrics(logs)[0] | {"lr": logs["lr"]}

@@ -17,26 +17,42 @@ class Point(NamedTuple):
 
 
 class AcceptedNames:
-    """Replaces the characters that trackers refuse; different names stay different."""
+    """Replaces the characters that trackers refuse; different names stay different.
 
-    def __init__(self) -> None:
+    Args:
+        are_paths: Whether the tracker makes a file of each name. Beside the file "loss", "loss/recon" is "loss_recon".
+    """
+
+    def __init__(self, are_paths: bool = False) -> None:
+        self._are_paths = are_paths
         self._names: dict[str, str] = {}
 
     def rename(self, values: Mapping[str, Any]) -> dict[str, Any]:
         """The values by names that trackers accept."""
-        for name in values:
+        for name in sorted(values, key=lambda name: name.count("/")):  # so that "loss" keeps its name
             if name not in self._names:
-                parts = [re.sub(r"[^\w.\- ]", "_", part).strip("_. ") or "_" for part in name.split("/")]
-                accepted = "/".join(parts)[:200]
-                while accepted in self._names.values():
-                    accepted += "_"
-                self._names[name] = accepted
+                self._names[name] = self._find_free_name(name)
         return {self._names[name]: value for name, value in values.items()}
+
+    def _find_free_name(self, name: str) -> str:
+        taken = self._names.values()
+        accepted, *parts = [re.sub(r"[^\w.\- ]", "_", part).strip("_. ") or "_" for part in name.split("/")]
+        for part in parts:
+            accepted += ("_" if self._are_paths and accepted in taken else "/") + part
+        accepted = accepted[:200]
+        while accepted in taken or (self._are_paths and collides_as_path(accepted, taken)):
+            accepted += "_"
+        return accepted
 
     def make_point(self, step: int, time: float, metrics: Mapping[str, float]) -> Point:
         """A point with accepted names, and with NaN for infinite values."""
         values = {name: value if math.isfinite(value) else math.nan for name, value in metrics.items()}
         return Point(step, time, self.rename(values))
+
+
+def collides_as_path(name: str, others: Iterable[str]) -> bool:
+    """Whether files of the other names leave no place for a file `name`: one name equals another, or is its folder."""
+    return any(f"{name}/".startswith(f"{other}/") or other.startswith(f"{name}/") for other in others)
 
 
 def drop_repeats(points: Iterable[Point], last_steps: dict[str, int]) -> list[Point]:

@@ -44,6 +44,8 @@ MAIN = "main"
 #: Seconds between two looks at the job's file, and between two deliveries.
 _POLL_SECONDS = 0.1
 _SEND_SECONDS = 5.0
+#: Seconds before each attempt at a delivery. One busy reply must not cost the last delivery, which ends the runs.
+_ATTEMPT_SECONDS = (0.0, 1.0, 3.0)
 #: A tracker is late after so many seconds without an answer, and one more for so many bytes of files.
 _PATIENCE_SECONDS = 10.0
 _BYTES_PER_SECOND = 1e6
@@ -75,7 +77,6 @@ class Sender:
         self._path = Path(described["ledger"]) if described["ledger"] else None
         self._ledger: dict[str, Any] = {}
         self._backlogs: dict[str, Backlog] = {}
-        self._names = AcceptedNames()
         self._offset = 0
         self._deadline = math.inf
         self._is_over = False
@@ -84,6 +85,9 @@ class Sender:
 
     def run(self) -> None:
         importlib.import_module(self._tracker)
+        are_paths = TRACKERS[self._tracker].may_store_names_as_paths()
+        self._metric_names = AcceptedNames(are_paths)
+        self._names = AcceptedNames(are_paths)
         threading.Thread(target=self._watch, daemon=True).start()
         self._load_ledger()
         if self._job is None:
@@ -92,7 +96,7 @@ class Sender:
             self._read()
             is_last = self._is_over
             try:
-                self._deliver()
+                self._deliver_with_retries()
             except Exception as error:
                 self.reply("trouble", describe_error(error))
             else:
@@ -151,7 +155,7 @@ class Sender:
             case ["open", key, fields]:
                 self._backlogs.setdefault(key, Backlog(RunDescription(*fields))).ending = None
             case ["log", key, step, moment, metrics]:
-                self._backlogs[key].points.append(self._names.make_point(step, moment, metrics))
+                self._backlogs[key].points.append(self._metric_names.make_point(step, moment, metrics))
             case ["end", key, moment, state, notes, files]:
                 self._backlogs[key].ending = (state, self._names.rename(notes), moment)
                 self._backlogs[key].files = files
@@ -164,6 +168,16 @@ class Sender:
             self._replies.write(json.dumps([kind, text]).encode() + b"\n")
 
     # The tracker.
+
+    def _deliver_with_retries(self) -> None:
+        errors = []
+        for seconds in _ATTEMPT_SECONDS:
+            time.sleep(seconds)
+            try:
+                return self._deliver()
+            except Exception as error:
+                errors.append(error)
+        raise errors[0]  # which may have caused the later errors
 
     def _deliver(self) -> None:
         """Deliver all backlogs; a search is opened before its trials, and ends after them."""

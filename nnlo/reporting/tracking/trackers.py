@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-import glob
 import os
 import pickle
+import shutil
 import sys
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
 from typing import Any, NamedTuple
+from urllib.parse import urlparse
 
-from nnlo.reporting.tracking.points import Point, choose_name
+from nnlo.reporting.tracking.points import Point, choose_name, collides_as_path
 
 #: The longest value of a parameter or a tag that every MLflow server takes.
 _MAX_TEXT = 500
@@ -48,6 +51,11 @@ class TrackedRun(ABC):
 
     id: str
     location: str
+
+    @staticmethod
+    def may_store_names_as_paths() -> bool:
+        """Whether the tracker may make a file of each name, with a folder for each slash."""
+        return False
 
     @abstractmethod
     def begin(self, params: Mapping[str, Any]) -> None:
@@ -90,6 +98,13 @@ class MlflowRun(TrackedRun):
         self.id = self._run.info.run_id
         self.location = f"run {self.id} in experiment {self._run.info.experiment_id}"
 
+    @staticmethod
+    def may_store_names_as_paths() -> bool:
+        """The file store does, and a server does not tell which store it has."""
+        import mlflow
+
+        return urlparse(mlflow.get_tracking_uri()).scheme in ("", "file", "http", "https")
+
     def _find(self, run_id: str | None) -> Any:
         """The run; None if the store does not have it, or it has been deleted."""
         from mlflow.exceptions import MlflowException
@@ -113,7 +128,8 @@ class MlflowRun(TrackedRun):
             tags["mlflow.parentRunId"] = search.id
             experiment = search._run.info.experiment_id
         else:
-            experiment = _get_experiment_id()
+            # `set_experiment` hands on its choice as this id, which MLflow refuses beside another name.
+            experiment = os.environ.get("MLFLOW_EXPERIMENT_ID") or _get_experiment_id()
         return self._client.create_run(experiment, round(1000 * description.time), resolve_tags(tags), description.name)
 
     def read_last_steps(self) -> dict[str, int]:
@@ -186,6 +202,9 @@ class BorrowedMlflowRun(MlflowRun):
     def log(self, points: Sequence[Point]) -> None:
         data = self._client.get_run(self.id).data
         taken = {name for name in data.metrics if _AXIS_TAG + name not in data.tags}
+        if self.may_store_names_as_paths():
+            new = {name for point in points for name in point.metrics if _AXIS_TAG + name not in data.tags}
+            taken = {name for name in new if collides_as_path(name, taken)}
         renamed = []
         for step, time, metrics in points:
             renamed.append(Point(step, time, {choose_name(name, taken): value for name, value in metrics.items()}))
@@ -211,8 +230,21 @@ class WandbRun(TrackedRun):
         self.group: str = self._run.group or self._run.name or self.id
         self.location = os.path.dirname(self._run.dir) if self._run.offline else self._run.url
 
+    def _open(self, description: RunDescription, run_id: str | None, search: TrackedRun | None) -> Any:
+        import wandb
+
+        variables = os.environ if search is None else {}  # they describe the job's own run, and not its trials
+        resume = variables.get("WANDB_RESUME", "allow")
+        if "WANDB_RUN_ID" in variables:
+            run_id = variables["WANDB_RUN_ID"]
+        elif run_id is not None and resume == "allow":
+            with suppress(wandb.errors.UsageError):  # the run has been deleted, and W&B refuses its id for a new run
+                return self._init(description, run_id, search, "must")
+            run_id = None
+        return self._init(description, run_id or os.urandom(8).hex(), search, resume)
+
     @staticmethod
-    def _open(description: RunDescription, run_id: str | None, search: TrackedRun | None) -> Any:
+    def _init(description: RunDescription, run_id: str, search: TrackedRun | None, resume: Any) -> Any:
         import wandb
 
         name = os.environ.get("WANDB_NAME", description.name)
@@ -220,9 +252,6 @@ class WandbRun(TrackedRun):
         if isinstance(search, WandbRun):
             name = description.name
             group = search.group
-            run_id = run_id or os.urandom(8).hex()  # not that of WANDB_RUN_ID
-        else:
-            run_id = os.environ.get("WANDB_RUN_ID", run_id or os.urandom(8).hex())
         if description.role == "search":
             group = group or f"{name}-{run_id[:8]}"
         defaults: dict[str, Any] = {"console": "off", "program": sys.argv[0]}
@@ -234,7 +263,7 @@ class WandbRun(TrackedRun):
             name=name,
             group=group,
             job_type=os.environ.get("WANDB_JOB_TYPE", description.role),
-            resume=None if search is None and "WANDB_RESUME" in os.environ else "allow",
+            resume=resume,
             reinit="create_new",
             settings=wandb.Settings(**settings),
         )
@@ -251,7 +280,13 @@ class WandbRun(TrackedRun):
             self._run.log({**metrics, self._axis: step})
 
     def upload(self, path: str) -> None:
-        self._run.save(glob.escape(path), base_path=os.path.dirname(path), policy="now")
+        """W&B only links to a file outside the run's folder, and may read it after a later job has replaced it."""
+        if self._run.disabled:
+            return
+        copy = Path(self._run.dir, os.path.basename(path))
+        copy.unlink(missing_ok=True)  # it may be a link that the script has saved
+        shutil.copy(path, copy)
+        self._run.save(copy, base_path=copy.parent, policy="now", glob=False)
 
     def end(self, state: str, notes: Mapping[str, Any], time: float) -> None:
         self._run.summary.update({**notes, "state": state})
@@ -263,8 +298,7 @@ class WandbRun(TrackedRun):
 class BorrowedWandbRun(WandbRun):
     """A W&B run of the user's script. Its summary shows the latest values; `HeldCurves` adds the curves."""
 
-    @staticmethod
-    def _open(description: RunDescription, run_id: str | None, search: TrackedRun | None) -> Any:
+    def _open(self, description: RunDescription, run_id: str | None, search: TrackedRun | None) -> Any:
         assert description.borrowed is not None
         return pickle.loads(bytes.fromhex(description.borrowed))  # as W&B shares a run between processes
 

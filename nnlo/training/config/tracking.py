@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from importlib.metadata import version
 from importlib.util import find_spec
 from typing import Any
 
@@ -10,6 +11,8 @@ from nnlo.errors import OptionsError
 from nnlo.options import Options, option
 
 TRACKER_NAMES = ("mlflow", "wandb")
+#: With an older wandb, `wandb sync` replaces the curves of a resumed offline run with those of its last job.
+_OLDEST_WANDB = (0, 31)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,6 +31,9 @@ class TrackingArguments(Options):
             if name not in TRACKER_NAMES:
                 raise OptionsError(f"--track: unknown value {name!r}: choose one of {', '.join(TRACKER_NAMES)}")
             require_tracker(name, f"--track {name}")
+        if "wandb" in self.track and tuple(map(int, version("wandb").split(".")[:2])) < _OLDEST_WANDB:
+            oldest = ".".join(map(str, _OLDEST_WANDB))
+            raise OptionsError(f"--track wandb needs wandb {oldest} or newer: pip install --upgrade wandb")
 
     def recorded(self) -> dict[str, Any]:
         return super().recorded() if self.track else {}

@@ -9,7 +9,9 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 import time
+from contextlib import contextmanager
 from pathlib import Path
 
 import psutil
@@ -24,6 +26,7 @@ from nnlo.reporting.tracking import client
 from tests.support import loops
 from tests.support.step_logs import EVERY, SAMPLES
 from tests.support.trackers import read_mlflow, read_wandb
+from tests.support.wandb_server import WandbServer
 
 pytestmark = pytest.mark.slow
 
@@ -225,3 +228,134 @@ def test_a_tracker_that_fails_or_hangs_is_reported_once_and_not_waited_for(monke
         assert list_senders(), "the sender is still waiting"
     wait_for_senders()  # now the connection fails too
     assert len(warnings) == 1 and warnings[0].startswith("--track mlflow: no answer within 10 s")
+
+
+@contextmanager
+def serving(server):
+    threading.Thread(target=server.serve_forever, daemon=True).start()
+    with server:
+        yield server
+        server.shutdown()
+
+
+@pytest.fixture
+def wandb_server(tmp_path, monkeypatch):
+    with serving(WandbServer()) as server:
+        monkeypatch.setenv("WANDB_BASE_URL", server.url)
+        monkeypatch.setenv("WANDB_API_KEY", "0" * 40)
+        monkeypatch.setenv("NO_PROXY", "127.0.0.1")
+        for name in ("WANDB_CONFIG_DIR", "WANDB_DATA_DIR", "NETRC"):
+            monkeypatch.setenv(name, str(tmp_path / name))
+        yield server
+
+
+def test_a_resumed_offline_run_is_synced_with_its_whole_curve_and_its_own_weights(wandb_server, monkeypatch):
+    monkeypatch.setenv("WANDB_DIR", "runs [b]")
+    options = {"output": "out [a]*", "overwrite": True}
+    for epochs in (1, 3):
+        fit(track="wandb", epochs=epochs, checkpoint="saved", restore="auto", **options)
+        wait_for_senders()
+    weights = Path(options["output"], "Sequential_t_weights.pt")
+    own = weights.read_bytes()
+    fit(lr=0.5, **options)
+    assert weights.read_bytes() != own
+    monkeypatch.setenv("WANDB_MODE", "online")
+    for part in sorted(Path("runs [b]").glob("wandb/offline-run-*")):
+        subprocess.run([sys.executable, "-m", "wandb", "sync", part], check=True)
+    assert wandb_server.list_epochs() == [[1, 2, 3]]
+    assert wandb_server.uploads[weights.name] == own
+
+
+def test_an_offline_run_of_the_script_keeps_its_own_weights():
+    import wandb
+
+    weights = Path("out/Sequential_t_weights.pt")
+    with wandb.init() as run:
+        fit(track="wandb")
+        kept = Path(run.dir, weights.name)
+    wandb.teardown()
+    own = weights.read_bytes()
+    fit(lr=0.5, overwrite=True)
+    assert kept.read_bytes() == own != weights.read_bytes()
+
+
+def test_a_resume_continues_its_wandb_run_or_replaces_a_deleted_one(wandb_server, monkeypatch):
+    monkeypatch.setenv("WANDB_MODE", "online")
+    options = {"track": "wandb", "checkpoint": "saved", "restore": "auto"}
+    fit(epochs=1, **options)
+    wandb_server.deleted.add(wandb_server.runs.popitem()[0])
+    for epochs in (2, 3):
+        fit(epochs=epochs, **options)
+        wait_for_senders()
+        assert wandb_server.list_epochs() == [list(range(1, epochs + 1))]
+
+
+def test_a_busy_reply_as_the_run_opens_and_as_it_ends_costs_nothing(read, store, monkeypatch):
+    import flask
+    from mlflow.server import app, handlers
+    from mlflow.store.tracking.sqlalchemy_store import SqlAlchemyStore
+    from werkzeug.serving import make_server
+
+    to_refuse = {"/api/2.0/mlflow/runs/create", "/api/2.0/mlflow/runs/update"}
+
+    def be_busy_once(environ, respond):
+        if environ["PATH_INFO"] not in to_refuse:
+            return app(environ, respond)
+        to_refuse.remove(environ["PATH_INFO"])
+        return flask.Response("{}", 503)(environ, respond)
+
+    monkeypatch.setattr(handlers, "_tracking_store", SqlAlchemyStore(store, os.path.abspath("artifacts")))
+    monkeypatch.setenv("NO_PROXY", "127.0.0.1")
+    with serving(make_server("127.0.0.1", 0, be_busy_once, threaded=True)) as server:
+        monkeypatch.setenv("MLFLOW_TRACKING_URI", f"http://127.0.0.1:{server.port}")
+        history = fit(track="mlflow")
+        wait_for_senders()
+    (run,) = read("mlflow")
+    assert run.status == "FINISHED" and not to_refuse
+    assert run.curves["loss"] == [(entry["samples"], entry["loss"]) for entry in history["epochs"]]
+
+
+def fit_with_a_part_of_the_loss(**options):
+    def step_with_part(model, batch):
+        loss = loops.classify(model, batch)
+        return {"loss/recon": torch.tensor(2.0), "loss": loss}
+
+    return nnlo.fit(loops.network(), loops.batches(4), step=step_with_part, track="mlflow", verbose=False, **options)
+
+
+@pytest.fixture
+def file_store(tmp_path, monkeypatch):
+    monkeypatch.setenv("MLFLOW_ALLOW_FILE_STORE", "true")
+    monkeypatch.setenv("MLFLOW_TRACKING_URI", (tmp_path / "mlruns").as_uri())
+    monkeypatch.delenv("MLFLOW_EXPERIMENT_NAME")
+    return os.environ["MLFLOW_TRACKING_URI"]
+
+
+def test_the_file_store_gets_a_metric_below_another_also_after_a_resume(file_store):
+    for epochs in (1, 2):
+        history = fit_with_a_part_of_the_loss(epochs=epochs, checkpoint="saved", restore="auto")
+    (run,) = read_mlflow(file_store)
+    assert run.status == "FINISHED"
+    assert run.curves["loss"] == [(entry["samples"], entry["loss"]) for entry in history["epochs"]]
+    assert run.curves["loss_recon"] == [(entry["samples"], 2.0) for entry in history["epochs"]]
+
+
+def test_the_file_store_gets_the_loss_beside_a_metric_of_the_script_below_it(file_store):
+    import mlflow
+
+    with mlflow.start_run():
+        mlflow.log_metric("loss/own", 7)
+        history = fit(track="mlflow")
+    (run,) = read_mlflow(file_store)
+    assert run.curves["nnlo/loss"] == [(entry["samples"], entry["loss"]) for entry in history["epochs"]]
+
+
+def test_the_experiment_of_the_script_counts_for_more_than_the_variable(store, monkeypatch):
+    import mlflow
+
+    monkeypatch.setattr("mlflow.tracking.fluent._active_experiment_id", None)  # to undo `set_experiment`
+    monkeypatch.setenv("MLFLOW_EXPERIMENT_ID", "0")
+    mlflow.set_experiment("chosen")
+    fit_with_a_part_of_the_loss(epochs=1)
+    (run,) = read_mlflow(store, "chosen")
+    assert {"loss", "loss/recon"} <= run.curves.keys(), "a database takes both names"

@@ -14,6 +14,7 @@ from nnlo.cli.send import send_rest
 from nnlo.errors import OptionsError
 from nnlo.reporting.tracking import callback, client
 from nnlo.reporting.tracking.outbox import Outbox
+from nnlo.reporting.tracking.points import AcceptedNames
 from nnlo.reporting.tracking.trackers import RunDescription, WandbRun
 from tests.support import loops
 from tests.support.trackers import read_wandb
@@ -31,8 +32,8 @@ def folder(tmp_path, monkeypatch):
     monkeypatch.setattr(client, "_WAIT_SECONDS_IN_TROUBLE", 200.0)
 
 
-def fit(**options):
-    return nnlo.fit(loops.network(), loops.batches(9), step=loops.classify, epochs=2, verbose=False, **options)
+def fit(epochs=2, **options):
+    return nnlo.fit(loops.network(), loops.batches(9), step=loops.classify, epochs=epochs, verbose=False, **options)
 
 
 @needs_wandb
@@ -71,7 +72,7 @@ def test_no_setting_overrides_a_variable_of_wandb(monkeypatch):
         monkeypatch.setenv(name, value)
     WandbRun(RunDescription("name", {}, "samples", 0.0, "training", None), None, None)
     wandb.Settings.assert_called_once_with()
-    assert wandb.init.call_args.kwargs["resume"] is None
+    assert wandb.init.call_args.kwargs["resume"] == "never"
 
 
 def test_an_address_with_credentials_is_not_stored_but_asked_for(monkeypatch):
@@ -97,6 +98,13 @@ def test_a_missing_tracker_is_refused_before_training(tmp_path, monkeypatch):
     with pytest.raises(OptionsError, match=r"^`track` wandb needs wandb: pip install wandb, or drop the flag$"):
         fit(track="wandb", output="out")
     assert not (tmp_path / "out").exists()
+
+
+@needs_wandb
+def test_a_wandb_that_cannot_resume_offline_is_refused(monkeypatch):
+    monkeypatch.setattr("nnlo.training.config.tracking.version", lambda _: "0.30.0")
+    with pytest.raises(OptionsError, match=r"needs wandb 0\.31 or newer: pip install --upgrade wandb$"):
+        fit(track="wandb")
 
 
 def loop(**options):
@@ -163,3 +171,21 @@ def test_without_a_private_name_of_tensorboard_there_is_one_warning(monkeypatch)
     with loops.warnings_of_nnlo() as warnings:
         assert fit(tensorboard="runs")["outcome"] == "done"
     assert len(warnings) == 1 and "record_writer" in warnings[0]
+
+
+@needs_tensorboard
+def test_an_open_tensorboard_shows_each_epoch_once_after_a_resume_and_after_a_fresh_start():
+    from tensorboard.backend.event_processing.plugin_event_accumulator import EventAccumulator
+
+    board = EventAccumulator("runs/Sequential_t", {"tensors": 100})
+    options = {"tensorboard": "runs", "output": "out", "trial_name": "t", "overwrite": True}
+    for epochs, checkpoint in ((2, "saved"), (4, "saved"), (1, "fresh")):
+        history = fit(epochs, checkpoint=checkpoint, restore="auto", **options)
+        shown = [event.step for event in board.Reload().Tensors("loss/train")]
+        assert shown == [entry["samples"] for entry in history["epochs"]] and len(shown) == epochs
+
+
+def test_no_name_is_the_folder_of_another_if_names_are_paths():
+    names = AcceptedNames(are_paths=True)
+    assert list(names.rename(dict.fromkeys(["steps/loss/a", "steps/loss"]))) == ["steps/loss_a", "steps/loss"]
+    assert list(names.rename(dict.fromkeys(["steps", "a/b/c", "a", "a_b"]))) == ["steps_", "a_b_c", "a", "a_b"]
