@@ -31,7 +31,10 @@ def pack_state(state: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def unpack_state(tree: Mapping[str, Any], is_trusted: bool) -> dict[str, Any]:
-    """The inverse of `pack_state`. A tree `is_trusted` if this job has made it; one from a file can run no code."""
+    """The inverse of `pack_state`.
+
+    A tree `is_trusted` if this job has made it. From torch 2.10 on, a tree from a file can run no code.
+    """
     file = io.BytesIO(view_memory(tree["outline"]))
     outline = torch.load(file, map_location="cpu", weights_only=False) if is_trusted else read_pt(file)
     tensors = iter(tree["tensors"])
