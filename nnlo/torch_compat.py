@@ -361,3 +361,8 @@ def hook_gradient(node: Any, number: int, hook: Callable[[Tensor], None]) -> Rem
     handle = stand_in.register_hook(hook)  # type: ignore[no-untyped-call]
     _read(node, "_register_hook_dict")(stand_in)
     return handle
+
+
+def script_graphs(module: Any) -> list[Any]:
+    """The graphs of all methods of a TorchScript module and its submodules. A trace has one for each call."""
+    return [part._c._get_method(name).graph for part in module.modules() for name in part._c._method_names()]

@@ -23,6 +23,7 @@ from nnlo.resolve.held_out import HeldOutFiles
 from nnlo.resolve.option_set import Values
 from nnlo.resolve.stored_model import StoredModel
 from nnlo.storage.io.atomic import WriteError
+from nnlo.storage.io.export import list_export_files
 from nnlo.storage.io.files import check_writable, write_history
 from nnlo.text.formatting import format_metric_short
 from nnlo.training.config.checkpoint import CheckpointArguments
@@ -104,6 +105,7 @@ def evaluate(manager: MPIManager, user_options: Values, test_files: HeldOutFiles
         tested = {name.removeprefix("val_"): value for name, value in metrics.items()}
         metrics = {}
     metrics |= {f"test_{name}": value for name, value in (tested or {}).items()}
+    paths = list_export_files(paths)
     if "output" in user_options:
         paths += _write_metrics(files, {"model": builder.name, "weights": str(builder.origin), **metrics})
     for path in paths:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib.util
 import io
 import logging
+import shutil
 import sys
 import tempfile
 import warnings
@@ -19,12 +20,14 @@ import torch
 from torch import Tensor, nn
 
 from nnlo.errors import OptionsError, describe_with_location
+from nnlo.io_errors import fsync_path
 from nnlo.logs import LOG, announce
 from nnlo.model.inputs import as_positional, split_labels
 from nnlo.model.step import eval_without_grad
 from nnlo.options import split_words
 from nnlo.registry import Registry
-from nnlo.storage.io.atomic import atomic_write, merge_write_errors, try_write
+from nnlo.storage.io.atomic import atomic_write, merge_write_errors, remove_if_possible, try_write
+from nnlo.storage.io.export_samples import clear_program, clear_trace
 from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.placement import HOST, deep_copy, move_attributes
 from nnlo.tensors.structure import LABEL_NAMES, list_arrays
@@ -56,12 +59,23 @@ class ExportFormat:
     """An export format: the ending of its file names, how to write it, and the packages it needs besides torch.
 
     `write(module, inputs, path)` gets the module in eval mode and its positional arguments with two samples each. It
-    asks the exporter for a batch of any size, and returns the inputs that the exported model has.
+    asks the exporter for a batch of any size, and returns the inputs that the exported model has. It may put
+    the weights into a second file, `data_path(path)`.
     """
 
     ending: str
     write: Callable[[nn.Module, Inputs, Path], list[ExportedInput]]
     packages: tuple[str, ...] = ()
+
+
+def data_path(path: Path) -> Path:
+    """The file to which `torch.onnx` writes weights of over 1.5 GiB, whatever its `external_data` says."""
+    return Path(f"{path}.data")
+
+
+def list_export_files(paths: Iterable[Path]) -> list[Path]:
+    """The paths of exports, each followed by the file of its weights if it has one."""
+    return [file for path in paths for file in (path, data_path(path)) if file == path or file.exists()]
 
 
 def _write_onnx(module: nn.Module, inputs: Inputs, path: Path) -> list[ExportedInput]:
@@ -74,6 +88,7 @@ def _write_onnx(module: nn.Module, inputs: Inputs, path: Path) -> list[ExportedI
 
 def _write_torch_export(module: nn.Module, inputs: Inputs, path: Path) -> list[ExportedInput]:
     program = torch.export.export(module, inputs, dynamic_shapes=_dynamic_batch_shapes(inputs), strict=False)
+    clear_program(program)
     _write_buffered(path, lambda buffer: torch.export.save(program, buffer))
     names = program.graph_signature.user_inputs
     values = {node.name: node.meta["val"] for node in program.graph.nodes if node.name in names}
@@ -82,6 +97,7 @@ def _write_torch_export(module: nn.Module, inputs: Inputs, path: Path) -> list[E
 
 def _write_torchscript(module: nn.Module, inputs: Inputs, path: Path) -> list[ExportedInput]:
     traced = torch.jit.trace(module, inputs)  # type: ignore[no-untyped-call]
+    clear_trace(traced, module)
     _write_buffered(path, lambda buffer: torch.jit.save(traced, buffer))
     # TorchScript stores no shapes, so these are the shapes that were traced.
     batch = None if _takes_other_batches(traced, inputs) else len(inputs[0])
@@ -181,13 +197,26 @@ class ModelExporter:
         """Write every file atomically, even if another one cannot be written. Raises WriteError."""
         if write_error := merge_write_errors(try_write(partial(self._replace, name, module)) for name in self.paths):
             raise write_error
-        return tuple(self.paths.values())
+        return tuple(list_export_files(self.paths.values()))
 
     def _replace(self, name: str, module: nn.Module) -> None:
-        with atomic_write(self.paths[name]) as temporary:
-            inputs = self._write(name, module, temporary)
+        path = self.paths[name]
+        # An export holds the name of the file of its weights, so both are written to a folder under their final names.
+        with (
+            atomic_write(path) as temporary,
+            tempfile.TemporaryDirectory(prefix=temporary.name, dir=temporary.parent) as folder,
+        ):
+            written = Path(folder, path.name)
+            inputs = self._write(name, module, written)
+            written.replace(temporary)
+            if has_data := data_path(written).exists():
+                fsync_path(temporary)  # a full disk must show before the earlier export loses its weights
+                with atomic_write(data_path(path)) as data:
+                    shutil.move(data_path(written), data)
+        if not has_data:
+            remove_if_possible(data_path(path))  # the weights of the export that this one replaces
         self._warn_of_fixed_batch(name, inputs)
-        line = f"the export {self.paths[name].name} takes {', '.join(map(str, inputs))}"
+        line = f"the export {path.name} takes {', '.join(map(str, inputs))}"
         announce(f"{line}, {self._reading}" if self._reading else line, self._verbose)
 
     def _warn_of_fixed_batch(self, name: str, inputs: Sequence[ExportedInput]) -> None:

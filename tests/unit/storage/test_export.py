@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+import zipfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,7 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, OptionsError
 from nnlo.reporting.files import OutputFiles, OutputSelection
 from nnlo.storage.io.export import FORMATS, ModelExporter, resolve_export_formats
+from nnlo.storage.io.temporary import remove_stale_files
 from nnlo.tensors.flat import FlatModel, Layout
 from tests.support.disks import small_files
 from tests.support.jobs import Batches, Built, Rows, cut, labelled
@@ -114,6 +116,60 @@ def test_what_is_loaded_computes_the_same_for_any_number_of_samples(
 def test_a_trial_leaves_nothing(tmp_path: Path) -> None:
     exports(EXPORT_FORMAT, tmp_path, *batch(2)).check(Normed())
     assert os.listdir(tmp_path) == []
+
+
+SAMPLES = torch.randn(40, 8, generator=torch.Generator().manual_seed(0))
+OFFSET = SAMPLES[38, :2]
+
+
+class Remembering(nn.Linear):
+    """Holds samples in each way that no result depends on, and reads a few of their elements through views."""
+
+    def __init__(self) -> None:
+        super().__init__(8, 2)
+        self.shifts = {"nested": [SAMPLES[39, :2]]}
+        self.register_buffer("scale", torch.tensor([2.0, 3.0]), persistent=False)
+        self.register_buffer("classes", torch.tensor([4, 7]))
+        self.register_buffer("last_batch", torch.zeros(0), persistent=False)
+        self.register_buffer("last_rows", torch.zeros(3, 8), persistent=False)
+
+    def forward(self, x: Tensor) -> Tensor:
+        if self.training:
+            self.last_input, self.last_batch = x, x.detach()
+        self.last_rows[1] = x[0]
+        return super().forward(x) * self.scale[:2] + self.shifts["nested"][0] + OFFSET
+
+
+@pytest.mark.slow
+def test_no_export_holds_a_sample(name: str, tmp_path: Path) -> None:
+    module = nn.Sequential(Remembering())
+    module(SAMPLES[10:20])
+    (path,) = exports(name, tmp_path, SAMPLES[:5]).write(module)
+    content = path.read_bytes()
+    if zipfile.is_zipfile(path):  # some members are compressed
+        with zipfile.ZipFile(path) as archive:
+            content += b"".join(map(archive.read, archive.namelist()))
+    assert module[0].bias.detach().numpy().tobytes() in content
+    assert [number for number, row in enumerate(SAMPLES.numpy()) if row.tobytes() in content] == []
+    assert torch.allclose(RUNS[name](path, [SAMPLES[:7]]), module.eval()(SAMPLES[:7]), atol=1e-5)
+    if name != "onnx":
+        loaded = torch.jit.load(path) if name == "torchscript" else torch.export.load(path).module()
+        assert loaded.state_dict()["0.classes"].tolist() == [4, 7]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["onnx"], indirect=True)
+def test_large_weights_lie_beside_their_export(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    x = torch.randn(3, 64)
+    exporter = exports(name, tmp_path, x)
+    large, small = ["m_t_model.onnx", "m_t_model.onnx.data"], ["m_t_model.onnx"]
+    monkeypatch.setattr("torch.onnx._internal.exporter._onnx_program._LARGE_MODEL_THRESHOLD", 10_000)
+    for width, names in [(64, large), (128, large), (2, small)]:  # each export replaces the one before
+        module = nn.Linear(64, width)
+        paths = exporter.write(module)
+        remove_stale_files(tmp_path, paths)
+        assert [path.name for path in paths] == sorted(os.listdir(tmp_path)) == names
+        assert torch.allclose(run_onnx(paths[0], [x]), module(x), atol=1e-5)
 
 
 class Recurrent(nn.Module):
