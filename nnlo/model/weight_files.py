@@ -24,10 +24,10 @@ from nnlo.adapter import KERAS_SUFFIXES, adapter_of
 from nnlo.errors import DataError, describe_error
 from nnlo.io_errors import is_file, raise_if_io_error, retry_io
 from nnlo.logs import LOG
-from nnlo.migrations.keras_names import list_twin_files
+from nnlo.migrations.keras_names import list_twin_files, read_provenance_member
 from nnlo.model.scores.trained_loss import TrainedLoss
 from nnlo.runtime.launcher import launched_rank
-from nnlo.tensors.extra_state import EXTRA_KEY, Decoder
+from nnlo.tensors.extra_state import EXTRA_KEY, Decoder, read_nodes
 from nnlo.tensors.loading.new_buffers import NEW_BUFFERS_KEY, load_with_new_buffers, note_built_buffers
 from nnlo.tensors.module_state import list_tensors, read_state_dict
 from nnlo.tensors.named import (
@@ -45,8 +45,8 @@ from nnlo.torch_compat import COMPILED_MODULE, get_metadata, set_metadata
 
 #: The key of the provenance in the metadata of a file.
 PROVENANCE_KEY = "nnlo.provenance"
-#: The name of the provenance within a .keras file.
-KERAS_PROVENANCE = f"{PROVENANCE_KEY}.json"
+#: The member of a .keras file that has this key.
+KERAS_METADATA = "metadata.json"
 #: The most tensors named in one error.
 _MAX_LISTED = 5
 #: Usual endings of weights files; a file with another ending is read too if its content is of that kind.
@@ -229,7 +229,7 @@ def _read_provenance(path: Path) -> dict[str, Any]:
             return dict(json.loads(file.metadata()[PROVENANCE_KEY]))
     if path.suffix == ".keras":
         with zipfile.ZipFile(path) as archive:
-            return dict(json.loads(archive.read(KERAS_PROVENANCE)))
+            return read_provenance_member(archive) or dict(json.loads(archive.read(KERAS_METADATA))[PROVENANCE_KEY])
     if path.suffix in KERAS_SUFFIXES:
         with h5py.File(path) as file:
             return dict(json.loads(file.attrs[PROVENANCE_KEY]))
@@ -242,7 +242,7 @@ def _restore_extra_state(
     """The entries that are no tensors, unless `state` has them as they were. Raises DataError."""
     restored = {}
     try:
-        for name, node in json.loads(extra.get("json", "{}")).items():
+        for name, node in read_nodes(extra).items():
             if name not in state or name in extra["converted"]:
                 restored[name] = Decoder(extra["tensors"]).decode(node, model_state.get(name))
     except Exception as error:

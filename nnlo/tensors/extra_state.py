@@ -7,6 +7,7 @@ JSON. Classes and functions are never looked up by name: they come from the entr
 from __future__ import annotations
 
 import copy
+import json
 from collections import Counter, OrderedDict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
@@ -25,6 +26,10 @@ from nnlo.tensors.named import DTYPES, named_tensors, view_bytes
 EXTRA_KEY = "nnlo.extra"
 #: Ends the name of a tensor that was on a device, if the encoder marks these.
 DEVICE_MARK = ".device"
+#: The tensor that holds the JSON if that has more than `_MOST_CHARACTERS`.
+_NODES_TENSOR = f"{EXTRA_KEY}.json"
+#: safetensors limits its header to 100 MB, and escaping may double the JSON there.
+_MOST_CHARACTERS = 45_000_000
 _JSON_TYPES = (type(None), bool, int, float, str)
 _COLLECTIONS = {"list": list, "tuple": tuple, "set": set}
 
@@ -36,6 +41,21 @@ def is_plain(value: Any) -> bool:
     if type(value) in (list, tuple, set, torch.Size):
         return all(map(is_plain, value))
     return type(value) in (*_JSON_TYPES, bytes, complex, torch.dtype, torch.device, Tensor, torch.nn.Parameter)
+
+
+def store_nodes(nodes: Mapping[str, Any], tensors: Mapping[str, Tensor]) -> dict[str, Any]:
+    """The metadata of a weights file for an `Encoder`'s nodes and tensors, under the keys "json" and "tensors"."""
+    text = json.dumps(nodes)
+    if len(text) <= _MOST_CHARACTERS:
+        return {"json": text, "tensors": tensors}
+    content = torch.frombuffer(bytearray(text, "ascii"), dtype=torch.uint8)
+    return {"json": "{}", "tensors": {**tensors, _NODES_TENSOR: content}}
+
+
+def read_nodes(metadata: Mapping[str, Any]) -> dict[str, Any]:
+    """The nodes in a result of `store_nodes`; none for empty metadata."""
+    content = metadata.get("tensors", {}).get(_NODES_TENSOR)
+    return dict(json.loads(metadata.get("json", "{}") if content is None else content.numpy().tobytes()))
 
 
 @dataclass

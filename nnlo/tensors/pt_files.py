@@ -95,13 +95,19 @@ def read_with_placeholders(file: Path | BinaryIO, mmap: bool = False) -> Any:
     """`torch.load(weights_only=True)` with placeholders for the classes and functions that torch does not allow."""
     with _without_allowed_objects():
         names = serialization.get_unsafe_globals_in_checkpoint(_rewind(file))
-        substitutes: list[Any] = [(_keep_pickled if name == "pickle.loads" else _Placeholder, name) for name in names]
+        harmless = {"pickle.loads": _keep_pickled, "builtins.bytes": _make_empty_bytes}
+        substitutes: list[Any] = [(harmless.get(name, _Placeholder), name) for name in names]
         with serialization.safe_globals(substitutes):
             return torch.load(_rewind(file), map_location="cpu", weights_only=True, mmap=mmap)
 
 
 def _keep_pickled(content: bytes) -> PickledEntry:
     return PickledEntry(content)
+
+
+def _make_empty_bytes(*arguments: Any) -> bytes:
+    """Stands for `bytes`, which pickle calls only for b""."""
+    return b""
 
 
 def _rewind(file: Path | BinaryIO) -> Path | BinaryIO:

@@ -80,7 +80,7 @@ READERS = {
     "nnlo.manager.resume.load": {"load_checkpoint"},
     "nnlo.manager.resume.take_over": {"follow_earlier_run"},
     "nnlo.manager.setup.agree": {"_agree_on_layout"},  # the layout of the stored weights
-    "nnlo.model.weight_files": {"_read_twin_provenance"},
+    "nnlo.model.weight_files": {"_read_provenance", "_read_twin_provenance"},
     "nnlo.optimize.plan": {"_list_differences"},  # from the stored journal
     "nnlo.resolve.stored_model": {"_find_layout"},
     "nnlo.resume.checkpoint": {"__init__"},

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import codecs
 import io
 import pickle
 import warnings
+from collections import Counter, OrderedDict
 from collections.abc import Mapping
 from contextlib import suppress
 from copy import copy, deepcopy
@@ -26,6 +28,13 @@ class _TypedEncoder(Encoder):
 
     def encode(self, value: Any, parents: tuple[int, ...] = ()) -> Any:
         return [type(value).__name__, super().encode(value, parents)]
+
+
+class _EmptyBytes:
+    """Is pickled as b"" in the way of other bytes. pickle's own way is a call that `weights_only=True` refuses."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return codecs.encode, ("", "latin1")
 
 
 def pickle_needed_entries(module: nn.Module, plain: Mapping[str, Any]) -> dict[str, PickledEntry]:
@@ -56,7 +65,21 @@ def unpickle_entries(state: Mapping[str, Any]) -> Mapping[str, Any]:
                 torch.save(value, file)
                 read_with_placeholders(file)
                 result[name] = value
+        else:
+            result[name] = _replace_empty_bytes(entry)
     return cast(Mapping[str, Any], result)
+
+
+def _replace_empty_bytes(value: Any) -> Any:
+    """A plain value with an `_EmptyBytes` for each b"" in it."""
+    if type(value) in (dict, OrderedDict, Counter):
+        replaced = type(value)(dict(map(_replace_empty_bytes, value.items())))
+        if type(value) is OrderedDict:
+            vars(replaced).update(vars(value))  # a nested state_dict has its versions there
+        return replaced
+    if type(value) in (list, tuple, set):
+        return type(value)(map(_replace_empty_bytes, value))
+    return _EmptyBytes() if type(value) is bytes and not value else value
 
 
 def _load_into_copy(module: nn.Module, entries: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -29,10 +29,10 @@ from nnlo.combinations import WHOLE_WEIGHTS, refuse
 from nnlo.errors import describe_error
 from nnlo.io_errors import find_io_error
 from nnlo.logs import LOG, warn_once
-from nnlo.model.weight_files import KERAS_PROVENANCE, PROVENANCE_KEY, unwrap_model
+from nnlo.model.weight_files import KERAS_METADATA, PROVENANCE_KEY, unwrap_model
 from nnlo.storage.io.atomic import atomic_write, is_disk_full, merge_write_errors, try_side_by_side, try_write
 from nnlo.storage.io.pickled_entries import pickle_needed_entries, unpickle_entries
-from nnlo.tensors.extra_state import EXTRA_KEY, Decoder, Encoder, is_plain
+from nnlo.tensors.extra_state import EXTRA_KEY, Decoder, Encoder, is_plain, store_nodes
 from nnlo.tensors.loading.new_buffers import NEW_BUFFERS_KEY, list_new_buffers
 from nnlo.tensors.module_state import read_state_dict
 from nnlo.tensors.named import (
@@ -211,13 +211,16 @@ def write_keras(path: Path, module: nn.Module) -> bool:
 
 
 def add_provenance(path: Path, provenance: str) -> None:
-    """Put a provenance, as JSON, into a file of Keras: as a member of an archive, or as an attribute of an HDF5 file.
+    """Put a provenance, as JSON, into a file of Keras: into the metadata of an archive, or an HDF5 file's attributes.
 
-    Keras ignores both.
+    Keras ignores both. It would take a further member of the archive for assets, and unpack everything to load it.
     """
     if path.suffix == ".keras":
         with zipfile.ZipFile(path, "a") as archive:
-            archive.writestr(zipfile.ZipInfo(KERAS_PROVENANCE), provenance)
+            metadata = json.loads(archive.read(KERAS_METADATA)) | {PROVENANCE_KEY: json.loads(provenance)}
+            # zipfile cannot replace a member. Dropping the old one from the index spares a copy of the weights.
+            archive.filelist.remove(archive.NameToInfo.pop(KERAS_METADATA))
+            archive.writestr(zipfile.ZipInfo(KERAS_METADATA), json.dumps(metadata))
     else:
         with h5py.File(path, "r+") as file:
             file.attrs[PROVENANCE_KEY] = provenance
@@ -301,7 +304,7 @@ def _encode_extra_state(state: dict[str, Any]) -> dict[str, Any]:
             f"not all files of weights can hold the {kind} in the model's state_dict, so a model that loads them keeps "
             "its own: to save it, convert it to dense tensors, arrays or plain values"
         )
-    return {"json": json.dumps(nodes), "tensors": encoder.tensors, "converted": converted} if nodes else {}
+    return store_nodes(nodes, encoder.tensors) | {"converted": converted} if nodes else {}
 
 
 def _can_borrow(value: Tensor) -> bool:

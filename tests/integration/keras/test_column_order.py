@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import zipfile
 from pathlib import Path
@@ -15,7 +16,7 @@ import nnlo
 from nnlo.drivers import TrainingDriver
 from nnlo.keras.backend import import_keras
 from nnlo.logs import WARNED_ONCE
-from nnlo.model.weight_files import KERAS_PROVENANCE
+from nnlo.model.weight_files import PROVENANCE_KEY, read_provenance
 from tests.support.hdf5 import copy_file, write
 
 pytestmark = pytest.mark.slow
@@ -74,10 +75,35 @@ def compute_with_keras(path, x=X):
 def drop_provenance(path):
     """Make it the file of a release before 0.11.0."""
     with zipfile.ZipFile(path) as archive:
-        members = {name: archive.read(name) for name in archive.namelist() if name != KERAS_PROVENANCE}
+        members = {name: archive.read(name) for name in archive.namelist()}
+    metadata = json.loads(members["metadata.json"])
+    metadata.pop(PROVENANCE_KEY, None)
+    members["metadata.json"] = json.dumps(metadata)
     with zipfile.ZipFile(path, "w") as archive:
         for name, content in members.items():
             archive.writestr(name, content)
+
+
+def test_keras_loads_the_file_without_unpacking_it(monkeypatch):
+    train()
+    expected = predict("--model net_t_model.keras", "pt,eta,phi")
+    monkeypatch.delattr(zipfile.ZipFile, "extractall")
+    monkeypatch.delattr(zipfile.ZipFile, "extract")
+    assert expected == compute_with_keras("net_t_model.keras")
+    with zipfile.ZipFile("net_t_model.keras") as archive:
+        assert archive.testzip() is None
+        assert sorted(archive.namelist()) == ["config.json", "metadata.json", "model.weights.h5"]
+        assert json.loads(archive.read("metadata.json"))["keras_version"] == import_keras().__version__
+
+
+def test_the_provenance_is_read_from_the_member_of_release_0_14():
+    train()
+    path = Path("net_t_model.keras")
+    provenance = read_provenance(path)
+    drop_provenance(path)
+    with zipfile.ZipFile(path, "a") as archive:
+        archive.writestr("nnlo.provenance.json", json.dumps(provenance))
+    assert "names" in provenance and read_provenance(path) == provenance
 
 
 def test_all_files_of_a_run_give_the_same_predictions():

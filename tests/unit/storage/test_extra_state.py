@@ -15,7 +15,10 @@ from sklearn.preprocessing import StandardScaler
 
 from nnlo.errors import DataError
 from nnlo.model.weight_files import load_weights
+from nnlo.storage.checkpoint.serialize import deserialize, serialize
+from nnlo.storage.io.packed_state import pack_state, unpack_state
 from nnlo.storage.io.weights import WeightFiles, copy_state_dict, write_weights
+from nnlo.tensors.module_state import encode_extra, read_extra, write_encoded_extra
 from nnlo.tensors.pt_files import PickledEntry
 
 Unit = Enum("Unit", "EV HARTREE")
@@ -83,6 +86,39 @@ def test_the_allow_list_for_plain_torch_is_enough(files, saved):
     arrays = [np.ndarray, np.dtype, np.dtypes.Float64DType, np.ones(1).__reduce__()[0]]
     with torch.serialization.safe_globals([Settings, Unit, Range, getattr, *arrays]):
         assert repr(torch.load(files.pt, weights_only=True)["_extra_state"]) == repr(saved)
+
+
+def list_restored(files, saved):
+    """The extra state that comes back from both files, from plain torch, and from a checkpoint's two forms of it."""
+    write_weights(files, Model(saved))
+    models = [Model(None) for _ in range(5)]
+    load_weights(models[0], files.safetensors)
+    load_weights(models[1], files.pt)
+    models[2].load_state_dict(torch.load(files.pt, weights_only=True))
+    trees = [encode_extra(read_extra(Model(saved))), pack_state(copy_state_dict(Model(saved)))]
+    encoded, packed = deserialize(serialize(trees), "checkpoint")
+    write_encoded_extra(models[3], encoded)
+    models[4].load_state_dict(unpack_state(packed, is_trusted=False))
+    return [model.extra for model in models]
+
+
+@pytest.mark.parametrize("saved", [{b"": [b"", (b"",), {b""}], "seen": Counter([b""])}, b""])
+def test_empty_bytes_are_restored(files, saved):
+    assert list_restored(files, saved) == [saved] * 5
+
+
+def test_nnlo_reads_the_empty_bytes_of_release_0_14(files):
+    torch.save(copy_state_dict(Model(b"")), files.pt)
+    model = Model(None)
+    load_weights(model, files.pt)
+    assert model.extra == b""
+
+
+def test_large_extra_state_stays_out_of_the_header(files, monkeypatch):
+    monkeypatch.setattr("nnlo.tensors.extra_state._MOST_CHARACTERS", 1000)
+    saved = {"index": bytes(range(256)) * 10, "text": "å" * 2000, "ids": list(range(2000))}
+    assert list_restored(files, saved) == [saved] * 5
+    assert int.from_bytes(files.safetensors.read_bytes()[:8], "little") < 1000
 
 
 def test_nnlo_reads_beside_an_incomplete_allow_list(files):
