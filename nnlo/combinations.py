@@ -77,6 +77,7 @@ DISTRIBUTED_SHARES = "automatic batch shares for a model in DDP or FSDP2"
 
 # What a custom loop may do. It is refused at the call, by `refuse`.
 FIT_OPTION = "an option of fit for the data, the loss or the optimizer"
+BEST_WEIGHTS = "best weights that rank 0 cannot copy"
 LOOP_ACCUMULATION = "sync_every in allreduce"
 IDLE_RANK = "master_trains=False without a parameter server"
 VIRTUAL_LOOP = "nnlo.init() on the virtual clock"
@@ -430,6 +431,9 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
     ),
     "A custom training loop": (
         Rule(FIT_OPTION, "nnlo.init() has no option {option}: {fix}"),
+        Rule(BEST_WEIGHTS,
+             "the run cannot end with its best weights, since {fault}: give nnlo.init() restore_best_weights=False, "
+             "and call run.save() when the model improves"),
         Rule(LOOP_ACCUMULATION, "sync_every: in a loop, give micro_batch for run.accumulate(), or use run.no_sync()"),
         Rule(IDLE_RANK, "master_trains=False: in this mode, a custom loop runs on every rank: drop it"),
         Rule(VIRTUAL_LOOP, "comm: a custom loop needs a process for each worker: use mpirun, or nnlo.fit"),

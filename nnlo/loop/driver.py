@@ -42,6 +42,7 @@ from nnlo.runtime.status import COMPLETE
 from nnlo.tensors.sharded import has_shards
 from nnlo.topology import Topology
 from nnlo.torch_compat import outside_compiler
+from nnlo.training.best_weights import restore_best
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.history import History
 from nnlo.training.seeds import JobSeeds
@@ -353,16 +354,33 @@ class RoleDriver:
         except Finished as finished:
             if transport.rank == 0:
                 LOG.warning("nothing is trained: %s", spell_as_keywords(str(finished), training_options()))
+            await self._restore_finished_best(transport)
             await self._write_sharded_weights(transport)
             return
         self._objects.distributed.reshard()
-        if not transport.is_one_process:
-            await broadcast_model(transport, module, is_trained=True)
+        await self._share_weights(transport, are_best=result is not None and "best_weights" in result.history)
         self.last_checks.close()
         await session.add_late_warnings(transport, result)
         self.history = (await all_gather_tensors(transport, result and result.history))[0]
         if self.history is not None and self.history["outcome"] in COMPLETE:
             await self._write_sharded_weights(transport)
+
+    async def _restore_finished_best(self, transport: Transport) -> None:
+        """Replace the last weights, which a finished run's checkpoint has given the scripts, with any best weights."""
+        objects = self._objects
+        best = None if transport.rank else self.roles.finished_best
+        if (await all_gather_object(transport, bool(best)))[0]:
+            restore = partial(restore_best, best or {}, objects.module, {}, untrained=objects.kept_with_best)
+            await run_on_all(transport, restore if best else lambda: None)
+            await self._share_weights(transport, are_best=True)
+
+    async def _share_weights(self, transport: Transport, are_best: bool) -> None:
+        """Give all ranks the final weights of rank 0, whose `are_best` counts."""
+        if transport.is_one_process:
+            return
+        await broadcast_model(transport, self._objects.module, is_trained=True, is_loaded=are_best)
+        if untrained := self._objects.kept_with_best:
+            await broadcast_model(transport, untrained, is_trained=True, is_loaded=are_best)
 
     async def _write_sharded_weights(self, transport: Transport) -> None:
         """Write the final weights of a sharded model to `output`. All ranks call this, since shards are gathered."""

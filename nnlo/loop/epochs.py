@@ -9,7 +9,7 @@ from weakref import WeakSet
 
 import numpy as np
 
-from nnlo.combinations import ENDED, RANGE_RESUME, refuse
+from nnlo.combinations import BEST_WEIGHTS, ENDED, RANGE_RESUME, refuse
 from nnlo.errors import OptionsError
 from nnlo.loop.data.iterators import LoaderIterator
 from nnlo.loop.data.source import LoaderSource
@@ -156,6 +156,7 @@ class CountedLoop(EpochPolicy):
             if progress.phases == self._state.phase:  # else the checkpoint is from a later phase
                 for number in self._iterate():
                     yield number
+                    self._check_validated_weights()
                     self._start_if_postponed()
             progress.driver.repeat_swallowed_error()
             self.is_open = False
@@ -172,6 +173,18 @@ class CountedLoop(EpochPolicy):
             progress.rendezvous.step = None
             self._state.generators.release(STEPS)
             progress.phases += 1
+
+    def _check_validated_weights(self) -> None:
+        """Refuse a validation that training has followed: the best weights are copied only after the loop's body."""
+        progress = self._progress
+        if self._state.objects.kept_with_best is not None and progress.validated_after not in (
+            None,
+            progress.micro_steps,
+        ):
+            refuse(
+                BEST_WEIGHTS, fault=f"the body of {self.call} trains on after its validation, which has to come last"
+            )
+        progress.validated_after = None
 
     def _begin_phase(self) -> None:
         progress = self._progress

@@ -10,9 +10,10 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
+from torch import nn
 from torch.utils.data import DataLoader
 
-from nnlo.combinations import NO_MODEL, refuse
+from nnlo.combinations import BEST_WEIGHTS, NO_MODEL, refuse
 from nnlo.comm.base import World
 from nnlo.data.datasets.lengths import find_length
 from nnlo.data.datasets.wrappers import DatasetData
@@ -22,7 +23,7 @@ from nnlo.loop.data.reading import is_plain
 from nnlo.loop.data.source import LoaderSource
 from nnlo.loop.optimizers import OptimizerLink
 from nnlo.loop.options import describe_optimizer
-from nnlo.loop.roles.setup import Length
+from nnlo.loop.roles.setup import Length, LoopRoles
 from nnlo.loop.stepping.base import Stepping
 from nnlo.manager import MPIManager
 from nnlo.model import user_code
@@ -31,6 +32,7 @@ from nnlo.resolve.training import ResolvedConfig, build_manager, training_option
 from nnlo.storage.checkpoint.serialize import SerializedTree
 from nnlo.storage.checkpoint.shards import split_shards
 from nnlo.tensors.sharded import has_shards
+from nnlo.training.best_weights import BestWeightsRestorer
 from nnlo.training.seeds import JobSeeds
 
 
@@ -92,7 +94,6 @@ def build_loop_manager(
     roles = stepping.roles(stepping.handover, state, optimizers, length, data is not None, "log_every" in options)
     options = options | describe_optimizer(options["mode"], optimizers.first, objects.module)
     options |= {"epochs": length.epochs, "scale": "off"}  # the learning rate is the script's own
-    options["restore_best_weights"] = False  # and so are the weights with which it goes on after the loop
     # The batch size is only for the history. As an option, it would apply to the placeholder loader below.
     roles.batch_size = options.pop("batch", first.batch_size if first else 0)
     model = trained[0] if trained else objects.module
@@ -108,7 +109,22 @@ def build_loop_manager(
     manager.job = replace(manager.job, kind=roles, metrics=(), seeds=seeds)
     if data is not None:  # the same object as `val_data` means that there are no validation data
         manager.job = replace(manager.job, data=data, val_data=data)
+    for callback in manager.callbacks:
+        if isinstance(callback, BestWeightsRestorer):
+            callback.untrained = objects.kept_with_best = _find_untrained_models(roles, world)
     return manager
+
+
+def _find_untrained_models(roles: LoopRoles, world: World) -> nn.ModuleList:
+    """Return the models to keep with the best weights. Raise OptionsError if rank 0 cannot see the scored weights."""
+    models = nn.ModuleList(module for module in roles.state.objects.first_modules if list(module.parameters()))
+    if roles.has_shards:
+        refuse(BEST_WEIGHTS, fault="the model is sharded")
+    if roles.sends_settings and roles.length.steps is not None:
+        refuse(BEST_WEIGHTS, fault="within run.steps(), the server's weights are ahead of the validated weights")
+    if models and not world.hosts_coordinator:
+        refuse(BEST_WEIGHTS, fault="the server does not follow a prepared model that no optimizer trains")
+    return models
 
 
 def _describe_data(first: LoaderSource, seed: int) -> DatasetData | None:

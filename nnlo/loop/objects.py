@@ -14,7 +14,7 @@ from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
-from nnlo.combinations import OTHER_GROUPS, OTHER_OBJECTS, PLAIN_TENSOR, refuse
+from nnlo.combinations import BEST_WEIGHTS, OTHER_GROUPS, OTHER_OBJECTS, PLAIN_TENSOR, refuse
 from nnlo.loop.distributed.models import DistributedModels
 from nnlo.loop.optimizer_state import OptimizerState
 from nnlo.migrations.compiled_names import rename_late_modules
@@ -65,6 +65,7 @@ class LoopObjects:
         scheduler_starts: For each of `first_others`, what `note_schedulers` has kept; None if it is no scheduler.
         distributed: The submodules that use DDP or FSDP.
         restored_checks: Run once by `end_restoring`, when the script has had time to repeat its changes of `module`.
+        kept_with_best: The untrained models that get their best weights too; None if the run keeps no best weights.
         is_internal: Whether nnlo itself, and not the script, is saving or loading a state.
     """
 
@@ -79,6 +80,7 @@ class LoopObjects:
         self.parts: list[Any] = []
         self.lazy_tensors: list[Any] = []
         self.distributed = DistributedModels()
+        self.kept_with_best: nn.ModuleList | None = None
         self.is_internal = False
         self.restored_checks = ExitStack()
         self.initial_settings: dict[str, str] = {}
@@ -106,6 +108,7 @@ class LoopObjects:
         self._released_optimizers.update(self.optimizers)
         self._modules = []
         self.module = nn.Module()
+        self.kept_with_best = None
         self.optimizers.clear()
         self.others.clear()
         self.parts.clear()
@@ -127,6 +130,8 @@ class LoopObjects:
     def add(self, item: Any, moment: str) -> None:
         """Register a prepared object. `moment`, such as "epoch 3", matches it with its saved state after a resume."""
         if isinstance(item, nn.Module):
+            if self.kept_with_best is not None and {*item.parameters()} - {*nn.ModuleList(self.modules).parameters()}:
+                refuse(BEST_WEIGHTS, fault="a model is prepared after the training has begun")
             self._modules.append(item)
             self.lazy_tensors += filter(is_lazy, named_tensors(item).values())
             if has_shards(item):

@@ -36,6 +36,7 @@ _TAKEN = {
     *("device", "max_gpus", "master_gpu", "deterministic", "n_servers", "master_trains", "collective_backend"),
     *("wait", "transport", "on_worker_loss", "stall_timeout", "min_workers", "split_batches", "batch_shares"),
     *("sync_batchnorm", "collate_whole", "micro_batch", "fixed_micro_batches", "min_delta"),
+    "restore_best_weights",
 } - {"dry_run", "snapshots_per_epoch", "log_lr"}
 
 _OF_OPTIMIZER = ("worker_optimizer", "worker_optimizer_params", "elastic_lr", "elastic_momentum", "gem_lr")
@@ -47,7 +48,6 @@ _INSTEAD = {
     **dict.fromkeys(("loss", "metrics"), "compute it in your loop, and call run.log()"),
     **dict.fromkeys(("output_kind", "class_axis"), "compute your metrics in your loop, and call run.log()"),
     "gather_loss": "write output, y = nnlo.gather((model(x), y)) in your loop",
-    "restore_best_weights": "call run.save() when the model improves, and run.load() after the loop",
     "batch": "give your DataLoader a batch_size",
     "drop_last": "give it to your DataLoader",
     "cycle_data": "count steps with run.steps(), and begin your loader again when it ends",

@@ -148,6 +148,7 @@ class Progress:
         on_start: Called once the training is set up, with its length.
         at_finish: Clean-ups that run when the script or an error ends the training.
         micro_steps: The number of batches that the script has trained on in this epoch.
+        validated_after: The value of `micro_steps` at the latest `val_` log in the loop's body; None without one.
         ended_passes: The number of passes over the main training loader that have ended in this epoch.
         restoring: After a resume, closing this stack loads the checkpoint again; see `reload`.
         trained_sums: A checksum of the weights when the script left its loop; None while it trains.
@@ -183,6 +184,7 @@ class Progress:
         self.driver.at_close.callback(self._break_cycles, self.policy)
         self.at_finish = self.driver.at_close.enter_context(ExitStack())
         self.micro_steps = 0
+        self.validated_after: int | None = None
         self.ended_passes = 0
         self.restoring: ExitStack | None = None
         self.trained_sums: list[list[float]] | None = None
@@ -480,6 +482,7 @@ class Progress:
             state.iterators.end_epoch()
         self.ended_passes = 0
         self.micro_steps = 0
+        self.validated_after = None
         self.pass_end = None
         state.passes.end_epoch()
 

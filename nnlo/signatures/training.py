@@ -223,6 +223,7 @@ class InitKeywords(TypedDict, total=False):
     rounds: Integer
     early_stopping: Text
     min_delta: Number
+    restore_best_weights: Switch
     target_metric: Text
     max_bad_updates: Integer
     seed: Integer

@@ -35,10 +35,12 @@ class BestWeightsRestorer(ScoreKeeper):
 
     Attributes:
         targets: Weights that reach one of these targets count as the best.
+        untrained: A custom loop's models that no optimizer trains, such as a moving average. They are kept too.
     """
 
     may_stop = False
     targets: Sequence[TargetMetric] = ()
+    untrained: nn.ModuleList | None = None
 
     def __init__(self, metric: str, mode: str | None, rule: EarlyStopping | None = None) -> None:
         self.metric = metric
@@ -71,6 +73,8 @@ class BestWeightsRestorer(ScoreKeeper):
         slots = (*layout.parameters, *layout.buffers, *layout.counters, *layout.mutated)
         self._changing = {saved_name(slot.name) for slot in slots}
         self._names = {*self._changing, *(saved_name(name) for name, _ in model.named_buffers())}
+        if self.manager.job.kind.is_loop:  # a script may change or unfreeze any parameter
+            self._names = {*self._names, *list_tensors(model)}
 
     def on_train_begin(self, logs: Logs) -> None:
         self._state = {}
@@ -118,7 +122,7 @@ class BestWeightsRestorer(ScoreKeeper):
         self._is_latest_best = False
 
     def _keep_if_best(self, logs: Logs) -> None:
-        value = logs[self._monitor.name]
+        value = logs.get(self._monitor.name, math.nan)  # a custom loop may end before it has logged the metric
         best_value = self._state["best"]["value"] if self._state else math.nan
         margin = self._min_delta if self._monitor.mode == "min" else -self._min_delta
         has_target = any(rule.is_reached(logs.get(rule.metric, math.nan)) for rule in self.targets)
@@ -127,10 +131,9 @@ class BestWeightsRestorer(ScoreKeeper):
             return
         model = self.manager.model
         names = {*self._names, *list_persistent_buffers(model)}  # training may have created some
-        tensors = {name: tensor for name, tensor in list_tensors(model).items() if name in names}
-        weights: dict[str, Any] = {"tensors": tensors, "extra": encode_extra(read_extra(model))}
-        if entries := describe_entries(model):
-            weights[ENTRIES_KEY] = entries
+        weights = _read_weights(model, names)
+        if self.untrained:
+            weights["untrained"] = _read_weights(self.untrained, list_tensors(self.untrained))
         best = {"metric": self._monitor.name, "value": value, "epoch": logs["epoch"], "samples": logs["samples"]}
         self._state = {"best": best, "mode": self._monitor.mode}  # which frees the earlier copy first
         self._state |= map_tensors(weights, lambda tensor: tensor.to("cpu", copy=True))
@@ -138,7 +141,7 @@ class BestWeightsRestorer(ScoreKeeper):
     def restore(self, model: nn.Module, history: History) -> None:
         """Give the model the best weights, and name them in the history."""
         if self._state:
-            restore_best(self._state, model, history, self._changing)
+            restore_best(self._state, model, history, self._changing, self.untrained)
         else:
             LOG.warning("%s: %s has had no finite value, so the last weights stay", FLAG, self._monitor.name)
 
@@ -152,8 +155,29 @@ def find_saved_best(callbacks: Sequence[tuple[str, Any]]) -> dict[str, Any]:
     return next((state for state in states if state.keys() >= {"best", "mode", "tensors", "extra"}), {})
 
 
-def restore_best(state: Mapping[str, Any], model: nn.Module, history: History, kept: Collection[str] = ()) -> None:
+def restore_best(
+    state: Mapping[str, Any],
+    model: nn.Module,
+    history: History,
+    kept: Collection[str] = (),
+    untrained: nn.ModuleList | None = None,
+) -> None:
     """Load a state of `BestWeightsRestorer`. `kept` names further buffers that load hooks must not change."""
+    _write_weights(state, model, kept)
+    if untrained and "untrained" in state:
+        _write_weights(state["untrained"], untrained, ())
+    history["best_weights"] = state["best"]
+
+
+def _read_weights(model: nn.Module, names: Collection[str]) -> dict[str, Any]:
+    tensors = {name: tensor for name, tensor in list_tensors(model).items() if name in names}
+    weights: dict[str, Any] = {"tensors": tensors, "extra": encode_extra(read_extra(model))}
+    if entries := describe_entries(model):
+        weights[ENTRIES_KEY] = entries
+    return weights
+
+
+def _write_weights(state: Mapping[str, Any], model: nn.Module, kept: Collection[str]) -> None:
     write_encoded_extra(model, state["extra"])
     own = list_tensors(model)
     saved = state["tensors"]
@@ -164,4 +188,3 @@ def restore_best(state: Mapping[str, Any], model: nn.Module, history: History, k
         )
     write_changed_tensors(model, saved)
     run_load_hooks(model, state.get(ENTRIES_KEY), kept)
-    history["best_weights"] = state["best"]

@@ -260,7 +260,7 @@ def body_evaluation_and_early_stopping(comm, mode):
         assert len(losses) == 3
         means = [entry["number"] for entry in history["epochs"]]
         assert mode in ("downpour", "easgd") or means == pytest.approx([22.5] * 3)  # their epochs overlap
-        assert loops.classify(model, loops.dataset(23)[:]).item() == pytest.approx(losses[-1], abs=1e-5)
+        assert loops.classify(model, loops.dataset(23)[:]).item() == pytest.approx(losses[1], abs=1e-5)
 
 
 @pytest.mark.sampled(2)

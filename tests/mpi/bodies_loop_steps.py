@@ -56,7 +56,7 @@ def draw_batch():
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("everyone", [True, False])
 def body_each_validation_of_steps_counts_for_early_stopping(comm, mode, everyone):
-    with running(comm, mode=mode, early_stopping="val_loss,<,1") as run:
+    with running(comm, mode=mode, early_stopping="val_loss,<,1", restore_best_weights=mode != "downpour") as run:
         model, optimizer = prepare(run)
         for step in run.steps(2000):
             take_step(run, model, optimizer, draw_batch())

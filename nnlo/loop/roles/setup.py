@@ -62,6 +62,7 @@ from nnlo.tensors.flat import StateChanges, is_all_finite
 from nnlo.tensors.named import is_persistent
 from nnlo.tensors.ownership import ModelTurn
 from nnlo.text.formatting import pluralize
+from nnlo.training.best_weights import find_saved_best
 from nnlo.training.job import Job
 from nnlo.training.kind import Groups, TrainingKind
 from nnlo.training.seeds import JobSeeds
@@ -118,6 +119,7 @@ class LoopRoles(TrainingKind):
     Attributes:
         sends_settings: Whether the sums of an update end with the optimizer's settings.
         finished_reason: On rank 0, why the checkpoint leaves nothing to train; None if something is left.
+        finished_best: On rank 0, the best weights in the checkpoint of such a finished run, if it has any.
         seeds: The seeds of the run, from the set-up on.
         batches: The number of batches in a pass over the first loader; 0 if it is not known.
         epoch_steps: How many of these batches, or slices of them, a worker gets.
@@ -146,6 +148,7 @@ class LoopRoles(TrainingKind):
     monitored: list[str] = field(init=False, default_factory=LoggedNames)
     seeds: JobSeeds = field(init=False)
     finished_reason: str | None = None
+    finished_best: dict[str, Any] | None = None
     restored: SavedScript | None = None
     follower: Follower | None = None
     claims: Claims | None = None
@@ -318,6 +321,8 @@ class LoopRoles(TrainingKind):
             transport, lambda: restored and ScriptStates(restored, job.topology.workers, self.batches, epoch_steps)
         )
         if states and announcer:
+            if self.finished_reason:
+                self.finished_best = find_saved_best(states.for_roles.record.callbacks)
             for number, channel in enumerate(announcer.channels.values(), 1):
                 saved = states.read(number, is_finished=self.finished_reason is not None)
                 if number == 1 and transport.shares_process:  # which needs no copy
@@ -357,6 +362,7 @@ class LoopRoles(TrainingKind):
 
     def release(self) -> None:
         """Drop the references to the roles after they have ended, so that their memory is freed."""
+        self.finished_best = None
         self.follower = None
         self.claims = None
         self.allreduce = None
