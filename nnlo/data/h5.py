@@ -154,7 +154,7 @@ class H5Data(Data):
         if self.__weights_specs:
             self.has_sample_weights = True
         self.__renamed_datasets: dict[str, str] = {}  # the validation set's names, by those of the training set
-        self.__chunk_rows_by_file: dict[str, int] = {}  # of the files that this copy has described
+        self.__chunk_rows_by_file: Mapping[str, int] = {}
         self.__labels_in_memory: Mapping[str, Arrays] = {}
         self.__open_files = OpenFiles()
 
@@ -277,6 +277,11 @@ class H5Data(Data):
         """True only if a subclass overrides `load_data`, since all samples must then come from that method."""
         return type(self).load_data is not H5Data.load_data
 
+    @property
+    def reads_stored_rows(self) -> bool:
+        """Whether the samples are just the rows of the named datasets, with no subclass that chooses others."""
+        return not (self.makes_batches or self.whole_files) and type(self).read_rows is H5Data.read_rows
+
     def load_data(self, file: str) -> tuple[Arrays, Arrays]:
         """All samples that the file holds now, as (x, y)."""
         if self.schema is None:
@@ -312,8 +317,7 @@ class H5Data(Data):
         with self.__open_files.use_layout(file, self.schema) as handle:
             try:
                 selections = self.__select_stored(file, handle)
-                layout = describe_layout(handle, selections)
-                self.__chunk_rows_by_file[file] = _find_largest(selections).chunk_rows
+                layout = replace(describe_layout(handle, selections), chunk_rows=_find_largest(selections).chunk_rows)
                 if len(selections) == 1:
                     contents = describe_contents(file, handle, self.__labels_spec)
                     layout.missing_labels.extend([self.labels_name, contents, self.__labels_spec.name_flag])
@@ -328,6 +332,10 @@ class H5Data(Data):
             return self.__chunk_rows_by_file[file]
         with self.__open_files.use_layout(file, self.schema) as handle:
             return _find_largest(self.__select_stored(file, handle)).chunk_rows
+
+    def keep_chunk_rows(self, rows: Mapping[str, int]) -> None:
+        """Have `chunk_rows` of this copy answer for these files without opening them."""
+        self.__chunk_rows_by_file = rows
 
     @_retried
     def suggest_chunks(self, file: str, most_rows: int) -> str:

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cached_property
+from typing import Any
 
 import numpy as np
 
 from nnlo.data.arrays.named_inputs import require_same_keys
 from nnlo.data.arrays.names import DataNames
-from nnlo.data.stamps import FileStamps
+from nnlo.data.stamps import FileStamps, Stamp
 from nnlo.errors import DataError
 
 #: One array in the form of a sample, such as "float (28, 28)": its type and its shape.
@@ -38,6 +39,8 @@ class FileLayout:
         missing_labels: If the file has no labels: their name, what the file has instead, and the flag to name others.
         names: The names of the columns and dimensions of the features and the labels.
         input_keys: The keys of the inputs, if `load_data` returns them as a dict.
+        chunk_rows: The rows of a chunk of its largest dataset; 0 if that is unknown.
+        is_self_contained: Whether it is known to store all its values itself, without virtual datasets or links.
     """
 
     datasets: str = ""
@@ -52,6 +55,37 @@ class FileLayout:
     names: DataNames = field(default_factory=dict)
     input_keys: list[str] = field(default_factory=list)
     unwritten_end: str = ""
+    chunk_rows: int = 0
+    is_self_contained: bool = False
+
+
+@dataclass(frozen=True)
+class FileSummary:
+    """What the inspection of one file has found.
+
+    Attributes:
+        samples: The number of samples.
+        form: The types and shapes of one sample.
+        layout: What else the file says about its samples.
+        fault: Why the file cannot be used; empty if it can.
+        absent: For a missing dataset or column, what `common_missing_error` needs.
+        content: The digest by which a later training recognizes the file; None if it has none, "" if none was taken.
+        labels: All its labels, if they are small and were asked for.
+        real_path: Its real path on this host.
+        identity: What all its names and links on this host have in common.
+        stamps: The state that the file and its sources had on this host.
+    """
+
+    samples: int = 0
+    form: str = ""
+    layout: FileLayout = field(default_factory=FileLayout)
+    fault: str = ""
+    absent: Sequence[str] = ()
+    content: str | None = ""
+    labels: Any = None
+    real_path: str = ""
+    identity: Hashable = None
+    stamps: Mapping[str, Stamp] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -67,6 +101,7 @@ class Schema:
         stamps: The state of each file when it was inspected.
         names: The names of columns and dimensions in the first file that has any.
         named_file: The file that `names` are from.
+        contents: The `FileSummary.content` of each file of which it was taken.
     """
 
     file: str
@@ -77,6 +112,7 @@ class Schema:
     stamps: FileStamps = field(default_factory=FileStamps, compare=False, repr=False)
     names: DataNames = field(default_factory=dict)
     named_file: str = ""
+    contents: dict[str, str | None] = field(default_factory=dict, compare=False, repr=False)
 
     @cached_property
     def types(self) -> list[np.dtype[np.generic]]:

@@ -60,7 +60,11 @@ class FileStamps:
 
 def read_stamp(path: str) -> Stamp:
     """Look up a file. Raises FileSystemError."""
-    status = stat_file(path)  # a user's class may read something other than a file
+    return make_stamp(stat_file(path))
+
+
+def make_stamp(status: os.stat_result | None) -> Stamp:
+    """The stamp for a result of `stat_file`. A user's class may read something other than a file."""
     return None if status is None else [status.st_size, status.st_mtime_ns]
 
 
@@ -90,3 +94,8 @@ def stamp_files(file_lists: Sequence[Sequence[str]], origin: Path) -> DataStamp:
                 is_complete = False
             digest.update(ascii((number, state)).encode())
     return DataStamp(digest.hexdigest(), is_complete)
+
+
+def find_inode(status: os.stat_result | None) -> tuple[int, int] | None:
+    """What all names and links of a file have in common, given a result of `stat_file`."""
+    return None if status is None else (status.st_dev, status.st_ino)

@@ -26,9 +26,9 @@ from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.loader import Batch, as_batch
 from nnlo.data.partition import labels_to_classes, parse_classes
 from nnlo.data.plan import ProbeBatch
-from nnlo.data.schema import Schema
+from nnlo.data.schema import FileSummary, Schema
 from nnlo.errors import DataError, OptionsError
-from nnlo.manager.data_probe import SAMPLE_ROWS, FileSummary, inspect_files
+from nnlo.manager.data_probe import SAMPLE_ROWS, inspect_files
 from nnlo.manager.data_setup import copy_for_worker, plan_training_data
 from nnlo.manager.setup.own_model import borrow_model
 from nnlo.manager.setup.probe import adapt_to_facts, probe_training

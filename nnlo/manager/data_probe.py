@@ -5,12 +5,14 @@ Each rank inspects its share of the files. The results are shared, so each fault
 
 from __future__ import annotations
 
+import copy
 import os
 import socket
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import asdict, dataclass, field, replace
 from functools import partial
+from itertools import chain
 from typing import Any, TypeVar
 
 import numpy as np
@@ -34,12 +36,13 @@ from nnlo.data.hdf5.unwritten import UNWRITTEN_FIX
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import Batch, adopt_batch, join_sides, take_samples
 from nnlo.data.plan import ProbeBatch
-from nnlo.data.schema import FileLayout, Schema
-from nnlo.errors import DataError, FileSystemError, OptionsError
+from nnlo.data.schema import FileLayout, FileSummary, Schema
+from nnlo.errors import DataError, FileSystemError, NnloError, OptionsError
 from nnlo.io_errors import report_io_error, suppress_bad_file, suppress_unless_io_error
 from nnlo.logs import LOG
+from nnlo.manager.evaluation.split_files import digest_file
 from nnlo.manager.order.file_lookup import look_up_files
-from nnlo.manager.order.separate_files import refuse_repeats
+from nnlo.manager.order.separate_files import list_compared_files, refuse_repeats
 from nnlo.manager.setup.file_consistency import check_same_files
 from nnlo.manager.sharing import all_gather_tensors
 from nnlo.model import user_code
@@ -58,27 +61,36 @@ _REREADS = 8
 #: The labels of a list with more files than this are read during the inspection, up to these bytes in all.
 _FEW_FILES = 16
 _KEPT_LABEL_BYTES = 32 << 20
+#: So few files are not inspected ahead: rank 0 opens them to look for virtual datasets and links.
+_FILES_OF_RANK_ZERO = 3
 
 
-@dataclass
-class FileSummary:
-    """What the inspection of one file has found.
+@dataclass(frozen=True)
+class Inspection:
+    """What to take from each file while it is open, beyond its form, so that no rank has to open it again.
 
     Attributes:
-        samples: The number of samples.
-        form: The types and shapes of one sample.
-        layout: What else the file says about its samples.
-        fault: Why the file cannot be used; empty if it can.
-        absent: For a missing dataset or column, what `common_missing_error` needs.
-        real_path: Its real path on this host.
+        takes_labels: Whether the reader is to keep the labels of many small HDF5 files.
+        takes_contents: Whether to take the digests by which later trainings recognize the files.
+        known: The summaries of files that need no inspection, since they have had one.
     """
 
-    samples: int = 0
-    form: str = ""
-    layout: FileLayout = field(default_factory=FileLayout)
-    fault: str = ""
-    absent: Sequence[str] = ()
-    real_path: str = ""
+    takes_labels: bool = False
+    takes_contents: bool = False
+    known: Mapping[str, FileSummary] = field(default_factory=dict)
+
+    @classmethod
+    def of_training(cls, job: Job) -> Inspection:
+        """The inspection of a job's training files."""
+        return cls(True, job.config.train_split is not None and job.identifies_files, job.find_inspected(job.data))
+
+    @classmethod
+    def of_validation(cls, job: Job) -> Inspection:
+        """The inspection of the files that a job scores."""
+        return cls(known=job.find_inspected(job.val_data))
+
+
+_FORM_ONLY = Inspection()
 
 
 async def read_on_all(transport: Transport, read: Callable[[], T]) -> T:
@@ -106,11 +118,9 @@ def reads_with_rank_zero(transport: Transport) -> bool:
 
 
 async def count_files(
-    transport: Transport, data: Data, files: Sequence[str], flag: str, warns: bool = True, keeps_labels: bool = False
+    transport: Transport, data: Data, files: Sequence[str], flag: str, inspection: Inspection, warns: bool = True
 ) -> SampleIndex:
     """Inspect the files of a list, and count their samples. With `warns`, warn of gaps that were never written.
-
-    `keeps_labels` is as for `inspect_files`.
 
     Returns:
         The index of their samples.
@@ -118,7 +128,7 @@ async def count_files(
     Raises:
         DataError: On every rank, naming the bad files.
     """
-    summaries = await inspect_files(transport, data, files, flag, keeps_labels)
+    summaries = await inspect_files(transport, data, files, flag, inspection)
     if files and (wrong := common_missing_error(files, [summary.absent for summary in summaries], flag)):
         await raise_on_all(transport, wrong)
     if any(summary.fault for summary in summaries):
@@ -126,7 +136,7 @@ async def count_files(
     layouts = {file: summary.layout for file, summary in zip(files, summaries, strict=True)}
     if ends := [f"{file}: {layout.unwritten_end}" for file, layout in layouts.items() if layout.unwritten_end]:
         await raise_on_all(transport, DataError(f"{_join_first(ends)}: {UNWRITTEN_FIX} ({flag})"))
-    plain = {file for file, layout in layouts.items() if not layout.sources}
+    plain = {file: each.identity for file, each in zip(files, summaries, strict=True) if not each.layout.sources}
     if len(plain) < len(layouts):
         await run_and_broadcast(transport, partial(refuse_repeats, files, data, plain, flag))
     unwritten = {file: layout.unwritten for file, layout in layouts.items() if layout.unwritten}
@@ -141,7 +151,7 @@ async def count_files(
 
 
 async def inspect_files(
-    transport: Transport, data: Data, files: Sequence[str], flag: str, keeps_labels: bool = False
+    transport: Transport, data: Data, files: Sequence[str], flag: str, inspection: Inspection = _FORM_ONLY
 ) -> list[FileSummary]:
     """Inspect the files of a list on all ranks, compare them, and set `data.schema` to what they have in common.
 
@@ -150,7 +160,7 @@ async def inspect_files(
         data: Reads the files. If it has a schema already, the files must match that as well.
         files: The list.
         flag: The flag that gave the list.
-        keeps_labels: Whether `data` keeps the labels of many small HDF5 files, so that no rank opens them again.
+        inspection: What else to take from the files, and what is known of them.
 
     Returns:
         A summary of each file; one that differs from those before it has a fault. Empty files are not compared.
@@ -158,53 +168,97 @@ async def inspect_files(
     Raises:
         DataError: On every rank, if the ranks have different lists.
     """
-    await check_same_files(transport, files, flag)
-    own_files = files[transport.rank :: transport.size]
-    label_bytes = _KEPT_LABEL_BYTES // len(files) if keeps_labels and len(files) > _FEW_FILES else 0
-    own_summaries, labels = await run_on_all(transport, partial(_inspect_share, data, own_files, label_bytes))
-    shares = await all_gather_object(transport, list(map(asdict, own_summaries)))
-    if label_bytes and isinstance(data, H5Data):
-        by_rank = await all_gather_tensors(transport, labels)
-        labels = [by_rank[number % transport.size][number // transport.size] for number in range(len(files))]
-        data.keep_labels({file: values for file, values in zip(files, labels, strict=True) if values is not None})
-    sources = [source for share in shares for each in share for source in each["layout"]["sources"]]
-    stamps, real_paths = await look_up_files(transport, list(dict.fromkeys([*files, *sources])))
-    has_labels = any(each["samples"] and not each["layout"]["missing_labels"] for share in shares for each in share)
+    found = await _summarize_files(transport, data, files, flag, inspection)
+    if isinstance(data, H5Data):
+        data.keep_labels({file: each.labels for file, each in found.items() if each.labels is not None})
+        data.keep_chunk_rows({file: rows for file, each in found.items() if (rows := each.layout.chunk_rows)})
+    has_labels = any(each.samples and not each.layout.missing_labels for each in found.values())
     has_labels |= data.schema is not None and not data.schema.layout.missing_labels
     summaries = []
-    for number, file in enumerate(files):
-        fields = shares[number % transport.size][number // transport.size]
-        summary = FileSummary(**{**fields, "layout": FileLayout(**fields["layout"])})
+    for file in files:
+        summary = found[file]
         if has_labels and summary.layout.missing_labels:
-            summary = _summarize_missing(MissingDatasetError(file, *summary.layout.missing_labels))
+            missing = MissingDatasetError(file, *summary.layout.missing_labels)
+            summary = replace(_summarize_missing(missing), real_path=summary.real_path)
         if summary.samples:
             try:
                 data.schema = (data.schema or Schema(file, summary.form, summary.layout)).merge(
                     file, summary.form, summary.layout
                 )
             except DataError as error:
-                summary.fault = str(error)
+                summary = replace(summary, fault=str(error))
             else:
-                data.schema.stamps.add(file, summary.layout.sources, stamps)
-        summary.real_path = real_paths[file]
+                data.schema.stamps.add(file, summary.layout.sources, summary.stamps)
+                if summary.content != "":
+                    data.schema.contents[file] = summary.content
         summaries.append(summary)
     return summaries
 
 
-def _inspect_share(data: Data, files: Sequence[str], label_bytes: int) -> tuple[list[FileSummary], list[Arrays | None]]:
-    """The summary of each file, and its labels if they take at most `label_bytes`."""
+async def inspect_ahead(transport: Transport, job: Job, trains: bool) -> Job:
+    """The job with the summaries of the files that `separate_files` would have to open. Every rank must call this.
+
+    The set-up takes these summaries over, so that each file is opened once. It also reports any fault, since a file
+    that has one may yet be left out.
+    """
+    train_files, val_files = list_compared_files(job, trains)
+    if len(train_files) + len(val_files) <= _FILES_OF_RANK_ZERO:
+        return job
+    sides = ((job.data, train_files, Inspection.of_training), (job.val_data, val_files, Inspection.of_validation))
+    for reader, files, plan_inspection in sides:
+        if not (files and isinstance(reader, H5Data) and reader.reads_stored_rows):
+            continue
+        data = copy.copy(reader)
+        try:
+            found = await _summarize_files(transport, data, files, "", plan_inspection(job))
+        except FileSystemError:
+            raise
+        except NnloError:  # on every rank, as for lists that differ between hosts
+            continue
+        finally:
+            data.drop_handles()
+        sound = {file: summary for file, summary in found.items() if not summary.fault}
+        job = replace(job, inspected=(*job.inspected, (reader, sound)))
+    return job
+
+
+async def _summarize_files(
+    transport: Transport, data: Data, files: Sequence[str], flag: str, inspection: Inspection
+) -> dict[str, FileSummary]:
+    """The summary of each file by itself, on all ranks. Each rank opens its share of the files that are not known."""
+    await check_same_files(transport, files, flag)
+    known = inspection.known
+    shares = [[file for file in files[rank :: transport.size] if file not in known] for rank in range(transport.size)]
+    label_bytes = _KEPT_LABEL_BYTES // len(files) if inspection.takes_labels and len(files) > _FEW_FILES else 0
+    inspect = partial(_inspect_share, data, shares[transport.rank], label_bytes, inspection.takes_contents)
+    own = await run_on_all(transport, inspect)
+    by_rank = await all_gather_object(transport, [asdict(replace(each, labels=None)) for each in own])
+    labels: Sequence[Sequence[Arrays | None]] = [[None] * len(share) for share in shares]
+    if label_bytes and isinstance(data, H5Data):
+        labels = await all_gather_tensors(transport, [each.labels for each in own])
+    found: dict[str, FileSummary] = {}
+    for file, fields, values in zip(chain(*shares), chain(*by_rank), chain(*labels), strict=True):
+        if file not in found or fields["fault"]:  # a list may repeat a file
+            found[file] = FileSummary(**{**fields, "layout": FileLayout(**fields["layout"]), "labels": values})
+    sources = [source for each in found.values() for source in each.layout.sources]
+    statuses = await look_up_files(transport, list(dict.fromkeys([*found, *sources])))
+    for file, each in found.items():
+        stamps = {path: statuses[path].stamp for path in (file, *each.layout.sources)}
+        found[file] = replace(each, real_path=statuses[file].real_path, identity=statuses[file].identity, stamps=stamps)
+    return {file: found[file] if file in found else known[file] for file in files}
+
+
+def _inspect_share(data: Data, files: Sequence[str], label_bytes: int, takes_contents: bool) -> list[FileSummary]:
+    """The summary of each file, with its labels if they take at most `label_bytes`."""
     summaries = []
-    all_labels = []
     for file in files:
-        summary, labels = _inspect(data, file, label_bytes)
-        summaries.append(summary)
-        all_labels.append(labels)
+        summaries.append(_inspect(data, file, label_bytes, takes_contents))
         if isinstance(data, H5Data) and len(files) > OPEN_FILES:  # h5py closes a file slowly while many are open
             data.drop_handles()
-    return summaries, all_labels
+    return summaries
 
 
-def _inspect(data: Data, file: str, label_bytes: int) -> tuple[FileSummary, Arrays | None]:
+def _inspect(data: Data, file: str, label_bytes: int, takes_content: bool) -> FileSummary:
     try:
         with report_io_error(file):
             samples, form = data.inspect_file(file)
@@ -212,15 +266,16 @@ def _inspect(data: Data, file: str, label_bytes: int) -> tuple[FileSummary, Arra
             if label_bytes and isinstance(data, H5Data):
                 with suppress_bad_file(file):  # the rank that needs these labels reports it
                     labels = data.read_small_labels(file, label_bytes)
-            return FileSummary(samples, form, data.describe_file(file)), labels
+            content = digest_file(data, file) if takes_content and samples else ""
+            return FileSummary(samples, form, data.describe_file(file), content=content, labels=labels)
     except FileSystemError:
         raise
     except MissingDatasetError as error:
-        return _summarize_missing(error), None
+        return _summarize_missing(error)
     except DataError as error:
-        return FileSummary(fault=str(error)), None
+        return FileSummary(fault=str(error))
     except OSError as error:
-        return FileSummary(fault=f"{file}: {error.strerror or error}"), None
+        return FileSummary(fault=f"{file}: {error.strerror or error}")
 
 
 def _summarize_missing(error: MissingDatasetError) -> FileSummary:

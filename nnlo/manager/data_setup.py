@@ -35,6 +35,7 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import raise_if_io_error
 from nnlo.logs import LOG
 from nnlo.manager.data_probe import (
+    Inspection,
     choose_reading,
     choose_team_reading,
     count_dataset,
@@ -114,7 +115,9 @@ async def index_training_data(
         index = await count_dataset(transport, data, "--train-data")
     else:
         try:
-            index = await count_files(transport, data, job.train_files, "--train-data", warns, keeps_labels=True)
+            index = await count_files(
+                transport, data, job.train_files, "--train-data", Inspection.of_training(job), warns
+            )
         except DataError as error:
             source = job.config.checkpoints.source
             if type(error) is DataError and source and CheckpointStore(source).list_names():

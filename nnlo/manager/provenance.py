@@ -121,15 +121,10 @@ def _describe_split(job: Job, plan: TrainingDataPlan, data: DataFingerprint) -> 
 
 def check_held_out(job: Job, plan: TrainingDataPlan, data: DataFingerprint) -> list[FileEntry]:
     """Describe the training files. Raises OptionsError if the weights were trained on samples that are held out."""
-    files = describe_files(job, plan, reads=bool(_is_stored(job) or job.config.is_trial or job.earlier_split))
+    files = describe_files(job, plan)
     if plan.held_out and job.earlier_split:
         refuse_trained_rows(job, files, plan.held_out.samples, _fingerprint_as_trained(job, plan, data))
     return files
-
-
-def _is_stored(job: Job) -> bool:
-    config = job.config
-    return bool(config.folder or config.checkpoints.is_used)
 
 
 def _find_trained_loss(job: Job) -> TrainedLoss:
@@ -185,7 +180,7 @@ def fingerprint_training_data(transport: Transport, job: Job, plan: TrainingData
     has_arrays = isinstance(job.data, DatasetData) and job.data.indexes_arrays
     has_data = job.kind.has_dataset and (has_arrays or not job.kind.is_loop)
     reads = transport.rank == 0 if has_arrays or plan.source else reads_with_rank_zero(transport)
-    is_needed = _is_stored(job) or (job.earlier_split.get("data") and plan.held_out)
+    is_needed = job.stores_provenance or (job.earlier_split.get("data") and plan.held_out)
     if not (is_needed and has_data and reads):
         return []
     return _fingerprint_samples(job, plan)

@@ -40,6 +40,7 @@ from nnlo.errors import NnloError, OptionsError
 from nnlo.logs import LOG, announce, announce_if_slow
 from nnlo.manager.check_data import check_job_data
 from nnlo.manager.data_cache import CachedFiles
+from nnlo.manager.data_probe import inspect_ahead
 from nnlo.manager.devices import DeviceAssignment, options_for_algorithm, take_devices
 from nnlo.manager.evaluation.run import Evaluator
 from nnlo.manager.evaluation.stored_split import keep_training_split
@@ -344,7 +345,7 @@ class Session:
             each._replace(files=val_files) if each.files is self.val_list else each for each in self.job.scored_files
         )
         job = replace(self.job, train_files=train_files, val_files=val_files, scored_files=scored)
-        return await separate_files(transport, job, trains)
+        return await separate_files(transport, await inspect_ahead(transport, job, trains), trains)
 
     def _check_output_files(self) -> None:
         files = self.reporting.files

@@ -22,6 +22,7 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import raise_if_io_error, suppress_bad_file
 from nnlo.logs import LOG
 from nnlo.manager.data_probe import (
+    Inspection,
     choose_reading,
     count_dataset,
     count_files,
@@ -157,7 +158,7 @@ async def _plan_validation_files(
     data.schema = None
     if train_sample and type(job.val_data) is type(job.data):
         data.adopt_schema(train_sample.schema)
-    index = held_out or await count_files(transport, data, job.val_files, flag)
+    index = held_out or await count_files(transport, data, job.val_files, flag, Inspection.of_validation(job))
     if job.config.data_loading.classes is not None and held_out is None and index.samples:
         index = await select_classes_on_all(transport, data, index, job.config.data_loading.classes)
     sample = await run_on_all(transport, partial(_read_validation_sample, data, index, flag))

@@ -22,6 +22,7 @@ from nnlo.data.datasets.seeded_order import with_seeded_order
 from nnlo.data.datasets.wrappers import DatasetData, has_lists_of_fields
 from nnlo.data.h5 import H5Data
 from nnlo.data.partition import DataSplit
+from nnlo.data.schema import FileSummary
 from nnlo.errors import OptionsError
 from nnlo.model import Loss, Metric, ModelBuilder
 from nnlo.model.global_batch.gathered_loss import Division, LossRule
@@ -90,6 +91,7 @@ class Job:
         search_split_seed: In a trial, the seed by which all trials of the search hold out samples.
         scored_files: The validation and test files, as the user has named them.
         left_out_files: The files of the training's folder or glob that are not among `train_files`.
+        inspected: Readers, each with the summaries of the files that it has inspected ahead of the set-up.
         built_modules: What the builder has returned for each rank of this process.
     """
 
@@ -128,6 +130,7 @@ class Job:
     division: Division | None = field(default=None, kw_only=True)
     scored_files: tuple[ScoredFiles, ...] = field(default=(), kw_only=True)
     left_out_files: tuple[str, ...] = field(default=(), kw_only=True)
+    inspected: tuple[tuple[Data, Mapping[str, FileSummary]], ...] = field(default=(), kw_only=True, compare=False)
     whole_reason: str = ""
     stored_digest: str | None = None
     stored_shapes: str | None = None
@@ -458,6 +461,20 @@ class Job:
     def is_last_step(self, steps: int) -> bool:
         """Whether training ends after this number of centre steps."""
         return self.rounds is not None and steps >= self.rounds
+
+    def find_inspected(self, reader: Data) -> dict[str, FileSummary]:
+        """What `reader` has found ahead of the set-up. A reader that has replaced it may find something else."""
+        return {file: summary for data, found in self.inspected if data is reader for file, summary in found.items()}
+
+    @property
+    def stores_provenance(self) -> bool:
+        """Whether the job writes weights or checkpoints."""
+        return bool(self.config.folder or self.config.checkpoints.is_used)
+
+    @property
+    def identifies_files(self) -> bool:
+        """Whether the contents of the training files are noted for later trainings, or compared with earlier ones."""
+        return bool(self.stores_provenance or self.config.is_trial or self.earlier_split)
 
     def with_rounds_in_epochs(self, samples: int) -> Job:
         """The job with its `rounds`, if any, converted to epochs of `samples` samples. Raises OptionsError."""

@@ -451,7 +451,8 @@ def describe_layout(handle: h5py.File, selections: Sequence[ArraySelection]) -> 
     if features.file != handle:
         paths.append(features.file.filename)
     layout.sources.extend(dict.fromkeys(map(os.path.realpath, paths)))
-    return layout
+    datasets = {array.dataset for selection in selections for array in selection.arrays}
+    return replace(layout, is_self_contained=not any(each.is_virtual or each.file != handle for each in datasets))
 
 
 def _read_names(selections: Sequence[ArraySelection]) -> DataNames:

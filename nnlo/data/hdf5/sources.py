@@ -22,6 +22,7 @@ from h5py import h5g, h5s
 
 from nnlo.data.hdf5.files import VirtualMapping, find_member, find_source_file, is_pattern, iterate_mappings, open_file
 from nnlo.data.hdf5.regions import Region, Runs, Shape, find_unlimited_axis
+from nnlo.data.stamps import find_inode
 from nnlo.errors import DataError
 from nnlo.io_errors import stat_file
 
@@ -109,8 +110,7 @@ class StoredCells:
 
 def identify_file(path: str) -> Hashable:
     """A value that is equal for all names and links of a file; `path` itself if there is no such file."""
-    status = stat_file(path)
-    return path if status is None else (status.st_dev, status.st_ino)
+    return find_inode(stat_file(path)) or path
 
 
 def list_places(dataset: h5py.Dataset, cells: Region | None = None, is_exact: bool = True) -> list[StoredCells]:

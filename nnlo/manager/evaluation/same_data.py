@@ -215,7 +215,7 @@ def _is_dataset(part: Any) -> bool:
 def _open_dataset(data: Any) -> DatasetData | None:
     """A reader of the samples if the data are a map-style dataset with samples, or a loader of one."""
     loader = data if isinstance(data, DataLoader) else None
-    dataset = data if loader is None else loader.dataset
+    dataset: Any = data if loader is None else loader.dataset
     if not _is_dataset(dataset) or isinstance(dataset, (tuple, list, Mapping, TensorDataset)) or not len(dataset):
         return None
     return DatasetData(dataset, 1, loader if loader is not None and loader.worker_init_fn else None)

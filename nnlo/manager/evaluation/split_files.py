@@ -60,10 +60,10 @@ def find_kept_splits(job: Job, data: Data, index: SampleIndex) -> list[FileSplit
     return [find(entry) for entry in _identify_files(job, data, index, len(index.files))]
 
 
-def describe_files(job: Job, plan: TrainingDataPlan, reads: bool) -> list[FileEntry]:
+def describe_files(job: Job, plan: TrainingDataPlan) -> list[FileEntry]:
     """An entry for each training file, or one for a dataset. No code of the user's is run.
 
-    Files are opened only if this `reads`. Otherwise they have no "content", and are known by their paths and names.
+    Unless the job `identifies_files`, they have no "content", and are known by their paths and names.
     """
     data = plan.source.data if plan.source else job.data
     held_out = plan.held_out
@@ -73,7 +73,7 @@ def describe_files(job: Job, plan: TrainingDataPlan, reads: bool) -> list[FileEn
     ends = np.add(trained.ends, held_out.ends if held_out else 0).tolist()
     whole = SampleIndex(trained.files, tuple(ends), real_paths=trained.real_paths)
     most_read = len(whole.files) if held_out else _MOST_READ_FILES
-    entries = _identify_files(job, data, whole, most_read if reads else 0)
+    entries = _identify_files(job, data, whole, most_read if job.identifies_files else 0)
     share = None if isinstance(job.config.train_split, Fold) else job.config.train_split
     for number, entry in enumerate(entries):
         entry["trained"] = _count_rows(trained, number)
@@ -128,21 +128,26 @@ class _Catalog:
 
 
 def _identify_files(job: Job, data: Data, index: SampleIndex, most_read: int) -> list[FileEntry]:
-    """The parts of the entries that do not depend on the split. The first `most_read` files are opened."""
+    """The parts of the entries that do not depend on the split. The first `most_read` files get a "content"."""
     classes = job.config.data_loading.classes
     if isinstance(data, DatasetData):
         name = digest([len(data.dataset)])
         return [
             {"name": name, "path": None, "content": _digest_arrays(data), "rows": index.samples, "classes": classes}
         ]
+    contents = data.schema.contents if data.schema else {}
     reader = copy.copy(data)
+    reader.schema = None  # as in the inspection
     entries = []
     for number, file in enumerate(index.files):
         rows = _count_rows(index, number)
+        content = None
+        if rows and number < most_read:
+            content = contents[file] if file in contents else digest_file(reader, file)
         entry = {
             "name": digest([os.path.basename(file)]),
             "path": _digest_path(reader, file),
-            "content": _digest_file(reader, file, rows) if rows and number < most_read else None,
+            "content": content,
             "rows": rows,
             "classes": classes,
         }
@@ -208,13 +213,14 @@ def _digest_path(data: Data, file: str) -> str | None:
     return digest([os.path.abspath(file), getattr(data, "features_name", None)])
 
 
-def _digest_file(data: Data, file: str, samples: int) -> str | None:
+def digest_file(data: Data, file: str) -> str | None:
+    """The "content" of a file that has samples."""
     with suppress_unless_io_error(file):  # a subclass of `Data` may have names that are no files
         if is_plain_h5(data):
             first_rows = _count_first_rows(ProbeBatch(*data.read_spans(file, [(0, 1)])).bytes_per_sample)
-            features, _ = data.read_spans(file, [(0, min(first_rows, samples))])
+            features, _ = data.read_spans(file, [(0, first_rows)])
             return _digest_features(features)
-        return digest([samples, getattr(data, "features_name", None), *_read_places(file)])
+        return digest([os.path.getsize(file), getattr(data, "features_name", None), *_read_places(file)])
     return None
 
 

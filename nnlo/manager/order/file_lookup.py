@@ -5,17 +5,26 @@ from __future__ import annotations
 import hashlib
 import os
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 from nnlo.comm.agreement import all_gather_object, run_and_gather, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.index import find_real_paths
 from nnlo.data.lists import FileList, MatchedFile, expand_source, resolve_files
-from nnlo.data.stamps import Stamp, read_stamp
+from nnlo.data.stamps import Stamp, find_inode, make_stamp, read_stamp
 from nnlo.errors import DataError
+from nnlo.io_errors import stat_file
+
+
+class FileStatus(NamedTuple):
+    """What one look-up tells of a file. `identity` is the result of `identify_file`."""
+
+    stamp: Stamp
+    identity: Hashable
+    real_path: str
 
 
 async def share_file_list(transport: Transport, source: FileList, flag: str, is_needed: bool = True) -> list[str]:
@@ -36,18 +45,22 @@ async def share_file_list(transport: Transport, source: FileList, flag: str, is_
     return [MatchedFile(file) if is_matched else file for file, is_matched in found]
 
 
-async def look_up_files(transport: Transport, paths: Sequence[str]) -> tuple[dict[str, Stamp], dict[str, str]]:
-    """The stamp and the real path of each file on this host. Every rank must call this."""
+async def look_up_files(transport: Transport, paths: Sequence[str]) -> dict[str, FileStatus]:
+    """The status of each file on this host. Every rank must call this."""
 
     def describe() -> object:
         # Containers of one host may have different copies at the same path.
         return paths, [read_stamp(path) for path in paths[:1]]
 
     def look_up() -> object:
-        return list(map(read_stamp, paths)), find_real_paths(paths)
+        statuses = list(map(stat_file, paths))
+        return list(map(make_stamp, statuses)), list(map(find_inode, statuses)), find_real_paths(paths)
 
-    stamps, real_paths = await _run_once_per_host(transport, describe, look_up)
-    return dict(zip(paths, stamps, strict=True)), dict(zip(paths, real_paths, strict=True))
+    found = await _run_once_per_host(transport, describe, look_up)
+    return {
+        path: FileStatus(stamp, tuple(inode) if inode else path, real_path)
+        for path, stamp, inode, real_path in zip(paths, *found, strict=True)
+    }
 
 
 async def _run_once_per_host(transport: Transport, describe: Callable[[], object], work: Callable[[], Any]) -> Any:

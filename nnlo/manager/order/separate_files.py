@@ -8,12 +8,13 @@ dataset they are reached. Of a user's class that reads files in its own way, onl
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Hashable, Iterator, Sequence
+from collections.abc import Collection, Hashable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property, partial
+from typing import TypeAlias
 
-from nnlo.comm.agreement import run_and_broadcast, run_and_gather
+from nnlo.comm.agreement import run_and_broadcast
 from nnlo.comm.base import Transport
 from nnlo.data import Data, H5Data
 from nnlo.data.hdf5.sources import StoredCells, identify_file
@@ -24,11 +25,10 @@ from nnlo.logs import LOG
 from nnlo.training.config.scored_set import ScoredFiles
 from nnlo.training.job import Job
 
+_Identities: TypeAlias = Mapping[str, Hashable]
 _TRAIN_FLAG = "--train-data"
 #: The log names this many of the files that are left out.
 _NAMED_FILES = 5
-#: Up to this many files, rank 0 opens them all. Otherwise the ranks share the search for virtual datasets and links.
-_FEW_FILES = 3
 
 
 class _Files:
@@ -37,27 +37,24 @@ class _Files:
     Args:
         names: The files.
         reader: What reads them.
-        plain: Files that are known to store all their values themselves.
+        plain: Files that are known to store all their values themselves, each with its result of `identify_file`.
     """
 
-    def __init__(self, names: Sequence[str], reader: Data, plain: Collection[str] = ()) -> None:
+    def __init__(self, names: Sequence[str], reader: Data, plain: _Identities | None = None) -> None:
         self.names = names
         self.reader = reader
-        self._plain = plain
+        self._plain = plain or {}
         self._places: dict[str, list[list[StoredCells]]] = {}
         self._groups: dict[str, dict[Hashable, list[StoredCells]]] = {}
 
     @property
     def shows_places(self) -> bool:
         """Whether the samples are just the rows of the datasets that the reader names."""
-        reader = self.reader
-        if not isinstance(reader, H5Data):
-            return False
-        return not (reader.makes_batches or reader.whole_files) and type(reader).read_rows is H5Data.read_rows
+        return isinstance(self.reader, H5Data) and self.reader.reads_stored_rows
 
     @cached_property
     def identities(self) -> dict[str, Hashable]:
-        return {name: identify_file(name) for name in self.names}
+        return {name: self._plain.get(name) or identify_file(name) for name in self.names}
 
     def _locate(self, name: str) -> list[list[StoredCells]]:
         if name not in self._places:
@@ -157,7 +154,7 @@ def _is_matched(name: str) -> bool:
     return isinstance(name, MatchedFile)
 
 
-def refuse_repeats(names: Sequence[str], reader: Data, plain: Collection[str], flag: str) -> None:
+def refuse_repeats(names: Sequence[str], reader: Data, plain: _Identities, flag: str) -> None:
     """Raises DataError if a file takes its samples from another of the list. The `plain` files have no sources."""
     for source, user in _find_repeats(_Files(names, reader, plain), names):
         raise DataError(f"{flag}: {user} takes its samples from {source}, so they count twice: list only one of them")
@@ -173,7 +170,7 @@ def _refuse_shared_rows(train: _Files, names: Sequence[str], scored: _Files, giv
             raise DataError(f"{given.words.flag} has {twin}, {what} trained on: {fix}")
 
 
-def _open_scored(given: ScoredFiles, train_reader: Data, plain: Collection[str] = ()) -> _Files:
+def _open_scored(given: ScoredFiles, train_reader: Data, plain: _Identities | None = None) -> _Files:
     names = []
     with suppress(DataError):  # which is reported where these files are read
         names = resolve_files(given.files, given.words.flag)
@@ -195,30 +192,29 @@ def refuse_shared_rows(train_files: Sequence[str], reader: Data, given: ScoredFi
         _refuse_shared_rows(_Files(train_files, reader), train_files, scored, given)
 
 
+def list_compared_files(job: Job, trains: bool) -> tuple[list[str], list[str]]:
+    """The training and the validation files that `separate_files` compares; none if it has nothing to decide."""
+    may_refuse = trains and any(given.files for given in job.scored_files)
+    train_files = job.train_files if may_refuse or any(map(_is_matched, job.train_files)) else []
+    return train_files, job.val_files if train_files or any(map(_is_matched, job.val_files)) else []
+
+
 async def separate_files(transport: Transport, job: Job, trains: bool) -> Job:
     """The job without the files that its folders and globs leave out. Every rank must call this.
 
     Args:
         transport: All ranks of the job.
-        job: The job, with all files of its lists.
+        job: The job, with all files of its lists. Rank 0 opens those that are not `inspected`, or have sources.
         trains: False for an evaluation, which may score the training files on purpose.
 
     Raises:
         DataError: On every rank, if rows would be both trained on and scored.
     """
-    may_refuse = trains and job.train_files and any(given.files for given in job.scored_files)
-    train_files = job.train_files if may_refuse or any(map(_is_matched, job.train_files)) else []
-    if not (train_files or any(map(_is_matched, job.val_files))):
+    train_files, val_files = list_compared_files(job, trains)
+    if not (train_files or val_files):
         return job
-
-    def list_plain() -> list[list[str]]:
-        """Of this rank's share of both lists, the files that rank 0 need not open."""
-        own = slice(transport.rank, None, transport.size)
-        return [_list_plain(_Files(train_files[own], job.data)), _list_plain(_Files(job.val_files[own], job.val_data))]
-
-    found = await run_and_gather(transport, list_plain) if len(train_files) + len(job.val_files) > _FEW_FILES else []
-    plain_train, plain_val = ({name for share in found for name in share[side]} for side in range(2))
-    train, val = _Files(train_files, job.data, plain_train), _Files(job.val_files, job.val_data, plain_val)
+    plain_train, plain_val = _list_plain(job, job.data), _list_plain(job, job.val_data)
+    train, val = _Files(train_files, job.data, plain_train), _Files(val_files, job.val_data, plain_val)
     choose = partial(_choose_left_out, job, train, val, plain_val, trains)
     left_train, left_val = await run_and_broadcast(transport, choose)
     return replace(
@@ -229,14 +225,14 @@ async def separate_files(transport: Transport, job: Job, trains: bool) -> Job:
     )
 
 
-def _list_plain(files: _Files) -> list[str]:
-    return [name for name in files.names if files.list_features(name) and not files.list_sources(name)]
+def _list_plain(job: Job, reader: Data) -> _Identities:
+    return {name: each.identity for name, each in job.find_inspected(reader).items() if each.layout.is_self_contained}
 
 
-def _choose_left_out(job: Job, train: _Files, val: _Files, plain_val: set[str], trains: bool) -> list[list[str]]:
+def _choose_left_out(job: Job, train: _Files, val: _Files, plain_val: _Identities, trains: bool) -> list[list[str]]:
     """The training files and the validation files to leave out."""
     scored_sets = [
-        _open_scored(given, job.data, plain_val if given.files is job.val_files else ()) for given in job.scored_files
+        _open_scored(given, job.data, plain_val if given.files is job.val_files else None) for given in job.scored_files
     ]
     train_files = _select(train, scored_sets)
     val_files = _select(val, [])

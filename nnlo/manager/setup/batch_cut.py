@@ -26,7 +26,7 @@ from nnlo.data.index import SampleIndex
 from nnlo.data.loader import IndexedLoader
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
-from nnlo.manager.data_probe import count_files
+from nnlo.manager.data_probe import Inspection, count_files
 from nnlo.model.sync_norm.layers import list_norms
 from nnlo.roles.compute.prefetch import DEPTH
 from nnlo.roles.context import RankContext
@@ -84,7 +84,9 @@ async def prepare_sizes(transport: Transport, job: Job, context: RankContext) ->
     else:
         data = copy.copy(job.data)
         files = list(given.files) if isinstance(given, SampleSizes) and given.files else job.train_files
-        whole = await count_files(transport, data, files, "--train-data", warns=False)
+        whole = await count_files(
+            transport, data, files, "--train-data", Inspection(known=job.find_inspected(job.data)), warns=False
+        )
         sizes = await run_on_all(transport, partial(_find_file_sizes, given, data, whole, plan.index))
         await _require_same(transport, sizes)
     plan.cut.sizes = sizes = with_least_part(sizes, context.module)

@@ -47,6 +47,19 @@ def test_each_file_is_opened_once_before_training(tmp_path, options):
     assert calls["stats"] < 5 * FILES
 
 
+def test_a_stored_split_and_validation_files_need_no_further_opening(tmp_path, monkeypatch):
+    monkeypatch.setattr("nnlo.manager.provenance._PLACE_BYTES", 1)  # or it would span several of these small files
+    for name in ("train", "val"):
+        (tmp_path / name).mkdir()
+        write_files(tmp_path / name, [40] * FILES, chunk_rows=10)
+    with count_setup_calls() as calls:
+        train(tmp_path / "train", 4, mode="dsgd", train_split=0.8, output=tmp_path / "out")
+    assert FILES <= calls["opens"] < 1.5 * FILES  # the fingerprint of stored weights reads at 16 places
+    with count_setup_calls() as calls:
+        train(tmp_path / "train", 4, mode="dsgd", val_data=tmp_path / "val")
+    assert 2 * FILES <= calls["opens"] < 2.3 * FILES
+
+
 def test_kept_labels_give_the_order_of_labels_that_are_read(tmp_path, monkeypatch):
     write_files(tmp_path, [100] * 20, chunk_rows=50, is_sorted=True)
     weights = train(tmp_path, 2, classes="1-3")
