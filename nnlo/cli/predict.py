@@ -29,7 +29,7 @@ from nnlo.resolve.defaults import resolve_layers
 from nnlo.resolve.model_params import read_model_params
 from nnlo.resolve.option_set import Values
 from nnlo.resolve.overrides import log_overrides
-from nnlo.resolve.readers import configure_reader, find_prediction_reader, name_files
+from nnlo.resolve.readers import configure_reader, find_prediction_reader, name_files, require_training_inputs
 from nnlo.resolve.stored_model import make_builder
 from nnlo.resolve.training import ResolvedConfig, choose_dataset
 from nnlo.storage.provenance import spell_params
@@ -95,7 +95,8 @@ def _prepare(
     layers = resolve_layers(command_line, source, {}, user_options)
     data = build_options(DataArguments, *layers)
     reading = build_options(DataLoadingArguments, user_options)
-    reader = _choose_reader(command_line, user_options, source, layers, rank)
+    own_reader = find_prediction_reader(source, weights.predict, build_options(TrainingArguments, *layers).seed)
+    reader = _choose_reader(command_line, user_options, source, own_reader, layers, rank)
     inputs = open_inputs(name_files(reader, weights.predict), reader)
     paths = prediction_paths([file.file for file in inputs], output.output, output.overwrite)
     seed_construction(build_options(TrainingArguments, *layers).seed)
@@ -109,6 +110,8 @@ def _prepare(
     is_keras_file = build_options(ModelArguments, user_options).model.endswith(KERAS_SUFFIXES)  # which has weights
     if builder.origin is None and not is_keras_file:
         raise OptionsError("--predict needs trained weights: give --weights FILE, or --restore FOLDER for a checkpoint")
+    if own_reader is None:
+        require_training_inputs(source, builder.read_provenance() or {})
     devices = build_options(DeviceArguments, user_options)
     model = builder.build_model()
     if (description := source.describe_output(model)) and rank == 0:
@@ -130,11 +133,15 @@ def _prepare(
 
 
 def _choose_reader(
-    command_line: Command, user_options: Values, source: ModelSpec, layers: Sequence[Values], rank: int
+    command_line: Command,
+    user_options: Values,
+    source: ModelSpec,
+    reader: Data | None,
+    layers: Sequence[Values],
+    rank: int,
 ) -> Data:
-    """The `Data` of the model file that reads the files to predict for, or else a reader of HDF5 files."""
+    """The model file's `reader` with the options of the prediction; without one, a reader of HDF5 files."""
     files = build_options(WeightsArguments, user_options).predict
-    reader = find_prediction_reader(source, files, build_options(TrainingArguments, *layers).seed)
     options = {name: user_options[name] for name in _READING_OPTIONS if name in user_options}
     reading_layers = resolve_layers(command_line, source, {}, options)
     log_overrides(command_line, ResolvedConfig(source, files, None, {}, reading_layers, train_set=reader))

@@ -6,14 +6,15 @@ import sys
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from functools import cached_property
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
 
 from torch import nn
 
-from nnlo.adapter import adapter_of
+from nnlo.adapter import KERAS_SUFFIXES, adapter_of
 from nnlo.comm.base import World
+from nnlo.comm.virtual import VirtualWorld
 from nnlo.comm.virtual.local import LocalWorld
 from nnlo.data.cut import SampleSizes
 from nnlo.data.fold import Fold
@@ -42,6 +43,7 @@ from nnlo.optimize.training.costs import CostFunction, CostMeter, is_taken
 from nnlo.optimize.training.cross_validation import fold_groups
 from nnlo.optimize.training.first_model import list_probe_points
 from nnlo.optimize.training.fold_data import check_fold_data, choose_fold_data
+from nnlo.optimize.training.held_out_rows import check_split_of_weights, check_validation_files
 from nnlo.optimize.training.length import TrialLengths
 from nnlo.optimize.training.names import SearchedNames
 from nnlo.optimize.training.options import SELECTOR_OPTIONS, TrialOptions
@@ -63,8 +65,10 @@ from nnlo.resolve.compiled import select_compiled_optimizer
 from nnlo.resolve.fit import plain_options
 from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.overrides import log_overrides
+from nnlo.resolve.readers import VAL_NAME_OPTIONS
 from nnlo.resolve.training import ResolvedConfig, build_manager, may_compile_optimizer
 from nnlo.runtime.launcher import launched_rank
+from nnlo.runtime.rng import RngState
 from nnlo.runtime.scoped import collect_afterwards
 from nnlo.runtime.status import supervised_status
 from nnlo.runtime.supervision import find_supervisor
@@ -507,15 +511,52 @@ class SearchConfig:
         if self.rank == 0:
             self._check_trials(plan)
             self._check_ranking()
+            self._check_held_out()
         return plan
+
+    def _check_held_out(self) -> None:
+        """Raises OptionsError or DataError if the trials at all probe points would score rows that are trained on."""
+        if self._has_stored_trials():  # whose results must stay within reach
+            return
+        refusals = []
+        for point in list_probe_points(self.space):
+            try:
+                with RngState():
+                    self._check_held_out_at(point)
+                return
+            except (OptionsError, DataError) as error:
+                refusals.append(error)
+        raise refusals[0]
+
+    def _check_held_out_at(self, point: Parameters) -> None:
+        trials = self.trial_options
+        has_folds = self.search.n_fold > 1
+        if not (has_folds or set(self.space.names) & set(VAL_NAME_OPTIONS)):
+            check_validation_files(lambda: trials.resolve(trials.build_unbound(point)))
+        if (has_folds or self._is_given_or_searched("train_split")) and self._may_start_trained():
+            comm = self._world if self.blocks is None else VirtualWorld(self.blocks.size)
+            fold = {"train_split": Fold(0, self.search.n_fold)} if has_folds else {}
+            with suppress(Hung), self._trying_model(self.search.limits.trial_seconds):
+                check_split_of_weights(partial(self.build_manager, comm, point, **fold))
+
+    def _is_given_or_searched(self, option: str) -> bool:
+        return self._options.get(option) is not None or option in self.space.names
+
+    def _may_start_trained(self) -> bool:
+        """Whether trials may start from weights that know the data of their training."""
+        return self._is_given_or_searched("weights") or str(self._options.get("model")).endswith(KERAS_SUFFIXES)
+
+    def _has_stored_trials(self) -> bool:
+        """Whether the search goes on from a journal that holds work."""
+        stored = read_trial_journal(self.folder) if self.folder and self.search.opt_restore else None
+        return stored is not None and holds_work(stored)
 
     def _check_ranking(self) -> None:
         """Raises OptionsError if the searched values change the meaning of an objective."""
         try:
             check_objectives(self.objective, self._names, self._list_compiled_losses())
         except OptionsError as error:
-            stored = read_trial_journal(self.folder) if self.folder and self.search.opt_restore else None
-            if stored is None or not holds_work(stored):
+            if not self._has_stored_trials():
                 raise
             # A stored search cannot change its objectives, so a refusal would cut off its trials.
             LOG.warning("%s goes on, but its winner cannot be trusted. For a new search: %s", self.folder, error)

@@ -5,8 +5,8 @@ If there is a second `Data` but no validation file, nnlo warns, and trains witho
 
 With `--train-data` or `--predict`, nnlo calls `get_datasets()` only if it may return a `Data`: if the model file
 imports `nnlo` or a `Data` at its top level, or if your code has defined a subclass of `Data`. If the function returns
-other data, the files replace them, and are read as HDF5. If it raises an error, the same happens with a warning. With
-`--data`, it is not called.
+other data, the files replace them, and are read as HDF5. If it raises an error, a training does the same with a
+warning, and a prediction is refused. With `--data`, it is not called.
 
 A model file's `get_features()` and `get_labels()` describe HDF5 files. If the model file has either function, the files
 of `--train-data` and `--predict` are read as HDF5, and not by the `Data`. Without these two flags, the `Data` reads its
@@ -48,6 +48,7 @@ VAL_NAME_OPTIONS = {f"val_{name}": name for name in NAME_OPTIONS}
 HDF5_OPTIONS = (*NAME_OPTIONS, "feature_columns", "label_columns", "sample_axis", "read_threads")
 #: The suffixes of text files that hold samples, and so are no lists of files.
 _TEXT_DATA_SUFFIXES = (".csv", ".tsv", ".json", ".jsonl")
+_GET_FEATURES_FIX = "add a get_features() that returns the name of the HDF5 dataset, with any function to apply"
 
 
 class DataPart(NamedTuple):
@@ -85,7 +86,7 @@ def find_datasets(
     if data.data is not None or source.get_datasets is None:
         return None
     seed_construction(seed, SeedPurpose.SPLIT)  # so that all ranks agree on a random split
-    train, val = source.datasets if data.train_data is None else try_datasets(source, "--train-data")
+    train, val = source.datasets if data.train_data is None else _try_datasets(source)
     train_files = data.train_data or _find_own_files(train, source, source.get_train)
     if not reads_files(train, train_files or (data.val_data if evaluates else None)):
         if data.train_data is not None:
@@ -133,10 +134,23 @@ def _with_files(reader: Data, files: FileList) -> DataPart:
     return DataPart(name_files(reader, files) or [], reader)
 
 
-def try_datasets(source: ModelSpec, flag: str) -> tuple[Any, Any]:
-    """What get_datasets() returns, to find a `Data` for the files of `flag`; (None, None) if it fails.
+def _try_datasets(source: ModelSpec) -> tuple[Any, Any]:
+    """What get_datasets() returns, to find a `Data` for the files of --train-data; (None, None) if it fails.
 
     A failure is only a warning, since the data that it would load are not needed, and may be on another machine.
+    """
+    try:
+        return _load_possible_readers(source, "--train-data")
+    except NnloError as error:
+        raise_if_io_error("get_datasets()", error)
+        if launched_rank() == 0:
+            warn_once(f"get_datasets() fails, so --train-data is read without a nnlo.Data that it may return: {error}")
+        return None, None
+
+
+def _load_possible_readers(source: ModelSpec, flag: str) -> tuple[Any, Any]:
+    """What get_datasets() returns if that may be a `Data` for the files of `flag`; else (None, None).
+
     A model file with get_features() or get_labels() has said how such files are read, so the function is not called.
     """
     if source.get_datasets is None or source.is_ready_made or source.get_features or source.get_labels:
@@ -145,13 +159,7 @@ def try_datasets(source: ModelSpec, flag: str) -> tuple[Any, Any]:
         if launched_rank() == 0:
             LOG.info("%s does not call get_datasets(), since the model file has no nnlo.Data at its top level", flag)
         return None, None
-    try:
-        return source.datasets
-    except NnloError as error:
-        raise_if_io_error("get_datasets()", error)
-        if launched_rank() == 0:
-            warn_once(f"get_datasets() fails, so {flag} is read without a nnlo.Data that it may return: {error}")
-        return None, None
+    return source.datasets
 
 
 def _may_return_data(source: ModelSpec) -> bool:
@@ -206,10 +214,17 @@ def find_prediction_reader(source: ModelSpec, files: FileList, seed: int) -> Dat
     The validation's comes first, since the training's may augment the samples.
 
     Raises:
-        OptionsError: If its `generate_data` prepares the features, and no `predict_step` stands in for that.
+        OptionsError: If get_datasets() fails, or `generate_data` prepares the features and there is no `predict_step`.
     """
     seed_construction(seed, SeedPurpose.SPLIT)
-    train, val = try_datasets(source, "--predict")
+    try:
+        train, val = _load_possible_readers(source, "--predict")
+    except NnloError as error:
+        raise_if_io_error("get_datasets()", error)
+        raise OptionsError(
+            f"--predict cannot tell how to read its files, since get_datasets() fails ({error}): mend that, or "
+            f"{_GET_FEATURES_FIX}"
+        ) from error
     reader: Data | None = next((given for given in (val, train) if reads_files(given, files)), None)
     if reader is None or not reader.makes_batches:
         return reader
@@ -220,6 +235,22 @@ def find_prediction_reader(source: ModelSpec, files: FileList, seed: int) -> Dat
             "outputs"
         )
     return None if type(reader).load_data is Data.load_data else reader
+
+
+def require_training_inputs(source: ModelSpec, provenance: Mapping[str, Any]) -> None:
+    """Raises OptionsError if the features of HDF5 files, as they are stored, may be unlike the training's inputs.
+
+    Args:
+        source: The model, whose get_datasets() returns no `Data` that reads files.
+        provenance: What the weights say of their training.
+    """
+    if source.get_datasets is None or source.is_ready_made or source.get_features or source.predict_step:
+        return
+    if not provenance.get("split", {}).get("is_of_files"):
+        raise OptionsError(
+            f"--predict cannot tell how get_datasets() of {source.what} prepares the features: add a "
+            f"predict_step(model, features) that does the same and returns the model's outputs, or {_GET_FEATURES_FIX}"
+        )
 
 
 def find_shared_datasets(train: H5Data, val: H5Data, files: FileList) -> list[str]:

@@ -60,7 +60,7 @@ from nnlo.runtime.forks import EndForks
 from nnlo.runtime.rng import RngState
 from nnlo.runtime.scoped import collect_afterwards, collect_now
 from nnlo.runtime.watchdog import Hung
-from nnlo.storage.io.weights import remember_training
+from nnlo.storage.io.weights import recall_training, remember_training
 from nnlo.storage.provenance import list_layers, spell_value
 from nnlo.tensors.named import list_persistent_buffers
 from nnlo.training.config.core import TrainingArguments
@@ -175,6 +175,7 @@ class PythonSearchConfig(SearchConfig):
         """Build a first model, to learn what kind trials will have. If none can be built, they will report why."""
         self._is_of_keras = False
         self._is_compiled = False
+        self._is_trained = False
         self._first_seed: int | None = None
         self._model_summary: dict[str, Any] = {}
         for parameters in list_probe_points(self._given_space):
@@ -210,6 +211,7 @@ class PythonSearchConfig(SearchConfig):
         self._shared.note_outputs(model)
         self._is_of_keras = adapter_of(model).is_keras
         self._is_compiled = adapter_of(model).compiled.get("optimizer") is not None
+        self._is_trained = bool(recall_training(model))
         self._model_summary = _summarize_model(model)
 
     # Where Python can give more than a command line.
@@ -244,6 +246,9 @@ class PythonSearchConfig(SearchConfig):
     def _may_measure_more(self) -> bool:
         has_step = any(name in self._options or name in self._given_space.names for name in ("step", "validation_step"))
         return has_step or self._is_of_keras or "metrics" in self._given_space.names
+
+    def _may_start_trained(self) -> bool:
+        return self._is_trained or super()._may_start_trained()
 
     def _may_be_of_keras(self) -> bool:
         return self._is_of_keras

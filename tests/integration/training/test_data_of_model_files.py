@@ -151,6 +151,46 @@ def test_a_prediction_reads_a_single_file_without_labels(kind, file):
         torch.testing.assert_close(torch.tensor(handle["predictions"][:]), model(torch.tensor(X)).detach())
 
 
+def predict_for_raw_rows():
+    """The predictions of the trained weights for a file of X, and the outputs for the training's scale of X."""
+    with h5py.File("raw.h5", "w") as file:
+        file["features"] = X
+    train("--weights net_t_weights.pt --predict raw.h5")
+    weights = torch.load("net_t_weights.pt")
+    with h5py.File("raw_predictions.h5") as file:
+        return torch.tensor(file["predictions"][:]), torch.tensor(X / 255) @ weights["weight"].T + weights["bias"]
+
+
+@pytest.mark.parametrize(
+    "fix", ["get_features = lambda: ('features', lambda x: x / 255)", "predict_step = lambda model, x: model(x / 255)"]
+)
+def test_a_prediction_needs_the_preparation_of_a_dataset(fix):
+    datasets = "torch.utils.data.StackDataset(np.load('a.npz')['x'] / 255, np.load('a.npz')['y']), None"
+    write_model(datasets)
+    train("")
+    with pytest.raises(OptionsError, match=r"cannot tell how get_datasets\(\) .* prepares the features"):
+        predict_for_raw_rows()
+    write_model(datasets, fix)
+    torch.testing.assert_close(*predict_for_raw_rows())
+
+
+def test_a_prediction_is_refused_if_its_reader_cannot_be_made():
+    write_model("Scaled(8), None")
+    train(FILES)
+    write_model("Scaled(np.load('elsewhere.npy')), None")
+    with pytest.raises(OptionsError, match=r"get_datasets\(\) fails .*elsewhere.npy.*get_features"):
+        predict_for_raw_rows()
+
+
+def test_a_prediction_takes_files_as_they_are_if_the_training_did():
+    write_model("Simulated(8), None")
+    train("--train-data scaled.h5 --split-batches")
+    train("--weights net_t_weights.pt --predict scaled.h5")
+    with h5py.File("scaled_predictions.h5") as file:
+        expected = train_plainly(8)[0](torch.tensor(X[:8] / 255)).detach()
+        torch.testing.assert_close(torch.tensor(file["predictions"][:]), expected)
+
+
 @pytest.mark.parametrize(
     ("datasets", "line"),
     [

@@ -195,3 +195,15 @@ def test_features_that_end_unwritten_are_refused(kind, written, storage):
 def test_zeros_that_are_meant_are_trained_on(kind, written, storage):
     write_first_rows(written, **storage)
     assert count_samples(kind) == 40
+
+
+def test_a_search_that_validates_on_its_training_files_is_refused_before_its_trials():
+    line = r"^\S*val.data\S* has \S*val.h5, which is trained on"
+    with pytest.raises(DataError, match=line):
+        nnlo.search(lambda: nn.Linear(1, 1), {"lr": [0.1, 0.2]}, "data/val.h5", "data/val.h5", loss="mse", output="out")
+    with Path("net.py").open("a") as file:
+        file.write("get_model.parameter_range = {'lr': [0.1, 0.2]}\n")
+    flags = "--model net.py --loss mse --train-data data/val.h5 --val-data data/val.h5 --output out"
+    with pytest.raises(DataError, match=line):
+        OptimizationDriver.search(flags.split())
+    assert not Path("out").exists()

@@ -272,6 +272,25 @@ def test_the_weights_of_a_fold_need_new_samples(fold_by, monkeypatch):
     assert fit(make_rows(0), weights=weights, val_data=make_rows(1))[1]
 
 
+@pytest.mark.parametrize("data", [FILES, make_rows(0)])
+@pytest.mark.parametrize("split", [{"train_split": 0.5}, {"n_fold": 2}])
+def test_a_search_that_would_score_trained_rows_is_refused_before_its_trials(data, split):
+    model = build()
+    nnlo.fit(model, data, output="first", **OPTIONS)
+    [weights] = Path("first").glob("*_weights.pt")
+    with pytest.raises(OptionsError, match=r"^`\w+`: the weights were trained on all rows"):
+        search(data, weights=weights, output="search", **split)
+    with pytest.raises(OptionsError, match=r"^`\w+`: the weights were trained on all rows"):
+        nnlo.search(lambda: copy.deepcopy(model), {"lr": [0.01]}, data, output="search", **OPTIONS, **split)
+    assert not Path("search").exists()
+
+
+def test_a_search_goes_on_with_the_split_of_its_weights():
+    nnlo.fit(build(), FILES, output="first", train_split=0.8, **OPTIONS)
+    [weights] = Path("first").glob("*_weights.pt")
+    assert search(FILES, weights=weights, train_split=0.8, seed=5).best_params == {"lr": 0.01}
+
+
 def test_samples_without_labels_are_recognized():
     x = torch.from_numpy(make_rows(0)[0])
 
