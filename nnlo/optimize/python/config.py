@@ -297,8 +297,8 @@ class PythonSearchConfig(SearchConfig):
 
     def follow_rank_zero(self, comm: Any) -> None:
         super().follow_rank_zero(comm)
-        if self.blocks is not None:  # `build` may seed each rank differently
-            self._first_seed = comm.bcast(self._first_seed)
+        if self.blocks is not None:  # `build` may seed each rank differently, and rank 1 is the first to train
+            self._first_seed = comm.bcast(self._first_seed, root=1)
 
     # Trials.
 
