@@ -49,4 +49,6 @@ def send_rest(words: Sequence[str]) -> None:
     if outbox.messages.exists():
         reason = replies.get("trouble", "the sender was ended")
         raise NnloError(f"{job['tracker']}: {reason}; when the tracker answers, repeat: {outbox.command}")
+    if "replaced" in replies:
+        print(f"left out, since they have changed after the job: {replies['replaced']}")
     print(f"all is sent: {replies.get('location', job['tracker'])}")

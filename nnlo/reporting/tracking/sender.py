@@ -248,7 +248,7 @@ class Sender:
         backlog.points.clear()
         if backlog.ending is None:
             return
-        sizes = {path: os.path.getsize(path) for path in backlog.files if os.path.isfile(path)}
+        sizes = {path: os.path.getsize(path) for path in self._list_own_files(backlog)}
         with self._expect_answer(sum(sizes.values())):
             try:
                 for path in sorted(sizes, key=sizes.__getitem__):
@@ -258,6 +258,14 @@ class Sender:
         entry["state"] = backlog.ending[0]
         self._save_ledger()
         del self._backlogs[key]
+
+    def _list_own_files(self, backlog: Backlog) -> list[str]:
+        """The run's files that still exist. By the time of `nnlo send`, a later run may have replaced them."""
+        paths = list(filter(os.path.isfile, backlog.files))
+        job_end = self._outbox.messages.stat().st_mtime if self._job is None else math.inf
+        if replaced := [path for path in paths if os.path.getmtime(path) > job_end]:
+            self.reply("replaced", ", ".join(replaced))
+        return [path for path in paths if path not in replaced]
 
     @contextmanager
     def _expect_answer(self, file_bytes: int = 0) -> Iterator[None]:

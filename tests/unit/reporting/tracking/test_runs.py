@@ -165,6 +165,20 @@ def test_without_a_private_name_of_wandb_the_curves_can_be_sent_later(tmp_path, 
     assert sent.curves["loss"] == [(entry["samples"], entry["loss"]) for entry in history["epochs"]]
 
 
+@pytest.mark.slow
+@needs_wandb
+def test_a_late_delivery_leaves_out_the_files_that_a_later_run_has_replaced(tmp_path, monkeypatch, capsys):
+    with monkeypatch.context() as patch:
+        patch.setattr(client, "start_sender", Mock(side_effect=OSError("no process")))
+        fit(track="wandb", output="out")
+    (weights,) = tmp_path.glob("out/*.safetensors")
+    weights.write_bytes(b"a later run's")
+    send_rest([str(path) for path in tmp_path.glob(".nnlo-*")])
+    sent = {path.suffix for path in tmp_path.glob("wandb/offline-run-*/files/*")}
+    assert ".pt" in sent and ".safetensors" not in sent
+    assert f"changed after the job: {weights}" in capsys.readouterr().out
+
+
 @needs_tensorboard
 def test_without_a_private_name_of_tensorboard_there_is_one_warning(monkeypatch):
     monkeypatch.setitem(sys.modules, "tensorboard.summary.writer.record_writer", None)
