@@ -177,13 +177,9 @@ class CountedLoop(EpochPolicy):
     def _check_validated_weights(self) -> None:
         """Refuse a validation that training has followed: the best weights are copied only after the loop's body."""
         progress = self._progress
-        if self._state.objects.kept_with_best is not None and progress.validated_after not in (
-            None,
-            progress.micro_steps,
-        ):
-            refuse(
-                BEST_WEIGHTS, fault=f"the body of {self.call} trains on after its validation, which has to come last"
-            )
+        has_trained_on = progress.validated_after not in (None, progress.micro_steps)
+        if has_trained_on and self._state.objects.kept_with_best is not None:
+            refuse(BEST_WEIGHTS, fault=f"{self.call} trains on after its validation, which has to come last")
         progress.validated_after = None
 
     def _begin_phase(self) -> None:
