@@ -11,6 +11,7 @@ from tests.released import commands, v0_1_0_third, v0_8_0, v0_9_0
 from tests.released.trainings import FORMAT1, MOMENTUM, EpochCounter
 from tests.released.v0_8_0 import BATCH, CLASSES, FILES, SAMPLES, SPLIT
 from tests.released.v0_9_0 import CHECKPOINT, SUMMED, TRAIN_FILE, VAL_FILES
+from tests.support.hdf5 import copy_file
 
 FOLDER = FORMAT1.with_name("v0_10_0")
 
@@ -103,11 +104,12 @@ def fit_generator(name, interrupt_at=0):
     v0_8_0.write_files(chunk_rows=None, is_sorted=False)
     data = GeneratedBatches(BATCH)
     data.set_file_names(list(FILES))
+    val_files = list(map(copy_file, VAL_FILES))
     model = v0_9_0.build_zero_layer(6, CLASSES)
     options = {**MOMENTUM, "lr": 0.1, "epochs": 3, "seed": 4, "metrics": [], **CHECKPOINT, **options}
     callbacks = [EpochCounter(interrupt_at)]
     history = nnlo.fit(
-        model, data, VAL_FILES, comm=build_world(workers), callbacks=callbacks, device="cpu", verbose=False, **options
+        model, data, val_files, comm=build_world(workers), callbacks=callbacks, device="cpu", verbose=False, **options
     )
     return {"weights": v0_1_0_third.list_weights(model), **v0_1_0_third.summarize(history)}
 
