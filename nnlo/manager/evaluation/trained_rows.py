@@ -49,7 +49,9 @@ def refuse_trained_rows(
     """
     earlier = job.earlier_split
     if not earlier.get("files"):  # as from a custom loop, a stream, or version 0.10.0
-        is_split_alike = (earlier["share"], earlier["is_of_files"]) == (job.config.train_split, bool(job.train_files))
+        resumes_fold = isinstance(job.config.train_split, Fold) and job.stored_digest is not None
+        share = None if resumes_fold else job.config.train_split
+        is_split_alike = (earlier["share"], earlier["is_of_files"]) == (share, bool(job.train_files))
         if not is_split_alike and _has_same_samples(earlier, fingerprints, default=earlier["held_out"] == held_out):
             raise _make_error(job, earlier, f"give --train-split {earlier['share']} and the same form of the data")
         return
