@@ -266,7 +266,7 @@ def _inspect(data: Data, file: str, label_bytes: int, takes_content: bool) -> Fi
             if label_bytes and isinstance(data, H5Data):
                 with suppress_bad_file(file):  # the rank that needs these labels reports it
                     labels = data.read_small_labels(file, label_bytes)
-            content = digest_file(data, file) if takes_content and samples else ""
+            content = digest_file(data, file, samples) if takes_content and samples else ""
             return FileSummary(samples, form, data.describe_file(file), content=content, labels=labels)
     except FileSystemError:
         raise

@@ -143,7 +143,7 @@ def _identify_files(job: Job, data: Data, index: SampleIndex, most_read: int) ->
         rows = _count_rows(index, number)
         content = None
         if rows and number < most_read:
-            content = contents[file] if file in contents else digest_file(reader, file)
+            content = contents[file] if file in contents else digest_file(reader, file, rows)
         entry = {
             "name": digest([os.path.basename(file)]),
             "path": _digest_path(reader, file),
@@ -213,14 +213,14 @@ def _digest_path(data: Data, file: str) -> str | None:
     return digest([os.path.abspath(file), getattr(data, "features_name", None)])
 
 
-def digest_file(data: Data, file: str) -> str | None:
+def digest_file(data: Data, file: str, samples: int) -> str | None:
     """The "content" of a file that has samples."""
     with suppress_unless_io_error(file):  # a subclass of `Data` may have names that are no files
         if is_plain_h5(data):
             first_rows = _count_first_rows(ProbeBatch(*data.read_spans(file, [(0, 1)])).bytes_per_sample)
             features, _ = data.read_spans(file, [(0, first_rows)])
             return _digest_features(features)
-        return digest([os.path.getsize(file), getattr(data, "features_name", None), *_read_places(file)])
+        return digest([samples, getattr(data, "features_name", None), *_read_places(file)])
     return None
 
 
