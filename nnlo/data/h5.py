@@ -466,6 +466,10 @@ class H5Data(Data):
             self.__open_files.keep_selections(file, handle, selections)
         return self.__open_files.selections[file]
 
+    def swap_handles(self, other: H5Data) -> None:
+        """Exchange the open files with another copy, of which no thread is reading."""
+        self.__open_files, other.__open_files = other.__open_files, self.__open_files
+
     def drop_handles(self) -> None:
         """Close the files of this copy alone."""
         self.__open_files.drop_handles()

@@ -214,10 +214,12 @@ async def inspect_ahead(transport: Transport, job: Job, trains: bool) -> Job:
         except FileSystemError:
             raise
         except NnloError:  # on every rank, as for lists that differ between hosts
-            continue
-        finally:
-            data.drop_handles()
+            found = {}
         sound = {file: summary for file, summary in found.items() if not summary.fault}
+        if files is train_files and sound.keys() == set(files) and not reader.cached:
+            job = replace(job, inspector=data)
+        else:
+            data.drop_handles()
         job = replace(job, inspected=(*job.inspected, (reader, sound)))
     return job
 

@@ -21,6 +21,7 @@ from nnlo.data.datasets.loader import DatasetLoader, DatasetOrder, SampledOrder,
 from nnlo.data.datasets.reading import Reading
 from nnlo.data.datasets.wrappers import DatasetData, IterableData, rows_of
 from nnlo.data.fold import STRATIFIED_FLAG, Fold, StratifiedFold
+from nnlo.data.h5 import H5Data
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import IndexedLoader, RowsLoader, mix_seed
 from nnlo.data.order.balance import has_simple_labels, label_skew, read_label_groups
@@ -301,6 +302,8 @@ def require_full_batch(data: Data, batches: int, flag: str) -> None:
 
 async def _plan_files(transport: Transport, job: Job, data: Data) -> TrainingDataPlan:
     counted = LabelSample(len(job.train_files), is_classification(job))
+    if job.inspector is not None and isinstance(data, H5Data) and job.find_inspected(job.data):
+        data.swap_handles(job.inspector)
     data.label_observer = counted.add
     index, held_out = await index_training_data(transport, job, data)
     data.label_observer = None

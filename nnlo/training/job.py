@@ -92,6 +92,7 @@ class Job:
         scored_files: The validation and test files, as the user has named them.
         left_out_files: The files of the training's folder or glob that are not among `train_files`.
         inspected: Readers, each with the summaries of the files that it has inspected ahead of the set-up.
+        inspector: The copy of `data` that holds the training files open which this rank has inspected ahead.
         built_modules: What the builder has returned for each rank of this process.
     """
 
@@ -131,6 +132,7 @@ class Job:
     scored_files: tuple[ScoredFiles, ...] = field(default=(), kw_only=True)
     left_out_files: tuple[str, ...] = field(default=(), kw_only=True)
     inspected: tuple[tuple[Data, Mapping[str, FileSummary]], ...] = field(default=(), kw_only=True, compare=False)
+    inspector: H5Data | None = field(default=None, kw_only=True, compare=False)
     whole_reason: str = ""
     stored_digest: str | None = None
     stored_shapes: str | None = None
