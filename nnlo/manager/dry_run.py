@@ -80,7 +80,7 @@ def format_report(
         *_memory_lines(job, history, layout, one_process),
     ]
     width = max(len(name) for name, _ in lines)
-    ranks = job.topology.describe(all_train=_is_hosted(job, history))
+    ranks = job.topology.describe(job.has_master, all_train=_is_hosted(job, history))
     head = f"{history['model']}: {layout.numel:,} parameters, {ranks}; a dry run, nothing was written"
     return "\n".join([head, *(f"  {name:{width}}  {text}" for name, text in lines)])
 
@@ -98,9 +98,10 @@ def _list_peers(job: Job, history: History) -> range:
 def _rank_lines(job: Job, history: History, rank_in_job: Callable[[int], int]) -> Iterator[_Line]:
     """A line for each group of consecutive ranks that are alike."""
     peak = history["peak_memory_bytes"]
+    roles = _ROLE_NAMES if job.has_master else _ROLE_NAMES | {Role.HEAD: ("coordinator", "")}
     descriptions = [
         (
-            _ROLE_NAMES[node.role],
+            roles[node.role],
             history["hosts"][node.rank],
             history["devices"][node.rank],
             history["threads"][node.rank],

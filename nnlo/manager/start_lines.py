@@ -71,9 +71,8 @@ def _describe_ranks(world: World, job: Job) -> str:
         return "one process (for more: mpirun -np 3 ...)"
     if world.hosts_coordinator:
         return f"{job.topology.size - 1} ranks, which all train"
-    if has_virtual_clock(world):
-        return f"{job.topology} on the virtual clock, so times and speeds are simulated"
-    return str(job.topology)
+    ranks = job.topology.describe(job.has_master, all_train=False)
+    return f"{ranks} on the virtual clock, so times and speeds are simulated" if has_virtual_clock(world) else ranks
 
 
 def _describe_fixed_micro_batches(job: Job) -> str:

@@ -93,9 +93,11 @@ class Topology:
         masters = f"{self.servers} servers" if self.servers > 1 else masters
         return f"{masters} and {self._describe_workers()}"
 
-    def describe(self, all_train: bool) -> str:
+    def describe(self, has_master: bool, all_train: bool) -> str:
         """In words, for any mode. With `all_train`, the coordinator shares the first worker's process."""
-        return self._describe_workers() if all_train else str(self)
+        if all_train:
+            return self._describe_workers()
+        return str(self) if has_master else f"a coordinator and {self._describe_workers()}"
 
     def _describe_workers(self) -> str:
         each = f" of {self.processes} ranks" if self.processes > 1 else ""

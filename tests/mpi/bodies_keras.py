@@ -35,7 +35,7 @@ def body_the_worker_has_the_optimizer(comm: Any, make) -> None:
 
 
 @pytest.mark.parametrize("form", ["inputs", "pair", "dict"])
-def body_predictions_follow_the_shuffle_of_rank_0(comm: Any, form) -> None:
+def body_predictions_follow_each_ranks_own_shuffle(comm: Any, form) -> None:
     class Shuffled(keras.utils.Sequence):
         def __init__(self, seed):
             super().__init__()
@@ -49,7 +49,7 @@ def body_predictions_follow_the_shuffle_of_rank_0(comm: Any, form) -> None:
             return {"inputs": x, "pair": (x, x), "dict": {"x": x}}[form]
 
     model = keras.Sequential([keras.Input((1,), name="x"), keras.layers.Dense(1, kernel_initializer="ones")])
-    assert np.allclose(nnlo.predict(model, Shuffled(comm.rank), comm=comm), Shuffled(0).rows)
+    assert np.allclose(nnlo.predict(model, Shuffled(comm.rank), comm=comm), Shuffled(comm.rank).rows)
 
 
 @pytest.mark.parametrize("form", ["DataLoader", "PyDataset"])

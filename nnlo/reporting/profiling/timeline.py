@@ -93,7 +93,7 @@ def _rank_events(roles: Sequence[RankSpans], zero: int, has_server: bool, is_fir
     if has_server:
         kind = "worker" if any(span[0] == "compute" for span in main.spans) else "master"
     else:
-        kind = "master" if is_first and not guests else "worker"
+        kind = "coordinator" if is_first and not guests else "worker"
     yield _metadata_event("process_name", main.rank, 0, name=f"rank {main.rank} {kind} {main.host}")
     yield _metadata_event("process_sort_index", main.rank, 0, sort_index=main.rank)
     rows = {_MAIN_ROW: 0}

@@ -71,7 +71,7 @@ def _describe_workers(history: History) -> str:
     topology = Topology.of_arguments(ranks, arguments)
     where = f" on {pluralize(hosts, 'host')}" if hosts else ""
     if not has_server(history):
-        return topology.describe(all_train="processes" in history) + where
+        return topology.describe(has_master=False, all_train="processes" in history) + where
     masters = pluralize(topology.masters, "master") if topology.masters > 1 else "master"
     masters = pluralize(topology.servers, "server") if topology.servers > 1 else masters
     team = f" of {topology.processes} ranks" if topology.processes > 1 else ""

@@ -28,7 +28,7 @@ SampledColumns = Mapping[str, Any]
 def load_charts(history: History) -> list[Chart]:
     """Charts of CPU load and memory by rank, and of the same by GPU; none if nothing was sampled."""
     by_rank: Mapping[str, SampledColumns] = history.get("monitor") or {}
-    role = "" if "processes" in history and not has_server(history) else " (master)"  # unless it is a worker too
+    role = " (master)" if has_server(history) else " (coordinator)"
     ranks = {f"rank {rank}{role * (rank == '0')}": by_rank[rank] for rank in sorted(by_rank, key=rank_sort_key)}
     panels = [
         ("CPU", _quantity_curves(ranks, "cpu_percent"), "ranks"),

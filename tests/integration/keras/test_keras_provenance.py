@@ -10,6 +10,7 @@ import nnlo
 from nnlo.drivers.TrainingDriver import train
 from nnlo.errors import OptionsError
 from nnlo.keras.stored_layers import find_changed_layer
+from nnlo.model.weight_files import read_provenance
 
 keras = pytest.importorskip("keras")
 pytestmark = pytest.mark.slow
@@ -52,10 +53,12 @@ def test_a_file_of_a_training_has_its_provenance(run):
     with h5py.File("data_predictions.h5") as file:
         np.testing.assert_allclose(file["predictions"][:], expected, atol=1e-6)
     assert "activation='tanh'" in run("--evaluate net_a_model.keras --val-data data.h5")
-    log = run(f"{TRAINING} --weights net_a_model.keras")
+    log = run(f"{TRAINING} --weights net_a_model.keras --trial-name b")
     assert "was trained with --model-params activation='tanh', not activation='relu'" in log
-    assert "give --seed 5" in log
-    assert "give --seed 5" in run(f"{TRAINING} --model net_a_model.keras")
+    run(f"{TRAINING} --model net_a_model.keras --trial-name c")
+    for trial in "bc":
+        (path,) = Path().glob(f"*_{trial}_weights.safetensors")
+        assert read_provenance(path)["split"]["held_out_seed"] == 5
 
 
 @pytest.mark.parametrize(("task", "warns"), [("--predict data.h5", True), (TRAINING, False)])

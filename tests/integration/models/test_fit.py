@@ -18,6 +18,7 @@ from nnlo.drivers import ExperimentDriver
 from nnlo.errors import OptionsError
 from nnlo.resolve.training import build_manager
 from tests.support.driving import write_h5
+from tests.support.hdf5 import copy_file
 from tests.support.model_files import MODEL_FILE
 
 X = torch.randn(12, 5, generator=torch.Generator().manual_seed(0))
@@ -45,12 +46,12 @@ def test_a_second_call_goes_on_from_the_first(kind, tmp_path):
         optimizer.step()
     random_state = torch.get_rng_state()
     nnlo.fit(model, data, **QUIET)
-    history = nnlo.fit(model, data, data, **QUIET)
+    history = nnlo.fit(model, data, copy_file(data) if kind == "file" else data, **QUIET)
     torch.testing.assert_close(model.state_dict(), expected.state_dict())
     assert history["epochs"][-1]["val_loss"] == pytest.approx(nn.functional.cross_entropy(model(X), Y).item())
     assert model.weight is weight
     assert torch.equal(torch.get_rng_state(), random_state)
-    assert [path.name for path in tmp_path.iterdir()] == ["a.h5"]
+    assert [path.name for path in tmp_path.iterdir() if path.name != "copy_a.h5"] == ["a.h5"]
 
 
 @pytest.mark.parametrize(("options", "batch"), [({}, 3), ({"batch": 4}, 4)])
@@ -144,6 +145,7 @@ def test_a_single_process_imports_only_what_it_needs(tmp_path):
         "import sys, nnlo; assert 'torch' not in sys.modules; import torch\n"
         "model = torch.nn.Linear(2, 2); x = torch.randn(4, 2)\n"
         "nnlo.fit(model, (x, x.argmax(1)), epochs=1); nnlo.predict(model, x)\n"
+        "model = torch.nn.Linear(2, 2)\n"
         "nnlo.fit(model, (x, x.argmax(1)), epochs=1, split_batches=True, train_split=0.5, checkpoint='saved')\n"
         "needless = sys.modules.keys() & {'mpi4py', 'sympy', 'nnlo.loop', 'nnlo.optimize'}\n"
         "assert not needless, needless\n"

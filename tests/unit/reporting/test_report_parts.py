@@ -88,13 +88,6 @@ def test_the_last_weights_of_each_worker() -> None:
     assert "All 21 workers" in read(full(workers=many)).texts
 
 
-def test_rank_zero_is_called_the_master_without_a_server_too() -> None:
-    run = sampled("1", "0", cpu_percent=[50.0, 150.0]) | {"ranks": 3, "arguments": {"mode": "allreduce"}}
-    said = " ".join(read(run).texts)
-    assert "a master and 2 workers" in said and "rank 0 (master)" in said
-    assert "coordinator" not in said
-
-
 def test_load_of_few_ranks_is_a_line_each() -> None:
     run = sampled("10", "0", cpu_percent=[50.0, 150.0], memory_bytes=[GIB, 3 * GIB])
     cpu, memory = load_charts(run)
