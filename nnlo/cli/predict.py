@@ -8,7 +8,6 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from nnlo.adapter import KERAS_SUFFIXES
 from nnlo.cli.command import Command
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
@@ -107,8 +106,7 @@ def _prepare(
         found = read_model_params(source, [inputs[0].file], name, data.labels_name, reading)
     params = found | build_options(ModelArguments, *layers).model_params
     builder = make_builder(None, source, user_options, params)
-    is_keras_file = build_options(ModelArguments, user_options).model.endswith(KERAS_SUFFIXES)  # which has weights
-    if builder.origin is None and not is_keras_file:
+    if builder.origin is None and source.weights_file is None:
         raise OptionsError("--predict needs trained weights: give --weights FILE, or --restore FOLDER for a checkpoint")
     if own_reader is None:
         require_training_inputs(source, builder.read_provenance() or {})

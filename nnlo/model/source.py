@@ -109,7 +109,10 @@ def load_keras_file(path: Path, custom_objects: Mapping[str, Any] | None = None)
     if not path.is_file():
         raise OptionsError(f"{what} is not there: give the path of a Keras model (--model)")
     keras_adapter().require_keras()
-    return ModelSpec(path.stem, what, lambda: keras_adapter().read_model(path, custom_objects))
+    weights_file = path if path.suffix in KERAS_SUFFIXES else None
+    return ModelSpec(
+        path.stem, what, lambda: keras_adapter().read_model(path, custom_objects), weights_file=weights_file
+    )
 
 
 def load_keras_json(text: str, custom_objects: Mapping[str, Any] | None = None) -> ModelSpec:

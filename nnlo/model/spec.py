@@ -6,6 +6,7 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass
 from functools import cached_property
+from pathlib import Path
 from typing import Any
 
 from torch import nn
@@ -30,6 +31,7 @@ class ModelSpec:
         build: Returns the model, given its parameters. It may have the attributes `defaults`, `data_sets`,
             `parameter_range`, `figure_of_merit`, `costs`, `output_params`, `export_inputs` and `describe_output`.
         file: The Python file whose lines messages cite.
+        weights_file: The file of a whole Keras model, from which `build` takes trained weights.
         is_ready_made: Whether the model comes with nnlo, so that its default rate is not the user's.
         keywords: Names that count as parameters of `build` if it has **kwargs.
         get_params: Returns the arguments of `build` that suit the HDF5 datasets of features and labels.
@@ -47,6 +49,7 @@ class ModelSpec:
     build: Callable[..., Any]
     _: KW_ONLY
     file: str | None = None
+    weights_file: Path | None = None
     is_ready_made: bool = False
     keywords: Sequence[str] = ()
     get_params: Callable[[Any, Any], Mapping[str, Any]] | None = None

@@ -12,7 +12,7 @@ from typing import Any
 
 from torch import nn
 
-from nnlo.adapter import KERAS_SUFFIXES, adapter_of
+from nnlo.adapter import adapter_of
 from nnlo.comm.base import World
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.comm.virtual.local import LocalWorld
@@ -544,7 +544,7 @@ class SearchConfig:
 
     def _may_start_trained(self) -> bool:
         """Whether trials may start from weights that know the data of their training."""
-        return self._is_given_or_searched("weights") or str(self._options.get("model")).endswith(KERAS_SUFFIXES)
+        return self._is_given_or_searched("weights") or self.source.weights_file is not None
 
     def _has_stored_trials(self) -> bool:
         """Whether the search goes on from a journal that holds work."""

@@ -15,6 +15,7 @@ from nnlo.manager.evaluation.trained_rows import keep_split
 from nnlo.manager.provenance import check_held_out, fingerprint_training_data
 from nnlo.manager.resume.take_over import earlier_fingerprint
 from nnlo.model import ModelPytorch
+from nnlo.model.weight_files import read_provenance
 from nnlo.storage.io.weights import get_provenance
 from nnlo.storage.provenance import Provenance
 from nnlo.training.job import Job
@@ -61,4 +62,8 @@ async def plan_stored_split(transport: Transport, job: Job, given: nn.Module | N
 
 
 def _read_stored(job: Job) -> Provenance | None:
-    return job.builder.read_provenance() if isinstance(job.builder, ModelPytorch) else None
+    if not isinstance(job.builder, ModelPytorch):
+        return None
+    stored = job.builder.read_provenance()
+    model_file = job.builder.source.weights_file
+    return read_provenance(model_file) if stored is None and model_file else stored
