@@ -70,7 +70,7 @@ def body_fit_follows_the_batches_of_a_round(comm, name):
 
 def check_loop(comm, list_batches=lambda loader, own: loader, accumulates=1, **options):
     """Three epochs of equal batches, before each of which the script lowers a momentum."""
-    x, y = make_equal_samples()
+    x, y = make_equal_samples(5 * comm.size if options["mode"] == "dsgd" else BATCHES)  # whole batches for each node
     model = Norms()
     plain = Norms()
     for each in (model, plain):
