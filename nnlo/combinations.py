@@ -61,7 +61,7 @@ WHOLE_REPLIES = "synchronous steps with --compress-down topk or qsgd"
 WHOLE_STATE = "an optimizer whose class is not in torch.optim, or one with step hooks"
 KERAS_OPTIMIZER = "a Keras optimizer, in a mode that has --optimizer"
 SAMPLES = "'samples' in the result of the step, with several workers"
-UNSYNCED_NORMS = "--sync-batchnorm on whole batches: outside allreduce, with teams, --micro-batch or a closure"
+UNSYNCED_NORMS = "--sync-batchnorm on whole batches: outside allreduce, with several teams, --micro-batch or a closure"
 
 # What --split-batches cannot cut.
 OWN_SHARDS = "data that shard themselves"
@@ -199,8 +199,8 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
              "split_batches=True cuts the batches of this loader only for training: write run.prepare(loader, "
              "train=True)"),
         Rule(NO_SPLIT, "run.split() cuts a global batch: give nnlo.init() split_batches=True"),
-        Rule("--gather-loss", _FOR_PARTS, without="--split-batches | --batch all | --micro-batch"),
-        Rule("--collate-whole", _FOR_PARTS, without="--split-batches | --micro-batch"),
+        Rule("--gather-loss", _FOR_PARTS, without="--split-batches | --n-processes | --batch all | --micro-batch"),
+        Rule("--collate-whole", _FOR_PARTS, without="--split-batches | --n-processes | --micro-batch"),
         Rule("--batch-shares", without="--split-batches",
              message="--batch-shares divides a global batch: " + _TO_SPLIT),
         Rule("--batch-shares auto", beside="--deterministic",

@@ -20,7 +20,7 @@ from concurrent import futures
 from contextlib import contextmanager, nullcontext
 from datetime import timedelta
 from functools import partial
-from typing import Any, Protocol
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -47,14 +47,6 @@ GRACE_SECONDS = 10.0
 _POLL_SECONDS = 0.2
 #: How long a rank may wait for another in training: without limit, since MPI ends the job if a rank fails.
 COLLECTIVE_TIMEOUT = timedelta(days=365)
-
-
-class TensorCollectives(Protocol):
-    """The collectives that a group needs; a `Transport` has them too."""
-
-    def all_reduce(self, memory: Tensor) -> Waitable: ...
-
-    def broadcast(self, memory: Tensor, root: int) -> Waitable: ...
 
 
 class TorchRequest(Waitable):

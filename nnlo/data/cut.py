@@ -264,11 +264,13 @@ def choose_least_part(batch_size: int, workers: int) -> int:
 
 
 class BatchCut:
-    """A worker's part of each global batch. Loaders ask for it by the batch's place, since they read ahead.
+    """Tells a loader which rows of each batch its rank computes, with split batches and in a team.
+
+    Loaders read ahead, so they name a batch by its epoch and its number.
 
     Args:
         batch_size: The samples of a full batch.
-        worker: The worker, from 0.
+        worker: The worker, or the rank's place in its team, from 0.
         shares: The shares of all workers.
         fixed_size: The size of fixed micro-batches; None without them.
     """
@@ -303,32 +305,20 @@ class BatchCut:
         """The shares of all workers in batch k of an epoch."""
         return next(shares for start, shares in reversed(self._changes) if start <= (epoch, k))
 
+    def parts(self, epoch: int, k: int, samples: int, keys: Any = None) -> list[slice]:
+        """The rows of all workers in batch k of an epoch, unless it `is_whole`. The arguments are those of `rows`."""
+        sizes = self.sizes.of_batch(keys) if self.sizes else None
+        return cut_global_batch(samples, self.shares(epoch, k), self._batch_size, self.fixed_size, sizes)
+
     def rows(self, epoch: int, k: int, samples: int, keys: Any = None) -> slice:
         """This worker's rows of batch k of an epoch, which has `samples` samples; `sizes` needs their indices."""
         if self.is_whole:
             rows = slice(samples if self._worker else 0, samples)
         else:
-            sizes = self.sizes.of_batch(keys) if self.sizes else None
-            parts = cut_global_batch(samples, self.shares(epoch, k), self._batch_size, self.fixed_size, sizes)
-            rows = parts[self._worker]
+            rows = self.parts(epoch, k, samples, keys)[self._worker]
         if Observer.current:
             Observer.current.see_cut((epoch, k), rows, samples)
         return rows
-
-
-class TeamCut(NamedTuple):
-    """How a team of so many `ranks` divides its batches, of which a full one has `batch_size` samples."""
-
-    ranks: int
-    batch_size: int
-
-    def divide(self, samples: int) -> list[slice]:
-        """The rows of each rank: nearly equal parts, of which the leader's is the largest and never empty.
-
-        Fewer ranks share a short batch if parts of one row, which BatchNorm refuses, would come out otherwise.
-        """
-        least = LEAST_PART if samples < self.batch_size else 0
-        return _divide_rows_cached(samples, (1,) * self.ranks, least)
 
 
 class ShareSchedule:

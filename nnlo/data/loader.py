@@ -280,7 +280,7 @@ def take_samples(batch: Batch, rows: slice, layout: BatchLayout | None = None) -
     part = (layout or BatchLayout(stacks=True)).take(join_sides(batch.x, batch.y), rows, batch.samples)
     x, y = part if batch.y is not None and len(part) == 2 else (part, None)  # two samples may look like (x, y)
     taken = range(batch.samples)[rows]
-    return Batch(x, y, len(taken), first_row=batch.first_row + taken.start)
+    return Batch(x, y, len(taken), first_row=batch.first_row + taken.start, whole_samples=batch.samples)
 
 
 def make_batch(data: Data, x: Any, y: Any, dtype: torch.dtype, samples: int | None = None) -> Batch:

@@ -191,7 +191,7 @@ def _uses_added_loss(job: Job, module: KerasModule, step: KerasStep, sample: Pro
 def _describe_compiled_loss(job: Job, model: Any) -> tuple[Loss, Any]:
     """A loss that tells nnlo's metrics how the first output stands for classes; and Keras' accuracy, if it does."""
     keras = import_keras()
-    is_cut = job.splits_batches or job.data.is_full_batch or bool(job.config.ranks.micro_batch)
+    is_cut = job.divides_batches or job.data.is_full_batch or bool(job.config.ranks.micro_batch)
     may_gather = is_cut and not _overrides(model, "compute_loss")
     unaveraged = ("none", None) if may_gather else ("sum", "none", None)
     is_summed = any(getattr(loss, "reduction", "") in unaveraged for loss in keras.tree.flatten(model.loss))

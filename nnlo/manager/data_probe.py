@@ -23,7 +23,7 @@ from nnlo.comm.virtual.local import LocalTransport
 from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.data.arrays.names import check_names
 from nnlo.data.base import Arrays, Data, are_empty_labels, check_batches, count_batch, split_batch
-from nnlo.data.cut import Shares, TeamCut, choose_probe_rows
+from nnlo.data.cut import Shares, choose_probe_rows
 from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.datasets.layout import BatchLayout
 from nnlo.data.datasets.reading import Collations, PartKeys, Reading, has_getitems
@@ -334,33 +334,16 @@ def _read_first_part(data: DatasetData, keys: Any, shares: Shares, reading: Read
     return collations.batches[0], collations.rows[0].stop
 
 
-def choose_reading(job: Job, data: DatasetData) -> Reading | None:
+def choose_reading(job: Job, data: DatasetData, is_for_team: bool = False) -> Reading | None:
     """How to read a dataset; None if no sample needs a seed, and the batches are cut by their rows if at all."""
     ranks = job.config.ranks
     has_own_collation = data.takes_batches or not data.stacks_samples
-    if data.indexes_arrays or not (job.splits_batches or (ranks.micro_batch and has_own_collation)):
+    if data.indexes_arrays or not (job.splits_batches or is_for_team or (ranks.micro_batch and has_own_collation)):
         return None
     reads_apart = (has_own_collation or ranks.fixed_micro_batches) and not ranks.collate_whole
     size = ranks.micro_batch if reads_apart else None
     reading = Reading(job.splits_batches, has_own_collation, data.takes_batches, has_getitems(data.dataset), size)
-    return replace(reading, is_fixed=ranks.fixed_micro_batches)
-
-
-def choose_team_reading(job: Job, data: DatasetData) -> Reading | None:
-    """How a team reads its training batches; None if they are only cut by their rows, or if there are no teams."""
-    ranks = job.config.ranks
-    has_own_collation = data.takes_batches or not data.stacks_samples
-    if not job.has_teams or data.indexes_arrays or ranks.collate_whole or not has_own_collation:
-        return None
-    return Reading(
-        is_seeded=False,
-        has_own_collation=True,
-        takes_batches=data.takes_batches,
-        has_getitems=has_getitems(data.dataset),
-        size=ranks.micro_batch,
-        cuts_rows=not ranks.micro_batch,  # a worker of one rank collates its micro-batches apart too
-        team=TeamCut(job.topology.processes, job.data.batch_size),
-    )
+    return replace(reading, is_fixed=ranks.fixed_micro_batches, is_for_team=is_for_team)
 
 
 def cut_first_batch(

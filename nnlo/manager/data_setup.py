@@ -38,7 +38,6 @@ from nnlo.logs import LOG
 from nnlo.manager.data_probe import (
     Inspection,
     choose_reading,
-    choose_team_reading,
     count_dataset,
     count_files,
     cut_first_batch,
@@ -87,11 +86,12 @@ async def plan_training_data(transport: Transport, job: Job) -> TrainingDataPlan
     else:
         data.file_names = job.train_files
         plan = await _plan_files(transport, job, data)
-    if not job.splits_batches:
+    if not job.divides_batches:
         return plan
-    shares = job.config.ranks.first_shares(data.num_workers)
+    shares = job.config.ranks.first_shares(job.topology.processes if job.has_teams else data.num_workers)
+    place = job.topology.nodes[transport.rank].place_in_team if job.has_teams else data.worker
     fixed_size = job.config.ranks.micro_batch if job.config.ranks.fixed_micro_batches else None
-    cut = BatchCut(job.data.batch_size, data.worker, shares, fixed_size)
+    cut = BatchCut(job.data.batch_size, place, shares, fixed_size)
     cut.is_whole = bool(plan.whole_reason)
     if fixed_size and transport.rank == 0:
         warn_of_uneven_parts(min(job.data.batch_size, plan.samples), shares, fixed_size)
@@ -179,13 +179,13 @@ async def _plan_dataset(transport: Transport, job: Job, data: DatasetData) -> Tr
     """The plan for a map-style dataset: its batches are numbered like those of files."""
     await run_on_all(transport, partial(_refuse_file_options, job))
     index, held_out = await index_training_data(transport, job, data)
-    collates_whole = job.config.ranks.collate_whole and job.splits_batches
-    seed = derive_seed(job.seed, SeedPurpose.LOADERS, 0 if collates_whole else data.worker)
+    collates_whole = job.config.ranks.collate_whole and job.divides_batches
+    seed = derive_seed(job.seed, SeedPurpose.LOADERS, 0 if collates_whole and job.splits_batches else data.worker)
     await run_on_all(transport, partial(data.processes.set_seed, seed))
-    shares = job.config.ranks.first_shares(job.batch_parts if job.splits_batches else 1)
+    shares = job.config.ranks.first_shares(job.batch_parts)
     way = f"drop --collate-whole if collate_fn neither pads nor mixes samples, or in a custom loop {UNPREPARED}"
     layout = BatchLayout(way, data.stacks_samples, warns=not transport.rank)
-    reading = choose_reading(job, data)
+    reading = choose_reading(job, data, is_for_team=job.has_teams)
     read_shares = (1,) if collates_whole else shares
     sample = await read_on_all(transport, partial(read_first_rows, data, index, read_shares, reading))
     if collates_whole:
@@ -195,10 +195,11 @@ async def _plan_dataset(transport: Transport, job: Job, data: DatasetData) -> Tr
         plan = await run_on_all(transport, partial(_plan_sampler, job, data, index, sample, reading, transport.rank))
     else:
         plan = replace(await _plan_order(transport, job, data, index, sample, reading), held_out=held_out)
-    if team_reading := choose_team_reading(job, data):
-        return replace(plan, make_loader=partial(plan.make_loader, reading=team_reading))  # type: ignore[call-arg]
     if not collates_whole:
         return plan
+    if job.has_teams:
+        layout.flag = "--n-processes"
+        return replace(plan, make_loader=partial(RowsLoader, plan.make_loader, layout))
     alone = replace(plan.locator, worker=0, workers=1)
     return replace(plan, make_loader=partial(RowsLoader, plan.make_loader, layout, locator=alone), is_replicated=True)
 

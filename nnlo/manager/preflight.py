@@ -292,11 +292,11 @@ def _probe_part_or_batch(job: Job, state: SavedState, train: TrainingDataPlan) -
         return probe_training(job, state, train.sample, finds_unused)
     except OptionsError as error:
         samples = count_global_batch(job, train)
-        if job.splits_batches and job.syncs_plain_norms and list_norms(state.module, includes_plain=True):
+        if job.divides_batches and job.syncs_plain_norms and list_norms(state.module, includes_plain=True):
             # Unlike torch's layer, a synchronised one takes a single row, such as the only flagged row of a part.
             with suppress(OptionsError), SyncNorms(state.module, WholeGroup(Recording(), samples), True).synchronize():
                 return probe_training(job, state, train.sample, finds_unused)
-        whole = repeat_samples(train.sample, state.module, samples) if job.splits_batches else None
+        whole = repeat_samples(train.sample, state.module, samples) if job.divides_batches else None
         if whole is None:
             raise
         try:
@@ -346,7 +346,7 @@ async def build_rank(
         loan.callback(team.close)  # also if the job is refused before the team has begun
     if plan.is_in_place:
         await run_on_all(transport, partial(check_facts, job, {SHARED_MEMORY: not group or group.has_shared_memory}))
-    local_state = LocalState(module, layout, warns=node.worker == 1, watches=node.worker > 0)
+    local_state = LocalState(module, layout, warns=transport.rank == job.topology.leads[0], watches=node.worker > 0)
     local_state.warns_of_resized = job.topology.workers > 1 or not transport.shares_process
     context = RankContext(plan, module, layout, model, train_data, val_data, group, team, local_state, device=device)
     if job.config.ranks.team_backend != "mpi":

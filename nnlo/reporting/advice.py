@@ -19,7 +19,7 @@ def describe_global_batch(job: Job, data: TrainingDataPlan) -> str:
     workers = job.topology.workers
     batch = (data.generated_size or job.data.batch_size) if job.kind.has_dataset else job.kind.batch_size
     if job.whole_reason:
-        return "one worker computes each batch whole"
+        return f"{'one rank of a team' if job.has_teams else 'one worker'} computes each batch whole"
     samples = min(batch, data.samples) if job.kind.has_dataset else batch
     if job.splits_batches and 0 < samples < workers:
         return f"global batch {samples} for {workers} workers, so some workers rest"
@@ -29,12 +29,12 @@ def describe_global_batch(job: Job, data: TrainingDataPlan) -> str:
         return f"each global batch is cut by size: {data.size_gain}"
     if workers > 1 and job.data.is_full_batch:
         return f"each step takes all samples, in {workers} parts"
+    at_risk = "squeeze()" if job.syncs_plain_norms else "BatchNorm and squeeze()"
     if job.has_teams and batch and batch // job.batch_parts < LEAST_PART:
-        return f"a team cuts each batch of {batch} into parts of one sample, on which BatchNorm and squeeze() may fail"
+        return f"a team cuts each batch of {batch} into parts of one sample, on which {at_risk} may fail"
     if workers == 1 or not batch:
         return ""
     if job.splits_batches and batch // workers < LEAST_PART:
-        at_risk = "squeeze()" if job.syncs_plain_norms else "BatchNorm and squeeze()"
         return f"global batch {batch}, with parts of one sample, on which {at_risk} may fail"
     if job.splits_batches:
         return f"global batch {batch}, in {workers} parts"

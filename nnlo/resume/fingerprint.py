@@ -75,7 +75,7 @@ def fingerprint(
     algorithm = job.algorithm
     classes = job.config.data_loading.classes or "all"
     has_own_order = job.config.facts[OWN_ORDER] or job.has_unseeded_order
-    may_gather_loss = not job.kind.own_loss and (job.splits_batches or job.data.is_full_batch)
+    may_gather_loss = not job.kind.own_loss and (job.divides_batches or job.data.is_full_batch)
     return {
         **_codec_fingerprint(algorithm.codec, "compress"),
         **_codec_fingerprint(getattr(algorithm, "down", None), "compress_down"),

@@ -143,7 +143,8 @@ def open_message_order(job: Job, settings: Mapping[str, Any]) -> MessageOrder:
     for name, value in {**settings, "scale": settings.get("scale")}.items():
         before = recorded.job_info.get(name)
         # The job has taken over the record's order, division of batches and intervals. Older records lack these keys.
-        is_taken_over = name in (ORDER_SETTINGS, "division") or (name == SCHEDULER_INTERVALS and before is None)
+        is_taken_over = name in (ORDER_SETTINGS, "division")
+        is_taken_over |= name in (SCHEDULER_INTERVALS, "loss_gets") and before is None
         if name != "provenance" and not is_taken_over and not equal_but_for_secrets(before, value):
             raise OptionsError(f"{source}: {name} was {before} then and is {value} now: give the same value")
     check_provenance(source, recorded.job_info.get("provenance", {}), settings.get("provenance", {}))

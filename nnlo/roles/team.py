@@ -1,16 +1,17 @@
-"""Teams: a worker of several ranks, a leader and its members, each of which computes a part of every batch."""
+"""Forms teams: workers of several ranks, a leader and its members. `compute/team_engine.py` says how they train."""
 
 from __future__ import annotations
 
 import socket
-from collections.abc import Sequence
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import NamedTuple
 
 import torch
-from torch import Tensor
 
 from nnlo.comm.agreement import all_gather_object, raise_on_all
-from nnlo.comm.base import CollectiveTransport, Transport, Waitable
-from nnlo.comm.torch_group import TensorCollectives, TorchGroup, create_torch_group, find_obstacle
+from nnlo.comm.base import CollectiveTransport, Transport
+from nnlo.comm.torch_group import TorchGroup, create_torch_group, find_obstacle
 from nnlo.comm.unasked_group import TEAMS_ADVICE
 from nnlo.errors import OptionsError, PeerLost
 from nnlo.tensors.placement import HOST
@@ -20,42 +21,25 @@ from nnlo.training.job import Job
 LEADER = 0
 
 
-class Team:
-    """Broadcasts and sums among the ranks of one worker.
+class Team(NamedTuple):
+    """The ranks of one worker, and their group in torch.distributed if `--team-backend` asks for one."""
 
-    If a rank is lost, members raise `PeerLost`. The leader ends its own process instead, so that other ranks see the
-    whole worker as lost.
+    ranks: CollectiveTransport
+    torch_group: TorchGroup | None
 
-    Args:
-        transport: The group of these ranks.
-        collectives: What broadcasts and sums: that group, or one of torch.distributed.
-    """
-
-    def __init__(self, transport: Transport, collectives: TensorCollectives) -> None:
-        self.transport = transport
-        self._collectives = collectives
-
-    async def broadcast(self, tensors: Sequence[Tensor]) -> None:
-        """Replace each tensor by the leader's."""
-        await self._wait_all([self._collectives.broadcast(tensor, LEADER) for tensor in tensors])
-
-    async def all_reduce(self, tensors: Sequence[Tensor]) -> None:
-        """Replace each tensor by its sum over the team."""
-        await self._wait_all([self._collectives.all_reduce(tensor) for tensor in tensors])
-
-    async def _wait_all(self, sources: Sequence[Waitable]) -> None:
+    @asynccontextmanager
+    async def end_on_loss(self) -> AsyncIterator[None]:
+        """End the leader's process if a member is lost, so that the other ranks see the whole worker as lost."""
         try:
-            while pending := [source for source in sources if not source.ready]:
-                await self.transport.wait(pending)
+            yield
         except PeerLost as lost:
-            if self.transport.rank == LEADER:
-                await self.transport.kill_self(f"rank {self.transport.rank_in_job(lost.peer)} of its team is lost")
+            await self.ranks.kill_self(f"rank {self.ranks.rank_in_job(lost.peer)} of its team is lost")
             raise
 
     def close(self) -> None:
         """Leave the torch.distributed group, if there is one; every rank of the team calls this."""
-        if isinstance(self._collectives, TorchGroup):
-            self._collectives.close()
+        if self.torch_group:
+            self.torch_group.close()
 
 
 async def form_team(transport: Transport, job: Job, node: Node, device: torch.device) -> Team | None:
@@ -64,12 +48,9 @@ async def form_team(transport: Transport, job: Job, node: Node, device: torch.de
         return None
     group = await transport.split(node.worker or None)
     assert isinstance(group, CollectiveTransport | None)
-    collectives: TensorCollectives | None = group
-    if job.config.ranks.team_backend != "mpi":
-        collectives = await _form_torch_group(transport, group, job, device)
-    if group and collectives:
-        return Team(group, collectives)
-    return None
+    uses_torch = job.config.ranks.team_backend != "mpi"
+    torch_group = await _form_torch_group(transport, group, job, device) if uses_torch else None
+    return None if group is None else Team(group, torch_group)
 
 
 async def _form_torch_group(

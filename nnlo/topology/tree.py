@@ -49,6 +49,11 @@ class Node:
     worker: int = 0
     team: tuple[int, ...] = ()
 
+    @property
+    def place_in_team(self) -> int:
+        """This rank's number among the ranks of its worker; 0 for a leader, and for a rank without a team."""
+        return self.team.index(self.rank) if self.team else 0
+
 
 @dataclass(frozen=True)
 class Topology:

@@ -77,7 +77,7 @@ class Job:
         generator_state: The first state of the user's generator that orders split batches, in base64.
         loss_rule: Which samples the loss sees.
         division: What the trial of this run, or of the run that it continues, has decided; None without a trial.
-        whole_reason: Why one worker computes each split batch whole, and the cure; empty while batches are divided.
+        whole_reason: Why one rank computes each shared batch whole, and the cure; empty while batches are divided.
         stored_digest: The `Layout.digest` of the run that it resumes or replays.
         stored_shapes: The `Layout.shapes_digest` of the run that it resumes, if the model has got that run's constants.
         keeps_pipeline: Whether a pipelined worker keeps its last update at a stop, and a single one its own buffers.
@@ -265,10 +265,15 @@ class Job:
         return self.config.ranks.split_batches or self.needs_all_samples
 
     @property
+    def divides_batches(self) -> bool:
+        """Whether ranks share each batch: all workers with split batches, or the ranks of each team."""
+        return self.splits_batches or self.has_teams
+
+    @property
     def syncs_plain_norms(self) -> bool:
-        """Whether all BatchNorm layers are to see the samples of all workers, and not only `SyncBatchNorm`."""
+        """Whether all BatchNorm layers are to see the samples of other ranks, and not only `SyncBatchNorm`."""
         option = self.config.ranks.sync_batchnorm
-        return self.splits_batches if option is None else option
+        return self.divides_batches if option is None else option
 
     @property
     def has_teams(self) -> bool:

@@ -27,7 +27,8 @@ class Batch:
     """Features and labels with their samples along axis 0, or any other batch, whole, in `x`; `y` is then None.
 
     If the samples could not be read, `x` and `y` are empty, `samples` still counts them, and `fault` says why.
-    With split batches, `first_row` is the place of the first sample in the global batch.
+    In a part of a batch, `first_row` is the place of the first sample in the whole batch.
+    `whole_samples` is the size of the whole batch if the part was cut from its rows, and else 0.
     `missing` counts the samples that a `collate_fn` has left out, which are not among the `samples`.
     `make_whole` returns the global batch, for a loader that `keeps_whole`.
     """
@@ -38,6 +39,7 @@ class Batch:
     fault: str | None = None
     first_row: int = 0
     missing: int = 0
+    whole_samples: int = 0
     make_whole: Callable[[], Batch] | None = None
 
 

@@ -144,12 +144,6 @@ class BatchLayout:
             warn_once(f"{doubt}; nnlo cuts rows: if that is right, put them in a dict; else {way}")
 
 
-def make_team_layout(stacks: bool, warns: bool) -> BatchLayout:
-    """The layout by which a team cuts batches that were collated whole."""
-    way = "let nnlo collate each part, from a dataset that gives single samples by their indices, or drop --n-processes"
-    return BatchLayout(way, stacks, warns, flag="--n-processes")
-
-
 def list_entries(batch: Any) -> list[Any]:
     """The items or attributes of a batch that is a container."""
     return [entry for _, entry in _list_children(_TOP, batch)]

@@ -16,7 +16,7 @@ import torch
 from nnlo.data.arrays.rows import Rows
 from nnlo.data.base import split_batch
 from nnlo.data.datasets.micro_batches import CollatedMicroBatches
-from nnlo.data.datasets.reading import Collations, PartKeys, Reading, take_keys
+from nnlo.data.datasets.reading import Collations, PartKeys, Reading, TeamKeys, take_keys
 from nnlo.data.datasets.samplers import SampledEpochs
 from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.index import SampleIndex
@@ -171,6 +171,8 @@ class DatasetLoader(BatchLoader):
         sorting = self.cut.sizes.argsort(keys) if self.cut and self.cut.sizes else None
         if self.reading is None:
             return take_keys(keys, rows, sorting)
+        if self.reading.is_for_team and self.cut and not self.cut.is_whole:
+            return TeamKeys(keys, rows, self.cut.parts(epoch, k, len(keys)), self.reading)
         return PartKeys(keys, rows, self.reading, self.order.seed(epoch, self._position(epoch, k)), sorting)
 
     def _first_row(self, epoch: int, k: int) -> int:
@@ -180,10 +182,11 @@ class DatasetLoader(BatchLoader):
         return int(self.cut.rows(epoch, k, len(keys), keys).start)
 
     def _seed(self, epoch: int, k: int) -> int:
-        """The seed of the dataset's random draws, which differs between the parts of a batch."""
+        """The seed of the dataset's random draws, which differs between the parts of a split batch."""
         if self.reading and self.reading.is_seeded:  # only `set_epoch` draws from it, before whichever batch is first
             return self.order.seed(epoch, -1)
-        return self.order.seed(epoch, self._position(epoch, k)) + self._first_row(epoch, k)
+        seed = self.order.seed(epoch, self._position(epoch, k))
+        return seed if self.reading and self.reading.is_for_team else seed + self._first_row(epoch, k)
 
     def batch_size(self, k: int) -> int | None:
         return self.order.batch_size(self._position(0, k)) if isinstance(self.order, DatasetOrder) else None

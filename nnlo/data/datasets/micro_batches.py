@@ -24,14 +24,6 @@ class CollatedMicroBatches:
     rows: list[slice] | None = None
     fallback: CollatedMicroBatches | None = None
 
-    def take(self, part: slice) -> CollatedMicroBatches:
-        """The micro-batches that begin within these rows of the batch. They must have their `rows`."""
-        assert self.rows is not None
-        numbers = [number for number, rows in enumerate(self.rows) if part.start <= rows.start < part.stop]
-        batches = [self.batches[number] for number in numbers]
-        own_rows = [self.rows[number] for number in numbers]
-        return CollatedMicroBatches(batches, own_rows, self.fallback and self.fallback.take(part))
-
 
 def cut_micro_batches(samples: int, most: int) -> list[slice]:
     """The rows of each micro-batch: `most` each, and then the rest. That gets a second sample if it would have one.

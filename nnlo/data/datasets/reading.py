@@ -15,13 +15,13 @@ from torch.utils.data import Subset
 
 from nnlo.data.arrays.rows import Rows
 from nnlo.data.base import split_batch
-from nnlo.data.cut import TeamCut, reorder
+from nnlo.data.cut import divide_rows, reorder
 from nnlo.data.datasets.collate import Collate
 from nnlo.data.datasets.layout import BatchLayout, fits
 from nnlo.data.datasets.micro_batches import cut_micro_batches, has_rows, take_rows
 from nnlo.data.datasets.whole_collation import WholeCollation, differs_only_in_rows, is_joined_from
 from nnlo.data.loader import mix_seed
-from nnlo.io_errors import raise_if_io_error
+from nnlo.io_errors import raise_if_io_error, suppress_unless_io_error
 from nnlo.observer import Observer
 from nnlo.runtime.rng import RngState
 from nnlo.tensors.placement import copy_samples
@@ -59,7 +59,7 @@ class Reading:
         keeps_whole: Whether the whole part is collated in any case, as a custom loop needs it.
         is_fixed: The option `fixed_micro_batches`, with which each micro-batch has to be collated by itself.
         cuts_rows: Whether the micro-batches are the rows of the whole part, if that has a row for each sample.
-        team: How a team divides the batch, if the part of each of its ranks is to be collated like a micro-batch.
+        is_for_team: Whether the parts of a batch are read by `TeamKeys`.
     """
 
     is_seeded: bool
@@ -70,7 +70,7 @@ class Reading:
     keeps_whole: bool = False
     is_fixed: bool = False
     cuts_rows: bool = False
-    team: TeamCut | None = None
+    is_for_team: bool = False
 
     @property
     def seeds_samples(self) -> bool:
@@ -79,16 +79,7 @@ class Reading:
 
     def cut(self, samples: int) -> list[slice]:
         """The rows of each micro-batch of a part."""
-        parts = [slice(0, samples)]
-        if self.team:
-            parts = [rows for rows in self.team.divide(samples) if rows.start < rows.stop]
-        if not self.size:
-            return parts
-        return [
-            slice(part.start + rows.start, part.start + rows.stop)
-            for part in parts
-            for rows in cut_micro_batches(part.stop - part.start, self.size)
-        ]
+        return cut_micro_batches(samples, self.size) if self.size else [slice(0, samples)]
 
 
 def has_getitems(dataset: Any) -> bool:
@@ -147,11 +138,9 @@ class PartKeys(list[Any]):
             raise_if_io_error("collating a batch", error)
             # A collate_fn may count on the size of its batch, as one that mixes pairs of samples does.
             whole = self._collate(collate, self._read_samples(get_samples, slice(0, len(self))), cut[0])
-            if has_rows(whole, len(self), BatchLayout(warns=False)):
-                return whole
-            if reading.team is None or reading.size:
+            if not has_rows(whole, len(self), BatchLayout(warns=False)):
                 raise
-            return self._give_to_leader(whole)
+            return whole
 
     def _collate_micro_batches(
         self, get_samples: GetSamples, collate: Collate, groups: list[Any], cut: list[slice]
@@ -170,21 +159,7 @@ class PartKeys(list[Any]):
         collation = WholeCollation(whole, apart.batches, apart.rows)
         if collation.has_rows:
             return Collations(None, collation.take_rows(), apart.rows, fallback=apart.batches)
-        return self._divide_among_team(whole, apart, cut, present) if reading.team else apart
-
-    def _divide_among_team(self, whole: Any, apart: Collations, cut: list[slice], samples: int) -> Collations:
-        """The parts of a batch that has no row for each sample. Together they have as many rows as `whole`."""
-        rows = count_samples(whole)
-        if not (0 < rows <= samples and differs_only_in_rows(whole, apart.batches[0]) and fits(whole, rows)):
-            return apart if is_joined_from(whole, apart.batches, samples) else self._give_to_leader(whole)
-        parts = self.reading.cut(rows)
-        # A rank finds its batch by the first row of its samples.
-        places = [slice(own.start, own.start + part.stop - part.start) for own, part in zip(cut, parts, strict=False)]
-        return Collations(None, take_rows(whole, parts, BatchLayout(warns=False)), places)
-
-    def _give_to_leader(self, whole: Any) -> Collations:
-        """Leave a batch that cannot be divided to the team's first rank."""
-        return Collations(None, [whole], [slice(0, _count_collated(whole, len(self), len(self)))])
+        return apart
 
     def _collate_apart(self, collate: Collate, groups: list[Any], cut: list[slice]) -> Collations:
         collations = Collations(None, [], [])
@@ -228,6 +203,60 @@ class PartKeys(list[Any]):
         if self.reading.takes_batches or sizes != [rows.stop - rows.start for rows in self.reading.cut(len(self))]:
             return get_samples(list(self))
         return [sample for samples in groups for sample in samples]
+
+
+class TeamKeys(PartKeys):
+    """The keys of a part of a team's batch. The rank reads the other parts too, to get the batch of a single worker.
+
+    The dataset then draws the same random numbers, and `collate_fn` sees the same samples.
+
+    Args:
+        keys: The keys of the whole batch.
+        rows: This rank's slice of them.
+        parts: The slices of all ranks.
+        reading: How to read.
+    """
+
+    def __init__(self, keys: Any, rows: slice, parts: Sequence[slice], reading: Reading) -> None:
+        super().__init__(keys, rows, reading, 0)
+        self._batch = PartKeys(keys, slice(0, len(keys)), reading, 0)
+        self._parts = [part for part in parts if part.start < part.stop]
+
+    def _read(self, get_samples: GetSamples, collate: Collate) -> Any:
+        batch = self._batch
+        if len(self._parts) == 1 or self.reading.size or not self.reading.has_own_collation:
+            if self.first_row:
+                get_samples(batch[: self.first_row])
+            return super()._read(get_samples, collate)
+        samples = get_samples(batch[:])
+        is_list = not self.reading.takes_batches and type(samples) is list and len(samples) == len(batch)
+        groups = [samples[part] if is_list else get_samples(batch[part]) for part in self._parts]
+        present = list(map(self._count_present, groups, self._parts))
+        shares = []
+        if any(present):
+            whole = collate(copy_samples(samples))  # a collate_fn may change its samples
+            shares = [(whole, _count_collated(whole, len(batch), len(batch)))]  # for the leader, if it has no parts
+            with suppress_unless_io_error("collating a batch"):  # a collate_fn may count on the size of its batch
+                shares = (all(present) and self._divide(whole, list(map(collate, groups)), present)) or shares
+        own = shares[[part.start for part in self._parts].index(self.first_row) :][:1]
+        return Collations(None, [part for part, _ in own], [slice(0, size) for _, size in own])
+
+    def _divide(self, whole: Any, apart: list[Any], present: list[int]) -> list[tuple[Any, int]]:
+        """Each rank's part with its size: rows of the `whole` batch, or else what was collated `apart`.
+
+        Returns [] if the parts do not add up to the batch.
+        """
+        given = [part.stop - part.start for part in self._parts]
+        sizes = list(map(_count_collated, apart, given, present))
+        collation = WholeCollation(whole, apart, [slice(0, size) for size in sizes])
+        if collation.has_rows:
+            return list(zip(collation.take_rows(), sizes, strict=True))
+        kept = count_samples(whole)  # fewer than the samples, if collate_fn leaves some out
+        if 0 < kept <= sum(present) and differs_only_in_rows(whole, apart[0]) and fits(whole, kept):
+            cut = [rows for rows in divide_rows(kept, given) if rows.start < rows.stop]
+            sizes = [rows.stop - rows.start for rows in cut]
+            return list(zip(take_rows(whole, cut, BatchLayout(warns=False)), sizes, strict=True))
+        return list(zip(apart, sizes, strict=True)) if is_joined_from(whole, apart, sum(present)) else []
 
 
 def _count_collated(batch: Any, given: int, present: int) -> int:

@@ -71,7 +71,7 @@ class LoopEngine(GradientEngine):
         self._follow: Callable[[Groups], None] = lambda groups: None
         self.prefetcher = _MicroStepNumbers(transport, self.prefetcher.loader)
         slots = {find_parameter(context.module, slot.name): slot for slot in context.layout.parameters}
-        self._gradients = GradientVector(slots, self._gradient)
+        self._gradients = GradientVector(slots, self.gradient)
         self._offsets = [slots[parameter].offset for parameter in self._gradients.parameters]
         self.measures_speed = job.config.ranks.has_automatic_shares
         self._work_clock = WorkClock(transport.clock, context.shares_cores and self.measures_speed)
@@ -80,8 +80,8 @@ class LoopEngine(GradientEngine):
         self._has_codec = job.algorithm.codec is not None
         self._used_micro_steps = 0
         self._is_script_training = False  # whether the script runs, and this worker waits for its next micro-step
-        self._totals = self._metric_sums.numpy() if self._metric_sums.is_cpu else None
-        self._step_log = StepLogWriter(transport, self._metric_sums) if job.config.observation.log_every else None
+        self._totals = self.metric_sums.numpy() if self.metric_sums.is_cpu else None
+        self._step_log = StepLogWriter(transport, self.metric_sums) if job.config.observation.log_every else None
         self.flat.separate_storages()
         self.flat.allow_resizing()
 
@@ -165,7 +165,7 @@ class LoopEngine(GradientEngine):
         spans = self.prefetcher.spans
         span = spans[0] if spans else BatchSpan(0, 0, 0)
         result = self.update = ComputeResult(span.epoch, span.first)
-        self._metric_sums.zero_()
+        self.metric_sums.zero_()
         self.save_buffers()
         self._check_constants()
         self._used_micro_steps = 0
@@ -179,7 +179,7 @@ class LoopEngine(GradientEngine):
                 break
             if micro_step.loss is not None:
                 self._take_micro_step(micro_step, after)
-            result.busy += self._work_clock.now() - began_work - self._waited_seconds
+            result.busy += self._work_clock.now() - began_work - self.waited_seconds
             self._transport.trace.add("compute", began, micro_step.samples)
             result.samples += micro_step.samples
             result.count += 1
@@ -194,7 +194,7 @@ class LoopEngine(GradientEngine):
 
     async def _await_micro_step(self, before: BatchHook) -> MicroStep | None:
         handover = self._handover
-        self._waited_seconds = 0.0
+        self.waited_seconds = 0.0
         self._expect_micro_step(before)
         if self.activity is Activity.TRAINING:
             self._watchdog.begin()
@@ -233,8 +233,8 @@ class LoopEngine(GradientEngine):
         if not weight:
             return
         if self._totals is None:
-            self._metric_sums[0].add_(loss.to(self._metric_sums.device), alpha=weight)
-            self._metric_sums[1].add_(weight)
+            self.metric_sums[0].add_(loss.to(self.metric_sums.device), alpha=weight)
+            self.metric_sums[1].add_(weight)
         else:
             self._totals[0] += loss.item() * weight
             self._totals[1] += weight
@@ -256,7 +256,7 @@ class LoopEngine(GradientEngine):
             self._transport.trace.span("collective"),
         ):
             yield
-        self._waited_seconds += self._work_clock.now() - began
+        self.waited_seconds += self._work_clock.now() - began
         if was_timed or self.activity is Activity.TRAINING:
             self._watchdog.begin()
 
@@ -270,7 +270,7 @@ class LoopEngine(GradientEngine):
 
     def finish_kernels(self) -> None:
         """Block until the device has run all queued kernels, by reading a number from it."""
-        self._metric_sums[0].item()
+        self.metric_sums[0].item()
 
     @contextmanager
     def use_weights(self, arena: Arena) -> Iterator[None]:
@@ -369,8 +369,8 @@ class GuidedEngine(LoopEngine):
         flat.cast_parameters()
         parameters = self._gradients.parameters
         own_gradients = [parameter.grad for parameter in parameters]
-        if gradient.data_ptr() != self._gradient.data_ptr():
-            self._gradient.copy_(gradient)
+        if gradient.data_ptr() != self.gradient.data_ptr():
+            self.gradient.copy_(gradient)
         missing = self._gradients.find_marked([index for index, own in enumerate(own_gradients) if own is None])
         for parameter in parameters:
             parameter.grad = None
@@ -400,10 +400,10 @@ class SendingEngine(LoopEngine):
 
     def _collect(self, micro_step: MicroStep) -> bool:
         row = self._follow_settings()
-        start = len(self._metric_sums) - len(row)
+        start = len(self.metric_sums) - len(row)
         if self._totals is None:
-            settings = torch.tensor(row, dtype=self._metric_sums.dtype, device="cpu")
-            self._metric_sums[start:].copy_(settings, non_blocking=True)
+            settings = torch.tensor(row, dtype=self.metric_sums.dtype, device="cpu")
+            self.metric_sums[start:].copy_(settings, non_blocking=True)
         else:
             self._totals[start:] = row
         self._pack_gradients(micro_step)

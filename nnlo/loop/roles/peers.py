@@ -199,7 +199,7 @@ class AllreduceWorker(LoopCollectiveWorker):
 
     def _make_exchange(self) -> Exchange:
         codec = self._make_reducer() if self._job.algorithm.codec else None
-        self._buffer_sum = None
+        self._group.buffer_sum = None
         distributed = self._state.objects.distributed
         record_size = row_size(len(self._job.sum_names)) + 2
         self.rendezvous = StepRendezvous(

@@ -56,7 +56,7 @@ async def agree(transport: Transport, job: Job, plan: ExchangePlan, module: nn.M
     training = [StepFacts(**step) for step, _ in gathered if step]
     validation = [StepFacts(**step) for _, step in gathered if step]
     job = await run_on_all(transport, partial(_adapt_to_all, job, training, validation))
-    is_compared = job.splits_batches and job.batch_parts > 1  # a batch with its parts, which shows a wrong weight
+    is_compared = job.batch_parts > 1  # a batch with its parts, which shows a wrong weight
     if transport.rank == 0 and not is_compared and not all(step.is_weight_known for step in training):
         split = "" if job.splits_batches or job.topology.workers == 1 else f"{job.splitting_advice}, and "
         LOG.warning(

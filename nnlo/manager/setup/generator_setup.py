@@ -23,7 +23,7 @@ from nnlo.data.batches.stream_parts import PartCollation, take_no_rows
 from nnlo.data.cut import Shares, choose_probe_rows
 from nnlo.data.datasets.batches import PyDatasetData
 from nnlo.data.datasets.fingerprint import fingerprint
-from nnlo.data.datasets.layout import FIRST_BATCHES, BatchLayout, fits, make_team_layout
+from nnlo.data.datasets.layout import FIRST_BATCHES, BatchLayout, fits
 from nnlo.data.datasets.micro_batches import has_rows
 from nnlo.data.datasets.order_digest import OrderDigest, has_same_samples, summarize_samples
 from nnlo.data.datasets.reading import Reading
@@ -37,7 +37,7 @@ from nnlo.data.plan import BatchRange, LoaderFactory, ProbeBatch, TrainingDataPl
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator
 from nnlo.errors import DataError, NnloError, OptionsError
 from nnlo.io_errors import suppress_unless_io_error
-from nnlo.logs import LOG, warn_once
+from nnlo.logs import LOG
 from nnlo.manager.data_probe import (
     compare_samples,
     cut_sample,
@@ -57,7 +57,6 @@ from nnlo.manager.order.generator_warnings import (
 from nnlo.manager.setup.held_generators import HeldStates, choose_evaluation_loader, find_generators, keep_stream_state
 from nnlo.runtime.rng import fingerprint_torch_rng, has_random_draws, isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
-from nnlo.tensors.structure import list_arrays
 from nnlo.training.default_mode import NeedsDownpour
 from nnlo.training.job import Job
 from nnlo.training.seeds import SeedPurpose, derive_seed
@@ -82,11 +81,10 @@ class _GeneratorProbe:
         needs_stream: Whether the generator needs its own random state: it uses torch's RNG, as training does, or
             its order has to be the same on all workers.
         draws: Whether it draws from any global generator.
-        part: With split batches, a worker's part of the first batch.
+        part: If ranks share each batch, a rank's part of the first batch.
         first_samples: The samples of that batch, if each worker collates its own.
-        layout: Where the samples lie in the arrays of a batch, if split batches are cut by their rows.
+        layout: Where the samples lie in the arrays of a batch, if batches are cut by their rows.
         whole_reason: Why they cannot be cut, and the cure; else empty.
-        team_warning: Why a team may cut these batches wrongly; empty if nothing suggests so.
     """
 
     sample: ProbeBatch | None = None
@@ -100,7 +98,6 @@ class _GeneratorProbe:
     first_samples: Sequence[Any] = ()
     layout: BatchLayout | None = None
     whole_reason: str = ""
-    team_warning: str = ""
 
 
 async def plan_generator(
@@ -176,7 +173,7 @@ async def plan_generator(
     )
     pools = (UNBOUNDED,) * len(counts)
     batches = -(-samples // max(sizes))
-    return TrainingDataPlan(
+    plan = TrainingDataPlan(
         samples,
         pools,
         1,
@@ -192,6 +189,7 @@ async def plan_generator(
         epoch_starts=starts,
         replay_check=replay_check,
     )
+    return await _cut_for_teams(transport, job, plan, probe) if job.has_teams else plan
 
 
 async def _reject_own_shards(transport: Transport, job: Job, fault: str) -> None:
@@ -426,8 +424,6 @@ async def _probe_on_workers(transport: Transport, job: Job, data: Data) -> _Gene
     """
     has_worker = job.topology.nodes[transport.rank].worker or transport.shares_process
     probe = await read_on_all(transport, partial(_probe_generator, job, data) if has_worker else _GeneratorProbe)
-    if probe.team_warning and transport.rank == job.topology.leads[0]:
-        warn_once(probe.team_warning)
     if data.awaits_batch_size:
         data.batch_size = job.data.batch_size = max(await all_gather_object(transport, data.batch_size))
     if isinstance(data, PyDatasetData):
@@ -512,7 +508,7 @@ def _plan_parts(job: Job, data: Data, probe: _GeneratorProbe) -> None:
                 return
         _count_by_samples(job, data, probe, None)
     try:
-        layout = _find_full_batch(data, probe)
+        layout = _find_full_batch(job, data, probe)
         if not _has_own_collation(data):
             _count_epoch(data, probe, lambda x, y: layout.count(join_sides(x, y), count_batch(x, y)))
         probe.part = cut_sample(probe.sample, min(probe.samples, data.batch_size), shares, layout)
@@ -573,7 +569,7 @@ def _digest_restarts(data: Data, order: int | None) -> int:
     return (order or 0) ^ digest.value
 
 
-def _find_full_batch(data: Data, probe: _GeneratorProbe) -> BatchLayout:
+def _find_full_batch(job: Job, data: Data, probe: _GeneratorProbe) -> BatchLayout:
     """Return the layout of the first batch of full size, which becomes `probe.sample`, if an early batch has that size.
 
     A short batch would be mistaken for a batch whose first axis is time.
@@ -583,7 +579,10 @@ def _find_full_batch(data: Data, probe: _GeneratorProbe) -> BatchLayout:
         way = f"state the true batch size (--batch), or {way}"
     if _has_own_collation(data):
         way = "let collate_fn take any number of samples, without --collate-whole"
-    layout = BatchLayout(way, data.stacks_samples, warns=not data.worker)
+        if job.has_teams:
+            way = "let collate_fn return a row for each sample, or give a dataset with indices"
+    flag = "--n-processes" if job.has_teams else "--split-batches"
+    layout = BatchLayout(way, data.stacks_samples, warns=not data.worker, flag=flag)
     if probe.sample and data.guesses_batch_size:
         layout.count(join_sides(probe.sample.x, probe.sample.y), data.batch_size)
     for sample in chain([probe.sample], islice(read_batches(data), 1, FIRST_BATCHES)):
@@ -607,33 +606,28 @@ def _require_rows(job: Job, data: Data, sample: ProbeBatch) -> None:
         )
 
 
-def _check_time_first(data: Data, first: ProbeBatch) -> str:
-    """Return a warning if a stream's batches have their size on the second axis, which a team does not cut; else "".
+def _plan_team_parts(job: Job, data: Data, probe: _GeneratorProbe) -> None:
+    """Find out how a team cuts the generator's batches by their rows, or why it cannot."""
+    full = replace(probe)  # the first batch stays the sample, by which a worker of one rank counts its steps too
+    try:
+        probe.layout = _find_full_batch(job, data, full)
+        if full.sample:
+            shares = (1,) * job.topology.processes
+            probe.part = cut_sample(full.sample, min(probe.samples, data.batch_size), shares, probe.layout)
+    except OptionsError as refusal:
+        probe.whole_reason = str(refusal)
 
-    A cut of the first axis may be right: the model may take each step by itself, or the batches may have another
-    size than the stated one. Raises OptionsError if the first axes differ in length, so that no cut is possible.
-    """
-    size = data.batch_size
-    batch = join_sides(first.x, first.y)
-    arrays = list_arrays(batch)
-    second_axes = {array.shape[1] for array in arrays if array.ndim > 1}
-    if fits(batch, size) or second_axes != {size}:
-        return ""
-    if any(fits(join_sides(one.x, one.y), size) for one in islice(read_batches(data), 1, FIRST_BATCHES)):
-        return ""
-    layout = make_team_layout(data.stacks_samples, warns=False)
-    layout.way = f"state the true batch size (--batch), or {layout.way}"
-    rows = count_batch(first.x, first.y)
-    if not fits(batch, rows):
-        layout.take(batch, slice(None), size)
-    # A vector, such as that of the labels, shows that the rows are samples. An axis of length 1 is usually a channel.
-    if size == 1 or any(array.shape == (rows,) for array in arrays):
-        return ""
-    shape = next(tuple(array.shape) for array in arrays if array.ndim > 1)
-    return (
-        f"--n-processes cuts batches along their first axis, and a batch of {size} has an array of shape {shape}, so "
-        f"sequences with the time first are cut apart: put the samples first, or {layout.way}"
-    )
+
+async def _cut_for_teams(
+    transport: Transport, job: Job, plan: TrainingDataPlan, probe: _GeneratorProbe
+) -> TrainingDataPlan:
+    """Return the plan by which each rank of a team reads its worker's batches, and keeps its own rows."""
+    whole_reason = next(filter(None, await all_gather_object(transport, probe.whole_reason)), "")
+    if probe.layout:
+        probe.layout.warns = transport.rank == job.topology.leads[0]
+    make_loader = partial(RowsLoader, plan.make_loader, None if whole_reason else probe.layout)
+    sample = probe.part or probe.sample
+    return replace(plan, sample=sample, make_loader=make_loader, whole_reason=whole_reason, first_batch=probe.sample)
 
 
 def _inspect_generator(job: Job, data: Data, probe: _GeneratorProbe) -> None:
@@ -661,8 +655,6 @@ def _inspect_generator(job: Job, data: Data, probe: _GeneratorProbe) -> None:
             f"worker {data.worker + 1} of {data.num_workers} has no file: list at least one file per worker, "
             f"{job.splitting_advice}, or override load_data() instead of generate_data()"
         )
-    if job.has_teams and probe.sample:
-        probe.team_warning = _check_time_first(data, probe.sample)
     if job.splits_batches and probe.sample:
         _plan_parts(job, data, probe)
         if job.is_mode_open and has_own_count(data) and data.reads_files and len(job.train_files) > 1:
@@ -674,6 +666,8 @@ def _inspect_generator(job: Job, data: Data, probe: _GeneratorProbe) -> None:
         _count_epoch(data, probe, count_batch)
     else:
         probe.samples = int(data.count_data())
+    if job.has_teams:
+        _plan_team_parts(job, data, probe)
 
 
 async def plan_generator_validation(

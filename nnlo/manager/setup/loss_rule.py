@@ -1,14 +1,14 @@
 """Decides how `fit` gets the result of a whole batch from its parts.
 
-The global batch, of the effective batch size, is cut into a part for each worker, or into micro-batches for gradient
-accumulation. The mean over the parts is right only if the program treats each sample by itself, and its loss is a mean.
-Two trials before training (`division/`) choose among the other ways:
+The global batch, of the effective batch size, is cut into a part for each worker or each rank of a team, or into
+micro-batches for gradient accumulation. The mean over the parts is right only if the program treats each sample by
+itself, and its loss is a mean. Two trials before training (`division/`) choose among the other ways:
 
 1. A loss function that is no known mean gets the gathered outputs and labels, if it works on them. If the parts of a
    later batch cannot be joined, the loss of that batch is called on each part, and nnlo warns once. With
    `gather_loss=True`, such a batch ends the job with an error. A Keras loss does not count as a known mean if the model
    has several outputs and also uses a mask, `ignore_class` or the reduction `mean_with_sample_weight`.
-2. A batch is compared with its parts. Split batches are then averaged, added, collated whole, or computed whole.
+2. A batch is compared with its parts. Its parts are then averaged or added, or it is collated or computed whole.
    Where the user has asked for a mean, as over micro-batches or in a named mode, a difference gets a warning.
 
 Outputs of more than 256 MiB are gathered only with `gather_loss=True`. With `batch="all"`, the inputs count too, unless
@@ -171,7 +171,8 @@ async def _compare_parts(
     failure = "" if gathering.sees_batch else gathering.failure_on_part
     if failure and not _pools_norms(job, state):
         return PartsVerdict(Relation.FAILURE, failure)
-    worker = job.topology.nodes[transport.rank].worker - 1
+    node = job.topology.nodes[transport.rank]
+    worker = (node.worker - 1) * job.topology.processes + node.place_in_team
 
     def try_own_samples() -> list[Any]:
         if facts is None or worker >= TRYING_WORKERS:
@@ -262,8 +263,8 @@ def _describe_fault(gathering: _Gathering, verdict: PartsVerdict, loss_cure: str
 
 
 def _divides(job: Job) -> bool:
-    """Return whether split batches have parts, for workers or as micro-batches, that are to give the batch's result."""
-    return job.splits_batches and not job.data.is_full_batch and (job.batch_parts > 1 or _accumulates(job))
+    """Return whether batches have parts, for ranks or as micro-batches, that are to give the batch's result."""
+    return job.divides_batches and not job.data.is_full_batch and (job.batch_parts > 1 or _accumulates(job))
 
 
 def _can_compute_whole(job: Job, state: SavedState) -> bool:
@@ -329,15 +330,14 @@ def _has_own_loss(job: Job, facts: StepFacts) -> bool:
 
 def _may_need_batch(job: Job, facts: StepFacts) -> bool:
     """Return whether gathering may be needed: the batch is split, and nnlo computes a loss that is no known mean."""
-    is_cut = job.data.is_full_batch or (job.splits_batches and job.batch_parts > 1)
-    is_cut |= _accumulates(job) and job.topology.processes == 1
+    is_cut = job.data.is_full_batch or job.batch_parts > 1 or _accumulates(job)
     return is_cut and _can_defer(job, facts) and job.loss.reduction is not LossReduction.MEAN
 
 
 def _can_read_one_batch(job: Job) -> bool:
     """Return False only if the job has `--batch all`, and its data cannot be loaded as a single global batch."""
     has_own_samples = job.data_split is not None and job.data_split.name != "shared"
-    return not (job.data.is_full_batch and (job.data.makes_batches or has_own_samples or job.topology.processes > 1))
+    return not (job.data.is_full_batch and (job.data.makes_batches or has_own_samples or job.has_teams))
 
 
 def _try_loss(job: Job, state: SavedState, data: TrainingDataPlan, facts: StepFacts) -> LossFindings:
@@ -406,11 +406,10 @@ def _decide(
         rule = LossRule(most_bytes, bool(wanted), calls_gather, summary, "batch")
     rule = _add_padding(rule, steps[0], findings)
     rule = replace(rule, has_sample_sizes=job.config.sample_sizes is not None)
-    if rule.calls_gather and (job.topology.processes > 1 or not _can_read_one_batch(job)):
-        size = "give a batch size" if job.data.is_full_batch else ""
+    if rule.calls_gather and not _can_read_one_batch(job):
         raise OptionsError(
-            "nnlo.gather() cannot join the parts of --n-processes, or the micro-batches of --batch all from a stream "
-            f"or with --data-split: {', and '.join(filter(None, [_advise_splitting(job), size]))}"
+            "nnlo.gather() cannot join the micro-batches of --batch all from a stream, with --n-processes or with "
+            f"--data-split: {', and '.join(filter(None, [_advise_splitting(job), 'give a batch size']))}"
         )
     return rule
 
@@ -418,10 +417,9 @@ def _decide(
 def _name_cure(job: Job, facts: StepFacts, findings: Sequence[LossFindings], is_optional: bool = False) -> str:
     """Return advice on how to give the loss the global batch; `is_optional` if nnlo itself chose not to gather."""
     cures = ["drop --sync-every, and raise the batch size"] if job.algorithm.sync_every > 1 else []
-    is_alone = job.topology.workers == 1 and (job.topology.processes == 1 or _accumulates(job))
     if not _can_read_one_batch(job):
         cures = [*filter(None, [_advise_splitting(job)]), "give the number of samples as the batch size"]
-    elif not (job.splits_batches or job.data.is_full_batch or is_alone):
+    elif not (job.divides_batches or job.data.is_full_batch or job.topology.workers == 1):
         cures.append(job.splitting_advice)
     if job.loss.step.reduction is LossReduction.MEAN:  # of Keras, so only an added term can be at fault
         cures.append(_IN_LAYER)

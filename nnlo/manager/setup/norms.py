@@ -26,37 +26,36 @@ def plan_norms(
 ) -> tuple[Job, ExchangePlan]:
     """Return the job and the plan, set up for BatchNorm layers that need the samples of all workers.
 
-    The workers add up their statistics at each layer. With micro-batches, each worker takes whole ones instead. If the
-    step cannot wait for other workers, a split batch is computed whole. With split batches, frozen layers are prepared
-    too, since a callback or a step may unfreeze them at any time; they exchange nothing until then.
+    The ranks that share a batch add up their statistics at each layer. With micro-batches, each rank takes whole ones
+    instead. If the step cannot wait for other workers, a split batch is computed whole. Where ranks share batches,
+    frozen layers are prepared too, since a callback or a step may unfreeze them; they exchange nothing until then.
 
     Raises:
-        OptionsError: If `--sync-batchnorm` is given without split batches, and the run cannot synchronise the layers.
+        OptionsError: If `--sync-batchnorm` is given without split batches, and the workers cannot meet at the layers.
     """
     if not _list_shared_norms(job, module) or _may_leave_frozen_norms(job, module):
         return job, plan
+    fixes = "; ".join(_list_fixes(job, plan))
+    if fixes and not job.splits_batches and job.topology.workers > 1:
+        if job.config.ranks.sync_batchnorm:
+            refuse(UNSYNCED_NORMS, fixes=fixes)
+        if warns and list_norms(module, includes_plain=False) and not _has_only_frozen_norms(job, module):
+            LOG.warning("SyncBatchNorm normalises each worker's batch by itself here: to synchronise it, %s", fixes)
     if size := find_whole_micro_batch(job, module):
         _keep_micro_batches_whole(job, data, size, warns)
         return job, plan
-    fixes = "; ".join(_list_fixes(job, plan))
-    if not fixes:
+    if not fixes or job.has_teams:  # the ranks of a team can meet in any mode
         return job, replace(plan, syncs_norms=not job.kind.is_loop)  # `Run.prepare` sets a loop's layers up
-    if job.splits_batches:
-        if _has_only_frozen_norms(job, module):
-            fixes += ", or give --no-sync-batchnorm if all layers stay frozen"
-        return compute_whole(job, f"BatchNorm cannot wait for the other workers in this step: {fixes}"), plan
-    if job.config.ranks.sync_batchnorm:
-        refuse(UNSYNCED_NORMS, fixes=fixes)
-    if warns:
-        LOG.warning("SyncBatchNorm normalises each rank's batch by itself here: to synchronise it, %s", fixes)
-    return job, plan
+    if _has_only_frozen_norms(job, module):
+        fixes += ", or give --no-sync-batchnorm if all layers stay frozen"
+    return compute_whole(job, f"BatchNorm cannot wait for the other workers in this step: {fixes}"), plan
 
 
 def find_whole_micro_batch(job: Job, module: nn.Module) -> int | None:
     """Return the size of the micro-batches, if BatchNorm needs each of them whole on one worker; else None."""
     cutter = job.loss.step.micro_batching
     size = cutter.most if cutter else job.config.ranks.micro_batch
-    return size if job.splits_batches and _list_shared_norms(job, module) else None
+    return size if job.divides_batches and _list_shared_norms(job, module) else None
 
 
 def _list_shared_norms(job: Job, module: nn.Module) -> list[nn.Module]:
@@ -69,7 +68,7 @@ def _list_shared_norms(job: Job, module: nn.Module) -> list[nn.Module]:
 
 def _may_leave_frozen_norms(job: Job, module: nn.Module) -> bool:
     """Return whether the layers are frozen in a run of `fit` that does not promise the statistics of one process."""
-    promises_statistics = job.splits_batches or job.config.ranks.sync_batchnorm
+    promises_statistics = job.divides_batches or job.config.ranks.sync_batchnorm
     return not (job.kind.is_loop or promises_statistics) and _has_only_frozen_norms(job, module)
 
 

@@ -250,7 +250,7 @@ def _try_training(
     if _may_read_divisor(job, loss.step, result) and result.loss is not None and has_divisor(result.loss):
         facts = replace(facts, reads_divisor=True, has_class_weights=has_class_weights(result.loss))
         facts = replace(facts, is_weight_known=True)
-    may_pad = job.splits_batches and result.loss is None and loss.reduction is not LossReduction.MEAN
+    may_pad = job.divides_batches and result.loss is None and loss.reduction is not LossReduction.MEAN
     in_loss = TargetRecorder()
     with in_loss if may_pad else nullcontext():
         value = require_gradient(result, loss) if needs_gradient else loss.of(result)

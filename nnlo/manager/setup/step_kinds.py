@@ -65,9 +65,9 @@ def plan_shared_weights(job: Job, plan: ExchangePlan) -> ExchangePlan:
 
     A weighted mean of gradients would drop it, so each worker needs the weight of the global batch for its loss.
     """
-    is_one_batch = job.splits_batches or (isinstance(job.algorithm, Allreduce) and job.algorithm.sync_every == 1)
-    is_needed = job.loss.has_weightless_terms and job.topology.workers > 1 and is_one_batch and not job.whole_reason
-    return replace(plan, shares_weights=is_needed and not job.has_teams and plan.step is StepKind.GRADIENT)
+    is_one_round = isinstance(job.algorithm, Allreduce) and job.algorithm.sync_every == 1 and job.topology.workers > 1
+    has_parts = job.batch_parts > 1 if job.divides_batches else is_one_round
+    return replace(plan, shares_weights=job.loss.has_weightless_terms and has_parts and plan.step is StepKind.GRADIENT)
 
 
 def _prepare_manual_step(job: Job, step: TrialStep, model: OptimizedModel, lacks_samples: bool) -> Job:

@@ -1,7 +1,8 @@
-"""Has `fit` compute each split batch whole, for a program whose parts do not give the result of one process.
+"""Has `fit` compute each batch whole, for a program whose parts do not give the result of one process.
 
 The first worker then reads, collates and computes all rows, with the random numbers of one process. The other workers
 rest, and get its gradient and its buffers in the usual exchange. So each of them can take over if the first is lost.
+In a team, the leader computes each batch, and the members rest.
 """
 
 from __future__ import annotations
@@ -25,13 +26,13 @@ from nnlo.training.job import Job
 def compute_whole(job: Job, reason: str) -> Job:
     """Return the job with a first worker that computes each batch whole. Every rank must make the same call.
 
-    A job stays as it is if its batches are not divided among workers, as after an earlier call.
+    A job stays as it is if its batches are not divided among ranks, as after an earlier call.
 
     Args:
         job: The job, at any point of the set-up before `apply_whole`.
         reason: The cause and the cure, as "cause: cure", for the warning.
     """
-    if not job.splits_batches or job.batch_parts == 1:
+    if job.batch_parts == 1:
         return job
     return replace(job, whole_reason=reason)
 
@@ -41,7 +42,7 @@ def watch_batch_axis(job: Job, module: nn.Module, data: TrainingDataPlan) -> Ite
     """A context for the probe. It yields a list, which gets a finding if collated batches are cut along their time."""
     findings: list[str] = []
     with ExitStack() as watches:
-        if data.sample and data.cut and data.is_replicated and job.batch_parts > 1:
+        if data.sample and _cuts_ready_batches(job, data) and job.batch_parts > 1:
             for part in list_trial_batches(data.sample, module):
                 watches.enter_context(watch_time_axis([module], (part.x, part.y), part.samples, findings.append))
         yield findings
@@ -54,9 +55,16 @@ async def follow_data(transport: Transport, job: Job, data: TrainingDataPlan, fi
     """
     if data.whole_reason:
         return compute_whole(job, data.whole_reason)
-    if data.cut and data.is_replicated and (found := list(filter(None, await all_gather_object(transport, findings)))):
+    if _cuts_ready_batches(job, data) and (found := list(filter(None, await all_gather_object(transport, findings)))):
         return compute_whole(job, f"{found[0][0]}: put the samples first, or give a DataLoader of single samples")
     return job
+
+
+def _cuts_ready_batches(job: Job, data: TrainingDataPlan) -> bool:
+    """Return whether ranks take their rows from batches that the user's code has made."""
+    if job.has_teams:
+        return job.data.makes_batches or job.config.ranks.collate_whole
+    return data.cut is not None and data.is_replicated
 
 
 def apply_whole(job: Job, data: TrainingDataPlan, warns: bool) -> Job:
@@ -66,6 +74,7 @@ def apply_whole(job: Job, data: TrainingDataPlan, warns: bool) -> Job:
     assert data.cut is not None
     data.cut.is_whole = True
     if warns:
-        LOG.warning("one worker computes each batch whole, so more ranks bring no speed: %s", job.whole_reason)
+        who = "one rank of a team" if job.has_teams else "one worker"
+        LOG.warning("%s computes each batch whole, so more ranks bring no speed: %s", who, job.whole_reason)
     has_micro_batches = job.loss.step.micro_batching is not None or job.data.is_full_batch
     return job if has_micro_batches or job.step_batches > 1 else replace(job, loss_rule=LossRule())

@@ -65,7 +65,7 @@ class CompiledGradient(BatchGradient):
             rows = cut.rows(0, 0, full_size)
             self._least_samples = rows.stop - rows.start
         else:
-            self._least_samples = full_size // job.batch_parts
+            self._least_samples = full_size
         if accumulation and loss.step.micro_batching:
             self._least_samples = min(self._least_samples, loss.step.micro_batching.most)
             accumulation.around = self._compiling

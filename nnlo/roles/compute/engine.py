@@ -124,6 +124,7 @@ class GradientEngine:
         metric_sums: Receives the loss and metrics, summed over samples.
 
     Attributes:
+        waited_seconds: The time for which the current batch has waited for other ranks.
         saved_buffers: The float buffers from before the last `compute`.
         norms: Has what the batches do to the running statistics, if these follow the batches of all workers.
         missing: On a device, notes the parameters without a gradient for this rank's optimizer.
@@ -141,8 +142,8 @@ class GradientEngine:
         metric_sums: Tensor,
     ) -> None:
         self._transport = transport
-        self._gradient = gradient
-        self._metric_sums = metric_sums
+        self.gradient = gradient
+        self.metric_sums = metric_sums
         self._device = context.device
         self._staging = None if context.device == HOST else Staging(context.device)
         self._staged: tuple[Batch, StagedBatch] | None = None
@@ -150,7 +151,7 @@ class GradientEngine:
         self._progress: ClosureProgress | None = None
         self._delay = job.config.delay
         self._skips_bad_batches = job.config.fault_tolerance.on_bad_file == "skip"
-        self._waited_seconds = 0.0
+        self.waited_seconds = 0.0
         self._weight_index = job.weight_index
         self._least_weight = job.least_weight
         self._warns_of_weightless = job.loss.has_weightless_terms
@@ -181,8 +182,9 @@ class GradientEngine:
         loader.pin_for(context.device)
         self.prefetcher = Prefetcher(transport, loader, self._skips_bad_batches)
         prefetcher = self.prefetcher  # a cycle would hold the engine's memory
-        numbers = SameNumbers(lambda: (job.seed, prefetcher.taken), lambda: True)
-        self._same_numbers = numbers if job.splits_batches else nullcontext()
+        seed = (job.seed, self._locator.worker) if job.has_teams else job.seed  # each team has batches of its own
+        numbers = SameNumbers(lambda: (seed, prefetcher.taken), lambda: True)
+        self._same_numbers = numbers if job.divides_batches else nullcontext()
 
     def _prepare_step(self, job: Job, context: RankContext) -> BatchGradient | ManualStep:
         """Return what runs the forward and backward passes of a batch, and ready the engine for that."""
@@ -200,8 +202,8 @@ class GradientEngine:
             context.optimized.optimizers.on_evaluation = self._progress.make_hook()
             return ManualStep(self.flat, context.optimized.optimizers, loss, metrics)
         if job.config.devices.compile:
-            return CompiledGradient(job, context, self._gradient, loss, metrics, self._accumulation)
-        return BatchGradient(context.module, context.layout, self._gradient, loss, metrics, job.amp, self._accumulation)
+            return CompiledGradient(job, context, self.gradient, loss, metrics, self._accumulation)
+        return BatchGradient(context.module, context.layout, self.gradient, loss, metrics, job.amp, self._accumulation)
 
     @property
     def batch_gradient(self) -> BatchGradient:
@@ -218,7 +220,7 @@ class GradientEngine:
         return bool(self.prefetcher.spans)
 
     def connect(self, workers: CollectiveTransport) -> None:
-        """Name the workers that compute the other parts of each batch; again after one is lost."""
+        """Name the ranks that compute the other parts of each batch. Each new `BatchGroup` calls this."""
         self.calls = StepCalls(workers, _MOST_LOSS_BYTES)
 
     def pass_settings_to(self, follow: Callable[[Groups], None]) -> None:
@@ -244,7 +246,7 @@ class GradientEngine:
             refill: Called before each batch, to assign the next span in time. Without it, all batches are of one span.
         """
         transport = self._transport
-        self._metric_sums.zero_()
+        self.metric_sums.zero_()
         self.flat.clear_mutations()
         self.save_buffers()
         if self.norms:
@@ -277,15 +279,15 @@ class GradientEngine:
                 Observer.current.see_numbered_batch([batch.x, batch.y], self.prefetcher.taken)
             mark = transport.trace.now()  # first, so that the span holds all the time that counts as busy
             began = transport.clock()
-            await self._compute_batch(batch, before, after)
+            batch = await self._compute_batch(batch, before, after)
             if self.norms:
                 self.norms.note()
             if self._staging and (ahead := self.prefetcher.assemble_next()) and ahead.samples and not ahead.fault:
-                self._staged = (ahead, self._staging.start_batch(self._own_part(ahead)))
+                self._staged = (ahead, self._staging.start_batch((ahead.x, ahead.y)))
             if self._delay is not None:
                 await transport.wait([], transport.clock() + self._delay(transport.id))
-            result.busy += transport.clock() - began - self._waited_seconds
-            self._waited_seconds = 0.0
+            result.busy += transport.clock() - began - self.waited_seconds
+            self.waited_seconds = 0.0
             transport.trace.add("compute", mark, batch.samples)
             result.samples += batch.samples
             result.unread += batch.missing
@@ -323,7 +325,12 @@ class GradientEngine:
     async def _next_batch(self) -> Batch | None:
         return await self.prefetcher.next()
 
-    async def _compute_batch(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
+    def _compute_batch(self, batch: Batch, before: BatchHook, after: BatchHook) -> Awaitable[Batch]:
+        """Compute this worker's gradient of a batch. Only the leader of a team has more to do than its own part."""
+        return self.compute_part(batch, before, after)
+
+    async def compute_part(self, batch: Batch, before: BatchHook, after: BatchHook) -> Batch:
+        """Run the step on this rank's samples of a batch, and return the samples that count as this rank's."""
         if self._accumulation:
             self._accumulation.first_row = batch.first_row
         if not batch.samples:
@@ -332,6 +339,7 @@ class GradientEngine:
             await self._compute_with_all_rows(self._joiner, batch, before, after)
         else:
             await self._run(partial(self._forward_backward, batch, before, after), batch.samples)
+        return batch
 
     async def _run(self, work: Callable[[], T], samples: int) -> T:
         """Run `work`, a step on `samples` samples. With 0 samples, it continues a step that has begun."""
@@ -348,7 +356,7 @@ class GradientEngine:
         """Between the forward pass and the loss, get the outputs and labels of the other workers."""
         before(batch.samples)
         x, y = self._inputs(batch)
-        sums = torch.zeros_like(self._metric_sums)
+        sums = torch.zeros_like(self.metric_sums)
         with self.flat.track_parameters():
             result = await self._run(partial(self._start_step, x, y, batch.samples), batch.samples)
             weight = batch.samples if result.weight is None else result.weight
@@ -360,7 +368,7 @@ class GradientEngine:
             joiner.parts = await self._wait(partial(self.calls.gather, part, weight, joiner.most_bytes))
             self._loss = await self._run(partial(self._run_step, x, y, sums, batch.samples), 0)
         weight = self._settle(sums, batch.samples)
-        self._metric_sums.add_(sums)
+        self.metric_sums.add_(sums)
         after(weight)
 
     async def _wait(self, operation: Callable[[], Awaitable[T]]) -> T:
@@ -369,7 +377,7 @@ class GradientEngine:
         began = self._transport.clock()
         with self._transport.trace.span("collective"):
             result = await operation()
-        self._waited_seconds += self._transport.clock() - began
+        self.waited_seconds += self._transport.clock() - began
         self._watchdog.begin()
         self._note_progress()
         return result
@@ -378,31 +386,27 @@ class GradientEngine:
         if self._progress:
             self._progress.note()
 
-    def _own_part(self, batch: Batch) -> tuple[Any, Any]:
-        """The features and labels of a batch that this rank computes."""
-        return batch.x, batch.y
-
     def _inputs(self, batch: Batch) -> tuple[Any, Any]:
         """This rank's features and labels of a batch, on its device."""
         if self._staging is None:
-            return self._own_part(batch)
+            return batch.x, batch.y
         if self._staged and self._staged[0] is batch:
             staged = self._staged[1]
             self._staged = None
         else:
-            staged = self._staging.start_batch(self._own_part(batch))
+            staged = self._staging.start_batch((batch.x, batch.y))
         x, y = self._staging.finish_batch(staged)
         return x, y
 
     def _forward_backward(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
         before(batch.samples)
         if self._weight_index is None and not self.flat.needs_tracking:
-            self._loss = self._run_step(batch.x, batch.y, self._metric_sums, batch.samples)
+            self._loss = self._run_step(batch.x, batch.y, self.metric_sums, batch.samples)
             after(batch.samples)
         else:
-            sums = torch.zeros_like(self._metric_sums)
+            sums = torch.zeros_like(self.metric_sums)
             weight = self._compute_weighted(*self._inputs(batch), sums, batch.samples)
-            self._metric_sums.add_(sums)
+            self.metric_sums.add_(sums)
             after(weight)
 
     def _start_step(self, x: Any, y: Any, samples: int) -> StepResult:
@@ -438,7 +442,7 @@ class GradientEngine:
                 LOG.warning(_WEIGHTLESS)
                 self._warns_of_weightless = False
             self.before_discard()
-            self._gradient.zero_()
+            self.gradient.zero_()
             if isinstance(self._step, BatchGradient):
                 self._step.gradients.mark_again()
             self._loss = 0.0

@@ -68,8 +68,8 @@ class PausingEngine(GradientEngine):
         self._room = 1 + 2 * max([_LEAST_CHANNELS, *(width for width in widths if width <= _MOST_CHANNELS)])
         # A manual step has collectives of its own between the calls, so a worker without samples runs it too.
         follows = context.plan.step is not StepKind.MANUAL
-        self._follows_batches = follows and job.splits_batches
-        self._follows_rounds = follows and not job.splits_batches
+        self._follows_batches = follows and job.divides_batches
+        self._follows_rounds = follows and not job.divides_batches
         self._shared_weight = 0.0
         self._derivative_pass: int | None = None  # the last backward pass in which a gather has taken a plain sum
         self._warns = context.local_state.warns
@@ -92,18 +92,19 @@ class PausingEngine(GradientEngine):
     def connect(self, workers: CollectiveTransport) -> None:
         self.calls = NormCalls(workers, self._room) if self._syncs_norms else StepCalls(workers)
 
-    async def _compute_batch(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
+    async def compute_part(self, batch: Batch, before: BatchHook, after: BatchHook) -> Batch:
         self.step_samples = batch.samples
         self._holds_buckets = False
         if batch.samples:
-            await super()._compute_batch(batch, before, after)
+            await super().compute_part(batch, before, after)
         elif self._follows_batches:
             before(0)
         if self._follows_batches and not self.follows_later:
             await self._wait(self._end_batch)
+        return batch
 
     async def _end_batch(self) -> None:
-        """Follow the other workers to the end of a split batch."""
+        """Follow the other workers to the end of a divided batch."""
         await self.calls.follow()
 
     def may_start_bucket(self) -> bool:
@@ -141,10 +142,10 @@ class PausingEngine(GradientEngine):
         """Run the step on a batch that does not count, in order to make the same calls as the other workers."""
         self.step_samples = 0
         self.flat.cast_parameters()
-        sums = torch.zeros_like(self._metric_sums)
+        sums = torch.zeros_like(self.metric_sums)
         await self._run(partial(self._run_step, *self._inputs(batch), sums, batch.samples), 0)
         self._watchdog.end()
-        self._waited_seconds = 0.0
+        self.waited_seconds = 0.0
 
     def wait_for(self, operation: Callable[[], Awaitable[T]], is_device_idle: bool = False) -> T:
         """Await `operation()` from within the step, and return its result. The wait does not count as computing.
@@ -152,7 +153,7 @@ class PausingEngine(GradientEngine):
         `is_device_idle` says that the caller has just waited for the device.
         """
         if self._staging and not is_device_idle:
-            self._metric_sums.cpu()  # waits for the kernels that are queued, whose time is its own
+            self.metric_sums.cpu()  # waits for the kernels that are queued, whose time is its own
         with self._transport.background.paused(), self._release_model():  # rank 0 may need the model for its other role
             return self._thread.wait_for(partial(self._wait, operation))
 

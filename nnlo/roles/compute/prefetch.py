@@ -105,11 +105,11 @@ class Prefetcher:
         return last_epoch + 1, 0
 
     def known_size(self, epoch: int, index: int) -> int | None:
-        """The samples that a coming batch will give, if that is known without waiting."""
+        """The samples of a coming batch, if that is known without waiting. A part does not tell."""
         if not self._skips_bad_batches and (size := self.loader.batch_size(index)) is not None:
             return size
         pending = self._pending.get((epoch, index))
-        if pending is None or not all(source.ready for source in pending.sources):
+        if pending is None or self.loader.cut or not all(source.ready for source in pending.sources):
             return None
         batch = self._assemble(epoch, index, pending)
         if batch and batch.fault is None:

@@ -37,23 +37,24 @@ class RepeatingEngine(GradientEngine):
         self.loss_sum = 0.0
         return await super().compute(*arguments, **keywords)
 
-    async def _compute_batch(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
+    async def compute_part(self, batch: Batch, before: BatchHook, after: BatchHook) -> Batch:
         self._room -= sum(array.nbytes for array in list_arrays([batch.x, batch.y]))
         if self._room >= 0 or not self._kept:
             self._kept.append(_clone(batch))
         await self._evaluate(batch, before, after)
+        return batch
 
     async def _evaluate(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
         def add_loss(weight: float) -> None:
             self.loss_sum += float(self._loss) * weight
             after(weight)
 
-        await super()._compute_batch(batch, before, add_loss)
+        await super().compute_part(batch, before, add_loss)
         self._note_progress()
 
     async def repeat(self, result: ComputeResult, before: BatchHook, after: BatchHook) -> None:
         """Compute the batches of `result` again, at the current weights, and add the time to `result.busy`."""
-        self._metric_sums.zero_()
+        self.metric_sums.zero_()
         self.loss_sum = 0.0
         if not (result.samples or self._joiner):  # a worker with empty parts takes part in the gathers
             return
@@ -75,8 +76,8 @@ class RepeatingEngine(GradientEngine):
             await self._evaluate(batch, before, after)
             if self._delay is not None:
                 await self._transport.wait([], self._transport.clock() + self._delay(self._transport.id))
-            result.busy += self._transport.clock() - began - self._waited_seconds
-            self._waited_seconds = 0.0
+            result.busy += self._transport.clock() - began - self.waited_seconds
+            self.waited_seconds = 0.0
             self._transport.trace.add("compute", mark, batch.samples)
         self._watchdog.end()
 

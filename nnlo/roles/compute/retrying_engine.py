@@ -1,4 +1,4 @@
-"""Computes a split batch whole if the workers take different ways through a model with synchronised BatchNorm.
+"""Computes a divided batch whole if the workers take different ways through a model with synchronised BatchNorm.
 
 With LayerDrop, or a head for flagged rows, the parts of a batch may reach different layers. A part without a loss term
 lacks their backward calls. The end of a step is a call like a layer's, so all workers notice any such difference in the
@@ -64,7 +64,7 @@ async def _do_nothing() -> None:
 
 
 class RetryingEngine(PausingEngine):
-    """The engine for split batches with synchronised BatchNorm. The first worker computes a batch whose calls differ.
+    """The engine for divided batches with synchronised BatchNorm. The first rank computes a batch whose calls differ.
 
     Attributes:
         undo_exchange: Set by the worker. It ends or undoes what the attempt has sent, and is a collective.
@@ -79,6 +79,8 @@ class RetryingEngine(PausingEngine):
         self._batches = self._whole_batches = 0
         self._has_warned = False
         self._is_eager = False
+        # The members of a team are not told how many batches an update has, so a team always allows for several.
+        self._has_several_batches = self._is_in_team = job.has_teams
 
     def connect(self, workers: CollectiveTransport) -> None:
         super().connect(workers)
@@ -88,23 +90,19 @@ class RetryingEngine(PausingEngine):
     async def compute(
         self, max_batches: int, before: BatchHook, after: BatchHook, refill: Callable[[], None] | None = None
     ) -> ComputeResult:
-        self._has_several_batches = max_batches > 1
-        self._gained_samples = self._gained_missing = 0
-        result = await super().compute(max_batches, before, after, refill)
-        result.samples += self._gained_samples
-        result.unread += self._gained_missing
-        return result
+        self._has_several_batches = max_batches > 1 or self._is_in_team
+        return await super().compute(max_batches, before, after, refill)
 
-    async def _compute_batch(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
+    async def compute_part(self, batch: Batch, before: BatchHook, after: BatchHook) -> Batch:
         self._batches += 1
         start = self._save_start()
         with suppress(CallsDiffer):
             await self._attempt_in_any_graph(batch, before, after, start)
-            return
+            return batch
         await self._wait(self._note_difference)
         await self._wait(self.undo_exchange)
         self._restore(start)
-        await self._compute_whole(batch, before, after)
+        return await self._compute_whole(batch, before, after)
 
     async def _attempt_in_any_graph(self, batch: Batch, before: BatchHook, after: BatchHook, start: _Start) -> None:
         """Attempt a batch. If the user's code has to compile into one graph, run it uncompiled from now on.
@@ -128,7 +126,7 @@ class RetryingEngine(PausingEngine):
     async def _attempt(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
         """Compute a batch. Its gradient reaches `after` only once it is known that all workers made the same calls."""
         weights: list[Any] = []
-        await super()._compute_batch(batch, before, weights.append)
+        await super().compute_part(batch, before, weights.append)
         for weight in weights:
             after(weight)
 
@@ -146,7 +144,7 @@ class RetryingEngine(PausingEngine):
             counters=self._read_counters() if has_other_counters or not is_only_batch else None,
             buffers=self.saved_buffers if is_only_batch else self.flat.buffers.clone(),
             counts=self._saved_counts,
-            sums=self._metric_sums.clone(),
+            sums=self.metric_sums.clone(),
             step=map_tensors(self._step.state_dict(), Tensor.clone),
             random=RngState() if self._workers.rank == 0 else None,
         )
@@ -164,21 +162,20 @@ class RetryingEngine(PausingEngine):
             self._counts.write(start.counts)
         else:
             self.flat.write_counters(start.counters)
-        self._metric_sums.copy_(start.sums)
+        self.metric_sums.copy_(start.sums)
         self._step.load_state_dict(start.step)
         self.missing.void()
         if start.random:
             start.random.restore()
 
-    async def _compute_whole(self, part: Batch, before: BatchHook, after: BatchHook) -> None:
+    async def _compute_whole(self, part: Batch, before: BatchHook, after: BatchHook) -> Batch:
         """The first worker takes all samples, and the others follow its calls as they do when their parts are empty."""
         self.batch_gradient.gradients.abandon()
         batch = await self.prefetcher.read_whole(part) if self._workers.rank == 0 else EMPTY_PART
-        self._gained_samples += batch.samples - part.samples
-        self._gained_missing += batch.missing - part.missing
         await self._attempt(batch, before, after)
         if self._has_several_batches:  # else the end of the round does so
             await self._wait(self._share_buffers)
+        return batch
 
     async def _share_buffers(self) -> None:
         """Give all workers the buffers of the first."""
@@ -241,7 +238,7 @@ class RetryingManualEngine(RetryingEngine):
         await super()._attempt(batch, before, after)
         await self.end_step()
 
-    async def _compute_whole(self, part: Batch, before: BatchHook, after: BatchHook) -> None:
+    async def _compute_whole(self, part: Batch, before: BatchHook, after: BatchHook) -> Batch:
         whole = await self.prefetcher.read_whole(part)
         own = RngState()
         (await self._wait(partial(self._receive_random_state, own))).restore()
@@ -252,7 +249,8 @@ class RetryingManualEngine(RetryingEngine):
             self._is_alone = False
         if self._workers.rank:
             own.restore()
-        self._metric_sums.mul_(part.samples / whole.samples)  # each worker still counts by its part
+        self.metric_sums.mul_(part.samples / whole.samples)  # each worker still counts by its part
+        return part
 
     async def _receive_random_state(self, own: RngState) -> RngState:
         """The state of the first worker's generators."""

@@ -1,44 +1,44 @@
-"""The ranks of a team compute each gradient together: each takes its part of the batch, at the leader's weights.
+"""A team is a `BatchGroup` that the other ranks see as one worker: its leader.
 
-If rank p has b_p of the b samples, and g_p is the mean gradient of these, then g = sum_p (b_p / b) g_p. Where a step
-gives batches a weight, such as their tokens, that weight takes the place of b_p in the gradient. Float buffers are
-always averaged by b_p / b. Sums of loss and metrics are added up. Integer buffers are the leader's, except for the
-counts that `TeamCounters` adds up.
-
-To the other ranks, the leader is the worker; its members exchange only with their team. For each batch, the leader
-broadcasts a command with the weights, the buffers and any newly assigned span of batches; members read the batch by
-themselves.
+The leader's role exchanges updates as any worker does, and its engine has the members help with each batch. Members
+talk only to their team. The leader broadcasts commands to them, each with any span of batches that is newly assigned.
 """
 
 from __future__ import annotations
 
+import math
+import weakref
 from collections.abc import Callable, Sequence
-from functools import partial
+from contextlib import ExitStack
+from dataclasses import replace
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from nnlo.comm.base import Transport
-from nnlo.comm.messages import Flag, Header, Kind
-from nnlo.data.cut import LEAST_PART, TeamCut
-from nnlo.data.loader import Batch
+from nnlo.comm.base import CollectiveTransport, Transport
+from nnlo.comm.messages import Header, Kind
+from nnlo.data.loader import EMPTY_PART, Batch
 from nnlo.data.scheduler import BatchSpan
-from nnlo.errors import DataError, OptionsError, PeerLost
+from nnlo.errors import DataError, PeerLost
 from nnlo.logs import EACH_TIME, LOG
-from nnlo.model.metric_sums import update_weight
+from nnlo.model.metric_sums import LEAST_PART_WEIGHT, update_weight
+from nnlo.model.sync_norm.layers import list_norms, without_process_group
+from nnlo.roles.compute.batch_group import BatchGroup
 from nnlo.roles.compute.engine import BatchHook, GradientEngine
 from nnlo.roles.compute.pausing_engine import PausingEngine
 from nnlo.roles.compute.repeating_engine import RepeatingEngine
 from nnlo.roles.compute.retrying_engine import RetryingEngine, RetryingManualEngine
-from nnlo.roles.compute.team_counters import TeamCounters
-from nnlo.roles.compute.team_parts import TeamParts
 from nnlo.roles.context import RankContext
+from nnlo.roles.peers.device_link import make_link
+from nnlo.roles.peers.device_reducers import DeviceMean
+from nnlo.roles.peers.reducers import AllReduceMean, wait_for
+from nnlo.roles.peers.stats import NO_FULL_REPORT, SIGNALLED, RoundStats, StatsAllGather, row_size
 from nnlo.roles.plan import StepKind
-from nnlo.roles.team import LEADER, Team
+from nnlo.roles.team import LEADER
 from nnlo.storage.checkpoint.serialize import deserialize, serialize
 from nnlo.tensors.flat import HEADER_BYTES, Arena
-from nnlo.tensors.missing import mark_missing
+from nnlo.tensors.ops import samples_per_unit
 from nnlo.tensors.staging import Staging
 from nnlo.training.job import Job
 
@@ -46,19 +46,120 @@ _DIFFERENT_BATCHES = (
     "generate_data() gave the ranks of one worker different batches: let its random choices come from torch's, "
     "numpy's or Python's global generators, or drop --n-processes"
 )
-#: What torch's BatchNorm says of a single sample.
-_ONE_VALUE = "Expected more than 1 value per channel"
 
 
-def _pair_with_host(tensor: Tensor) -> tuple[Tensor, Tensor]:
-    """Memory for a tensor on the host, and the tensor. On the CPU, both are the same."""
-    if tensor.is_cpu:
-        return tensor, tensor
-    return torch.zeros(tensor.shape, dtype=tensor.dtype, device="cpu"), tensor
+class TeamGroup(BatchGroup):
+    """The `BatchGroup` of a team, whose ranks begin each batch with the leader's weights and buffers.
+
+    Attributes:
+        samples: The size of the batch that was taken last.
+        missing: The samples that a `collate_fn` has left out of that batch.
+    """
+
+    samples = missing = 0
+
+    def __init__(self, job: Job, context: RankContext, engine: GradientEngine, arena: Arena) -> None:
+        assert context.team is not None
+        ranks, torch_group = context.team.ranks, context.team.torch_group
+        self._staging = Staging(context.device)
+        link = make_link(ranks, self._staging, torch_group)
+        super().__init__(ranks, engine, arena, link, context.train_data.cut, (1,) * ranks.size)
+        layout = context.optimized.layout
+        self.reducer = DeviceMean(link, layout, self.make_buffer_sum()) if link else AllReduceMean(ranks, layout)
+        table = torch.zeros(ranks.size * row_size(len(job.sum_names)), dtype=torch.float64, device="cpu")
+        self.stats_gather = StatsAllGather(ranks, len(job.sum_names), table)
+        self._broadcaster = torch_group or ranks
+        self._weight_index = job.weight_index
+        self._signals = context.signals
+        #: The model's tensors, each after its copy on the host. On the CPU, both are the same tensor.
+        self._model = [
+            (tensor if tensor.is_cpu else torch.zeros_like(tensor, device="cpu"), tensor)
+            for tensor in (engine.flat.vector, arena.buffers, arena.counters)
+            if tensor.numel()
+        ]
+
+    async def take_part(self) -> Batch | None:
+        """Take this rank's part of the next batch; None if the user's generator has ended.
+
+        Raises:
+            DataError: If the ranks have read different batches.
+        """
+        part = await self._engine.prefetcher.next()
+        sizes = part or EMPTY_PART
+        own = torch.tensor([part is None, sizes.samples, sizes.missing, sizes.whole_samples], device="cpu")
+        table = own.repeat(self.ranks.size, 1)
+        await wait_for(self.ranks, self.ranks.all_gather(own, table))
+        have_ended, samples, missing, whole_samples = table.T.tolist()
+        self.samples, self.missing = sum(samples), sum(missing)
+        if len(set(have_ended)) > 1 or not set(whole_samples) <= {0, self.samples}:
+            raise DataError(_DIFFERENT_BATCHES)
+        return part
+
+    async def compute_gradient(self, part: Batch, transport: Transport) -> list[float]:
+        """Leave the whole batch's gradient in the engine, and add to its sums; returns the batch's loss and metrics."""
+        engine = self._engine
+        await self._broadcast_model()
+        earlier_sums = engine.metric_sums.clone()
+        engine.metric_sums.zero_()
+        part = await engine.compute_part(part, lambda _: None, lambda _: None)
+        own_sums = engine.metric_sums.tolist()
+        began = transport.clock()
+        with transport.trace.span("team wait"):
+            stats = await self._average_parts(part, own_sums)
+        engine.waited_seconds += transport.clock() - began
+        self.samples, self.missing = sum(rank.samples for rank in stats), sum(rank.unread for rank in stats)
+        sums = [sum(column) for column in zip(*(rank.sums for rank in stats), strict=True)]
+        torch.add(earlier_sums, earlier_sums.new_tensor(sums), out=engine.metric_sums)
+        if any(rank.report_reason for rank in stats):
+            self._signals.caught = self._signals.caught or "a signal"
+        return sums
+
+    async def _broadcast_model(self) -> None:
+        is_leader = self.ranks.rank == LEADER
+        if is_leader:
+            self._engine.flat.gather(self._arena.counters)
+            self._staging.download(*self._model)
+        for request in [self._broadcaster.broadcast(host, LEADER) for host, _ in self._model]:
+            await wait_for(self.ranks, request)
+        if not is_leader:
+            for host, tensor in self._model:
+                self._staging.upload(tensor, host)
+            self._engine.flat.write_counters(self._arena.counters)
+
+    async def _average_parts(self, part: Batch, sums: list[float]) -> list[RoundStats]:
+        """Replace the gradient and the buffers by their means over the team; returns what each rank has computed."""
+        gradient = self._engine.gradient
+        self._engine.flat.gather(self._arena.counters)
+        is_finite = True
+        if part.samples:
+            is_finite = self.submit(gradient, part.samples, self._weigh(part.samples, sums))
+        else:
+            self.reducer.submit_empty(gradient)
+        reason = SIGNALLED if self._signals.caught else NO_FULL_REPORT
+        own = RoundStats(part.samples, poisoned_sum=not is_finite, report_reason=reason, unread=part.missing, sums=sums)
+        exchange = self.reducer.start_stats_exchange(self.stats_gather, own)
+        stats = await self.reducer.finish_stats_exchange(self.ranks, self.stats_gather, exchange)
+        if await self.combine_buffers(stats):
+            await self.average(gradient, [self._weigh(rank.samples, rank.sums) for rank in stats])
+        else:  # the leader's role then drops the update, as it does for a worker of one rank
+            gradient.fill_(math.nan)
+        return stats
+
+    def _weigh(self, samples: int, sums: Sequence[float]) -> float:
+        """A part's weight in the mean, as a fraction of the batch. Records of teams replay only with this rounding."""
+        weight = update_weight(samples, sums, self._weight_index, LEAST_PART_WEIGHT)
+        return weight / self.samples * samples_per_unit(self._engine.gradient)
+
+    async def broadcast_command(self, header: Header) -> Header:
+        """Return the leader's `header` on all ranks."""
+        message = torch.zeros(HEADER_BYTES, dtype=torch.uint8, device="cpu")
+        header.write(message.numpy().data)
+        await wait_for(self.ranks, self.ranks.broadcast(message, LEADER))
+        return Header.read(message.numpy().data)
 
 
-class TeamEngine(GradientEngine):
-    """What the leader and the members of a team have in common."""
+class TeamLeader(GradientEngine):
+    """The engine of a team's first rank. To its role, it is the engine of a worker that computes each batch alone."""
 
     def __init__(
         self,
@@ -68,89 +169,18 @@ class TeamEngine(GradientEngine):
         x: Tensor,
         gradient: Tensor,
         arena: Arena,
-        metric_sums: Tensor,
+        sums: Tensor,
     ) -> None:
-        super().__init__(transport, job, context, x, gradient, arena, metric_sums)
+        super().__init__(transport, job, context, x, gradient, arena, sums)
         assert context.team is not None
-        self._team: Team = context.team
-        group = self._team.transport
-        cut = TeamCut(group.size, job.data.batch_size)
-        warns = context.local_state.warns and group.rank == LEADER
-        self._parts = TeamParts(job.data, cut, group.rank, self._accumulation is not None, warns)
-        self._counts = TeamCounters(context.module, context.layout, warns)
-        self._signals = context.signals
-        self._buffers = arena.buffers
-        self._int_buffers = torch.zeros_like(arena.counters)
-        self._command = torch.zeros(HEADER_BYTES + self._int_buffers.nbytes, dtype=torch.uint8, device="cpu")
-        self._copies = Staging(context.device)
-        # Each tensor that the team exchanges, after its place in the host's memory.
-        self._weights = _pair_with_host(x)
-        self._host_buffers = _pair_with_host(self._buffers)
-        self._host_gradient = _pair_with_host(gradient)
-        self._counters = (self._command[HEADER_BYTES:], self._int_buffers.view(torch.uint8))
-        self._new_counters = _pair_with_host(self._int_buffers)  # the command keeps those from before the batch
-        broadcast = (self._command, self._weights[0], self._host_buffers[0])
-        self._broadcast_tensors = [tensor for tensor in broadcast if tensor.numel()]
-        # The number of rows, the sums of loss and metrics, and the number of ranks that have caught a signal.
-        self._totals = torch.zeros(2 + len(metric_sums), dtype=torch.float64, device="cpu")
-        self._sums = self._copies.mirror(self._totals[1:-1])
-        self._unannounced: list[BatchSpan] = []  # on the leader: spans that its members do not know of yet
+        self._team = context.team
+        self._group = TeamGroup(job, context, weakref.proxy(self), arena)  # a cycle would hold the engine's memory
+        self._lone_norms = list_norms(context.module, includes_plain=False) if job.whole_reason else []
+        self._unannounced: list[BatchSpan] = []  # spans that the members do not know of yet
 
-    async def _next_batch(self) -> Batch | None:
-        batch = await super()._next_batch()
-        return batch and self._parts.recount(batch)
-
-    def _own_part(self, batch: Batch) -> tuple[Any, Any]:
-        part = self._parts.take(batch)
-        return part.x, part.y
-
-    def _upload(self, *pairs: tuple[Tensor, Tensor]) -> None:
-        for host, target in pairs:
-            self._copies.upload(target, host)
-
-    def _compute_own_rows(self, batch: Batch, count: int, samples: int) -> None:
-        """Compute this rank's part of the gradient, sums and buffers: `count` of the leader's `samples` samples."""
-        self._sums.zero_()
-        weight = 0.0
-        if count:
-            weight = self._compute_part(batch, count)
-        else:
-            mark_missing(self._gradient)
-        self._gradient.mul_(weight / samples)
-        self._totals[0] = count
-        self._totals[-1] = self._signals.caught is not None
-        self.flat.gather(self._int_buffers)
-        self._buffers.mul_(count / samples)
-
-    def _compute_part(self, batch: Batch, count: int) -> float:
-        """Run the step on this rank's `count` samples of a batch, and return their weight in the gradient."""
-        try:
-            return self._compute_weighted(*self._inputs(batch), self._sums, count)
-        except ValueError as error:
-            if not (count == 1 < batch.samples and _ONE_VALUE in str(error)):
-                raise
-            ranks = self._team.transport.size
-            raise OptionsError(
-                f"--n-processes {ranks} leaves a rank one sample of a batch of {batch.samples}, on which BatchNorm "
-                f"cannot train: raise the batch size to {LEAST_PART * ranks} or more, or lower --n-processes"
-            ) from error
-
-    async def _all_reduce(self) -> None:
-        """Replace this rank's gradient, sums, buffers and counts by their sums over the team."""
-        counters = [self._new_counters] if self._counts.needs_values else []
-        self._copies.download(self._host_gradient, self._host_buffers, (self._totals[1:-1], self._sums), *counters)
-        if self._counts.changes.numel():
-            self._counts.note_changes(self._counters[0].view(torch.int64), self._new_counters[0])
-        trace_start = self._transport.trace.now()
-        began = self._transport.clock()
-        tensors = (self._host_gradient[0], self._totals, self._host_buffers[0], self._counts.changes)
-        await self._team.all_reduce([tensor for tensor in tensors if tensor.numel()])
-        self._transport.trace.add("team wait", trace_start)
-        self._waited_seconds += self._transport.clock() - began
-
-
-class TeamLeader(TeamEngine):
-    """Computes gradients like a worker of one rank, with the help of its members."""
+    def connect(self, workers: CollectiveTransport) -> None:
+        if workers is self._team.ranks:  # a step never meets the ranks of other workers
+            super().connect(workers)
 
     def assign(self, span: BatchSpan) -> None:
         super().assign(span)
@@ -163,144 +193,125 @@ class TeamLeader(TeamEngine):
         self._unannounced.extend(spans)
 
     async def _next_batch(self) -> Batch | None:
-        batch = await super()._next_batch()
-        if batch is None:
-            await self._send_command(Kind.TEAM_COMPUTE, Flag.EXHAUSTED)
-        return batch
+        await self._send_command(Kind.TEAM_COMPUTE)
+        async with self._team.end_on_loss():
+            return await self._group.take_part()
 
-    async def _compute_batch(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
-        if not batch.samples:  # a collate_fn has left them all out, and the members have to pass the batch over too
-            await self._send_command(Kind.TEAM_COMPUTE)
-            return
-        before(batch.samples)
-        await self._send_command(Kind.TEAM_COMPUTE, samples=batch.samples)
-        count = self._parts.take(batch).samples
-        await self._transport.compute(partial(self._compute_own_rows, batch, count, batch.samples), count)
-        await self._all_reduce()
-        if int(self._totals[0]) != batch.samples:
-            raise DataError(_DIFFERENT_BATCHES)
-        self._upload(self._host_gradient, self._host_buffers, (self._totals[1:-1], self._sums))
-        self._metric_sums.add_(self._sums)
-        if self._counts.needs_values:
-            self._combine_counters(count, batch.samples)
-        weight = update_weight(batch.samples, self._totals[1:-1], self._weight_index)
-        if weight != batch.samples:
-            self._gradient.mul_(batch.samples / weight)
-        if self._totals[-1]:
-            self._signals.caught = self._signals.caught or "a signal"
-        after(weight)
-
-    def _combine_counters(self, count: int, samples: int) -> None:
-        """Give the model the team's counts, after a batch of which the leader has had `count` of the `samples`."""
-        before = self._counters[0].view(torch.int64)
-        after = self._new_counters[0]
-        if 1 < count < samples:  # with one sample, a count of batches would look like a count of samples
-            self._counts.warn_of_unlisted(before, after, count)
-        if self._counts.changes.numel():
-            self._counts.apply_changes(before, after)
-            self._upload(self._new_counters)
-            self.flat.write_counters(self._int_buffers)
+    async def _compute_batch(self, batch: Batch, before: BatchHook, after: BatchHook) -> Batch:
+        group = self._group
+        if group.samples:
+            before(group.samples)
+            async with self._team.end_on_loss():
+                with ExitStack() as contexts:
+                    for layer in self._lone_norms:  # which must not wait for the members in torch's process group
+                        contexts.enter_context(without_process_group(layer))
+                    sums = await group.compute_gradient(batch, self._transport)
+            after(update_weight(group.samples, sums, self._weight_index))
+        return replace(batch, samples=group.samples, missing=group.missing)
 
     async def state_dict(self) -> dict[str, Any]:
         """The leader's state for a checkpoint, with the members' states under "team"."""
         await self._send_command(Kind.TEAM_SAVE)
-        gathered = await self._team.transport.all_gather_bytes(b"")
+        gathered = await self._team.ranks.all_gather_bytes(b"")
         members = [deserialize(data, "a rank of the team") for data in gathered[1:]]
         return {**await super().state_dict(), "team": members}
 
     async def load_state_dict(self, state: dict[str, Any]) -> None:
         await super().load_state_dict(state)
         members = state.get("team", [])
-        if len(members) == self._team.transport.size - 1:
+        if len(members) == self._team.ranks.size - 1:
             await self._send_command(Kind.TEAM_LOAD)
-            await self._team.transport.all_gather_bytes(serialize(members))
+            await self._team.ranks.all_gather_bytes(serialize(members))
 
     async def close(self) -> None:
         await self._send_command(Kind.STOP)
         await super().close()
 
-    async def _send_command(self, kind: Kind, flags: int = Flag.NONE, samples: int = 0) -> None:
-        """Broadcast a command. It carries one new span; further ones go ahead of it, each in a message of its own."""
-        while len(self._unannounced) > 1:
-            await self._broadcast(Kind.TEAM_ASSIGN, Flag.NONE, 0, self._unannounced.pop(0))
-        span = self._unannounced.pop() if self._unannounced else BatchSpan(0, 0, 0)
-        await self._broadcast(kind, flags, samples, span)
-
-    async def _broadcast(self, kind: Kind, flags: int, samples: int, span: BatchSpan) -> None:
-        header = Header(kind, flags, samples=samples, epoch=span.epoch, first=span.first, count=span.count)
-        header.write(self._command.numpy().data)
-        self.flat.gather(self._int_buffers)
-        self._copies.download(self._counters, self._weights, self._host_buffers)
-        await self._team.broadcast(self._broadcast_tensors)
+    async def _send_command(self, kind: Kind) -> None:
+        """Broadcast a command. It carries one new span; further spans go ahead of it, each in a message of its own."""
+        spans, self._unannounced = self._unannounced or [BatchSpan(0, 0, 0)], []
+        async with self._team.end_on_loss():
+            for command, span in zip([*[Kind.TEAM_ASSIGN] * (len(spans) - 1), kind], spans, strict=True):
+                await self._group.broadcast_command(
+                    Header(command, epoch=span.epoch, first=span.first, count=span.count)
+                )
 
 
-class TeamMember(TeamEngine):
-    """A rank of a team other than the first: it computes its rows of each batch when the leader says so."""
+class PausingLeader(TeamLeader, PausingEngine):
+    """The leader of a team whose step calls `nnlo.gather`, or needs the weight of the whole batch."""
+
+
+class RetryingLeader(TeamLeader, RetryingEngine):
+    """The leader of a team with synchronised BatchNorm."""
+
+
+class TeamMember:
+    """The role of a team's other ranks: each computes its part of a batch when the leader says so."""
 
     def __init__(self, transport: Transport, job: Job, context: RankContext) -> None:
         sums = len(job.sum_names)
         mirror = Staging(context.device).mirror
         arena = Arena(context.layout, sums, mirror(transport.alloc(Arena.nbytes(context.layout, sums))))
-        gradient = torch.zeros_like(arena.vector)
-        super().__init__(transport, job, context, arena.vector, gradient, arena, mirror(torch.zeros_like(arena.sums)))
+        memory = (arena.vector, torch.zeros_like(arena.vector), arena, mirror(torch.zeros_like(arena.sums)))
+        self._transport = transport
+        self._watchdog = context.watchdog
+        self._engine = _choose_part_engine(job, context)(transport, job, context, *memory)
+        self._group = TeamGroup(job, context, self._engine, arena)
 
     async def run(self) -> None:
         """Serve until the leader stops or a rank of the team is lost."""
         try:
-            while (header := await self._receive_command()).kind is not Kind.STOP:
-                await self._execute(header)
+            while (kind := await self._receive_command()) is not Kind.STOP:
+                await self._execute(kind)
         except PeerLost as lost:
             error = lost.renumber(self._transport.rank_in_job)
             rank = self._transport.rank_in_job(self._transport.id)
             LOG.warning("%s: rank %d stops, since its team is incomplete", error, rank, extra=EACH_TIME)
-        await self.close()
+        await self._engine.close()
 
-    async def _receive_command(self) -> Header:
-        began = self._transport.trace.now()
-        await self._team.broadcast(self._broadcast_tensors)
-        self._transport.trace.add("idle", began)
-        header = Header.read(self._command.numpy().data)
+    async def _receive_command(self) -> Kind:
+        self._watchdog.end()
+        with self._transport.trace.span("idle"):
+            header = await self._group.broadcast_command(Header(Kind.IDLE))
         if header.count:
-            self.assign(BatchSpan(header.epoch, header.first, header.count))
-        return header
+            self._engine.assign(BatchSpan(header.epoch, header.first, header.count))
+        return header.kind
 
-    async def _execute(self, header: Header) -> None:
-        group = self._team.transport
-        if header.kind is Kind.TEAM_COMPUTE:
-            await self._compute_next_batch(header)
-        elif header.kind is Kind.TEAM_RESET:
-            await self.reassign([])
-        elif header.kind is Kind.TEAM_SAVE:
-            await group.all_gather_bytes(serialize(await self.state_dict()))
-        elif header.kind is Kind.TEAM_LOAD:
-            members = deserialize((await group.all_gather_bytes(b""))[LEADER], "the checkpoint")
-            await self.load_state_dict(members[group.rank - 1])
-
-    async def _compute_next_batch(self, header: Header) -> None:
-        batch = await self._next_batch()
-        if (batch is None) != bool(header.flags & Flag.EXHAUSTED):
-            raise DataError(_DIFFERENT_BATCHES)
-        if batch is None or not header.samples:
-            return
-        self._upload(self._counters, self._weights, self._host_buffers)
-        self.flat.write_counters(self._int_buffers)
-        count = self._parts.take(batch).samples
-        began = self._transport.trace.now()
-        await self._transport.compute(partial(self._compute_own_rows, batch, count, header.samples), count)
-        self._transport.trace.add("compute", began, count)
-        await self._all_reduce()
+    async def _execute(self, kind: Kind) -> None:
+        group = self._group
+        if kind is Kind.TEAM_COMPUTE:
+            part = await group.take_part()
+            if part is not None and group.samples:
+                began = self._transport.trace.now()
+                await group.compute_gradient(part, self._transport)
+                self._transport.trace.add("compute", began, part.samples)
+        elif kind is Kind.TEAM_RESET:
+            await self._engine.reassign([])
+        elif kind is Kind.TEAM_SAVE:
+            await group.ranks.all_gather_bytes(serialize(await self._engine.state_dict()))
+        elif kind is Kind.TEAM_LOAD:
+            members = deserialize((await group.ranks.all_gather_bytes(b""))[LEADER], "the checkpoint")
+            await self._engine.load_state_dict(members[group.ranks.rank - 1])
 
 
 def choose_engine(job: Job, context: RankContext) -> Callable[..., GradientEngine]:
     """What builds the engine of a worker, which computes on this rank alone or as the leader of its team."""
     if job.kind.make_engine:
         return job.kind.make_engine
-    if context.plan.step is StepKind.CLOSURE:
+    engine = _choose_part_engine(job, context)
+    leaders = {GradientEngine: TeamLeader, PausingEngine: PausingLeader, RetryingEngine: RetryingLeader}
+    return leaders[engine] if context.team else engine
+
+
+def _choose_part_engine(job: Job, context: RankContext) -> type[GradientEngine]:
+    """The engine for a rank's own samples, by what the step needs from other ranks."""
+    plan = context.plan
+    if plan.step is StepKind.CLOSURE:
         return RepeatingEngine
-    if context.plan.syncs_norms and job.splits_batches:
-        return RetryingManualEngine if context.plan.step is StepKind.MANUAL else RetryingEngine
-    if context.plan.syncs_norms or context.plan.calls_gather or context.plan.shares_weights:
+    if plan.syncs_norms and job.divides_batches:
+        return RetryingManualEngine if plan.step is StepKind.MANUAL else RetryingEngine
+    if plan.syncs_norms or plan.calls_gather or plan.shares_weights:
         return PausingEngine
-    if context.plan.averages_in_step and context.exchange_group and context.exchange_group.size > 2:
+    if plan.averages_in_step and context.exchange_group and context.exchange_group.size > 2:
         return PausingEngine
-    return TeamLeader if context.team else GradientEngine
+    return GradientEngine

@@ -1,6 +1,7 @@
 """A worker of a collective: all workers combine their updates, and each takes the same step with the result.
 
-`PeerWorker._run_round` takes it through a round: `_compute`, `_submit_update`, `_reduce` and `_apply`.
+`PeerWorker._run_round` takes it through a round: `_compute`, `_submit_update`, `_reduce` and `_apply`. The workers
+are a `BatchGroup`, which averages their updates and buffers.
 
 `nnlo.gather` adds two collectives to a step of `fit`: one for the rows, and one in the backward pass, in which each
 worker gets only the gradients of its own rows. With one gather and a short gradient, that makes three. More come with:
@@ -35,16 +36,16 @@ from nnlo.data.scheduler import BatchSpan
 from nnlo.model.backward.gradient_tracker import split_into_runs
 from nnlo.model.metric_sums import update_weight
 from nnlo.observer import Observer
+from nnlo.roles.compute.batch_group import BatchGroup
 from nnlo.roles.compute.bucket_queue import find_bucket_obstacle
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.compute.pausing_engine import PausingEngine
 from nnlo.roles.compute.retrying_engine import RetryingEngine
 from nnlo.roles.compute.step_calls import StepCalls
 from nnlo.roles.peers.buckets import BucketSource
-from nnlo.roles.peers.device_link import CpuLink, DeviceLink, DirectLink, HostLink
+from nnlo.roles.peers.device_link import CpuLink, DeviceLink, DirectLink, make_link
 from nnlo.roles.peers.device_reducers import (
     BucketedDeviceMean,
-    BufferSum,
     CompressedDeviceMean,
     DeviceMean,
 )
@@ -60,14 +61,12 @@ from nnlo.roles.peers.reducers import (
     LoneMean,
     Reducer,
     SharedMemoryMean,
-    Sum,
     wait_for,
 )
 from nnlo.roles.peers.stats import LoneStats, RoundStats, StatsAllGather, StatsInLastCall, StatsWithBuffers
 from nnlo.roles.peers.worker import PeerWorker
 from nnlo.roles.plan import StepKind
 from nnlo.runtime.memory import discard_shared_pages
-from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
 
 #: The default size of a bucket on a device, where each has a larger fixed cost; it is that of torch's DDP.
 DEVICE_BUCKET_BYTES = 25 << 20
@@ -78,37 +77,25 @@ _MOST_BUFFERS_IN_STATS = 1 << 16
 class CollectiveWorker(PeerWorker):
     """A peer whose weights are the same as all others', before a round and after it."""
 
-    _link: DeviceLink | None = None
-    _buffer_sum: BufferSum | None = None
     #: Whether the round's statistics travel with the last of the engine's calls.
     _stats_end_calls = False
     #: The weight of this round's batches, as the engine has told it.
     _weight = 0.0
-    #: The sum of what all workers' batches of this round do to the running statistics.
-    _norms_sum: Tensor
 
     def _set_group(self, workers: CollectiveTransport) -> None:
         self._bucket_group = workers.duplicates[0] if workers.duplicates else workers
-        if self._context.torch_group:
-            self._link = DirectLink(self._bucket_group, self.model.staging, self._context.torch_group)
-        elif self._is_on_device:
-            self._link = HostLink(self._bucket_group, self.model.staging)
-        self._engine.connect(workers)
+        self._link = make_link(self._bucket_group, self.model.staging, self._context.torch_group)
+        engine = self._engine
+        #: The engine, if its steps wait for the other workers. The step of a team waits only for the team.
+        self._pausing = engine if isinstance(engine, PausingEngine) and not self._job.has_teams else None
+        self._group = BatchGroup(workers, engine, self.model.arena, self._link, self._cut, self.share_policy.shares)
         super()._set_group(workers)
-
-    # Reducers keep these two functions, so they must not refer to the worker: a cycle would hold its memory.
-
-    @property
-    def _add_up(self) -> Sum:
-        """Replaces a vector by its sum over all workers."""
-        if self._link:
-            return self._link.sum
-        workers = self._workers
-        return lambda vector: wait_for(workers, workers.all_reduce(vector))
+        self._group.reducer = self._reducer
+        self._group.stats_gather = self._stats_gather
 
     @property
     def _merge(self) -> Callable[[Sequence[Update]], Tensor]:
-        algorithm = self._job.collective
+        algorithm = self._job.collective  # reducers keep the function, and a cycle would hold the worker's memory
         model = self.model
         return lambda updates: algorithm.merge(updates, model.x, model.state)
 
@@ -131,7 +118,7 @@ class CollectiveWorker(PeerWorker):
     @property
     def _is_alone(self) -> bool:
         """Whether this is the job's only worker, and nothing but the end of a round would need a collective."""
-        has_calls = self._job.kind.is_loop or isinstance(self._engine, PausingEngine)
+        has_calls = self._job.kind.is_loop or self._pausing
         return (
             self._job.topology.workers == 1 and self._plan.step is StepKind.GRADIENT and not (has_calls or self._link)
         )
@@ -143,7 +130,7 @@ class CollectiveWorker(PeerWorker):
         The worker may then have to follow calls after it has submitted its update. So that must neither block, as on
         a device, nor start a collective in the group of the calls.
         """
-        if not isinstance(self._engine, PausingEngine) or self._plan.syncs_norms or self._link:
+        if not self._pausing or self._plan.syncs_norms or self._link:
             return False
         codec = self._job.collective.wire(self._context.optimized.layout)
         starts_nothing = not (codec or self._plan.gathers or self._has_several_buckets)
@@ -176,7 +163,7 @@ class CollectiveWorker(PeerWorker):
         if self._has_several_buckets:
             return BucketedAllReduce(CpuLink(self._bucket_group, model.staging), layout, self._bucket_source())
         if compressor:
-            return CompressedAllReduce(workers, compressor, self._add_up)
+            return CompressedAllReduce(workers, compressor, self._group.add_up)
         if self._is_alone:
             return LoneMean()
         if self._is_update_short and isinstance(self._stats_gather, StatsInLastCall):
@@ -189,11 +176,11 @@ class CollectiveWorker(PeerWorker):
         link = self._link or CpuLink(self._bucket_group, self.model.staging)
         algorithm = self._job.collective
         feedback = self._plan.error_feedback
-        self._buffer_sum = BufferSum(link, self._engine) if self._link else None
+        buffer_sum = self._group.make_buffer_sum() if self._link else None
         if not self._plan.gathers and getattr(algorithm.merge, "__func__", None) is Algorithm.merge:
             if codec.is_cast and not feedback and self._has_several_buckets:
                 if self._link:
-                    return BucketedCast(link, codec, self._bucket_bytes, self._buffer_sum)
+                    return BucketedCast(link, codec, self._bucket_bytes, buffer_sum)
                 # Plain memory: that of the transport takes a segment, or whole huge pages, for each bucket.
                 link = DirectLink(self._bucket_group, self.model.staging, self._bucket_group)
                 means = EarlyMeans(link, self._workers.duplicates[1])
@@ -203,13 +190,13 @@ class CollectiveWorker(PeerWorker):
             scheme = SlicedMerge(link, sliced, algorithm, self.model.state)
         else:
             scheme = GatheredMerge(link, codec, self._merge)
-        if not self._buffer_sum:
+        if not buffer_sum:
             return EncodedReducer(scheme, feedback, seed)
-        return EncodedDeviceReducer(scheme, feedback, seed, self._buffer_sum)
+        return EncodedDeviceReducer(scheme, feedback, seed, buffer_sum)
 
     def _make_device_reducer(self, link: DeviceLink, compressor: Compressor | None) -> Reducer:
         layout = self._context.optimized.layout
-        self._buffer_sum = buffers = BufferSum(link, self._engine)
+        buffers = self._group.make_buffer_sum()
         if 0 < self._bucket_bytes < self.model.gradient.nbytes:
             return BucketedDeviceMean(link, layout, buffers, self._bucket_source())
         if compressor:
@@ -220,7 +207,7 @@ class CollectiveWorker(PeerWorker):
         engine = self._engine
         get_weight = None if self._plan.weight_index is None else engine.get_batch_weight
         may_block = self._context.torch_group is not None  # MPI's starts never do
-        ask_others = engine.may_start_bucket if may_block and isinstance(engine, PausingEngine) else None
+        ask_others = self._pausing.may_start_bucket if may_block and self._pausing else None
         gradients = engine.batch_gradient.gradients
         return BucketSource(gradients, self.model.arena.buffers, self._bucket_bytes, get_weight, ask_others)
 
@@ -244,8 +231,8 @@ class CollectiveWorker(PeerWorker):
         return max(self._plan.bucket_bytes, default)
 
     async def run(self) -> None:
-        if isinstance(self._engine, RetryingEngine):
-            self._engine.undo_exchange = self._undo_exchange
+        if isinstance(self._pausing, RetryingEngine):
+            self._pausing.undo_exchange = self._undo_exchange
         await super().run()
         if not self._job.kind.is_loop:  # makes room for the model's own weights
             discard_shared_pages(self.model.gradient)
@@ -290,8 +277,8 @@ class CollectiveWorker(PeerWorker):
         await super()._run_round()
 
     async def _compute(self) -> ComputeResult:
-        engine = self._engine
-        if not isinstance(engine, PausingEngine):
+        engine = self._pausing
+        if not engine:
             return await self._compute_batches()
         has_one_batch = self._job.algorithm.batches(self.progress.epoch) == 1
         engine.follows_later = has_one_batch and self._stats_end_calls
@@ -312,12 +299,7 @@ class CollectiveWorker(PeerWorker):
         reducer.submit_empty(self.model.update)
         while pending := [source for source in reducer.started if not source.ready]:
             await self._workers.wait(pending)
-        await self._complete_sums()
-
-    async def _complete_sums(self) -> None:
-        await self._reducer.complete()
-        if self._link:
-            self._link.finish()
+        await self._group.complete_sums()
 
     def _after_batch(self, samples: int) -> None:
         self._weight += samples
@@ -369,9 +351,7 @@ class CollectiveWorker(PeerWorker):
                 weight = update_weight(result.samples, [self._weight], 0, self._job.least_weight)
             else:
                 weight = self._weigh(result.samples, model.metric_sums)
-            if self._buffer_sum:
-                self._buffer_sum.samples = result.samples
-            is_finite = self._reducer.submit(self._make_update(), model.arena.buffers, weight)
+            is_finite = self._group.submit(self._make_update(), result.samples, weight)
         finally:  # also if another worker turns out to be lost
             if not is_finite:
                 self._job.collective.dropped(model.x, model.state)
@@ -379,41 +359,11 @@ class CollectiveWorker(PeerWorker):
         return is_finite
 
     async def _reduce(self, stats: list[RoundStats]) -> Tensor | None:
-        await self._complete_sums()
-        samples = [worker.samples for worker in stats]
-        if not sum(samples) or any(worker.poisoned_sum for worker in stats):
-            return None
-        buffers = self.model.arena.buffers
-        if isinstance(self._stats_gather, StatsWithBuffers):
-            buffers.copy_(self._stats_gather.buffer_sum / sum(samples))
-        elif self._context.layout.has_averaged_buffers:  # they become their mean, weighted by samples
-            if self._buffer_sum:
-                buffers.copy_(self._buffer_sum.total)
-            else:
-                await self._add_up(multiply_by_samples(buffers, samples[self._workers.rank]))
-            divide_by_samples(buffers, sum(samples))
-        if self._buffer_sum:
-            self._norms_sum = self._buffer_sum.norms_total
-        elif norms := self._engine.norms:
-            self._norms_sum = norms.make_summand()
-            await self._add_up(self._norms_sum if samples[self._workers.rank] else self._norms_sum.zero_())
-        if self._cut and not all(samples) and self.model.arena.counters.numel():
-            await self._share_counters(samples)
-        return await self._combine(stats)
-
-    async def _share_counters(self, samples: list[int]) -> None:
-        """Give workers whose part was empty, and which have not run the model, the counters of one that has."""
-        counters = self.model.arena.counters
-        shared = counters.to("cpu", copy=True)
-        root = next(rank for rank, count in enumerate(samples) if count)
-        await self._workers.wait([self._workers.broadcast(shared, root)])
-        if not samples[self._workers.rank]:
-            self._engine.flat.write_counters(counters.copy_(shared))
+        return await self._combine(stats) if await self._group.combine_buffers(stats) else None
 
     async def _combine(self, stats: list[RoundStats]) -> Tensor:
-        assert isinstance(self._reducer, Reducer)
-        weights: list[Any] = [self._weigh(worker.samples, worker.sums) for worker in stats]
-        merged = await self._reducer.reduce(self.model.update, weights, self.progress.version)
+        weights = [self._weigh(worker.samples, worker.sums) for worker in stats]
+        merged = await self._group.average(self.model.update, weights, self.progress.version)
         if Observer.current and not self._job.kind.is_loop:
             merged = merged.clone()  # the workers of a host may share its memory
             Observer.current.see_step([self.model.x], [merged])
@@ -435,7 +385,7 @@ class CollectiveWorker(PeerWorker):
             if (groups := self._job.kind.read_loop_settings(sums)) is not None:
                 self._follow_loop(groups)
             if norms := self._engine.norms:
-                norms.follow(self._norms_sum, sum(worker.samples > 0 for worker in stats))
+                norms.follow(self._group.norms_sum, sum(worker.samples > 0 for worker in stats))
             self._context.layout.apply_mutations(self.model.x, self.model.arena.buffers)
             self._job.collective.apply(self.model.x, merged, self.model.state)
             self.progress.version += 1

@@ -223,6 +223,13 @@ class HostLink(DeviceLink):
         self._uploads.clear()
 
 
+def make_link(transport: CollectiveTransport, staging: Staging, torch_group: TorchGroup | None) -> DeviceLink | None:
+    """The link by which ranks sum their gradients; None if these are on the CPU, and the transport sums them."""
+    if torch_group:
+        return DirectLink(transport, staging, torch_group)
+    return None if staging.device.type == "cpu" else HostLink(transport, staging)
+
+
 class HostFlag:
     """A bool of a device that reaches the host with the next downloads, so that reading it makes nobody wait."""
 

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 
 from nnlo.compress import Compressor
-from nnlo.roles.compute.engine import GradientEngine
+from nnlo.roles.compute.norm_tracker import NormTracker
 from nnlo.roles.peers.buckets import Buckets, BucketSource
 from nnlo.roles.peers.device_link import DeviceLink, HostFlag
 from nnlo.roles.peers.reducers import AllReduceMean, CompressedAllReduce
@@ -36,12 +36,12 @@ class BufferSum:
         norms_total: The sum for `NormTracker.follow`; empty if no running statistics follow the batches.
     """
 
-    def __init__(self, link: DeviceLink, engine: GradientEngine) -> None:
+    def __init__(self, link: DeviceLink, buffers: Tensor, is_averaged: bool, norms: NormTracker | None) -> None:
         self._link = link
-        self._norms = engine.norms
-        self.own = engine.flat.buffers
+        self._norms = norms
+        self.own = buffers
         self.samples = 0
-        self.total = torch.empty_like(self.own if engine.flat.layout.has_averaged_buffers else self.own[:0])
+        self.total = torch.empty_like(self.own if is_averaged else self.own[:0])
         self.norms_total = self.own[:0]
 
     def add(self, is_finite: Tensor | None) -> None:

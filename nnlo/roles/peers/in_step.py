@@ -152,7 +152,7 @@ class InStepWorker(CollectiveWorker):
 
     def _make_exchange(self) -> Exchange:
         calls = self._engine.calls if self._plan.syncs_norms else None
-        self._mean = InStepMean(self._workers, self.model.x, self._add_up, calls)
+        self._mean = InStepMean(self._workers, self.model.x, self._group.add_up, calls)
         return self._mean
 
     async def _compute(self) -> ComputeResult:

@@ -76,6 +76,18 @@ class Exchange:
         """Start to exchange the statistics of the round."""
         return gather.start(stats)
 
+    async def finish_stats_exchange(
+        self, ranks: Transport, gather: StatsAllGather, exchange: Waitable
+    ) -> list[RoundStats]:
+        """Wait for the `exchange` of statistics and for all that has been `started`; returns each rank's statistics."""
+        started = self.started
+        while not exchange.ready:  # what has been started may advance only while it is waited for
+            await ranks.wait([exchange, *(source for source in started if not source.ready)])
+        await gather.finish()
+        while pending := [source for source in started if not source.ready]:
+            await ranks.wait(pending)
+        return gather.result()
+
     async def complete(self) -> None:
         """After the wait for `started`, end what else is under way, whether or not the round has a result."""
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from operator import attrgetter
 
 import numpy as np
@@ -41,17 +41,17 @@ class RoundStats:
     """
 
     samples: int
-    non_finite: int
-    batches: int
-    has_batches: bool
-    busy: float
-    bytes_up: int
-    bytes_down: int
-    poisoned_sum: bool
-    report_reason: int
-    unread: int
-    order: int
-    sums: list[float]
+    non_finite: int = 0
+    batches: int = 0
+    has_batches: bool = False
+    busy: float = 0.0
+    bytes_up: int = 0
+    bytes_down: int = 0
+    poisoned_sum: bool = False
+    report_reason: int = NO_FULL_REPORT
+    unread: int = 0
+    order: int = -1
+    sums: list[float] = field(default_factory=list)
 
     @classmethod
     def from_row(cls, row: Sequence[float]) -> RoundStats:
@@ -65,7 +65,7 @@ class RoundStats:
         return [*_get_scalars(self), *self.sums]
 
 
-_SCALARS = [field.name for field in fields(RoundStats)][:-1]
+_SCALARS = [scalar.name for scalar in fields(RoundStats)][:-1]
 _get_scalars = attrgetter(*_SCALARS)
 
 

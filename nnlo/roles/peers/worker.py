@@ -84,7 +84,7 @@ class PeerWorker(ABC):
         self._is_on_device = not self.model.x.is_cpu
         sync_points = schedule_sync_points(job, self._epoch_samples)
         self.progress = RoundState(sync_points)
-        self._cut = context.train_data.cut
+        self._cut = None if job.has_teams else context.train_data.cut  # a team's cut is its engine's affair
         self._lone_norms = list_norms(context.module, includes_plain=False) if job.whole_reason else []
         ranks = job.config.ranks
         self.share_policy = SharePolicy(ranks.first_shares(workers.size), ranks.has_automatic_shares)
@@ -117,8 +117,6 @@ class PeerWorker(ABC):
         self._stats_gather = self._make_stats_gather()
         self._reducer = self._make_exchange()
         self._partition.resize(workers.rank, workers.size)
-        if self._cut:
-            self._cut.resize(workers.rank, self.share_policy.shares)
 
     def _make_stats_gather(self) -> StatsAllGather:
         return StatsAllGather(self._workers, len(self._job.sum_names), self.model.full_report.sums)
@@ -261,13 +259,7 @@ class PeerWorker(ABC):
         """Exchange statistics and updates, and commit the round."""
         exchange = self._reducer.start_stats_exchange(self._stats_gather, own_stats)
         self._prepare_next_batch()
-        started = self._reducer.started
-        while not exchange.ready:  # what has been started may advance only while it is waited for
-            await self._workers.wait([exchange, *(source for source in started if not source.ready)])
-        await self._stats_gather.finish()
-        while pending := [source for source in started if not source.ready]:
-            await self._workers.wait(pending)
-        stats = self._stats_gather.result()
+        stats = await self._reducer.finish_stats_exchange(self._workers, self._stats_gather, exchange)
         self._commit_round(stats, await self._reduce(stats))
 
     def _before_batch(self, samples: int) -> None:

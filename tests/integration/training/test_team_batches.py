@@ -1,4 +1,4 @@
-"""A team trains on all rows of a batch of any form, or refuses it; its buffers see the batch once."""
+"""A team trains on all rows of a batch of any form, and its buffers see the batch once."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from torch.utils.data import DataLoader, IterableDataset, default_collate
 
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.errors import OptionsError
 
 LR = 0.1
 BATCH = 8
+WHOLE = "one rank of a team computes each batch whole"
 
 
 def draw(*shape: int) -> Tensor:
@@ -134,11 +134,10 @@ def test_a_team_trains_on_all_that_a_collate_fn_returns(kind: str, ranks: int) -
     ("collate", "expected"),
     [
         (trim, [3, 4]),
-        (lambda samples: name_sides(keep_half(samples)), [2, 2]),
         (lambda samples: dict(zip("xy", drop_negative(samples), strict=True)), [3, 3]),
         (add_views, [8, 8]),
     ],
-    ids=["trimmed", "half in a dict", "filtered in a dict", "two views"],
+    ids=["trimmed", "filtered in a dict", "two views"],
 )
 def test_the_ranks_share_the_collated_rows(collate: Any, expected: list[int]) -> None:
     seen = []
@@ -150,6 +149,11 @@ def test_the_ranks_share_the_collated_rows(collate: Any, expected: list[int]) ->
 
     check_against_plain_loop(DataLoader(make_samples()[:BATCH], BATCH, collate_fn=collate), 2, step=step, loss=None)
     assert sorted(seen[-2:]) == expected
+
+
+def test_a_team_trains_on_the_half_that_a_collate_fn_keeps_in_a_dict() -> None:
+    loader = DataLoader(make_samples(), BATCH, collate_fn=lambda samples: name_sides(keep_half(samples)))
+    check_against_plain_loop(loader, 2, step=step_on_dict, loss=None)
 
 
 def test_unequal_parts_of_split_batches_with_the_time_first_count_by_their_samples_too() -> None:
@@ -186,33 +190,20 @@ def test_a_team_cuts_the_collated_rows_of_a_stream() -> None:
     check_against_plain_loop(DataLoader(Stream(make_samples(lengths)), BATCH, collate_fn=collate), 3)
 
 
-def test_a_stream_with_the_time_first_is_cut_by_steps_with_one_warning(caplog: pytest.LogCaptureFixture) -> None:
-    """That is right for a model that takes each step by itself."""
-    loader = DataLoader(Stream(make_samples(lambda _: (5,))), BATCH, collate_fn=put_time_first)
-    check_against_plain_loop(loader, 2, nn.Linear(3, 2, dtype=torch.float64))
-    assert caplog.text.count("(5, 8, 3), so sequences with the time first are cut apart") == 1
-
-
-def test_a_stream_with_the_time_first_and_a_label_for_each_sequence_is_refused() -> None:
+@pytest.mark.parametrize("has_label_for_each_step", [True, False])
+def test_a_stream_with_the_time_first_is_computed_whole(
+    has_label_for_each_step: bool, caplog: pytest.LogCaptureFixture
+) -> None:
     def collate(samples: list[Any]) -> Any:
         x, y = put_time_first(samples)
-        return x, y[-1, :, 0]
+        return x, y if has_label_for_each_step else y[-1]
 
-    loader = DataLoader(Stream(make_samples(lambda _: (5,))), BATCH, collate_fn=collate)
-    with pytest.raises(OptionsError, match=r"n.processes.* cuts batches along their first axis.*\(5, 8, 3\)"):
-        fit(Running(), loader, 2)
-
-
-@pytest.mark.parametrize(("channels", "label_shape"), [(1, (1,)), (2, ())])
-def test_channels_as_many_as_the_stated_batch_size_are_no_sign_of_time(
-    channels: int, label_shape: tuple[int, ...], caplog: pytest.LogCaptureFixture
-) -> None:
-    torch.manual_seed(0)
-    chunks = [(draw(6, channels, 3), draw(6, *label_shape)) for _ in range(4)]
-    head = nn.Linear(3 * channels, 1, dtype=torch.float64)
-    model = nn.Sequential(nn.Flatten(), head, nn.Flatten(len(label_shape)))
-    check_against_plain_loop(DataLoader(Stream(chunks), channels, collate_fn=join_hits), 2, model)
-    assert "time first" not in caplog.text
+    model = Running()
+    if not has_label_for_each_step:
+        model.register_forward_hook(lambda _, __, output: output[-1])
+    check_against_plain_loop(DataLoader(Stream(make_samples(lambda _: (5,))), BATCH, collate_fn=collate), 2, model)
+    assert caplog.text.count(WHOLE) == 1
+    assert "an array of shape (5, 8, 3)" in caplog.text
 
 
 def test_a_team_passes_over_a_batch_without_any_sample() -> None:
@@ -229,19 +220,20 @@ def test_a_team_passes_over_a_batch_without_any_sample() -> None:
     torch.testing.assert_close(models[1].state_dict(), models[0].state_dict())
 
 
-@pytest.mark.parametrize("weighing", ["pixels", "class weights", "ignored labels"])
-def test_float_buffers_are_averaged_by_samples_whatever_the_weight_of_the_loss(weighing: str) -> None:
-    torch.manual_seed(0)
-    x = draw(BATCH, 2, 4, 4) + 3
-    y = torch.randint(2, (BATCH, 4, 4))
-    if weighing == "ignored labels":
-        y[:3] = -100  # the whole part of the leader
-    weight = torch.tensor([0.1, 5.0], dtype=torch.float64) if weighing == "class weights" else None
-    model = nn.Sequential(nn.BatchNorm2d(2), nn.Conv2d(2, 2, 1)).double()
-    fit(model, DataLoader(list(zip(x, y, strict=True)), BATCH), 3, loss=nn.CrossEntropyLoss(weight))
-    variance = sum(len(part) / BATCH * part.var((0, 2, 3)) for part in x.split(3))
-    torch.testing.assert_close(model[0].running_mean, 0.1 * x.mean((0, 2, 3)))
-    torch.testing.assert_close(model[0].running_var, 0.9 + 0.1 * variance)
+class Noisy(list[Any]):
+    def __getitem__(self, index: Any) -> Any:
+        x, y = super().__getitem__(index)
+        return x + draw(3), y
+
+
+@pytest.mark.parametrize("collate", [None, add_views])
+def test_a_dataset_draws_the_random_numbers_of_one_worker(collate: Any) -> None:
+    loader = DataLoader(Noisy(make_samples()), BATCH, shuffle=True, collate_fn=collate)
+    models = [Running()]
+    models.append(copy.deepcopy(models[0]))
+    for model, ranks in zip(models, (3, 1), strict=True):
+        fit(model, loader, ranks, mode="downpour", seed=1)
+    torch.testing.assert_close(models[0].state_dict(), models[1].state_dict(), rtol=1e-10, atol=1e-12)
 
 
 class Counting(Running):
@@ -256,50 +248,14 @@ class Counting(Running):
 
 
 @pytest.mark.parametrize("counts_samples", [True, False])
-def test_an_unlisted_count_of_samples_gets_one_warning(counts_samples: bool, caplog: pytest.LogCaptureFixture) -> None:
-    fit(Counting(counts_samples), DataLoader(make_samples(), BATCH), 2, workers=2)
-    assert caplog.text.count("only the samples of a team's first rank (seen)") == counts_samples
+def test_integer_buffers_are_those_of_a_plain_loop(counts_samples: bool, caplog: pytest.LogCaptureFixture) -> None:
+    check_against_plain_loop(DataLoader(make_samples(), BATCH), 3, Counting(counts_samples))
+    assert caplog.text.count(WHOLE) == counts_samples
 
 
-class Histogram(Running):
-    """Counts its batches, and its samples by the sign of their first feature."""
-
-    summed_in_teams = ("signs",)
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.register_buffer("batches", torch.tensor(0))
-        self.register_buffer("signs", torch.zeros(2, dtype=torch.int32))
-
-    def forward(self, x: Tensor) -> Tensor:
-        self.batches += 1
-        self.signs += torch.bincount((x[:, 0] > 0).long(), minlength=2)
-        return super().forward(x)
-
-
-@pytest.mark.parametrize("options", [{}, {"mode": "allreduce", "sync_every": 2}], ids=str)
-def test_listed_counts_are_added_up(options: dict[str, Any], caplog: pytest.LogCaptureFixture) -> None:
-    samples = make_samples()
-    model = nn.Sequential(Histogram())
-    fit(model, DataLoader(samples, BATCH), 3, epochs=2, **options)
-    positive = sum(bool(x[0] > 0) for x, _ in samples)
-    assert model[0].signs.tolist() == [2 * (len(samples) - positive), 2 * positive]
-    assert model[0].batches == 6
-    assert "integer buffer" not in caplog.text
-
-
-def test_a_listed_name_must_be_an_integer_buffer() -> None:
-    model = Histogram()
-    model.summed_in_teams = ("weight",)
-    with pytest.raises(OptionsError, match="summed_in_teams lists 'weight', which is no integer buffer"):
-        fit(model, DataLoader(make_samples(), BATCH), 2)
-
-
-def test_batch_norm_on_a_part_of_one_sample_names_the_fix() -> None:
+def test_batch_norm_takes_parts_of_one_sample() -> None:
     model = nn.Sequential(nn.BatchNorm1d(3, dtype=torch.float64), Running())
-    with pytest.raises(OptionsError, match=r"one sample of a batch of 5, on which BatchNorm .* batch size to 6"):
-        fit(model, DataLoader(make_samples(), 5, drop_last=True), 3)
-    fit(model, DataLoader(make_samples(), 6), 3)
+    check_against_plain_loop(DataLoader(make_samples(), 5, drop_last=True), 3, model)
 
 
 def test_a_team_is_not_advised_to_split_batches(caplog: pytest.LogCaptureFixture, capsys: Any) -> None:
@@ -308,11 +264,3 @@ def test_a_team_is_not_advised_to_split_batches(caplog: pytest.LogCaptureFixture
     said = caplog.text + "".join(capsys.readouterr())
     assert "global batch 8" in said
     assert "split_batches" not in said and "leave out" not in said
-
-
-def test_advice_on_the_global_batch_says_to_leave_the_team() -> None:
-    def step(model: nn.Module, batch: Any) -> Tensor:
-        return F.mse_loss(*nnlo.gather((model(batch[0]), batch[1])))
-
-    with pytest.raises(OptionsError, match=r"leave out `n_processes`"):
-        fit(Running(), DataLoader(make_samples(), BATCH), 2, step=step, loss=None)

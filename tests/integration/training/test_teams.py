@@ -145,26 +145,6 @@ def test_batches_of_unlike_sizes_within_a_team_end_the_job() -> None:
         trained(2, Half(None), workers=1, epochs=30)
 
 
-def normalised() -> nn.Module:
-    module = nn.Sequential(nn.BatchNorm1d(4, dtype=torch.float64), nn.Linear(4, 2, dtype=torch.float64))
-    module[1].load_state_dict(linear().state_dict())
-    return module
-
-
-def test_batch_norm_statistics_are_the_mean_over_the_team() -> None:
-    """After one batch of 8 rows on two ranks: the mean of what either half would leave; the batch counts once."""
-    x, y = integers(8)
-    team = trained(2, Batches([(x, y)]), workers=1, synchronous=True, make=normalised)
-    left = []
-    for half in (slice(0, 4), slice(4, 8)):
-        module = normalised()
-        module(torch.from_numpy(x[half]))
-        left.append((module[0].running_mean, module[0].running_var))
-    for name, values in zip(("0.running_mean", "0.running_var"), zip(*left, strict=True), strict=True):
-        torch.testing.assert_close(team.state[name], sum(values) / 2, rtol=1e-15, atol=1e-15)
-    assert team.state["0.num_batches_tracked"].item() == 1
-
-
 class Cumulative(nn.Module):
     """Statistics that weigh by the integer counter, so that members must know the lead's."""
 
@@ -183,7 +163,7 @@ def test_integer_buffers_are_the_leads_on_all_ranks() -> None:
     x, y = integers(64)
 
     def run(ranks: int) -> Run:
-        costs = Costs(compute=lambda peer, samples: 1e-3 if peer <= ranks else 3.3e-3)
+        costs = Costs(compute=lambda peer, samples: 1.0 if peer <= ranks else 3.3)
         algo, data = Algo("sgd", lr=LR, loss="mse"), Rows(x, y, 4)
         return train_here(VirtualWorld(1 + 2 * ranks, costs=costs), data, algo, Cumulative, num_processes=ranks)
 

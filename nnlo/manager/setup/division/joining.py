@@ -165,7 +165,7 @@ def observe_labels(job: Job, module: nn.Module, findings: LossFindings, ignored_
 
     This runs no model.
     """
-    if findings.obstacle or job.topology.workers == 1:
+    if findings.obstacle or (job.topology.workers == 1 and not job.has_teams):
         return findings
     with suppress_unless_io_error("--train-data"):  # collate_fn may need a full batch, or samples without copies
         batches = _collate(job, module, _HALVED_SAMPLES, _cut_in_two)
