@@ -46,7 +46,7 @@ def has_plain_loop(case):
         and case.get("net") != "dropout"
         and case.get("callback") != "stop"
         and case.get("class_weights") != ["balanced"]
-        and not (case.get("net") in WITH_BUFFERS and case.keys() & {"n_processes", "micro_batch"})
+        and not (case.get("net") in WITH_BUFFERS and "micro_batch" in case)
         and not ("rounds" in case and case.keys() & {"schedule", "warmup"})
         and not (case.get("objective") == "manual" and case.keys() & {"clip_norm", "optimizer"})
     )

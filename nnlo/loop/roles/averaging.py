@@ -18,9 +18,9 @@ from nnlo.errors import PeerLost
 from nnlo.loop.roles.step_rendezvous import RECORD, UNWEIGHED, WEIGHT, Call, StepRendezvous
 from nnlo.model.backward.gradient_tracker import GradientTracker, split_into_runs
 from nnlo.roles.compute.bucket_queue import BucketQueue
-from nnlo.roles.peers.device_link import DeviceLink, DirectLink
+from nnlo.roles.compute.device_link import DeviceLink, DirectLink
+from nnlo.roles.compute.reducers import Exchange, Reducer
 from nnlo.roles.peers.encoded.cast_buckets import BucketedCast
-from nnlo.roles.peers.reducers import Exchange, Reducer
 from nnlo.tensors.flat import Layout, make_slots
 from nnlo.tensors.gather.messages import read_flags, read_gradients, write_gradients
 from nnlo.tensors.gradients import GradientVector

@@ -33,14 +33,14 @@ from nnlo.loop.roles.step_rendezvous import CALL, RECORD, Call, PostponedEnd, Ro
 from nnlo.loop.roles.sync_points import IdleSyncPoints
 from nnlo.loop.state import LoopState
 from nnlo.roles.broadcast import broadcast_tensors, broadcast_tree
+from nnlo.roles.compute.device_link import HostFlag
 from nnlo.roles.compute.engine import ComputeResult
+from nnlo.roles.compute.reducers import Exchange, wait_for
+from nnlo.roles.compute.stats import NO_FULL_REPORT, RoundStats, row_size
 from nnlo.roles.peers.collective import CollectiveWorker
-from nnlo.roles.peers.device_link import HostFlag
 from nnlo.roles.peers.gossip import GossipWorker
 from nnlo.roles.peers.node_mail import Load
 from nnlo.roles.peers.recovery import NewGroup
-from nnlo.roles.peers.reducers import Exchange, wait_for
-from nnlo.roles.peers.stats import NO_FULL_REPORT, RoundStats, row_size
 from nnlo.roles.peers.worker import PeerWorker
 from nnlo.tensors.named import find_parameter
 

@@ -18,6 +18,7 @@ from nnlo.loop.handover import CheckpointStatus
 from nnlo.loop.logs import LOOP_SUMS, VALIDATION_PREFIX, merge_logs
 from nnlo.loop.roles.dispatcher import BatchDispatcher
 from nnlo.loop.roles.sync_points import Announcer, IdleSyncPoints
+from nnlo.roles.compute.stats import RoundStats
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.accounting import ReceivedUpdate, StepRecorder, UpdateFilter
 from nnlo.roles.coordinator.checkpointer import Checkpointer
@@ -25,7 +26,6 @@ from nnlo.roles.coordinator.failures import FailureDetector
 from nnlo.roles.heartbeats import HeartbeatReceiver
 from nnlo.roles.peers.coordinator import PeerCoordinator
 from nnlo.roles.peers.gossip_coordinator import GossipCoordinator
-from nnlo.roles.peers.stats import RoundStats
 from nnlo.roles.validation.scheduler import ValidationScheduler
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.storage.checkpoint.store import SHARDED_FORMAT

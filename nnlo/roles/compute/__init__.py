@@ -1,1 +1,1 @@
-"""What every worker does with a batch: read it ahead, and compute its gradient."""
+"""What every worker does with a batch: read it ahead, compute its gradient, and average that in a `BatchGroup`."""

@@ -20,11 +20,11 @@ from torch import Tensor
 
 from nnlo.comm.base import CollectiveTransport
 from nnlo.data.cut import BatchCut, Shares
+from nnlo.roles.compute.device_link import DeviceLink
+from nnlo.roles.compute.device_reducers import BufferSum
 from nnlo.roles.compute.engine import GradientEngine
-from nnlo.roles.peers.device_link import DeviceLink
-from nnlo.roles.peers.device_reducers import BufferSum
-from nnlo.roles.peers.reducers import Exchange, Reducer, Sum, wait_for
-from nnlo.roles.peers.stats import RoundStats, StatsAllGather, StatsWithBuffers
+from nnlo.roles.compute.reducers import Exchange, Reducer, Sum, wait_for
+from nnlo.roles.compute.stats import RoundStats, StatsAllGather, StatsWithBuffers
 from nnlo.tensors.flat import Arena
 from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
 

@@ -25,15 +25,15 @@ from nnlo.logs import EACH_TIME, LOG
 from nnlo.model.metric_sums import LEAST_PART_WEIGHT, update_weight
 from nnlo.model.sync_norm.layers import list_norms, without_process_group
 from nnlo.roles.compute.batch_group import BatchGroup
+from nnlo.roles.compute.device_link import make_link
+from nnlo.roles.compute.device_reducers import DeviceMean
 from nnlo.roles.compute.engine import BatchHook, GradientEngine
 from nnlo.roles.compute.pausing_engine import PausingEngine
+from nnlo.roles.compute.reducers import AllReduceMean, wait_for
 from nnlo.roles.compute.repeating_engine import RepeatingEngine
 from nnlo.roles.compute.retrying_engine import RetryingEngine, RetryingManualEngine
+from nnlo.roles.compute.stats import NO_FULL_REPORT, SIGNALLED, RoundStats, StatsAllGather, row_size
 from nnlo.roles.context import RankContext
-from nnlo.roles.peers.device_link import make_link
-from nnlo.roles.peers.device_reducers import DeviceMean
-from nnlo.roles.peers.reducers import AllReduceMean, wait_for
-from nnlo.roles.peers.stats import NO_FULL_REPORT, SIGNALLED, RoundStats, StatsAllGather, row_size
 from nnlo.roles.plan import StepKind
 from nnlo.roles.team import LEADER
 from nnlo.storage.checkpoint.serialize import deserialize, serialize

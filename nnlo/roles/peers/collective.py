@@ -38,21 +38,16 @@ from nnlo.model.metric_sums import update_weight
 from nnlo.observer import Observer
 from nnlo.roles.compute.batch_group import BatchGroup
 from nnlo.roles.compute.bucket_queue import find_bucket_obstacle
-from nnlo.roles.compute.engine import ComputeResult
-from nnlo.roles.compute.pausing_engine import PausingEngine
-from nnlo.roles.compute.retrying_engine import RetryingEngine
-from nnlo.roles.compute.step_calls import StepCalls
-from nnlo.roles.peers.buckets import BucketSource
-from nnlo.roles.peers.device_link import CpuLink, DeviceLink, DirectLink, make_link
-from nnlo.roles.peers.device_reducers import (
+from nnlo.roles.compute.buckets import BucketSource
+from nnlo.roles.compute.device_link import CpuLink, DeviceLink, DirectLink, make_link
+from nnlo.roles.compute.device_reducers import (
     BucketedDeviceMean,
     CompressedDeviceMean,
     DeviceMean,
 )
-from nnlo.roles.peers.encoded.cast_buckets import BucketedCast, EarlyMeans
-from nnlo.roles.peers.encoded.reducers import EncodedDeviceReducer, EncodedReducer
-from nnlo.roles.peers.encoded.schemes import GatheredMerge, SlicedMerge, choose_mean, slice_if_cheaper
-from nnlo.roles.peers.reducers import (
+from nnlo.roles.compute.engine import ComputeResult
+from nnlo.roles.compute.pausing_engine import PausingEngine
+from nnlo.roles.compute.reducers import (
     AllReduceMean,
     BucketedAllReduce,
     CompressedAllReduce,
@@ -63,7 +58,12 @@ from nnlo.roles.peers.reducers import (
     SharedMemoryMean,
     wait_for,
 )
-from nnlo.roles.peers.stats import LoneStats, RoundStats, StatsAllGather, StatsInLastCall, StatsWithBuffers
+from nnlo.roles.compute.retrying_engine import RetryingEngine
+from nnlo.roles.compute.stats import LoneStats, RoundStats, StatsAllGather, StatsInLastCall, StatsWithBuffers
+from nnlo.roles.compute.step_calls import StepCalls
+from nnlo.roles.peers.encoded.cast_buckets import BucketedCast, EarlyMeans
+from nnlo.roles.peers.encoded.reducers import EncodedDeviceReducer, EncodedReducer
+from nnlo.roles.peers.encoded.schemes import GatheredMerge, SlicedMerge, choose_mean, slice_if_cheaper
 from nnlo.roles.peers.worker import PeerWorker
 from nnlo.roles.plan import StepKind
 from nnlo.runtime.memory import discard_shared_pages

@@ -19,6 +19,7 @@ from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.errors import PeerLost, ProtocolError, RanksLost, TrainingError
 from nnlo.logs import announce
 from nnlo.resume.checkpoint import RestoredCheckpoint
+from nnlo.roles.compute.stats import SIGNALLED, RoundStats, row_size
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import ControlSender
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
@@ -30,7 +31,6 @@ from nnlo.roles.peers.reporting import FullReportRequester
 from nnlo.roles.peers.restore import send_states
 from nnlo.roles.peers.shares import SharePolicy
 from nnlo.roles.peers.state import MODEL_PARTS, REPORT_BYTES, full_report_bytes, view_full_report
-from nnlo.roles.peers.stats import SIGNALLED, RoundStats, row_size
 from nnlo.roles.sync_points import RUNAWAY_MESSAGE
 from nnlo.runtime.memory import release_freed_memory
 from nnlo.storage.checkpoint.serialize import Tree

@@ -11,9 +11,9 @@ from functools import partial
 
 from nnlo.data.scheduler import BatchSpan
 from nnlo.roles.compute.engine import ComputeResult
+from nnlo.roles.compute.stats import RoundStats
 from nnlo.roles.peers.collective import CollectiveWorker
 from nnlo.roles.peers.in_step import ManualWorker
-from nnlo.roles.peers.stats import RoundStats
 from nnlo.roles.peers.worker import PeerWorker
 
 #: The number of its own epochs that a worker has batches of, for reading ahead.

@@ -30,15 +30,15 @@ from nnlo.algos import Algorithm, InitContext
 from nnlo.comm import tags
 from nnlo.comm.base import CollectiveTransport, SendRequest, Transport
 from nnlo.comm.messages import Header, Kind
+from nnlo.roles.compute.device_link import HostFlag
 from nnlo.roles.compute.engine import ComputeResult
+from nnlo.roles.compute.stats import RoundStats
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control
 from nnlo.roles.packed_state import pack_state
 from nnlo.roles.peers.cycling import CyclingWorker
-from nnlo.roles.peers.device_link import HostFlag
 from nnlo.roles.peers.neighbours import NeighbourExchange
 from nnlo.roles.peers.node_mail import Load, NodeMail, RoundReport, weights_bytes
-from nnlo.roles.peers.stats import RoundStats
 from nnlo.tensors.flat import HEADER_BYTES, Arena, is_all_finite
 from nnlo.tensors.ops import flag_finite
 from nnlo.topology.mixing import Mixing

@@ -22,13 +22,13 @@ from nnlo.optim.gradient_watch import GradientChanges
 from nnlo.optim.optimizer_set import MeanRequest, OptimizerSet
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.compute.pausing_engine import PausingEngine
+from nnlo.roles.compute.reducers import Exchange, Sum, wait_for
 from nnlo.roles.compute.repeating_engine import RepeatingEngine
 from nnlo.roles.compute.retrying_engine import RetryingManualEngine
+from nnlo.roles.compute.stats import RoundStats
 from nnlo.roles.compute.step_calls import MEAN, StepCalls
 from nnlo.roles.compute.step_thread import StepThread
 from nnlo.roles.peers.collective import CollectiveWorker
-from nnlo.roles.peers.reducers import Exchange, Sum, wait_for
-from nnlo.roles.peers.stats import RoundStats
 from nnlo.storage.checkpoint.serialize import load_algorithm_state
 from nnlo.tensors.flat import is_all_finite
 from nnlo.tensors.ops import divide_by_samples, multiply_by_samples

@@ -16,8 +16,8 @@ from nnlo.comm.base import Channel, SendRequest, Transport, Waitable
 from nnlo.comm.messages import Header, Kind
 from nnlo.compress import Compressor
 from nnlo.errors import PeerLost, TrainingError
-from nnlo.roles.peers.device_link import HostFlag
-from nnlo.roles.peers.reducers import Exchange
+from nnlo.roles.compute.device_link import HostFlag
+from nnlo.roles.compute.reducers import Exchange
 from nnlo.tensors.flat import HEADER_BYTES, align_up
 from nnlo.tensors.ops import flag_finite
 from nnlo.tensors.staging import Staging

@@ -23,9 +23,9 @@ from typing import Any, NamedTuple
 from nnlo.comm import tags
 from nnlo.comm.base import Transport, Waitable
 from nnlo.errors import ProtocolError
+from nnlo.roles.compute.stats import RoundStats, row_size
 from nnlo.roles.context import IdleWait
 from nnlo.roles.peers.reporting import FLUSH_SECONDS, MAX_BUFFERED
-from nnlo.roles.peers.stats import RoundStats, row_size
 from nnlo.storage.blob_channel import BlobChannel, Timeout
 from nnlo.tensors.flat import Arena, Layout, align_up
 from nnlo.training.job import Job

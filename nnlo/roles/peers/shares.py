@@ -19,7 +19,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from nnlo.data.cut import LEAST_PART, Shares, divide_rows
-from nnlo.roles.peers.stats import RoundStats
+from nnlo.roles.compute.stats import RoundStats
 from nnlo.roles.speeds import Patience, SpeedMonitor
 
 #: Rounds are joined into measurements of at least so many seconds, which span several time slices of a shared core.

@@ -14,10 +14,10 @@ from nnlo.algos import InitContext
 from nnlo.comm.base import Transport
 from nnlo.comm.messages import Flag
 from nnlo.roles.common_weights import CommonWeights
+from nnlo.roles.compute.stats import RoundStats, row_size
 from nnlo.roles.compute.team_engine import choose_engine
 from nnlo.roles.context import RankContext
 from nnlo.roles.optimizer_state import has_replicated_optimizer
-from nnlo.roles.peers.stats import RoundStats, row_size
 from nnlo.roles.sync_points import SyncPointSchedule
 from nnlo.storage.checkpoint.serialize import algorithm_state_dict, split_replicated
 from nnlo.tensors.flat import Arena, Layout

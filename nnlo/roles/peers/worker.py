@@ -27,17 +27,17 @@ from nnlo.errors import PeerLost
 from nnlo.model.sync_norm.layers import list_norms, without_process_group
 from nnlo.roles.attributes import AttributeFollower
 from nnlo.roles.compute.engine import ComputeResult
+from nnlo.roles.compute.reducers import PIECE_BYTES, Exchange, wait_for
+from nnlo.roles.compute.stats import NO_FULL_REPORT, REQUESTED, SIGNALLED, RoundStats, StatsAllGather
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control, ControlReceiver
 from nnlo.roles.optimizer_state import OptimizerStateSender
 from nnlo.roles.packed_state import pack_state
 from nnlo.roles.peers.partition import SplitPartition, StaticPartition
 from nnlo.roles.peers.recovery import NewGroup, Position, ReplicaState, await_new_group
-from nnlo.roles.peers.reducers import PIECE_BYTES, Exchange, wait_for
 from nnlo.roles.peers.reporting import StatsReporter, broadcast_decision
 from nnlo.roles.peers.shares import SharePolicy
 from nnlo.roles.peers.state import MODEL_PARTS, LocalModel, RoundState
-from nnlo.roles.peers.stats import NO_FULL_REPORT, REQUESTED, SIGNALLED, RoundStats, StatsAllGather
 from nnlo.roles.plan import StepKind
 from nnlo.roles.sync_points import schedule_sync_points
 from nnlo.roles.validation.collective import ValidationHelper

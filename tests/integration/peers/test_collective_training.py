@@ -16,7 +16,7 @@ from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.errors import TrainingError
-from nnlo.roles.peers.reducers import BucketedAllReduce
+from nnlo.roles.compute.reducers import BucketedAllReduce
 from tests.support.callbacks import Steps
 from tests.support.dyadic import LR, PARTS, SAME, WHOLE, allreduce, check_dyadic, integers, linear, local, one_process
 from tests.support.jobs import Batch, Batches, Rows, Run, cut, labelled, same_bits, train_here

@@ -15,7 +15,7 @@ from nnlo.comm.base import BackgroundProgress
 from nnlo.errors import TrainingError
 from nnlo.model.backward.flat_grad import FlatGradients
 from nnlo.model.backward.gradient_tracker import split_into_runs
-from nnlo.roles.peers.buckets import Buckets, BucketSource
+from nnlo.roles.compute.buckets import Buckets, BucketSource
 from nnlo.tensors.flat import FlatModel, Layout
 from nnlo.tensors.missing import is_missing
 

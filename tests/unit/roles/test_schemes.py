@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from nnlo.roles.peers.device_link import CpuLink
+from nnlo.roles.compute.device_link import CpuLink
 from nnlo.roles.peers.encoded.reducers import EncodedReducer
 from nnlo.roles.peers.encoded.schemes import choose_mean
 from nnlo.runtime.memory import zeros

@@ -6,8 +6,8 @@ from itertools import groupby
 import pytest
 
 from nnlo.data.cut import ShareSchedule, divide_rows
+from nnlo.roles.compute.stats import RoundStats
 from nnlo.roles.peers.shares import SharePolicy
-from nnlo.roles.peers.stats import RoundStats
 
 
 def simulate(seconds, workers=4, batch=120, noise=0.0, rounds=300):

@@ -23,11 +23,11 @@ from nnlo.comm.base import CollectiveTransport, Condition, Waitable
 from nnlo.compress import Codec
 from nnlo.model.backward.gradient_tracker import split_into_runs
 from nnlo.roles.compute.bucket_queue import BucketQueue
-from nnlo.roles.peers.buckets import BucketSource
-from nnlo.roles.peers.device_link import DeviceLink, DirectLink, HostFlag
-from nnlo.roles.peers.device_reducers import BufferSum, flag_summable
+from nnlo.roles.compute.buckets import BucketSource
+from nnlo.roles.compute.device_link import DeviceLink, DirectLink, HostFlag
+from nnlo.roles.compute.device_reducers import BufferSum, flag_summable
+from nnlo.roles.compute.reducers import Reducer
 from nnlo.roles.peers.encoded.schemes import Scheme, SlicedMean, choose_mean
-from nnlo.roles.peers.reducers import Reducer
 from nnlo.tensors.ops import flag_finite, samples_per_unit
 from nnlo.tensors.slices import LayoutSlice
 

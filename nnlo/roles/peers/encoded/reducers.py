@@ -8,10 +8,10 @@ from typing import Any
 from torch import Tensor
 
 from nnlo.compress import Compressor
-from nnlo.roles.peers.device_link import HostFlag
-from nnlo.roles.peers.device_reducers import BufferSum, flag_summable
+from nnlo.roles.compute.device_link import HostFlag
+from nnlo.roles.compute.device_reducers import BufferSum, flag_summable
+from nnlo.roles.compute.reducers import Reducer
 from nnlo.roles.peers.encoded.schemes import Scheme, aligned
-from nnlo.roles.peers.reducers import Reducer
 from nnlo.tensors.ops import flag_finite, samples_per_unit
 
 

@@ -32,8 +32,8 @@ from nnlo.algos.base import SlicewiseMerge, State, Update, UpdateInfo
 from nnlo.compress import Codec, Compressor
 from nnlo.compress.base import SliceableCodec
 from nnlo.compress.sliced import SlicedCodec
-from nnlo.roles.peers.device_link import DeviceLink
-from nnlo.roles.peers.reducers import wait_for
+from nnlo.roles.compute.device_link import DeviceLink
+from nnlo.roles.compute.reducers import wait_for
 from nnlo.tensors.ops import flag_finite
 
 #: Codecs need their memory aligned to so many bytes.

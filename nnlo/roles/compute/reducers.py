@@ -25,9 +25,9 @@ from torch import Tensor
 from nnlo.comm.base import CollectiveTransport, SharedCollectives, Transport, Waitable
 from nnlo.comm.sum_sizes import choose_bucket_bytes
 from nnlo.compress import Compressor
-from nnlo.roles.peers.buckets import Buckets, BucketSource
-from nnlo.roles.peers.device_link import DeviceLink
-from nnlo.roles.peers.stats import RoundStats, StatsAllGather, StatsInLastCall
+from nnlo.roles.compute.buckets import Buckets, BucketSource
+from nnlo.roles.compute.device_link import DeviceLink
+from nnlo.roles.compute.stats import RoundStats, StatsAllGather, StatsInLastCall
 from nnlo.tensors.flat import Layout, is_all_finite
 from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
 

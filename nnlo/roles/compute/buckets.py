@@ -29,7 +29,7 @@ from torch import Tensor
 from nnlo.errors import TrainingError
 from nnlo.model.backward.flat_grad import FlatGradients
 from nnlo.roles.compute.bucket_queue import BucketQueue
-from nnlo.roles.peers.device_link import DeviceLink
+from nnlo.roles.compute.device_link import DeviceLink
 from nnlo.tensors.flat import is_all_finite
 from nnlo.tensors.ops import multiply_by_samples
 

@@ -13,10 +13,10 @@ import torch
 from torch import Tensor
 
 from nnlo.compress import Compressor
+from nnlo.roles.compute.buckets import Buckets, BucketSource
+from nnlo.roles.compute.device_link import DeviceLink, HostFlag
 from nnlo.roles.compute.norm_tracker import NormTracker
-from nnlo.roles.peers.buckets import Buckets, BucketSource
-from nnlo.roles.peers.device_link import DeviceLink, HostFlag
-from nnlo.roles.peers.reducers import AllReduceMean, CompressedAllReduce
+from nnlo.roles.compute.reducers import AllReduceMean, CompressedAllReduce
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.ops import flag_finite, multiply_by_samples
 
