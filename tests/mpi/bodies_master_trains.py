@@ -13,7 +13,8 @@ from torch import nn
 import nnlo
 from nnlo.errors import DataError, OptionsError, TrainingError
 from nnlo.logs import LOG
-from nnlo.roles.peers import reducers, worker
+from nnlo.roles.compute import reducers
+from nnlo.roles.peers import worker
 from nnlo.runtime.watchdog import Watchdog
 from tests.mpi.bodies import bodies_test
 from tests.support.jobs import Built, labelled, same_bits
