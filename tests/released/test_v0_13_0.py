@@ -36,7 +36,8 @@ def test_model_with_batch_norm_opens_whole_within_an_epoch_and_resumes_to_the_we
     """The final weights depend on the stored state of the optimizers, and on the position in the data."""
     expected = unpack_run(v0_13_0.FOLDER, kind, name)
     assert SAMPLES < expected["restored_at"][0] < 2 * SAMPLES
-    result = v0_13_0.fit(name)
+    options = {"sync_batchnorm": False} if name == "asynchronous_teams" else {}  # as the teams of the release trained
+    result = v0_13_0.fit(name, **options)
     assert result["opened weights"] == expected["opened weights"]
     assert result["opened buffers"] == expected["opened buffers"]
     if name in v0_13_0.KEEP_STATISTICS:

@@ -67,6 +67,9 @@ async def follow_earlier_run(transport: Transport, job: Job, cleanup: ExitStack)
         recorded = await run_and_broadcast(transport, lambda: read_recorded_run(record).job_info)
         job = replace(job, keeps_pipeline=WHOLE_PIPELINE in recorded or not job.is_pipelined)
         earlier = keep_recorded_steps(earlier, recorded)
+        if job.has_teams and "loss_gets" not in recorded:  # in such a record, each rank has computed its part by itself
+            ranks = replace(job.config.ranks, sync_batchnorm=False, gather_loss=False)
+            job = replace(job, config=replace(job.config, ranks=ranks))
     job = await _align_generators(transport, job, earlier, cleanup)
     return await run_on_all(transport, partial(job.scaled, earlier))
 

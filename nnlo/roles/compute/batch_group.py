@@ -51,6 +51,8 @@ class BatchGroup:
     stats_gather: StatsAllGather
     buffer_sum: BufferSum | None = None
     norms_sum: Tensor
+    #: The number of samples that have the weight 1 in a sum. It changes only the rounding.
+    _unit: float = 1
 
     def __init__(
         self,
@@ -91,7 +93,7 @@ class BatchGroup:
     def submit(self, gradient: Tensor, samples: int, weight: Any) -> bool:
         """Start to average the `gradient` of this rank's `samples`; returns whether it and the buffers are finite."""
         if self.buffer_sum:
-            self.buffer_sum.samples = samples
+            self.buffer_sum.samples = samples / self._unit
         return self.reducer.submit(gradient, self._arena.buffers, weight)
 
     async def complete_sums(self) -> None:
@@ -117,8 +119,8 @@ class BatchGroup:
             if self.buffer_sum:
                 buffers.copy_(self.buffer_sum.total)
             else:
-                await self.add_up(multiply_by_samples(buffers, own_samples))
-            divide_by_samples(buffers, sum(samples))
+                await self.add_up(multiply_by_samples(buffers, own_samples / self._unit))
+            divide_by_samples(buffers, sum(samples) / self._unit)
         if self.buffer_sum:
             self.norms_sum = self.buffer_sum.norms_total
         elif self._norms:

@@ -40,7 +40,7 @@ class BufferSum:
         self._link = link
         self._norms = norms
         self.own = buffers
-        self.samples = 0
+        self.samples = 0.0
         self.total = torch.empty_like(self.own if is_averaged else self.own[:0])
         self.norms_total = self.own[:0]
 

@@ -95,8 +95,8 @@ class TeamGroup(BatchGroup):
             raise DataError(_DIFFERENT_BATCHES)
         return part
 
-    async def compute_gradient(self, part: Batch, transport: Transport) -> list[float]:
-        """Leave the whole batch's gradient in the engine, and add to its sums; returns the batch's loss and metrics."""
+    async def compute_gradient(self, part: Batch, transport: Transport) -> float:
+        """Leave the whole batch's gradient in the engine, and add to its sums; returns the batch's weight in means."""
         engine = self._engine
         await self._broadcast_model()
         earlier_sums = engine.metric_sums.clone()
@@ -112,7 +112,10 @@ class TeamGroup(BatchGroup):
         torch.add(earlier_sums, earlier_sums.new_tensor(sums), out=engine.metric_sums)
         if any(rank.report_reason for rank in stats):
             self._signals.caught = self._signals.caught or "a signal"
-        return sums
+        weight = update_weight(self.samples, sums, self._weight_index)
+        if weight != self.samples:  # the loss is a mean over labels or their weights, not over samples
+            engine.gradient.mul_(self.samples / weight)
+        return weight
 
     async def _broadcast_model(self) -> None:
         is_leader = self.ranks.rank == LEADER
@@ -130,9 +133,11 @@ class TeamGroup(BatchGroup):
         """Replace the gradient and the buffers by their means over the team; returns what each rank has computed."""
         gradient = self._engine.gradient
         self._engine.flat.gather(self._arena.counters)
+        self._unit = self.samples / samples_per_unit(gradient)  # the rounding that the records of teams hold
         is_finite = True
         if part.samples:
-            is_finite = self.submit(gradient, part.samples, self._weigh(part.samples, sums))
+            weight = update_weight(part.samples, sums, self._weight_index, LEAST_PART_WEIGHT)
+            is_finite = self.submit(gradient, part.samples, weight / self._unit)
         else:
             self.reducer.submit_empty(gradient)
         reason = SIGNALLED if self._signals.caught else NO_FULL_REPORT
@@ -140,15 +145,10 @@ class TeamGroup(BatchGroup):
         exchange = self.reducer.start_stats_exchange(self.stats_gather, own)
         stats = await self.reducer.finish_stats_exchange(self.ranks, self.stats_gather, exchange)
         if await self.combine_buffers(stats):
-            await self.average(gradient, [self._weigh(rank.samples, rank.sums) for rank in stats])
+            await self.average(gradient, [rank.samples / self._unit for rank in stats])
         else:  # the leader's role then drops the update, as it does for a worker of one rank
             gradient.fill_(math.nan)
         return stats
-
-    def _weigh(self, samples: int, sums: Sequence[float]) -> float:
-        """A part's weight in the mean, as a fraction of the batch. Records of teams replay only with this rounding."""
-        weight = update_weight(samples, sums, self._weight_index, LEAST_PART_WEIGHT)
-        return weight / self.samples * samples_per_unit(self._engine.gradient)
 
     async def broadcast_command(self, header: Header) -> Header:
         """Return the leader's `header` on all ranks."""
@@ -205,8 +205,8 @@ class TeamLeader(GradientEngine):
                 with ExitStack() as contexts:
                     for layer in self._lone_norms:  # which must not wait for the members in torch's process group
                         contexts.enter_context(without_process_group(layer))
-                    sums = await group.compute_gradient(batch, self._transport)
-            after(update_weight(group.samples, sums, self._weight_index))
+                    weight = await group.compute_gradient(batch, self._transport)
+            after(weight)
         return replace(batch, samples=group.samples, missing=group.missing)
 
     async def state_dict(self) -> dict[str, Any]:

@@ -26,10 +26,11 @@ These are the formats:
 A checkpoint opens without any of these keys; docs/reference/files.md says how it then resumes.
 
 - `rescue` (`manifest.json`, without `--checkpoint`): the folder's name and its run, which may delete it after a resume.
-- `loss_gets` (`job` in `manifest.json`, with split batches or `--batch all`): what the loss of `fit` gets: `batch`,
-  `part`, or `none` if there was nothing to decide. A resumed run keeps that decision, unless you give `gather_loss`.
+- `loss_gets` (`job` in `manifest.json`, with split batches, teams or `--batch all`): what the loss of `fit` gets:
+  `batch`, `part`, or `none` if there was nothing to decide. A resumed run keeps that decision, unless you give
+  `gather_loss`. A team's record without this key is replayed with neither gathers nor synchronised BatchNorm.
 - `seeded_batches` (`job`, with a Keras `PyDataset`): marks that the run's seed shuffles the batches.
-- `division` (`job`, with split batches that `fit` has compared with their parts): `adds_parts`, `collates_whole`, and
+- `division` (`job`, with batches that `fit` has compared with their parts): `adds_parts`, `collates_whole`, and
   the `whole_reason` for which batches are computed whole. Without this key, a resumed run makes the comparison.
 - `order_settings` (`job`, with files that pass through the shuffle buffer): the settings from which a resumed run
   builds the order of the samples. Without this key, it looks them up among the defaults, by the hash in `order`.
