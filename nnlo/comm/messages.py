@@ -51,7 +51,7 @@ class Kind(IntEnum):
     NODE_WEIGHTS = 16  # node of a graph: its own weights, at a sync point
 
     # From the leader of a team to its members; each may also bring a span of batches.
-    TEAM_COMPUTE = 17  # compute your rows of the next batch
+    TEAM_COMPUTE = 17  # compute your part of the next batch
     TEAM_ASSIGN = 18  # nothing but the span
     TEAM_RESET = 19  # drop the batches assigned so far
     TEAM_SAVE = 20  # send your state for a checkpoint

@@ -29,7 +29,7 @@ def dice(output: Tensor, labels: Tensor) -> Tensor:
 
 def contrastive(output: Tensor, labels: Tensor) -> Tensor:
     similarities = output.flatten(1) @ labels.repeat(1, 2, 1).flatten(1).to(output.dtype).T
-    return F.cross_entropy(similarities / 10, torch.arange(len(output)))
+    return F.cross_entropy(similarities / 10, torch.arange(len(output), device=output.device))
 
 
 def make_model(has_norm: bool = True) -> nn.Module:

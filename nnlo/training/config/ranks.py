@@ -38,14 +38,14 @@ class RanksArguments(Options):
     )
     gather_loss: bool | None = option(
         None,
-        help="with split batches, compute the loss from the outputs and labels of the global batch; by default, "
-        "that is done up to 256 MiB unless the loss is known to be a mean. Turn it off for a mean of your own, "
-        "which also skips the comparison of a batch with its parts",
+        help="with split batches or teams, compute the loss from the outputs and labels of the global batch; by "
+        "default, that is done up to 256 MiB unless the loss is known to be a mean. Turn it off for a mean of your "
+        "own, which also skips the comparison of a batch with its parts",
     )
     sync_batchnorm: bool | None = option(
         None,
         help="in --mode allreduce, let BatchNorm layers normalise over the samples of all workers; the default with "
-        "split batches",
+        "split batches, and within a team",
     )
     collate_whole: bool = option(
         False,

@@ -39,7 +39,7 @@ test = bodies_test(ranks=(RANKS,), seconds=60, others=())
 #: What is compared of each epoch in the history.
 METRICS = ("samples", "updates", "refused", "loss", "acc", "val_loss", "val_acc")
 #: The results of one master over messages, which many cases share.
-REFERENCES: dict[tuple[Mode, Feature, int], Outcome | None] = {}
+REFERENCES: dict[tuple[Mode, Feature], Outcome | None] = {}
 COMMUNICATORS: dict[int, MPI.Intracomm] = {}
 
 Case = tuple[Mode, Layout, str, Feature]
@@ -86,8 +86,8 @@ def take_ranks(world: MPI.Intracomm, count: int) -> MPI.Intracomm:
     return COMMUNICATORS[count]
 
 
-def train(world: MPI.Intracomm, case: Case, parts: int = 1) -> Outcome | None:
-    """Train a case; returns None on the ranks that it does not need. `parts`: see `Feature.make_model`."""
+def train(world: MPI.Intracomm, case: Case) -> Outcome | None:
+    """Train a case; returns None on the ranks that it does not need."""
     mode, layout, transport, feature = case
     if world.rank >= layout.count_ranks(mode):
         return None
@@ -97,17 +97,17 @@ def train(world: MPI.Intracomm, case: Case, parts: int = 1) -> Outcome | None:
         options |= {"transport": transport, "epochs": feature.epochs}
         if feature.interruption:
             options |= {"checkpoint": comm.bcast(folder), "restore": "auto"}
-            first = fit(comm, feature, parts, options | feature.interruption())
+            first = fit(comm, feature, options | feature.interruption())
             stop = (2 if feature.has_early_best else 1) * feature.samples
             assert first.epochs[-1]["samples"] <= stop, "the interruption came too late"
-        outcome = fit(comm, feature, parts, options)
+        outcome = fit(comm, feature, options)
         for state in comm.gather(outcome.state) or []:
             torch.testing.assert_close(state, outcome.state, rtol=0, atol=0)
     return outcome
 
 
-def fit(comm: MPI.Intracomm, feature: Feature, parts: int, options: dict[str, Any]) -> Outcome:
-    model = feature.make_model(parts)
+def fit(comm: MPI.Intracomm, feature: Feature, options: dict[str, Any]) -> Outcome:
+    model = feature.make_model()
     options = {"callbacks": feature.make_callbacks(RATE), **options}
     options = {name: value for name, value in options.items() if value is not None}
     history = nnlo.fit(
@@ -120,11 +120,11 @@ def fit(comm: MPI.Intracomm, feature: Feature, parts: int, options: dict[str, An
     return Outcome(model.state_dict(), [{name: epoch[name] for name in METRICS} for epoch in history["epochs"]])
 
 
-def train_reference(world: MPI.Intracomm, mode: Mode, feature: Feature, parts: int) -> Outcome | None:
+def train_reference(world: MPI.Intracomm, mode: Mode, feature: Feature) -> Outcome | None:
     """The run of one master over messages, without an interruption."""
-    key = (mode, feature, parts)
+    key = (mode, feature)
     if key not in REFERENCES:
-        REFERENCES[key] = train(world, (mode, ONE_MASTER, "mpi", replace(feature, interruption=None)), parts)
+        REFERENCES[key] = train(world, (mode, ONE_MASTER, "mpi", replace(feature, interruption=None)))
     return REFERENCES[key]
 
 
@@ -152,7 +152,7 @@ def assert_equal(outcome: Outcome, expected: Outcome) -> None:
 @pytest.mark.parametrize("mode", MODES, ids=[mode.name for mode in MODES])
 @pytest.mark.parametrize("feature", FEATURES, ids=[feature.name for feature in FEATURES])
 def body_one_master_equals_a_plain_loop(comm: MPI.Intracomm, mode: Mode, feature: Feature) -> None:
-    outcome = train_reference(comm, mode, feature, parts=1)
+    outcome = train_reference(comm, mode, feature)
     if comm.rank == 0:
         assert_equal(outcome, train_plainly(feature, mode.rule, mode.workers, mode.options.get("sync_every", 1)))
 
@@ -162,7 +162,7 @@ def body_one_master_equals_a_plain_loop(comm: MPI.Intracomm, mode: Mode, feature
 def body_layout_equals_one_master(
     comm: MPI.Intracomm, mode: Mode, layout: Layout, transport: str, feature: Feature
 ) -> None:
-    expected = train_reference(comm, mode, feature, layout.team_size(mode) if feature.has_norm else 1)
+    expected = train_reference(comm, mode, feature)
     outcome = train(comm, (mode, layout, transport, feature))
     if comm.rank != 0:
         return
@@ -176,7 +176,7 @@ def body_layout_equals_one_master(
 def body_kind_of_model_has_its_best_weights_and_resumes(
     comm: MPI.Intracomm, mode: Mode, layout: Layout, transport: str, feature: Feature
 ) -> None:
-    expected = train_reference(comm, mode, feature, parts=1)
+    expected = train_reference(comm, mode, feature)
     outcome = train(comm, (mode, layout, transport, feature))
     if comm.rank == 0:
         assert_equal(outcome, expected)

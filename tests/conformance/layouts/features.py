@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import torch
-import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, default_collate
 
@@ -51,29 +50,6 @@ class Network(nn.Module):
             self.running_mean.lerp_(x[:, 1:].movedim(1, -1).reshape(-1, INPUTS).mean(0), 0.25)
             self.batches += 1
         return (self.head(self.hidden(values).tanh()) + self.offsets[numbers]).movedim(-1, 1)
-
-
-class GhostBatchNorm(nn.BatchNorm2d):
-    """What BatchNorm computes in a team, on one rank: each part of a batch is normalized by its own statistics."""
-
-    def __init__(self, channels: int, parts: int) -> None:
-        super().__init__(channels)
-        self.parts = parts
-
-    def forward(self, x: Tensor) -> Tensor:
-        if not self.training:
-            return super().forward(x)
-        before = torch.stack([self.running_mean, self.running_var])
-        after = torch.zeros_like(before)
-        outputs = []
-        for part in x.tensor_split(min(self.parts, len(x))):
-            mean, variance = (statistic.clone() for statistic in before)
-            outputs.append(F.batch_norm(part, mean, variance, self.weight, self.bias, training=True))
-            after += torch.stack([mean, variance]) * len(part) / len(x)
-        self.running_mean.copy_(after[0])
-        self.running_var.copy_(after[1])
-        self.num_batches_tracked += 1
-        return torch.cat(outputs)
 
 
 class SetRate(nnlo.Callback):
@@ -148,12 +124,12 @@ class Feature:
     interruption: Callable[[], dict[str, Any]] | None = None
     cuts_epoch: bool = False
 
-    def make_model(self, parts: int = 1) -> Network:
-        """The same model on every rank. With `parts`, it computes on one rank what a team of that size computes."""
+    def make_model(self) -> Network:
+        """The same model on every rank."""
         torch.manual_seed(0)
         if not self.has_norm:
             return Network(make_layer=self.make_layer)
-        return Network(nn.BatchNorm2d(INPUTS) if parts == 1 else GhostBatchNorm(INPUTS, parts))
+        return Network(nn.BatchNorm2d(INPUTS))
 
     def make_loaders(self) -> tuple[DataLoader, DataLoader]:
         """The training data and the validation data."""
