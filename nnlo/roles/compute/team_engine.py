@@ -282,6 +282,7 @@ class TeamMember:
         if kind is Kind.TEAM_COMPUTE:
             part = await group.take_part()
             if part is not None and group.samples:
+                self._watchdog.begin()  # the leader's rests while it waits for this rank at a layer
                 began = self._transport.trace.now()
                 await group.compute_gradient(part, self._transport)
                 self._transport.trace.add("compute", began, part.samples)
