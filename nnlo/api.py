@@ -57,6 +57,7 @@ from nnlo.training.config.core import DataArguments, OutputArguments
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.history import History
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.seeds import EARLIER_FITS, JobSeeds
 
 if TYPE_CHECKING:
@@ -195,9 +196,9 @@ def fit(
                 history = manager.train_in_place(model)
         except KeyboardInterrupt:
             if manager.recorder is not None and TrialScope.current is None:  # on rank 0, once the training has begun
-                warn_of_lost_progress(manager.job, model)
+                warn_of_lost_progress(JobPlan.of(manager.job), model)
             raise
-    load_trained_state(manager.job)
+    load_trained_state(JobPlan.of(manager.job))
     adapter_of(model).keep_history(history)
     EARLIER_FITS[given] = (earlier_fits + 1, history["split_seed" if "earlier_fits" in history else "seed"])
     return history

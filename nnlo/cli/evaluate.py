@@ -44,7 +44,7 @@ def _take_trained_loss(manager: MPIManager, user_options: Values) -> None:
     """Raises OptionsError on all ranks if the weights need a loss or a step that the model file does not bring."""
     stored = broadcast_result(lambda: asdict(TrainedLoss.read(_read_stored(user_options)[1])))
     trained = TrainedLoss(LossKind(stored["kind"]), stored["name"])
-    loss = manager.job.given_loss
+    loss = manager.job.loss
     if trained.is_users and not (loss.step.function(validates=True) or loss.name == trained.name):
         manager.close()  # so that the error ends all ranks alike
         raise trained.make_error("give --loss, by a name or as file.py:function, or a model file with the step")

@@ -21,8 +21,8 @@ from nnlo.model.step import eval_without_grad
 from nnlo.options import Options, option
 from nnlo.storage.io.weights import copy_state_dict
 from nnlo.training.callbacks import Logs
-from nnlo.training.job import Job
 from nnlo.training.nodes import NodeCallback, NodeView
+from nnlo.training.plan.job_plan import JobPlan
 
 #: The metrics that a validation has too, with their names there.
 SHOWN_METRICS = {
@@ -52,9 +52,9 @@ class ResultsOptions(Options):
         if unknown := [name for name in self.metrics if name not in METRICS]:
             raise OptionsError(f"metrics: {unknown[0]!r} is none of {', '.join(METRICS)}")
 
-    def check_job(self, job: Job, has_lidar: bool, validates: bool) -> None:
+    def check_job(self, job: JobPlan, has_lidar: bool, validates: bool) -> None:
         """Raises OptionsError if the job cannot give these results."""
-        if not validates or job.validate_every == 0:
+        if not validates or job.request.validate_every == 0:
             raise OptionsError("results are recorded at validations, and the run has none: give val_data")
         impossible = {"validation_as_vector"} if has_lidar else set(_LIDAR_METRICS)
         impossible |= set() if "acc" in job.validation_names else {"top1_accuracy"}

@@ -35,6 +35,8 @@ from nnlo.resolve.data_lists import with_test_files
 from nnlo.resolve.held_out import HeldOutFiles
 from nnlo.topology import Topology
 from nnlo.topology.mixing import Mixing
+from nnlo.training.plan.findings import Files
+from nnlo.training.plan.job_plan import JobPlan
 
 T = TypeVar("T")
 PROG = "ExperimentDriver"
@@ -121,7 +123,7 @@ class ExperimentPlanner:
             )
         manager = self.build_manager(run, VirtualWorld(run.ranks))
         manager.close()
-        job = manager.job
+        job = JobPlan.of(manager.job)
         job.algorithm.check(job.topology.workers, job.epochs)
         if self.virtual and job.algorithm.pattern is Pattern.SERVER and job.server.in_place:
             raise OptionsError("--hogwild needs shared memory, which --virtual does not simulate: drop one of them")
@@ -132,14 +134,14 @@ class ExperimentPlanner:
     def _metric_names(self, run: RunSpec) -> set[str]:
         """The names of the metrics that the run will have."""
         manager = self._check_run(run)
-        job = manager.job
+        job = JobPlan.of(manager.job)
         if job.loss.step.function(validates=True):  # only a first batch shows what a user's step returns
             return set(self.experiment.options.show)
         return expected_metrics(job, _has_validation(manager))
 
     def _check_and_add_graph(self, run: RunSpec) -> None:
         """Check the run, and add its graph to `graphs`, with its size in the name if one of another size has that."""
-        job = self._check_run(run).job
+        job = JobPlan.of(self._check_run(run).job)
         workers = run.workers or 0
         if job.algorithm.pattern is not Pattern.GOSSIP or run.settings.radio_range is not None:
             return
@@ -193,9 +195,9 @@ class ExperimentPlanner:
         manager = self.build_manager(run, VirtualWorld(run.ranks))
         manager.close()
         manager.job.builder.build_model()
-        job = replace(manager.job, train_files=_list_training_files(manager))
-        if job.validate_every != 0:
-            for scored in job.scored_files:
+        job = JobPlan.of(manager.job).add(files=Files(_list_training_files(manager)))
+        if manager.job.validate_every != 0:
+            for scored in manager.job.scored_files:
                 refuse_shared_rows(job.train_files, job.data, scored)
         VirtualWorld(1).run(partial(plan_training_data, job=job))
         self._checked_data[run.name] = self._describe_data(run, manager)
@@ -268,7 +270,7 @@ class ExperimentPlanner:
             raise OptionsError(f"radio_range links all {len(self.survey.robots)} robots: give as many workers")
         manager = self._build(run.training_options, VirtualWorld(run.ranks))  # tells how fast the robots move
         manager.close()
-        return {"graph": partial(Drive(self.survey, manager.job).links, settings.radio_range)}
+        return {"graph": partial(Drive(self.survey, JobPlan.of(manager.job)).links, settings.radio_range)}
 
     def build_manager(self, run: RunSpec, comm: Any) -> MPIManager:
         """Build the manager of the run on `comm`, with its delays and the experiment's validation settings."""
@@ -291,7 +293,7 @@ class ExperimentPlanner:
             manager.job = replace(manager.job, val_data=copy.copy(manager.job.val_data))
             manager.job.val_data.batch_size = val_batch
         if "validate_every" not in run.options and manager.job.config.training.validation_freq is None:
-            interval = options.batches_between(manager.job.step_batches)
+            interval = options.batches_between(JobPlan.of(manager.job).step_batches)
             manager.job = replace(manager.job, validate_every=interval)
         return manager
 

@@ -18,7 +18,7 @@ from nnlo.storage.io.atomic import atomic_write
 from nnlo.storage.io.strict_json import to_json_value
 from nnlo.text.redaction import redact, redact_message
 from nnlo.topology import Topology
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 Point = dict[str, Any]
 
@@ -34,7 +34,7 @@ WEIGHTS_FILE = "weights/{}"
 GRAPH_METRICS = ("consensus", "consensus_max", "consensus_unit", *NODE_COUNTERS)
 
 
-def expected_metrics(job: Job, validates: bool) -> set[str]:
+def expected_metrics(job: JobPlan, validates: bool) -> set[str]:
     """The names of the metrics that a training's points will have."""
     if not validates:
         return {"loss"}

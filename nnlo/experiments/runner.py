@@ -34,6 +34,7 @@ from nnlo.resolve.held_out import may_lose_ranks
 from nnlo.runtime.threads import allowed_cores
 from nnlo.storage.checkpoint.serialize import save_to_bytes
 from nnlo.training.history import package_versions
+from nnlo.training.plan.job_plan import JobPlan
 
 _LISTED_NAMES = 3
 RankZeroCall = Callable[[Callable[[], Any]], Any]
@@ -169,7 +170,7 @@ def train_run(planner: ExperimentPlanner, run: RunSpec) -> RunOutput | None:
         return (failure_result(run, error, virtual), None) if virtual or world.rank == 0 else None
     result = None if history is None else result_from_history(run, history, virtual)
     if result is not None:
-        result = record_bytes_sent(result, manager.job.has_server)
+        result = record_bytes_sent(result, JobPlan.of(manager.job).has_server)
         files = {MAPS_FILE: maps.contents()} if maps else {}
         if options and recorder:
             stem = name_node_results(run, run.name, is_solo)

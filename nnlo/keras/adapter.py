@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +28,7 @@ from nnlo.model.inspect.walker import is_users
 from nnlo.optim.scheduler_length import SchedulerLength
 from nnlo.roles.broadcast import broadcast_state
 from nnlo.runtime.memory import release_freed_memory
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.recorder import split_metrics
 
 #: The key of a model's build configuration in the metadata of a file of weights.
@@ -87,12 +86,12 @@ class KerasAdapter(ModelAdapter):
         return {"_moments": PooledMoments(layer, group, number)}
 
     def adapt_step(self, job: Any, sample: ProbeBatch) -> Any:
-        return replace(job, loss=job.loss.with_step(make_keras_step(job, self.module, sample)))
+        return job.with_loss(job.loss.with_step(make_keras_step(job, self.module, sample)))
 
     def adapt_job(self, job: Any, sample: ProbeBatch, warns: bool = False) -> Any:
         return adapt_to_keras(job, self.module, sample, warns)
 
-    def computes_loss(self, job: Job) -> bool:
+    def computes_loss(self, job: JobPlan) -> bool:
         return uses_compiled_loss(job, self.module)
 
     def drop_sample_weights(self, batch: Any) -> Any:
@@ -118,18 +117,18 @@ class KerasAdapter(ModelAdapter):
             if not (is_soft or torch.allclose(allowed, weights, rtol=1e-6, atol=0)):
                 weights.copy_(allowed)
 
-    def uses_keras_optimizer(self, job: Job) -> bool:
+    def uses_keras_optimizer(self, job: JobPlan) -> bool:
         return find_compiled_optimizer(job) is not None
 
-    def find_schedule_length(self, job: Job) -> SchedulerLength | None:
+    def find_schedule_length(self, job: JobPlan) -> SchedulerLength | None:
         compiled = find_compiled_optimizer(job)
         return compiled.find_schedule_length() if compiled else None
 
-    def find_rate_schedule(self, job: Job) -> Callable[[int], float] | None:
+    def find_rate_schedule(self, job: JobPlan) -> Callable[[int], float] | None:
         compiled = find_compiled_optimizer(job)
         return compiled.find_rate_schedule() if compiled else None
 
-    def describe_rate_schedule(self, job: Job) -> str | None:
+    def describe_rate_schedule(self, job: JobPlan) -> str | None:
         compiled = find_compiled_optimizer(job)
         return compiled.describe_rate_schedule() if compiled else None
 
@@ -143,7 +142,7 @@ class KerasAdapter(ModelAdapter):
             train_metrics, val_metrics = split_metrics(entry, history.get("metric_aliases", ()))
             callback.on_epoch_end(epoch, train_metrics | val_metrics)  # which sets `model.history`
 
-    async def share_optimizer_state(self, transport: Transport, job: Job, has_trained: bool) -> None:
+    async def share_optimizer_state(self, transport: Transport, job: JobPlan, has_trained: bool) -> None:
         """Give the object rank 0's settings, and the variables of the rank that has taken most steps."""
         if (compiled := find_compiled_optimizer(job)) is None:
             return
@@ -168,7 +167,7 @@ class KerasAdapter(ModelAdapter):
     def place_optimizer_state(self) -> None:
         self.module.place_optimizer_state()
 
-    def has_unkept_steps(self, job: Job) -> bool:
+    def has_unkept_steps(self, job: JobPlan) -> bool:
         compiled = find_compiled_optimizer(job)  # one that was given in place of the model's
         if compiled is None and self.compiled["optimizer"] is not None:
             compiled = CompiledOptimizer.shared(self.compiled["optimizer"])

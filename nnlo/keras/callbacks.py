@@ -27,6 +27,7 @@ from nnlo.torch_compat import tensor_version
 from nnlo.training.best_weights import BestWeightsRestorer
 from nnlo.training.callbacks import Logs, ModelView
 from nnlo.training.metric_monitor import MeasuredNames, known_mode
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.recorder import RESTORED_EPOCH
 from nnlo.training.score_rules import (
     FreshStart,
@@ -274,7 +275,7 @@ class KerasCallbacks(ScoreKeeper):
 
     def _read_optimizer_state(self, hook: str) -> dict[int, Tensor]:
         """The optimizer's variables but the rates, by position: its steps so far, and the rest if rank 0 has them."""
-        job = self.manager.job
+        job = JobPlan.of(self.manager.job)
         variables = self._optimizer.variables
         steps = self.manager.recorder.total_steps
         if job.algorithm.worker_optimizer is not None:

@@ -34,7 +34,8 @@ from nnlo.optim.spec import MODEL_OPTIMIZER
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.structure import map_tensors
-from nnlo.training.job import Job
+from nnlo.training.plan.findings import Method, StepObjective
+from nnlo.training.plan.job_plan import JobPlan
 
 #: For the losses that take logits: the function that makes probabilities of them.
 _LINKS = {
@@ -49,7 +50,7 @@ _LINKS = {
 }
 
 
-def adapt_to_keras(job: Job, module: KerasModule, sample: ProbeBatch, warns: bool) -> Job:
+def adapt_to_keras(job: JobPlan, module: KerasModule, sample: ProbeBatch, warns: bool) -> JobPlan:
     """See `ModelAdapter.adapt_job`. Raises OptionsError if the model would be trained in another way than by Keras."""
     model = module.shared_model
     _check_supported(job, model)
@@ -64,20 +65,17 @@ def adapt_to_keras(job: Job, module: KerasModule, sample: ProbeBatch, warns: boo
     if job.has_default_metrics and not has_step_function and (step.is_compiled or not step.weighting.flags):
         step = replace(step, tracker=_make_tracker(module, sample, loss, step, metrics, accuracy))
 
-    adapted = replace(
-        job,
-        loss=_name_loss(loss, step).with_step(step),
-        metrics=tuple(_on_probabilities(metric, link) for metric in metrics),
-        has_default_metrics=job.has_default_metrics and has_step_function,
-    )
-    adapted = _with_optimizers(adapted, model)
+    metrics = tuple(_on_probabilities(metric, link) for metric in metrics)
+    has_default_metrics = job.has_default_metrics and has_step_function
+    adapted = job.trying(StepObjective(_name_loss(loss, step).with_step(step), metrics, has_default_metrics))
+    adapted = adapted.trying(_choose_optimizers(adapted, model))
     if warns:
         _warn_of_other_loss(job.loss, model, step)
         _warn_of_unused(adapted, model, step)
     return adapted
 
 
-def _settle_loss(job: Job, module: KerasModule, sample: ProbeBatch) -> KerasStep:
+def _settle_loss(job: JobPlan, module: KerasModule, sample: ProbeBatch) -> KerasStep:
     """The step whose `is_compiled` says if Keras computes the loss: that of `compile()`, or the terms of `add_loss`."""
     step = make_keras_step(job, module, sample)
     if step.is_compiled:
@@ -88,7 +86,7 @@ def _settle_loss(job: Job, module: KerasModule, sample: ProbeBatch) -> KerasStep
     return replace(step, counts_terms=False, is_compiled=_uses_added_loss(job, module, step, sample))
 
 
-def _choose_metrics(job: Job, step: KerasStep, loss: Loss) -> tuple[str, tuple[Metric, ...]]:
+def _choose_metrics(job: JobPlan, step: KerasStep, loss: Loss) -> tuple[str, tuple[Metric, ...]]:
     """The entry of `_LINKS` that the step has to undo to get logits, or "", and the metrics that nnlo computes."""
     metrics = _fit_metrics_to_compiled(job, loss) if step.is_compiled else job.metrics
     if step.training or (step.is_compiled and not metrics):
@@ -99,7 +97,7 @@ def _choose_metrics(job: Job, step: KerasStep, loss: Loss) -> tuple[str, tuple[M
     return link, metrics
 
 
-def _fit_metrics_to_compiled(job: Job, loss: Loss) -> tuple[Metric, ...]:
+def _fit_metrics_to_compiled(job: JobPlan, loss: Loss) -> tuple[Metric, ...]:
     """The metrics that the user has named, for the compiled loss. By default, Keras computes them all."""
     if job.has_default_metrics:
         return ()
@@ -125,7 +123,7 @@ def _name_loss(loss: Loss, step: KerasStep) -> Loss:
     return loss
 
 
-def make_keras_step(job: Job, module: KerasModule, sample: ProbeBatch) -> KerasStep:
+def make_keras_step(job: JobPlan, module: KerasModule, sample: ProbeBatch) -> KerasStep:
     """The step that reads batches as Keras does, still without metrics; it can create the model's weights."""
     optimizer = getattr(module.shared_model, "optimizer", None)
     scale = 1.0 if optimizer is None else float(optimizer.scale_loss(1.0))
@@ -140,7 +138,7 @@ def make_keras_step(job: Job, module: KerasModule, sample: ProbeBatch) -> KerasS
     )
 
 
-def uses_compiled_loss(job: Job, module: KerasModule) -> bool:
+def uses_compiled_loss(job: JobPlan, module: KerasModule) -> bool:
     """Whether a Keras model computes its own loss, which then gets the weights of samples and classes too."""
     if job.loss.step.training or not job.loss.step.prefers_model_loss:
         return False
@@ -149,14 +147,14 @@ def uses_compiled_loss(job: Job, module: KerasModule) -> bool:
     return module.shared_model.loss is not None or _overrides(module.shared_model, "compute_loss")
 
 
-def find_compiled_optimizer(job: Job) -> CompiledOptimizer | None:
+def find_compiled_optimizer(job: JobPlan) -> CompiledOptimizer | None:
     """The Keras optimizer that takes the steps of an adapted job, if one does."""
     spec = job.torch_optimizer
     source = spec and (job.builder.get_optimizer if spec.name == MODEL_OPTIMIZER else spec.source)
     return source if isinstance(source, CompiledOptimizer) else None
 
 
-def _check_supported(job: Job, model: Any) -> None:
+def _check_supported(job: JobPlan, model: Any) -> None:
     step = job.loss.step
     if _overrides(model, "train_step") and job.trains and not step.training:
         raise OptionsError(f"{type(model).__name__}.train_step would not be called: write it as a step(model, batch)")
@@ -178,7 +176,7 @@ def _validate(module: KerasModule, loss: Loss, sample: ProbeBatch) -> StepResult
         return run_step(module, x, y, with_input_names(loss, module, sample.feature_names), validates=True)
 
 
-def _uses_added_loss(job: Job, module: KerasModule, step: KerasStep, sample: ProbeBatch) -> bool:
+def _uses_added_loss(job: JobPlan, module: KerasModule, step: KerasStep, sample: ProbeBatch) -> bool:
     """Whether the terms of `add_loss` are the whole loss: there are no labels, or `compile()` was given no loss."""
     model = module.shared_model
     if step.training or not step.prefers_model_loss or step.weighting.flags:
@@ -188,7 +186,7 @@ def _uses_added_loss(job: Job, module: KerasModule, step: KerasStep, sample: Pro
     return model.compiled and any(layer._losses and not layer.activity_regularizer for layer in model._flatten_layers())
 
 
-def _describe_compiled_loss(job: Job, model: Any) -> tuple[Loss, Any]:
+def _describe_compiled_loss(job: JobPlan, model: Any) -> tuple[Loss, Any]:
     """A loss that tells nnlo's metrics how the first output stands for classes; and Keras' accuracy, if it does."""
     keras = import_keras()
     is_cut = job.divides_batches or job.data.is_full_batch or bool(job.config.ranks.micro_batch)
@@ -256,23 +254,24 @@ def _call_on_probabilities(function: Callable[..., Any], link: str, output: Any,
     return function(map_tensors(output, convert), *arguments)
 
 
-def _with_optimizers(job: Job, model: Any) -> Job:
-    """The job with the compiled optimizer as `get_optimizer`, and with optimizers that apply the constraints."""
+def _choose_optimizers(job: JobPlan, model: Any) -> Method:
+    """Return the method with the compiled optimizer as `get_optimizer`, and optimizers that apply the constraints."""
     if getattr(model, "optimizer", None) is not None and job.builder.get_optimizer is None:
-        job = replace(job, builder=copy.copy(job.builder))
+        job = job.trying(replace(job.method, builder=copy.copy(job.builder)))
         job.builder.get_optimizer = CompiledOptimizer.shared(model.optimizer)
         algo = job.algo.for_builder(job.builder)  # which is another one if an `Algo` has no optimizer
         if algo is not job.algo and job.torch_optimizer and not isinstance(job.loss.step.training, TrialStep):
             earlier = job.auto_scale.earlier if job.auto_scale else None
-            job = replace(job.with_algo(algo), is_optimizer_chosen=True).scaled(earlier)
+            job = job.trying(Method.of(algo, job.config, job.builder, is_optimizer_chosen=True))
+            job = job.trying(job.choose_scale(earlier))
     if job.torch_optimizer and (compiled := find_compiled_optimizer(job)):
         compiled.switch_on(job.torch_optimizer.settings)
     if not any(variable.constraint for variable in model.trainable_weights):
-        return job
+        return job.method
     algorithm = copy.copy(job.algorithm)
     if algorithm.worker_optimizer is not None:
         algorithm.worker_optimizer = ConstrainedSpec(**vars(algorithm.worker_optimizer))
-    return replace(job, algorithm=algorithm, optimizer=job.optimizer and ConstrainedSpec(**vars(job.optimizer)))
+    return replace(job.method, algorithm=algorithm, optimizer=job.optimizer and ConstrainedSpec(**vars(job.optimizer)))
 
 
 def _warn_of_other_loss(loss: Loss, model: Any, step: KerasStep) -> None:
@@ -283,7 +282,7 @@ def _warn_of_other_loss(loss: Loss, model: Any, step: KerasStep) -> None:
         LOG.warning("the loss of the model's compile() is not used, but %s: choose with --loss", used)
 
 
-def _warn_of_unused(job: Job, model: Any, step: KerasStep) -> None:
+def _warn_of_unused(job: JobPlan, model: Any, step: KerasStep) -> None:
     spec = job.torch_optimizer
     # A GAN calls `compile()` without an optimizer, and gets Keras' default, which its step could not use anyway.
     has_own_optimizers = isinstance(step.training, TrialStep)

@@ -7,7 +7,7 @@ import os
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
@@ -46,7 +46,8 @@ from nnlo.tensors.named import compute_checksum, saved_name
 from nnlo.tensors.placement import HOST, on_host
 from nnlo.tensors.structure import list_arrays
 from nnlo.training.config.devices import DeviceArguments
-from nnlo.training.job import Job
+from nnlo.training.plan.findings import Files
+from nnlo.training.plan.job_plan import JobPlan
 
 #: A file that --weights takes, a state_dict, a model, or a copy of its state.
 Weights: TypeAlias = str | os.PathLike[str] | Mapping[str, Any] | nn.Module | module_state.ModuleState
@@ -91,11 +92,9 @@ class Analysis:
             set_threads(transport.rank, await all_gather_tensors(transport, own_placement()), ())
         elif transport.size == 1:
             set_threads_alone()
-        with (
-            CachedFiles(await run_on_all(transport, self._job_with_files)) as cache,
-            self.manager.job.release_on_exit(),
-        ):
-            job = await cache.copy_files(transport)
+        job = await run_on_all(transport, self._job_with_files)
+        with CachedFiles(job) as cache, self.manager.job.release_on_exit():
+            job = job.add(cached_files=await cache.copy_files(transport))
             module, minima, trajectories = await run_on_all(transport, partial(self._load_points, job))
             await run_on_all(transport, partial(place_model, module, device))
             samples = await run_on_all(transport, partial(read_samples, job, module, self.options.samples))
@@ -117,13 +116,13 @@ class Analysis:
             **joint,
         }
 
-    def _job_with_files(self) -> Job:
+    def _job_with_files(self) -> JobPlan:
         job = self.manager.job
         train_files = list_training_files(self.manager.train_list, job.data, job.scored_files)
         val_files = resolve_files(self.manager.val_list, "--val-data")
-        return replace(job, train_files=train_files, val_files=val_files)
+        return JobPlan.of(job).add(files=Files(train_files, val_files))
 
-    def _load_points(self, job: Job) -> tuple[nn.Module, list[Point], list[sections.Trajectory]]:
+    def _load_points(self, job: JobPlan) -> tuple[nn.Module, list[Point], list[sections.Trajectory]]:
         """The model, the minima and the trajectories."""
         with isolated_rng(job.seed):
             module = on_host(build_model(job))

@@ -16,31 +16,30 @@ from nnlo.data.loader import Batch, BatchLoader, GeneratorLoader
 from nnlo.data.plan import ProbeBatch, TrainingDataPlan, ValidationDataPlan
 from nnlo.errors import DataError
 from nnlo.manager.data_setup import plan_training_data
-from nnlo.manager.evaluation.stored_split import keep_training_split
-from nnlo.manager.order.columns import with_column_order
+from nnlo.manager.evaluation.stored_split import find_training_split
+from nnlo.manager.order.columns import order_columns
 from nnlo.manager.setup.probe import adapt_to_facts, probe_validation
 from nnlo.manager.validation_data import plan_validation_data
 from nnlo.manager.weighting import resolve_weights
 from nnlo.model.inspect.state import SavedState
-from nnlo.model.replica import place_objective
 from nnlo.model.weight_files import get_trained_names
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.placement import device_of
 from nnlo.topology import Topology
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
 @dataclass(frozen=True)
 class LoadedBatches:
     """Batches in memory, and the job with its weighted loss and its adapted step."""
 
-    job: Job
+    job: JobPlan
     train: Sequence[Batch]
     validation: Sequence[Batch]
 
 
-def read_samples(job: Job, module: nn.Module, limit: int) -> LoadedBatches:
+def read_samples(job: JobPlan, module: nn.Module, limit: int) -> LoadedBatches:
     """Read the same samples as any other rank does, and try the model on them.
 
     Args:
@@ -51,11 +50,12 @@ def read_samples(job: Job, module: nn.Module, limit: int) -> LoadedBatches:
     Raises:
         OptionsError, DataError: If the data cannot be read, or do not fit the model.
     """
-    job = with_column_order(job, get_trained_names(module))
-    alone = replace(job, topology=Topology.of(2, 1, 1), data_split=None)
+    job = job.add(column_order=order_columns(job, get_trained_names(module)))
+    alone = job.trying(replace(job.request, topology=Topology.of(2, 1, 1), data_split=None))
 
-    async def plan(transport: Transport) -> tuple[Job, TrainingDataPlan, ValidationDataPlan | None]:
-        weighted = await resolve_weights(transport, await keep_training_split(transport, alone), module)
+    async def plan(transport: Transport) -> tuple[JobPlan, TrainingDataPlan, ValidationDataPlan | None]:
+        split = alone.add(earlier_split=await find_training_split(transport, alone))
+        weighted = split.add(label_weights=await resolve_weights(transport, split, module))
         train = await plan_training_data(transport, weighted)
         return weighted, train, await plan_validation_data(transport, weighted, train.held_out, train.sample)
 
@@ -68,9 +68,9 @@ def read_samples(job: Job, module: nn.Module, limit: int) -> LoadedBatches:
         validation = _read_batches(val_plan.make_loader(dtype), val_plan.samples, limit) if val_plan else []
         sample = train_plan.sample or ProbeBatch(train[0].x, train[0].y, batch=train[0])
         job = adapter_of(module).adapt_job(job, sample)
-        loss, metrics = place_objective(job.loss, job.metrics, device_of(module), module)
+        placed = job.add(placed_objective=job.objective.to(device_of(module), module))
         with SavedState(module) as state:
-            job = adapt_to_facts(job, probe_validation(replace(job, loss=loss, metrics=metrics), state, sample))
+            job = job.add(probed_objective=adapt_to_facts(job, probe_validation(placed, state, sample)))
     return LoadedBatches(job, train, validation)
 
 

@@ -15,6 +15,7 @@ from nnlo.model.step import eval_without_grad
 from nnlo.tensors.default_device import redirect_default_device
 from nnlo.training.callbacks import Logs
 from nnlo.training.nodes import NodeCallback
+from nnlo.training.plan.job_plan import JobPlan
 
 #: The most pixels on the longer side of a kept map.
 _MAP_PIXELS = 160
@@ -69,7 +70,7 @@ class MapRecorder(NodeCallback):
         self._keep(max(self.rounds.values()))
 
     def _keep(self, round_number: int) -> None:
-        job = self.manager.job
+        job = JobPlan.of(self.manager.job)
         for node, model in self.node_models():
             density = predict_density(model, self._mesh, job.loss).nan_to_num(0.5).clamp(0, 1)
             self._latest[node] = (255 * density).round().byte()

@@ -24,6 +24,7 @@ from nnlo.lidar.paths import Navigator, read_waypoints, resample, spline_path
 from nnlo.lidar.scans import Lidar, Scans
 from nnlo.options import option
 from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 ROUTES = ("spline", "astar", "random")
 DEFAULT_ROBOTS = 4
@@ -167,7 +168,7 @@ class Drive:
         job: The training, for the samples that a robot takes in a round.
     """
 
-    def __init__(self, survey: Survey, job: Job) -> None:
+    def __init__(self, survey: Survey, job: JobPlan) -> None:
         assert isinstance(job.data, DatasetData)
         self._survey = survey
         self._batch = job.data.batch_size

@@ -32,6 +32,7 @@ from nnlo.loop.weight_files import save_weights
 from nnlo.manager import MPIManager
 from nnlo.manager.devices import take_devices
 from nnlo.manager.session import Session
+from nnlo.manager.setup.steps import train
 from nnlo.manager.sharing import all_gather_tensors, broadcast_model
 from nnlo.reporting.files import OutputFiles
 from nnlo.resolve.keywords import name_keywords, spell_as_keywords
@@ -350,7 +351,7 @@ class RoleDriver:
         if not self._world.hosts_coordinator:
             await broadcast_model(transport, module, root=self._topology.leads[0])
         try:
-            result = await session.train(transport)
+            result = await train(session, transport)
         except Finished as finished:
             if transport.rank == 0:
                 LOG.warning("nothing is trained: %s", spell_as_keywords(str(finished), training_options()))

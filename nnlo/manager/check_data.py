@@ -6,7 +6,6 @@ import copy
 import dataclasses
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -41,10 +40,10 @@ from nnlo.tensors.flat import Layout
 from nnlo.tensors.placement import HOST
 from nnlo.topology import Role, Topology
 from nnlo.training.config.scored_set import VALIDATION_SET
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
-async def check_job_data(transport: Transport, job: Job, original: Job) -> list[str]:
+async def check_job_data(transport: Transport, job: JobPlan, original: JobPlan) -> list[str]:
     """Check the training and validation data; returns a report of one line per file, or per worker's generator.
 
     `original` is the job whose lists give the names to print, since those of `job` may name cached copies. Raises
@@ -53,14 +52,14 @@ async def check_job_data(transport: Transport, job: Job, original: Job) -> list[
     with ExitStack() as loan:
         module = await borrow_model(transport, job, loan)
         loss = job.loss if adapter_of(module).computes_loss(job) else weighted_loss(job)
-        checker = await run_on_all(transport, partial(_ModelFitCheck, replace(job, loss=loss), module))
+        checker = await run_on_all(transport, partial(_ModelFitCheck, job.with_loss(loss), module))
         lines = await _check_lists(transport, job, original, checker)
         if job.config.scored_set is VALIDATION_SET:
             await resolve_weights(transport, job, module)
     return lines
 
 
-async def _check_lists(transport: Transport, job: Job, original: Job, checker: _ModelFitCheck) -> list[str]:
+async def _check_lists(transport: Transport, job: JobPlan, original: JobPlan, checker: _ModelFitCheck) -> list[str]:
     has_training = job.config.scored_set is VALIDATION_SET
     lists = [("--train-data", job.data, job.train_files, original.train_files)] if has_training else []
     if job.val_files or job.val_data is not job.data:
@@ -149,7 +148,7 @@ def _report_from_dict(fields: dict[str, Any]) -> CheckReport:
 class _ModelFitCheck:
     """Finds data that do not fit the model of `job`. Raises OptionsError if the model cannot be trained."""
 
-    def __init__(self, job: Job, module: nn.Module) -> None:
+    def __init__(self, job: JobPlan, module: nn.Module) -> None:
         place_model(module, HOST)
         self._given_job = self._job = job
         self._module = module
@@ -217,7 +216,7 @@ class _ModelFitCheck:
         except OptionsError as error:
             return str(error)
         assert facts is not None
-        self._job = adapt_to_facts(self._job, facts)
+        self._job = self._job.trying(adapt_to_facts(self._job, facts))
         return ""
 
     def _find_fault(self, x: Arrays, y: Arrays, indices: NDArray[np.int64]) -> str:

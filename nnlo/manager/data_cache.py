@@ -14,7 +14,8 @@ from nnlo.data.cache import CacheSettings, RunFolder
 from nnlo.errors import NnloError
 from nnlo.logs import LOG
 from nnlo.text.formatting import pluralize
-from nnlo.training.job import Job
+from nnlo.training.plan.findings import Files
+from nnlo.training.plan.job_plan import JobPlan
 
 
 class CachedFiles:
@@ -23,7 +24,7 @@ class CachedFiles:
     An NnloError that leaves the context names the original files, not the copies.
     """
 
-    def __init__(self, job: Job) -> None:
+    def __init__(self, job: JobPlan) -> None:
         self._job = job
         self._folders: list[RunFolder] = []
         self._original_names: dict[str, str] = {}
@@ -40,12 +41,12 @@ class CachedFiles:
                 message = message.replace(path, name)
             error.args = (message,)
 
-    async def copy_files(self, transport: Transport) -> Job:
-        """Copy the files if the job asks for that; returns the job that reads the copies. Errors are raised on all."""
+    async def copy_files(self, transport: Transport) -> Files:
+        """Copy the files if the job asks for that; returns the files to read. Errors are raised on all ranks."""
         to_copy = self._files_to_copy()
         gathered: list[tuple[bool, str]] = await all_gather_object(transport, [bool(to_copy), uuid.uuid4().hex])
         if not any(has_files for has_files, _ in gathered):
-            return self._job
+            return self._job.files
         runs = {settings: f"{gathered[0][1]}-{number}" for number, settings in enumerate(to_copy)}
         await run_on_all(transport, partial(self._copy, to_copy, runs))
         copies: dict[CacheSettings | None, dict[str, str]] = {}
@@ -55,7 +56,7 @@ class CachedFiles:
         train = copies.get(job.data.cached, {})
         val = copies.get(job.val_data.cached, {})
         return replace(
-            job,
+            job.files,
             train_files=[train.get(name, name) for name in job.train_files],
             val_files=[val.get(name, name) for name in job.val_files],
         )

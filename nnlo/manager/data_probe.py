@@ -48,7 +48,8 @@ from nnlo.manager.sharing import all_gather_tensors
 from nnlo.model import user_code
 from nnlo.tensors.structure import Inputs
 from nnlo.text.formatting import pluralize
-from nnlo.training.job import Job
+from nnlo.training.plan.findings import Files
+from nnlo.training.plan.job_plan import JobPlan
 
 T = TypeVar("T")
 
@@ -80,12 +81,12 @@ class Inspection:
     known: Mapping[str, FileSummary] = field(default_factory=dict)
 
     @classmethod
-    def of_training(cls, job: Job) -> Inspection:
+    def of_training(cls, job: JobPlan) -> Inspection:
         """The inspection of a job's training files."""
         return cls(True, job.config.train_split is not None and job.identifies_files, job.find_inspected(job.data))
 
     @classmethod
-    def of_validation(cls, job: Job) -> Inspection:
+    def of_validation(cls, job: JobPlan) -> Inspection:
         """The inspection of the files that a job scores."""
         return cls(known=job.find_inspected(job.val_data))
 
@@ -195,15 +196,17 @@ async def inspect_files(
     return summaries
 
 
-async def inspect_ahead(transport: Transport, job: Job, trains: bool) -> Job:
-    """The job with the summaries of the files that `separate_files` would have to open. Every rank must call this.
+async def inspect_ahead(transport: Transport, job: JobPlan, trains: bool) -> Files:
+    """Return the files, with summaries of those that `separate_files` would have to open. Every rank must call this.
 
     The set-up takes these summaries over, so that each file is opened once. It also reports any fault, since a file
     that has one may yet be left out.
     """
     train_files, val_files = list_compared_files(job, trains)
     if len(train_files) + len(val_files) <= _FILES_OF_RANK_ZERO:
-        return job
+        return job.files
+    inspected = []
+    inspector = None
     sides = ((job.data, train_files, Inspection.of_training), (job.val_data, val_files, Inspection.of_validation))
     for reader, files, plan_inspection in sides:
         if not (files and isinstance(reader, H5Data) and reader.reads_stored_rows):
@@ -217,11 +220,11 @@ async def inspect_ahead(transport: Transport, job: Job, trains: bool) -> Job:
             found = {}
         sound = {file: summary for file, summary in found.items() if not summary.fault}
         if files is train_files and sound.keys() == set(files) and not reader.cached:
-            job = replace(job, inspector=data)
+            inspector = data
         else:
             data.drop_handles()
-        job = replace(job, inspected=(*job.inspected, (reader, sound)))
-    return job
+        inspected.append((reader, sound))
+    return replace(job.files, inspected=tuple(inspected), inspector=inspector)
 
 
 async def _summarize_files(
@@ -334,13 +337,13 @@ def _read_first_part(data: DatasetData, keys: Any, shares: Shares, reading: Read
     return collations.batches[0], collations.rows[0].stop
 
 
-def choose_reading(job: Job, data: DatasetData, is_for_team: bool = False) -> Reading | None:
+def choose_reading(job: JobPlan, data: DatasetData, is_for_team: bool = False) -> Reading | None:
     """How to read a dataset; None if no sample needs a seed, and the batches are cut by their rows if at all."""
     ranks = job.config.ranks
     has_own_collation = data.takes_batches or not data.stacks_samples
     if data.indexes_arrays or not (job.splits_batches or is_for_team or (ranks.micro_batch and has_own_collation)):
         return None
-    reads_apart = (has_own_collation or ranks.fixed_micro_batches) and not ranks.collate_whole
+    reads_apart = (has_own_collation or ranks.fixed_micro_batches) and not job.collates_whole
     size = ranks.micro_batch if reads_apart else None
     reading = Reading(job.splits_batches, has_own_collation, data.takes_batches, has_getitems(data.dataset), size)
     return replace(reading, is_fixed=ranks.fixed_micro_batches, is_for_team=is_for_team)

@@ -56,7 +56,8 @@ from nnlo.manager.setup.generator_setup import plan_generator
 from nnlo.model import user_code
 from nnlo.storage.checkpoint.store import CheckpointStore
 from nnlo.topology import Node
-from nnlo.training.job import BUFFER_BYTES, Job
+from nnlo.training.job import BUFFER_BYTES
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.seeds import SeedPurpose, derive_seed
 
 #: The classes of a split are compared in lists of up to this many files (it takes runs from each, so those of a long
@@ -68,7 +69,7 @@ _SPLIT_SKEW = 0.1
 DATASET_ORDER = "dataset, stride "
 
 
-async def plan_training_data(transport: Transport, job: Job) -> TrainingDataPlan:
+async def plan_training_data(transport: Transport, job: JobPlan) -> TrainingDataPlan:
     """Inspect the training data and plan their batches. Raises the same DataError or OptionsError on every rank."""
     data = copy.copy(job.data)
     data.skips = job.config.fault_tolerance.on_bad_file == "skip"
@@ -76,7 +77,7 @@ async def plan_training_data(transport: Transport, job: Job) -> TrainingDataPlan
     data.num_workers = job.topology.workers
     if isinstance(data, DatasetData | IterableData):  # ranks compare their samples, and must see the same stream
         data.processes.set_seed(derive_seed(job.seed, SeedPurpose.LOADERS))
-    if job.config.ranks.collate_whole:
+    if job.collates_whole:
         await run_on_all(transport, partial(_require_collation, data))
     if data.makes_batches:
         plan = await plan_generator(transport, job, data, unsharded_copy(job, data), is_classification(job))
@@ -108,7 +109,7 @@ def _require_collation(data: Data) -> None:
 
 
 async def index_training_data(
-    transport: Transport, job: Job, data: Data, warns: bool = True
+    transport: Transport, job: JobPlan, data: Data, warns: bool = True
 ) -> tuple[SampleIndex, SampleIndex | None]:
     """The samples to train on, and those that a split holds out. Raises the same DataError on every rank."""
     if isinstance(data, DatasetData):
@@ -138,7 +139,9 @@ async def index_training_data(
     return index, held_out
 
 
-async def _share_kept_splits(transport: Transport, job: Job, data: Data, index: SampleIndex) -> dict[str, FileSplit]:
+async def _share_kept_splits(
+    transport: Transport, job: JobPlan, data: Data, index: SampleIndex
+) -> dict[str, FileSplit]:
     """The splits that the files keep from the earlier trainings of the weights, as rank 0 recognizes the files."""
     if not job.earlier_split.get("files"):
         return {}
@@ -147,7 +150,7 @@ async def _share_kept_splits(transport: Transport, job: Job, data: Data, index: 
 
 
 async def _split_by_classes(
-    transport: Transport, job: Job, data: Data, index: SampleIndex, fold: StratifiedFold
+    transport: Transport, job: JobPlan, data: Data, index: SampleIndex, fold: StratifiedFold
 ) -> tuple[SampleIndex, SampleIndex]:
     """The samples of all other folds, and those of this one. Raises the same DataError on every rank."""
     is_dataset = isinstance(data, DatasetData)
@@ -160,7 +163,7 @@ async def _split_by_classes(
     return SampleSubset.where(index, ~is_held_out), SampleSubset.where(index, is_held_out)
 
 
-def _start_dataset(job: Job, data: DatasetData) -> None:
+def _start_dataset(job: JobPlan, data: DatasetData) -> None:
     """Bring the dataset and its sampler to the first epoch. Raises OptionsError."""
     with user_code(f"set_epoch() of {type(data.dataset).__name__}"):
         data.set_epoch(0)
@@ -168,18 +171,18 @@ def _start_dataset(job: Job, data: DatasetData) -> None:
         data.sampler.start(derive_seed(job.seed, SeedPurpose.SHUFFLE), job.epochs)
 
 
-def _scatter_split(job: Job, index: SampleIndex, held_out: SampleIndex) -> tuple[SampleIndex, SampleIndex]:
+def _scatter_split(job: JobPlan, index: SampleIndex, held_out: SampleIndex) -> tuple[SampleIndex, SampleIndex]:
     """Split a dataset by single samples, not by runs of them: it may be sorted, and any sample is as fast to read."""
     shuffled = np.random.default_rng(derive_seed(job.held_out_seed, SeedPurpose.SPLIT)).permutation(index.samples)
     is_held_out = np.isin(shuffled, rows_of(held_out.spans(0)))
     return SampleSubset.where(index, ~is_held_out), SampleSubset.where(index, is_held_out)
 
 
-async def _plan_dataset(transport: Transport, job: Job, data: DatasetData) -> TrainingDataPlan:
+async def _plan_dataset(transport: Transport, job: JobPlan, data: DatasetData) -> TrainingDataPlan:
     """The plan for a map-style dataset: its batches are numbered like those of files."""
     await run_on_all(transport, partial(_refuse_file_options, job))
     index, held_out = await index_training_data(transport, job, data)
-    collates_whole = job.config.ranks.collate_whole and job.divides_batches
+    collates_whole = job.collates_whole and job.divides_batches
     seed = derive_seed(job.seed, SeedPurpose.LOADERS, 0 if collates_whole and job.splits_batches else data.worker)
     await run_on_all(transport, partial(data.processes.set_seed, seed))
     shares = job.config.ranks.first_shares(job.batch_parts)
@@ -206,7 +209,7 @@ async def _plan_dataset(transport: Transport, job: Job, data: DatasetData) -> Tr
 
 async def _plan_order(
     transport: Transport,
-    job: Job,
+    job: JobPlan,
     data: DatasetData,
     index: SampleIndex,
     sample: ProbeBatch,
@@ -243,7 +246,7 @@ async def _plan_order(
 
 
 def _plan_sampler(
-    job: Job, data: DatasetData, index: SampleIndex, sample: ProbeBatch, reading: Reading | None, rank: int
+    job: JobPlan, data: DatasetData, index: SampleIndex, sample: ProbeBatch, reading: Reading | None, rank: int
 ) -> TrainingDataPlan:
     """The plan for the batches of a sampler. Workers that cycle need pools of their own, and take them in turn."""
     sampler = data.sampler
@@ -281,7 +284,7 @@ def _plan_sampler(
     )
 
 
-def _make_locator(job: Job, data: Data, pools: tuple[int, ...]) -> BatchLocator:
+def _make_locator(job: JobPlan, data: Data, pools: tuple[int, ...]) -> BatchLocator:
     """The locator for this rank's batches, given those of the common pool or of each worker's own."""
     if len(pools) > 1:
         return BatchLocator(data.worker, data.num_workers, pools[data.worker])
@@ -291,7 +294,7 @@ def _make_locator(job: Job, data: Data, pools: tuple[int, ...]) -> BatchLocator:
     return BatchLocator(data.worker, data.num_workers, pools[0], data.num_workers, is_lockstep)
 
 
-def _refuse_file_options(job: Job) -> None:
+def _refuse_file_options(job: JobPlan) -> None:
     if job.train_files:
         raise OptionsError("--train-data is for files, and the training data are a dataset: drop it")
 
@@ -301,10 +304,10 @@ def require_full_batch(data: Data, batches: int, flag: str) -> None:
         raise DataError(f"{flag}: drop_last leaves no batch of {data.batch_size} samples: lower the batch size")
 
 
-async def _plan_files(transport: Transport, job: Job, data: Data) -> TrainingDataPlan:
+async def _plan_files(transport: Transport, job: JobPlan, data: Data) -> TrainingDataPlan:
     counted = LabelSample(len(job.train_files), is_classification(job))
-    if job.inspector is not None and isinstance(data, H5Data) and job.find_inspected(job.data):
-        data.swap_handles(job.inspector)
+    if job.files.inspector is not None and isinstance(data, H5Data) and job.find_inspected(job.data):
+        data.swap_handles(job.files.inspector)
     data.label_observer = counted.add
     index, held_out = await index_training_data(transport, job, data)
     data.label_observer = None
@@ -353,12 +356,12 @@ async def _plan_files(transport: Transport, job: Job, data: Data) -> TrainingDat
     )
 
 
-def is_classification(job: Job) -> bool:
+def is_classification(job: JobPlan) -> bool:
     """Whether the labels are classes: the loss says so, or a loss of the user's comes with an accuracy."""
     return job.loss.classifies or any("acc" in metric.name for metric in job.metrics)
 
 
-def _warn_of_uneven_split(job: Job, data: Data, counted: LabelSample | None, *parts: SampleIndex) -> None:
+def _warn_of_uneven_split(job: JobPlan, data: Data, counted: LabelSample | None, *parts: SampleIndex) -> None:
     """Warn if the parts of a split have other classes, as in a sorted file with more classes than held-out runs."""
     if len(parts[0].files) > _SPLIT_FILES or isinstance(job.config.train_split, StratifiedFold):
         return
@@ -385,7 +388,7 @@ def _warn_of_uneven_split(job: Job, data: Data, counted: LabelSample | None, *pa
 
 
 def _partition_samples(
-    job: Job, data: Data, index: SampleIndex, classes: Classes | None = None
+    job: JobPlan, data: Data, index: SampleIndex, classes: Classes | None = None
 ) -> Sequence[SampleIndex]:
     """Each worker's own samples; empty if all share one pool of batches. Raises DataError.
 
@@ -416,7 +419,7 @@ def _measured_batches(
     return BatchRange(make_loader, first, stop)
 
 
-def _split_samples(job: Job, index: SampleIndex, kept: dict[str, FileSplit]) -> tuple[SampleIndex, SampleIndex]:
+def _split_samples(job: JobPlan, index: SampleIndex, kept: dict[str, FileSplit]) -> tuple[SampleIndex, SampleIndex]:
     """Split the samples into those to train on and those to validate on, at least one each. Raises DataError."""
     seed = derive_seed(job.held_out_seed, SeedPurpose.SPLIT)
     if isinstance(job.config.train_split, Fold):
@@ -453,7 +456,7 @@ def count_least_window(data: Data, index: SampleIndex, sample: ProbeBatch) -> in
     return min(read_first_unit(data, index), count_most_samples(sample.bytes_per_sample))
 
 
-def _count_readers(job: Job) -> int:
+def _count_readers(job: JobPlan) -> int:
     """The workers that need samples of their own. Those that share each batch may rest instead."""
     return 1 if job.splits_batches else job.topology.workers
 
@@ -473,7 +476,7 @@ def require_samples(index: SampleIndex, workers: int, flag: str) -> SampleIndex:
     return index
 
 
-def unsharded_copy(job: Job, data: Data | None = None) -> Data:
+def unsharded_copy(job: JobPlan, data: Data | None = None) -> Data:
     """A copy of `data`, by default the job's training data, as a single worker would read it: over all files."""
     return copy_for_worker(job.data if data is None else data, 0, 1, job.train_files)
 

@@ -18,7 +18,7 @@ from nnlo.text.formatting import format_size, pluralize
 from nnlo.topology import Role
 from nnlo.training.callbacks import Callback, Logs
 from nnlo.training.history import History
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.scale import Scale
 
 #: What the report calls ranks: singular and plural.
@@ -62,7 +62,11 @@ class DryRun(Callback):
 
 
 def format_report(
-    job: Job, result: TrainingResult, worker_stats: _WorkerStats, one_process: bool, rank_in_job: Callable[[int], int]
+    job: JobPlan,
+    result: TrainingResult,
+    worker_stats: _WorkerStats,
+    one_process: bool,
+    rank_in_job: Callable[[int], int],
 ) -> str:
     """The report on a training of this job, one fact per line."""
     history = result.history
@@ -85,17 +89,17 @@ def format_report(
     return "\n".join([head, *(f"  {name:{width}}  {text}" for name, text in lines)])
 
 
-def _is_hosted(job: Job, history: History) -> bool:
+def _is_hosted(job: JobPlan, history: History) -> bool:
     """Whether rank 0 only coordinates, and does so in the first worker's process."""
     return "processes" in history and not job.has_server
 
 
-def _list_peers(job: Job, history: History) -> range:
+def _list_peers(job: JobPlan, history: History) -> range:
     """The peers to report on: a mere coordinator in the first worker's process counts as a part of that worker."""
     return range(1 if _is_hosted(job, history) else 0, job.topology.size)
 
 
-def _rank_lines(job: Job, history: History, rank_in_job: Callable[[int], int]) -> Iterator[_Line]:
+def _rank_lines(job: JobPlan, history: History, rank_in_job: Callable[[int], int]) -> Iterator[_Line]:
     """A line for each group of consecutive ranks that are alike."""
     peak = history["peak_memory_bytes"]
     roles = _ROLE_NAMES if job.has_master else _ROLE_NAMES | {Role.HEAD: ("coordinator", "")}
@@ -119,7 +123,7 @@ def _rank_lines(job: Job, history: History, rank_in_job: Callable[[int], int]) -
             yield f"rank {rank_in_job(members[0])}", text
 
 
-def _data_lines(job: Job, history: History, pools: Sequence[int]) -> Iterator[_Line]:
+def _data_lines(job: JobPlan, history: History, pools: Sequence[int]) -> Iterator[_Line]:
     """The number of samples, and each worker's share of the batches."""
     workers = job.topology.workers
     batch = job.data.batch_size
@@ -140,7 +144,7 @@ def _data_lines(job: Job, history: History, pools: Sequence[int]) -> Iterator[_L
         yield "validation", f"{history['val_samples']:,} samples, on rank 0"
 
 
-def _micro_batch_lines(job: Job) -> Iterator[_Line]:
+def _micro_batch_lines(job: JobPlan) -> Iterator[_Line]:
     """How many samples the model gets at once, and how often."""
     if micro_batching := job.loss.step.micro_batching:
         passes = "two passes for the gathered loss" if job.loss_rule.gathers else "one pass"
@@ -149,7 +153,7 @@ def _micro_batch_lines(job: Job) -> Iterator[_Line]:
         yield "micro-batches", f"at most {pluralize(micro_batching.most, 'sample')} at once{fixed}, with {passes}"
 
 
-def _exchange_lines(job: Job, layout: Layout, worker_stats: _WorkerStats) -> Iterator[_Line]:
+def _exchange_lines(job: JobPlan, layout: Layout, worker_stats: _WorkerStats) -> Iterator[_Line]:
     """The size of a message with all weights, and what a worker sends and receives for each update."""
     sums = len(job.sum_names)
     yield "arena", f"{Arena.nbytes(layout, sums):,} bytes: the weights, buffers and sums of a message"
@@ -166,7 +170,7 @@ def _exchange_lines(job: Job, layout: Layout, worker_stats: _WorkerStats) -> Ite
     yield "exchange", f"a worker sends {up:,} bytes and gets {down:,}, after every {every.removeprefix('1 ')}"
 
 
-def _server_lines(job: Job, layout: Layout) -> Iterator[_Line]:
+def _server_lines(job: JobPlan, layout: Layout) -> Iterator[_Line]:
     """With several servers, a line for each group of consecutive ones whose slices are alike."""
     if job.topology.servers == 1:
         return
@@ -183,7 +187,7 @@ def _server_lines(job: Job, layout: Layout) -> Iterator[_Line]:
             yield f"server {first}", text
 
 
-def _advice_lines(job: Job, layout: Layout, worker_stats: _WorkerStats) -> Iterator[_Line]:
+def _advice_lines(job: JobPlan, layout: Layout, worker_stats: _WorkerStats) -> Iterator[_Line]:
     """How many servers would keep up with workers on other hosts, if the job could have several."""
     topology = job.topology
     if job.algorithm.pattern is not Pattern.SERVER or topology.masters > 1 or topology.workers == 1:
@@ -218,7 +222,7 @@ def _describe_need(servers: Sequence[int], one_core_suffices: bool) -> str:
     return "; ".join(parts)
 
 
-def _memory_lines(job: Job, history: History, layout: Layout, one_process: bool) -> Iterator[_Line]:
+def _memory_lines(job: JobPlan, history: History, layout: Layout, one_process: bool) -> Iterator[_Line]:
     """The memory that the ranks on each host use together; what they share counts for each of them."""
     host_bytes: dict[str, int] = {}
     for rank in _list_peers(job, history):

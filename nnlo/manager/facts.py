@@ -20,7 +20,7 @@ from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.schedules import Plateau
 from nnlo.training.algo import Algo
 from nnlo.training.config.run_config import RunConfig
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
 def describe_options(config: RunConfig, algo: Algo, has_model_scheduler: bool) -> Facts:
@@ -59,7 +59,7 @@ def describe_data(data: Data) -> Facts:
     }
 
 
-def describe_steps(job: Job, model: OptimizedModel) -> Facts:
+def describe_steps(job: JobPlan, model: OptimizedModel) -> Facts:
     """The facts that trying the model and its optimizer has shown."""
     is_manual = isinstance(job.loss.step.training, TrialStep)
     is_alone = job.topology.workers == 1 and job.topology.masters == 1
@@ -75,12 +75,12 @@ def describe_steps(job: Job, model: OptimizedModel) -> Facts:
     }
 
 
-def check_facts(job: Job, facts: Facts) -> None:
+def check_facts(job: JobPlan, facts: Facts) -> None:
     """Raise OptionsError if the job's options are not compatible with `facts`."""
     check_rules(job.config.facts | facts)
 
 
-def warn_of_unread_options(job: Job, validates: bool) -> None:
+def warn_of_unread_options(job: JobPlan, validates: bool) -> None:
     """Warn of options that the user has given and that have no effect; defaults of a model or data set do not count."""
     given = {term: value for term, value in job.config.facts.items() if term not in job.config.default_flags}
     if job.validate_every is None:  # 0 has turned validation off

@@ -45,7 +45,7 @@ from nnlo.runtime.watchdog import MIN_SECONDS, VALIDATION, Watchdog
 from nnlo.storage.io.atomic import unwritable_folder_error
 from nnlo.storage.io.reserved_names import reserve_stem
 from nnlo.training.config.checkpoint import CheckpointArguments
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.signals import SignalCatcher
 
 
@@ -138,7 +138,7 @@ class JobGuard:
             watch_supervisor()
             self._status = StatusFile.current = StatusFile(self._options.checkpoint, job)
 
-    async def begin_rescue(self, transport: Transport, job: Job) -> RescueFolder | None:
+    async def begin_rescue(self, transport: Transport, job: JobPlan) -> RescueFolder | None:
         """Catch signals from now on if the run saves a rescue checkpoint, and return its folder; every rank calls this.
 
         Call this at the end of the set-up. Until then there is no work to save, so a signal ends the job at once.

@@ -32,6 +32,7 @@ from nnlo.manager.facts import describe_data, describe_options, describe_world
 from nnlo.manager.guard import JobGuard, watch_for_hangs
 from nnlo.manager.rank_zero import Reporting
 from nnlo.manager.session import Session, TrainingResult
+from nnlo.manager.setup import steps
 from nnlo.manager.setup.instances import share_trained_state
 from nnlo.manager.sharing import all_gather_tensors, broadcast_model, broadcast_optimizer
 from nnlo.manager.weighting import weighted_loss, weighting_of, with_label_weights
@@ -62,11 +63,11 @@ from nnlo.training.config.legacy_manager import LegacyAttributes
 from nnlo.training.config.manager_keywords import name_manager_keywords
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.run_config import RunConfig
-from nnlo.training.config.scored_set import ScoredFiles
 from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.default_mode import choose_downpour, settle_mode
 from nnlo.training.history import History
 from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.recorder import EpochRecorder
 from nnlo.training.replay import ReplayArguments
 from nnlo.training.save_best import SaveBest
@@ -426,7 +427,9 @@ class MPIManager(LegacyAttributes):
         if result is None or self.model is None:
             return None
         one_process = isinstance(self.world, VirtualWorld)
-        job = replace(self.job, loss=weighted_loss(self.job)).scaled(None)
+        job = JobPlan.of(self.job)
+        job = job.with_loss(weighted_loss(job))
+        job = job.trying(job.choose_scale(None))
         return format_report(job, result, dry_run.worker_stats, one_process, self.world.rank_in_job)
 
     def close(self) -> None:
@@ -489,7 +492,7 @@ class MPIManager(LegacyAttributes):
     def switch_to_downpour(self, reason: str) -> None:
         """Internal. Train with Downpour because of `reason`, unless a mode is named. Raises OptionsError."""
         job = self.job
-        if job.is_mode_open:
+        if job.algo.is_mode_open:
             with self._name_options():
                 config, algo = choose_downpour(job.config, job.algo, reason)
             self.job = job.with_mode(config, algo, self._given_data)
@@ -502,7 +505,7 @@ class MPIManager(LegacyAttributes):
         checkpoint to resume from belongs to a finished training, the model and the history come from that training.
         """
         histories = []
-        instances = self.job.instances
+        instances = JobPlan.of(self.job).instances
 
         async def run(session: Session, transport: Transport) -> TrainingResult | None:
             with announce_if_slow("sending the model to all ranks", transport.rank, self.job.config.verbose):
@@ -512,14 +515,14 @@ class MPIManager(LegacyAttributes):
             result = None
             try:
                 with self._accept_finished(transport.rank):
-                    result = await session.train(transport)
+                    result = await steps.train(session, transport)
             except TrainingError as error:
                 if type(error) is TrainingError and error.agreed and self.job.config.restores_best:
                     await broadcast_model(transport, model, is_trained=True, is_loaded=True)  # the best weights
                 raise
             is_loaded = result is None or "best_weights" in result.history  # on rank 0, no result means a finished run
             await broadcast_model(transport, model, is_trained=True, is_loaded=is_loaded)
-            await share_trained_state(transport, self.job)
+            await share_trained_state(transport, JobPlan.of(self.job))
             history = result.history if result else self.history
             own_history = history if transport.rank == 0 else None
             histories.append((await all_gather_tensors(transport, own_history))[0])
@@ -562,11 +565,11 @@ class MPIManager(LegacyAttributes):
 
     @contextmanager
     def open_session(self) -> Iterator[Session]:
-        """Internal, for `train` and custom loops. Within this context, every rank has to run the session's `train`."""
+        """Internal, for `train` and custom loops. Within this context, every rank has to run `steps.train`."""
         with (
             self._exclusive_call("train()"),
             RunWarnings(self.build_warnings.texts) as self.warnings,
-            log_as_master() if self.job.has_master else nullcontext(),
+            log_as_master() if JobPlan.of(self.job).has_master else nullcontext(),
             self._observation,
             nullcontext() if self.to_test else self._make_guard(),
             self.job.release_on_exit(),
@@ -626,9 +629,8 @@ class MPIManager(LegacyAttributes):
 
         self.train_list = materialize(train_list)
         self.val_list = materialize(val_list)
-        self.job = Job.of(config, topology, algo, model_builder, data, val_data)
-        self.job = replace(self.job, scored_files=(ScoredFiles(config.scored_set, self.val_list, val_data),))
-        weighted_loss(self.job)  # refuses what cannot be weighted
+        self.job = Job.of(config, topology, algo, model_builder, data, val_data, self.val_list)
+        weighted_loss(JobPlan.of(self.job))  # refuses what cannot be weighted
         self._given_data = data
         self._settings = _recorded_settings(config, algo, data)
         self._unused_optimizer = algo.unused_optimizer
@@ -641,7 +643,7 @@ class MPIManager(LegacyAttributes):
         self._observation = ProfilingSession(config.observation, one_process=isinstance(self.world, VirtualWorld))
         atexit.register(self._abort_unused)
 
-    def _train(self, run: _RankMain = Session.train) -> TrainingResult | None:
+    def _train(self, run: _RankMain = steps.train) -> TrainingResult | None:
         # `open_session` must not restore the generators: a custom loop's script draws while its session is open.
         with RngState(), self.open_session() as session, EndForks():
             result = self.world.run(partial(run, session))
@@ -650,7 +652,7 @@ class MPIManager(LegacyAttributes):
 
     def _run_evaluator(self, exports: Mapping[str, Path]) -> dict[str, float] | None:
         self.signals.caught = None  # a signal that has ended a training is not meant for this call
-        is_shared = self.job.shares_validation
+        is_shared = JobPlan.of(self.job).shares_validation
         with (
             RngState(),
             self._exclusive_call("evaluate()"),

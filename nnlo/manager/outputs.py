@@ -32,7 +32,7 @@ from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.placement import on_host
 from nnlo.text.redaction import redact_message
 from nnlo.training.history import PREEMPTED, History
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 _SAMPLES_INCHES = (9.2, 5.0)
 
@@ -42,7 +42,7 @@ class ResultWriter:
     """Writes the files of a training that has ended with the weights in `model`."""
 
     files: OutputFiles
-    job: Job
+    job: JobPlan
     context: RankContext
     model: nn.Module
     exports: ModelExporter | None
@@ -87,7 +87,7 @@ def record_late_warnings(files: OutputFiles | None, history: History, warnings: 
         LOG.error("%s", error)
 
 
-def _draw_samples(job: Job, context: RankContext, model: nn.Module, path: Path) -> bool:
+def _draw_samples(job: JobPlan, context: RankContext, model: nn.Module, path: Path) -> bool:
     """Write the picture that the builder draws of the trained model; False if there are no validation data."""
     if context.val_data is None or job.builder.draw_samples is None:
         return False
@@ -101,7 +101,7 @@ def _draw_samples(job: Job, context: RankContext, model: nn.Module, path: Path) 
     return True
 
 
-def prepare_exports(files: OutputFiles | None, job: Job, context: RankContext) -> ModelExporter | None:
+def prepare_exports(files: OutputFiles | None, job: JobPlan, context: RankContext) -> ModelExporter | None:
     """Try each export format once, on rank 0; returns None if there are none.
 
     Raises:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import zlib
 from collections.abc import Iterator
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -45,7 +44,7 @@ from nnlo.storage.provenance import (
     take_stable_fingerprint,
 )
 from nnlo.text.redaction import mask
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.seeds import SeedPurpose, derive_seed
 
 #: The fingerprint of files and arrays is taken at so many places, from about so many bytes at each.
@@ -55,10 +54,10 @@ _PLACE_BYTES = 16 << 10
 _MOST_FOLDS = 20
 
 
-def with_provenance(
-    job: Job, context: RankContext, data: DataFingerprint, validation: Provenance | None = None
-) -> RankContext:
-    """Describe the model, the loss and the data, for checkpoints and weight files; returns the context with that.
+def describe_provenance(
+    job: JobPlan, context: RankContext, data: DataFingerprint, validation: Provenance | None = None
+) -> Provenance:
+    """Describe the model, the loss and the data, for checkpoints and weight files.
 
     Raises:
         OptionsError: If the job would validate on samples that its weights were trained on.
@@ -90,17 +89,17 @@ def with_provenance(
     loader = LoaderState.find(job.data) if job.config.may_checkpoint else None
     if loader and loader.first is not None:
         for_checkpoints["loader_state"] = zlib.crc32(serialize(loader.first))
-    return replace(context, provenance=provenance | for_checkpoints)
+    return provenance | for_checkpoints
 
 
-def _describe_settings(job: Job) -> dict[str, str]:
+def _describe_settings(job: JobPlan) -> dict[str, str]:
     """The options that shape the weights, apart from the optimizer's and those that must agree in a resumed run."""
     recorded = job.algo.recorded()
     options = {name: recorded[name] for name in ("clip_norm", "clip_value")} | job.algo.mode_options.recorded()
     return {name: spell_value(mask(value, name)) for name, value in {**options, "ema": job.config.ema}.items()}
 
 
-def _describe_split(job: Job, plan: TrainingDataPlan, data: DataFingerprint) -> dict[str, Any]:
+def _describe_split(job: JobPlan, plan: TrainingDataPlan, data: DataFingerprint) -> dict[str, Any]:
     """What an evaluation or a later training needs to hold out the same samples. Raises OptionsError.
 
     The "seed" divides the samples of get_datasets().
@@ -119,7 +118,7 @@ def _describe_split(job: Job, plan: TrainingDataPlan, data: DataFingerprint) -> 
     return split
 
 
-def check_held_out(job: Job, plan: TrainingDataPlan, data: DataFingerprint) -> list[FileEntry]:
+def check_held_out(job: JobPlan, plan: TrainingDataPlan, data: DataFingerprint) -> list[FileEntry]:
     """Describe the training files. Raises OptionsError if the weights were trained on samples that are held out."""
     files = describe_files(job, plan)
     if plan.held_out and job.earlier_split:
@@ -127,12 +126,12 @@ def check_held_out(job: Job, plan: TrainingDataPlan, data: DataFingerprint) -> l
     return files
 
 
-def _find_trained_loss(job: Job) -> TrainedLoss:
+def _find_trained_loss(job: JobPlan) -> TrainedLoss:
     """What an evaluation has to know of the job's loss."""
     return TrainedLoss() if job.kind.own_loss else TrainedLoss.of(job.given_loss)
 
 
-def note_training(module: nn.Module, job: Job, names: DataNames, warns: bool) -> None:
+def note_training(module: nn.Module, job: JobPlan, names: DataNames, warns: bool) -> None:
     """Note the loss and the data's names with which a model is about to train; `warns` if it knows another order."""
     difference = find_difference(names, get_trained_names(module), "train_data", "the model's earlier training")
     if warns and difference and difference.is_reordered:
@@ -148,7 +147,7 @@ def describe_params(builder: ModelBuilder) -> dict[str, str]:
     return spell_params(builder.source.default_params, builder.source.drop_output_params(builder.params))
 
 
-def describe_loss(job: Job) -> str:
+def describe_loss(job: JobPlan) -> str:
     """The name of the loss or of the step that computes it, with its settings and the weights of the classes."""
     if job.kind.own_loss:
         return job.kind.own_loss
@@ -172,7 +171,7 @@ def describe_loss(job: Job) -> str:
     return " ".join(words)
 
 
-def fingerprint_training_data(transport: Transport, job: Job, plan: TrainingDataPlan) -> DataFingerprint:
+def fingerprint_training_data(transport: Transport, job: JobPlan, plan: TrainingDataPlan) -> DataFingerprint:
     """On rank 0, the fingerprint of all training data, whatever the number of workers. Every rank must call this.
 
     Samples are read only in a run that writes files or has to compare them, and under a custom loop only from arrays.
@@ -186,7 +185,7 @@ def fingerprint_training_data(transport: Transport, job: Job, plan: TrainingData
     return _fingerprint_samples(job, plan)
 
 
-def fingerprint_validation_data(transport: Transport, job: Job, context: RankContext) -> Provenance | None:
+def fingerprint_validation_data(transport: Transport, job: JobPlan, context: RankContext) -> Provenance | None:
     """On rank 0 of a run with checkpoints, the number of validation samples and their fingerprint. All ranks call this.
 
     A stream has no fingerprint, since its first batch may vary. That of a split follows from the training data.
@@ -203,7 +202,7 @@ def fingerprint_validation_data(transport: Transport, job: Job, context: RankCon
     return {"samples": index.samples, "data": values}
 
 
-def _fingerprint_as_trained(job: Job, plan: TrainingDataPlan, own: DataFingerprint) -> Iterator[DataFingerprint]:
+def _fingerprint_as_trained(job: JobPlan, plan: TrainingDataPlan, own: DataFingerprint) -> Iterator[DataFingerprint]:
     """The fingerprints that the last training of the weights may have stored, if it had the data of this job.
 
     `own` is the job's own fingerprint. Without one, only data that no code of the user's reads have any.
@@ -228,7 +227,7 @@ def _fingerprint_as_trained(job: Job, plan: TrainingDataPlan, own: DataFingerpri
         yield fingerprint_files(plan.source.data, index, plan.sample.bytes_per_sample)
 
 
-def _fingerprint_samples(job: Job, plan: TrainingDataPlan) -> DataFingerprint:
+def _fingerprint_samples(job: JobPlan, plan: TrainingDataPlan) -> DataFingerprint:
     data = unsharded_copy(job)
     sample = plan.sample
     if plan.source is None or plan.index is None or sample is None:

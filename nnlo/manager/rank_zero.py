@@ -50,7 +50,7 @@ from nnlo.training.best_weights import BestWeightsRestorer
 from nnlo.training.callbacks import Callback, CallbackList, OlderWeights
 from nnlo.training.hazards import estimate_staleness, warn_of_coarse_codec, warn_of_stale_momentum
 from nnlo.training.history import History, describe_outcome
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.recorder import EpochRecorder
 from nnlo.training.save_best import SaveBest
 
@@ -94,7 +94,7 @@ class Reporting:
 
 
 async def run_rank_zero(
-    transport: Transport, job: Job, context: RankContext, state: RunState, reporting: Reporting, history: History
+    transport: Transport, job: JobPlan, context: RankContext, state: RunState, reporting: Reporting, history: History
 ) -> None:
     """Train, fill in `history`, and write the results.
 
@@ -112,7 +112,7 @@ async def run_rank_zero(
 
 
 async def _train(
-    transport: Transport, job: Job, context: RankContext, state: RunState, reporting: Reporting, history: History
+    transport: Transport, job: JobPlan, context: RankContext, state: RunState, reporting: Reporting, history: History
 ) -> None:
     files = reporting.files
     log = RunLogger(job, history, transport.job_ranks)
@@ -222,7 +222,7 @@ def _locate_callbacks(coordinator: Coordinator, data: TrainingDataPlan) -> Worke
     return place._replace(epoch=coordinator.validation.announced_epoch)
 
 
-def _warn_of_hazards(job: Job, context: RankContext, history: History) -> None:
+def _warn_of_hazards(job: JobPlan, context: RankContext, history: History) -> None:
     """Warn of settings that train badly, unless the run only repeats or continues one that has had the warning."""
     restored = context.restored
     if job.config.replay.replay or (restored and restored.ranks >= history["ranks"]):
@@ -234,7 +234,7 @@ def _warn_of_hazards(job: Job, context: RankContext, history: History) -> None:
         warn_of_stale_momentum(job, group, is_resumed=restored is not None)
 
 
-def _find_initial_rate(job: Job, context: RankContext) -> float:
+def _find_initial_rate(job: JobPlan, context: RankContext) -> float:
     """The learning rate that the user has set, wherever that was; NaN if there is none."""
     if job.kind.initial_rate is not None:
         return job.kind.initial_rate

@@ -14,10 +14,10 @@ from nnlo.logs import LOG
 from nnlo.optim.scheduler_interval import RunLength
 from nnlo.optim.scheduler_length import SchedulerLength
 from nnlo.text.formatting import pluralize
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
-def has_known_steps(job: Job) -> bool:
+def has_known_steps(job: JobPlan) -> bool:
     """Whether the steps of the run are those counted here.
 
     They are not if timing decides how many updates an aggregator merges, or if the epochs of `--cycle-data` end by
@@ -28,17 +28,17 @@ def has_known_steps(job: Job) -> bool:
     return job.algorithm.synchronous or job.topology.masters == 1
 
 
-def count_epoch_steps(job: Job, data: TrainingDataPlan) -> int:
+def count_epoch_steps(job: JobPlan, data: TrainingDataPlan) -> int:
     """The steps of an epoch that a scheduler can go by."""
     return _divide_epoch(job, data, job.round_batches)
 
 
-def describe_epoch_steps(job: Job, data: TrainingDataPlan) -> str:
+def describe_epoch_steps(job: JobPlan, data: TrainingDataPlan) -> str:
     """The steps of an epoch, for the log."""
     return f"{pluralize(count_epoch_steps(job, data), 'step')} an epoch"
 
 
-def describe_fewer_steps(job: Job, data: TrainingDataPlan) -> str:
+def describe_fewer_steps(job: JobPlan, data: TrainingDataPlan) -> str:
     """The line for the log if the workers take fewer steps than one process with the same options; else ""."""
     if job.topology.workers == 1 or job.splits_batches or job.data.is_full_batch or job.rounds is not None:
         return ""
@@ -61,20 +61,20 @@ def describe_fewer_steps(job: Job, data: TrainingDataPlan) -> str:
     return f"with {job.topology.workers} workers, {counts}"
 
 
-def _has_local_steps(job: Job) -> bool:
+def _has_local_steps(job: JobPlan) -> bool:
     """Whether each worker steps weights of its own after each of its batches."""
     algorithm = job.algorithm
     return job.optimizer is None or algorithm.worker_optimizer is not None or algorithm.pattern is Pattern.GOSSIP
 
 
-def _count_step_batches(job: Job) -> int:
+def _count_step_batches(job: JobPlan) -> int:
     """The batches that all workers compute for one step of an optimizer."""
     if _has_local_steps(job):
         return job.topology.workers
     return job.step_batches if job.algorithm.synchronous else job.step_batches * job.server.aggregate
 
 
-def _divide_epoch(job: Job, data: TrainingDataPlan, step_batches: int) -> int:
+def _divide_epoch(job: JobPlan, data: TrainingDataPlan, step_batches: int) -> int:
     """The steps of an epoch, if each takes `step_batches` batches."""
     if job.data.is_full_batch:
         return 1
@@ -87,7 +87,7 @@ def _divide_epoch(job: Job, data: TrainingDataPlan, step_batches: int) -> int:
     return math.ceil(batches / step_batches)
 
 
-def _count_steps(job: Job, data: TrainingDataPlan, step_batches: int) -> tuple[int, int]:
+def _count_steps(job: JobPlan, data: TrainingDataPlan, step_batches: int) -> tuple[int, int]:
     """The steps of the run, if each takes `step_batches` batches; and how many of them have fewer batches."""
     if job.rounds is not None:
         return math.ceil(job.rounds * job.round_batches / step_batches), 0
@@ -95,20 +95,20 @@ def _count_steps(job: Job, data: TrainingDataPlan, step_batches: int) -> tuple[i
     return job.epochs * _divide_epoch(job, data, step_batches), job.epochs if has_remainder else 0
 
 
-def measure_run(job: Job, data: TrainingDataPlan) -> RunLength:
+def measure_run(job: JobPlan, data: TrainingDataPlan) -> RunLength:
     """The length of the run, to compare with that of a scheduler."""
-    job = job.with_rounds_in_epochs(data.samples)
+    job = job.trying(*job.find_length(data.samples))
     steps, rounding = _count_steps(job, data, job.round_batches)
     has_own_length = job.rounds is not None or job.data.is_full_batch
     return RunLength(job.epochs, steps, rounding, steps if has_own_length else job.epochs * data.batches)
 
 
-def check_scheduler(job: Job, data: TrainingDataPlan, length: SchedulerLength | None) -> None:
+def check_scheduler(job: JobPlan, data: TrainingDataPlan, length: SchedulerLength | None) -> None:
     """Warn if the scheduler that rank 0 steps has a length that does not fit the run."""
     if length is None:
         return
     steps, rounding = _count_steps(job, data, job.round_batches)
-    if job.config.scheduler_interval == "step":
+    if job.scheduler_interval == "step":
         if has_known_steps(job) and not length.fits(steps, rounding):
             LOG.warning("%s, and this run has %d: %s", length, steps, length.advise(steps))
     elif not length.fits(job.epochs):
@@ -119,7 +119,7 @@ def check_scheduler(job: Job, data: TrainingDataPlan, length: SchedulerLength | 
         LOG.warning("%s, and %s: %s, or %s", length, fault, by_step, length.advise(job.epochs))
 
 
-def check_optimizer_schedule(job: Job, data: TrainingDataPlan, length: SchedulerLength | None) -> None:
+def check_optimizer_schedule(job: JobPlan, data: TrainingDataPlan, length: SchedulerLength | None) -> None:
     """Warn if a schedule within the optimizer, which counts the optimizer's own steps, does not fit the run."""
     if length is None or not has_known_steps(job):
         return

@@ -1,18 +1,7 @@
-"""A run as each rank executes it, from reading the file lists to writing the results.
+"""A manager's call as each rank executes it: an evaluation, a check of the data, or a training.
 
-`Session.train` takes every rank through six phases, whose collectives must come in the same order on all ranks:
-
-- `_start` compares the versions of nnlo, reserves the output names, and takes the devices.
-- `_prepare` caches the files, adopts the seed and scale of an earlier run, calls `prepare_rank`, and checks the
-  callbacks and schedulers.
-- `_read_saved` reads the checkpoint to resume from (see `nnlo.resume`).
-- `_plan_batches` chooses the order of the samples, and each worker's part of a batch.
-- `_try_exports` tries each format of `--export` on rank 0.
-- `_connect` sets the threads, opens the file of `--record` or `--replay`, chooses the route of the collectives,
-  prepares the rescue checkpoint, and connects a custom loop.
-
-Rank 0, the coordinator, then goes on to `_run_rank_zero`, and the others to `_run_other_rank`. A rank here is a role:
-if every process trains, as with split batches, process 0 runs the session twice, as the coordinator and as rank 1.
+A training takes the steps of `manager/setup/steps.py`, which calls the methods of `Session` for the steps that concern
+the process and its output files. `Session.run` then runs the rank's role.
 """
 
 from __future__ import annotations
@@ -23,60 +12,55 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, NamedTuple
 
 import torch
+from torch import nn
 
 from nnlo.adapter import adapter_of
+from nnlo.combinations import SHARED_MEMORY
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_broadcast, run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport, World
 from nnlo.comm.torch_group import TorchGroup
 from nnlo.comm.unasked_group import UnaskedGroup
 from nnlo.comm.virtual.local import LocalWorld
 from nnlo.comm.virtual.world import VirtualWorld
-from nnlo.data.h5 import H5Data
 from nnlo.data.lists import FileList
 from nnlo.errors import NnloError, OptionsError
-from nnlo.logs import LOG, announce, announce_if_slow
+from nnlo.logs import LOG, RunWarnings, announce
 from nnlo.manager.check_data import check_job_data
 from nnlo.manager.data_cache import CachedFiles
 from nnlo.manager.data_probe import inspect_ahead
 from nnlo.manager.devices import DeviceAssignment, options_for_algorithm, take_devices
 from nnlo.manager.evaluation.run import Evaluator
-from nnlo.manager.evaluation.stored_split import keep_training_split
 from nnlo.manager.evaluation.worker import measure_worker
+from nnlo.manager.facts import check_facts
 from nnlo.manager.order.file_lookup import share_file_list
-from nnlo.manager.order.generator_state import start_generator, start_replay_check
-from nnlo.manager.order.sample_order import choose_order
 from nnlo.manager.order.separate_files import separate_files
-from nnlo.manager.outputs import prepare_exports, record_late_warnings
-from nnlo.manager.preflight import prepare_rank
-from nnlo.manager.provenance import fingerprint_training_data, fingerprint_validation_data, with_provenance
+from nnlo.manager.outputs import record_late_warnings
 from nnlo.manager.rank_zero import Reporting, RunState, run_rank_zero
 from nnlo.manager.resume.load import is_restart, load_checkpoint, open_checkpoint_folder
 from nnlo.manager.resume.load_hooks import needs_load_hooks, run_hooks_on_all
-from nnlo.manager.resume.take_over import earlier_fingerprint, follow_earlier_run
+from nnlo.manager.resume.take_over import earlier_fingerprint
 from nnlo.manager.schedule_check import (
     check_optimizer_schedule,
     check_scheduler,
 )
-from nnlo.manager.setup.batch_cut import prepare_shares, prepare_sizes
-from nnlo.manager.setup.generator_setup import follow_torch_group
 from nnlo.manager.setup.instances import keep_trained_state
 from nnlo.manager.setup.measured import record_measured
 from nnlo.manager.setup.own_model import collect_local_state
 from nnlo.manager.start_lines import announce_start
 from nnlo.optim.scheduler_length import SchedulerLength, find_length
 from nnlo.resume.fingerprint import fingerprint
-from nnlo.roles.context import RankContext
+from nnlo.roles.context import Links, RankContext, SavedRun
 from nnlo.roles.coordinator.checkpointer import keep_best_monitor, measured_names
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.dispatch import run_role
 from nnlo.roles.local_metrics import keep_metrics_local, list_given_objects
-from nnlo.roles.peers.route import choose_route
 from nnlo.roles.plan import ExchangePlan
-from nnlo.roles.replay import open_message_order
+from nnlo.roles.replay import MessageOrder, open_message_order
 from nnlo.roles.shards.server_hosts import warn_of_crowded_servers
+from nnlo.roles.team import form_exchange_group, form_team
 from nnlo.runtime.threads import (
     Placement,
     binding_warning,
@@ -88,7 +72,6 @@ from nnlo.runtime.threads import (
 )
 from nnlo.runtime.watchdog import Watchdog
 from nnlo.storage.io.export import ModelExporter
-from nnlo.storage.io.weights import select_saved_tensors
 from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.flat import Layout
 from nnlo.topology import Role
@@ -96,6 +79,8 @@ from nnlo.training.callbacks import CallbackList
 from nnlo.training.default_mode import NeedsDownpour, find_stored_reason
 from nnlo.training.history import History, begin_history, describe_file_list
 from nnlo.training.job import Job
+from nnlo.training.plan.findings import Files
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.replay import FOLLOWS_BATCHES, WHOLE_PIPELINE, flatten_settings
 from nnlo.training.seeds import seeds_by_purpose
 from nnlo.training.signals import SignalCatcher
@@ -119,17 +104,47 @@ class TrainingResult:
     plan: ExchangePlan
     epoch_batches: Sequence[int]
     layout: Layout
-    job: Job
+    job: JobPlan
     reading: str
+
+
+class Start(NamedTuple):
+    """What the ranks settle before anything depends on the mode.
+
+    Attributes:
+        places: The host and the cores of each rank.
+        assignment: The device of each rank.
+        overwrite: The option, as it was before a restart has allowed the run to replace its own files.
+    """
+
+    places: list[Placement]
+    assignment: DeviceAssignment
+    overwrite: bool
+
+
+class ReadyRank(NamedTuple):
+    """The result of the set-up.
+
+    Attributes:
+        threads: The number of threads of each rank.
+        scheduler_length: On rank 0, the length of the first scheduler, if that is known.
+        exports: On rank 0, what writes the formats of `--export`.
+    """
+
+    job: JobPlan
+    context: RankContext
+    threads: list[int]
+    scheduler_length: SchedulerLength | None
+    exports: ModelExporter | None
 
 
 @dataclass(frozen=True, kw_only=True)
 class Session:
-    """The coroutines behind the manager's methods `train`, `evaluate` and `check_data`; every rank runs them.
+    """What the manager's methods `train`, `evaluate` and `check_data` do on every rank.
 
     Attributes:
         world: The world in which the ranks run.
-        job: The job, still without its files.
+        job: What the user has asked for.
         train_list: The training files, as the user has named them.
         val_list: The validation files, as the user has named them.
         settings: The settings in effect, as the history and a recorded run store them.
@@ -155,72 +170,56 @@ class Session:
         self, transport: Transport, exports: Mapping[str, Path], is_shared: bool, restores_model: bool = False
     ) -> dict[str, float] | None:
         """Go through the validation data once, and write `exports`; returns loss and metrics on rank 0."""
-        job = await self._find_files(transport, transport.rank == 0, trains=False)
+        job = JobPlan.of(self.job, trains=False)
+        job = job.add(files=await self.find_files(transport, job, needs_val_files=transport.rank == 0))
         model = self.state.model
         evaluator = Evaluator(self.world, transport, job, model, exports, is_shared, restores_model, self.signals)
         return await evaluator.run()
 
     async def check_data(self, transport: Transport) -> list[str]:
         """Check all files; returns the lines of the report."""
-        job = await self._find_files(transport)
+        job = JobPlan.of(self.job)
+        job = job.add(files=await self.find_files(transport, job))
         with CachedFiles(job) as cache, redirect_default_device("cpu"):
-            return await check_job_data(transport, await cache.copy_files(transport), job)
+            return await check_job_data(transport, job.add(cached_files=await cache.copy_files(transport)), job)
 
-    async def train(self, transport: Transport) -> TrainingResult | None:
-        """Set up all ranks and train; returns the result on rank 0."""
-        overwrite = self.state.overwrite  # as it is before a restart allows the run to replace its own files
-        places, assignment = await self._start(transport)
-        try:
-            await self._check_stored_mode(transport)
-            return await self._set_up_and_run(transport, places, assignment, overwrite)
-        except NeedsDownpour as need:
-            reason = str(need)
-        session = await run_on_all(transport, partial(self.with_downpour, reason))
-        return await session._set_up_and_run(transport, places, assignment, overwrite)
-
-    async def _check_stored_mode(self, transport: Transport) -> None:
+    async def check_stored_mode(self, transport: Transport) -> None:
         """Raise NeedsDownpour if the mode is open, and the run to resume or to replay has not split its batches."""
         config = self.job.config
         stored = config.checkpoints.source, config.replay.replay
-        if not (self.job.is_mode_open and any(stored)):
+        if not (self.job.algo.is_mode_open and any(stored)):
             return
         reason = await run_and_broadcast(transport, lambda: find_stored_reason(config, earlier_fingerprint(*stored)))
         if reason:
             raise NeedsDownpour(reason)
 
-    async def _set_up_and_run(
-        self, transport: Transport, places: list[Placement], assignment: DeviceAssignment, overwrite: bool
-    ) -> TrainingResult | None:
-        """Run the phases after `_start`, which depend on the mode."""
-        job = await self._find_files(transport, transport.rank == 0)
-        with CachedFiles(job) as cache, ExitStack() as loan, ExitStack() as connection:
-            job, context, scheduler_length = await self._prepare(transport, cache, assignment, loan)
-            context = await self._read_saved(transport, job, context, overwrite)
-            context = await _plan_batches(transport, job, context, loan)
-            exports = await self._try_exports(transport, job, context)
-            context, threads = await self._connect(transport, job, context, places, connection)
-            hosts = [host for host, _ in places]
-            if transport.rank:
-                await self._run_other_rank(transport, job, context, hosts[transport.rank])
-                return None
-            announce_start(self.world, transport, job, context, self.settings["mode"], assignment)
-            if self.unused_optimizer and not (job.scale and job.scale.takes_model_optimizer):
-                LOG.warning("%s", self.unused_optimizer)
-            warn_of_crowded_servers(job.topology, hosts, transport.job_ranks)
-            if not context.resuming:
-                check_scheduler(job, context.train_data, scheduler_length)
-                check_optimizer_schedule(job, context.train_data, adapter_of(context.module).find_schedule_length(job))
-            history = self._begin_history(job, list(transport.peers), context, hosts, threads, assignment.devices)
-            return await self._run_rank_zero(transport, job, context, exports, history)
+    async def run(self, transport: Transport, start: Start, ready: ReadyRank) -> TrainingResult | None:
+        """Run this rank's role, once the rank is set up; returns the result on rank 0."""
+        job, context, threads, scheduler_length, exports = ready
+        places, assignment, _ = start
+        hosts = [host for host, _ in places]
+        if transport.rank:
+            await self._run_other_rank(transport, job, context, hosts[transport.rank])
+            return None
+        announce_start(self.world, transport, job, context, self.settings["mode"], assignment)
+        if self.unused_optimizer and not (job.scale and job.scale.takes_model_optimizer):
+            LOG.warning("%s", self.unused_optimizer)
+        warn_of_crowded_servers(job.topology, hosts, transport.job_ranks)
+        if not context.resuming:
+            check_scheduler(job, context.train_data, scheduler_length)
+            check_optimizer_schedule(job, context.train_data, adapter_of(context.module).find_schedule_length(job))
+        history = self._begin_history(job, list(transport.peers), context, hosts, threads, assignment.devices)
+        return await self._run_rank_zero(transport, job, context, exports, history)
 
     async def add_late_warnings(self, transport: Transport, result: TrainingResult | None) -> None:
         """Add the warnings of all ranks since `train` has returned `result` to its history and files."""
-        await self._gather_warnings(transport)
+        await self.gather_warnings(transport)
         if result:
             record_late_warnings(self.reporting.files, result.history, self.state.warnings)
 
-    async def _start(self, transport: Transport) -> tuple[list[Placement], DeviceAssignment]:
-        """Check the versions of nnlo and the output names; returns the host, cores and device of each rank."""
+    async def start(self, transport: Transport) -> Start:
+        """Compare the versions of nnlo, reserve the output names, and take the devices."""
+        overwrite = self.state.overwrite
         transport.is_starting = True
         self.reporting.observation.begin(transport)
         gathered = await all_gather_object(transport, [__version__, own_placement()])
@@ -231,91 +230,66 @@ class Session:
         await self.state.guard.begin(transport, self.reporting.files)
         await run_on_rank_zero(transport, self._check_output_files)
         workers = [node.rank for node in self.job.topology.nodes if node.worker]
-        options = options_for_algorithm(self.job.config.devices, self.job.algorithm, warns=transport.rank == 0)
+        options = options_for_algorithm(self.job.config.devices, self.job.algo.algorithm, warns=transport.rank == 0)
         assignment = await take_devices(self.world, transport, options, workers, validators=[0])
-        return [place for _, place in gathered], assignment
+        return Start([place for _, place in gathered], assignment, overwrite)
 
-    async def _prepare(
-        self, transport: Transport, cache: CachedFiles, assignment: DeviceAssignment, loan: ExitStack
-    ) -> tuple[Job, RankContext, SchedulerLength | None]:
-        """Fit the job to its model and data; returns the job, the context, and on rank 0 the scheduler's length."""
-        device = assignment.devices[transport.rank]
-        if (transport.rank == 0 or self.job.topology.nodes[transport.rank].worker) and not self.job.kind.is_loop:
-            loan.enter_context(redirect_default_device(device))
-        with announce_if_slow("copying the data files", rank=transport.rank, verbose=self.job.config.verbose):
-            job = await follow_earlier_run(transport, await cache.copy_files(transport), loan)
-        job = await keep_training_split(transport, job)
-        job, context = await (job.kind.prepare_rank or prepare_rank)(transport, job, device, loan)
-        if self.state.to_test and (transport.rank == 0 or self.world.hosts_coordinator):
-            self.state.to_test.module = context.module
-        data_fingerprint = fingerprint_training_data(transport, job, context.train_data)
-        validation = fingerprint_validation_data(transport, job, context)
-        if transport.rank == 0:
-            select_saved_tensors(context.module, job.config.output.save_trainable_only)
-        describe = partial(with_provenance, job, context, data_fingerprint, validation)
-        context = await run_on_rank_zero(transport, describe) or context
-        job = await run_on_all(transport, partial(job.with_rounds_in_epochs, context.train_data.samples))
-        await run_on_rank_zero(transport, partial(self._check_callbacks, job, context))
-        return job, context, await run_on_rank_zero(transport, partial(_try_scheduler, job, context))
+    async def link_ranks(
+        self, transport: Transport, job: JobPlan, plan: ExchangePlan, device: torch.device, loan: ExitStack
+    ) -> Links:
+        """Form the groups in which this rank exchanges updates and gradients."""
+        node = job.topology.nodes[transport.rank]
+        group = await form_exchange_group(transport, job, node)
+        team = await form_team(transport, job, node, device)
+        if team:
+            loan.callback(team.close)  # also if the job is refused before the team has begun
+        if plan.is_in_place:
+            await run_on_all(
+                transport, partial(check_facts, job, {SHARED_MEMORY: not group or group.has_shared_memory})
+            )
+        warnings = RunWarnings() if isinstance(self.world, VirtualWorld) else self.state.warnings
+        return Links(group, team, self.signals, self.state.guard.watchdog, warnings)
 
-    async def _read_saved(self, transport: Transport, job: Job, context: RankContext, overwrite: bool) -> RankContext:
-        """Open the checkpoint folder; returns `context` with the checkpoint to resume from, if there is one."""
+    async def read_checkpoint(
+        self, transport: Transport, job: JobPlan, context: RankContext, overwrite: bool
+    ) -> SavedRun:
+        """Open the checkpoint folder, and read the checkpoint to resume from, if there is one."""
         folder = job.config.checkpoints.checkpoint
         source = job.config.checkpoints.source
-        with announce_if_slow("reading the checkpoint", rank=transport.rank, verbose=job.config.verbose):
-            if folder is not None:
-                await run_on_rank_zero(transport, partial(open_checkpoint_folder, folder, source, overwrite))
-            if source is not None:
-                files, callbacks = self.reporting.files, self.reporting.callbacks
-                load = partial(load_checkpoint, source, job, context, files, overwrite, self.state, callbacks)
-                restored = await run_on_rank_zero(transport, load)
-                own = [restored is not None, restored is not None and needs_load_hooks(context)]
-                resuming, has_hooks = (await all_gather_object(transport, own))[0]
-                context = replace(context, resuming=resuming, restored=restored)
-                if has_hooks:
-                    await run_hooks_on_all(transport, job, context)
-        return replace(context, checkpointing=context.resuming or folder is not None, signals=self.signals)
+        if folder is not None:
+            await run_on_rank_zero(transport, partial(open_checkpoint_folder, folder, source, overwrite))
+        if source is None:
+            return SavedRun()
+        files, callbacks = self.reporting.files, self.reporting.callbacks
+        load = partial(load_checkpoint, source, job, context, files, overwrite, self.state, callbacks)
+        restored = await run_on_rank_zero(transport, load)
+        own = [restored is not None, restored is not None and needs_load_hooks(context)]
+        resuming, has_hooks = (await all_gather_object(transport, own))[0]
+        saved = SavedRun(resuming, restored)
+        if has_hooks:
+            await run_hooks_on_all(transport, job, context.trying(saved))
+        return saved
 
-    async def _try_exports(self, transport: Transport, job: Job, context: RankContext) -> ModelExporter | None:
-        with announce_if_slow("trying the formats of --export", rank=transport.rank, verbose=job.config.verbose):
-            prepare = partial(prepare_exports, self.reporting.files, job, context)
-            return cast(ModelExporter | None, await run_on_rank_zero(transport, prepare))
+    async def check_cores(self, transport: Transport, places: Sequence[Placement], threads: list[int]) -> bool:
+        """Return whether this rank shares its cores. A rank with a core of its own polls for messages at full speed."""
+        if isinstance(self.world, VirtualWorld):
+            return False
+        machines = await all_gather_object(transport, [name_machine(), places[transport.rank][1]])
+        shares_cores = not has_own_core(transport.rank, machines, threads)
+        if not shares_cores:
+            transport.enable_busy_poll()
+        return shares_cores
 
-    async def _connect(
-        self, transport: Transport, job: Job, context: RankContext, places: Sequence[Placement], connection: ExitStack
-    ) -> tuple[RankContext, list[int]]:
-        """Settle how the ranks share cores and exchange messages; returns the context and the threads of each rank.
+    async def order_messages(
+        self, transport: Transport, job: JobPlan, context: RankContext, threads: list[int]
+    ) -> MessageOrder:
+        """Open the file of `--record` or `--replay`; returns the order in which rank 0 receives messages."""
+        if job.config.replay.record is None and job.config.replay.replay is None:
+            return MessageOrder()
+        header = self._describe_run(job, context, transport.size, threads)
+        return await run_on_rank_zero(transport, partial(open_message_order, job, header)) or MessageOrder()
 
-        The caller closes `connection` when the training has ended.
-        """
-        threads = await self._set_threads(transport, places)
-        if not isinstance(self.world, VirtualWorld):
-            machines = await all_gather_object(transport, [name_machine(), places[transport.rank][1]])
-            shares_cores = not has_own_core(transport.rank, machines, threads)
-            if not shares_cores:
-                transport.enable_busy_poll()
-            context = replace(context, shares_cores=shares_cores, warnings=self.state.warnings)
-        if job.config.replay.record is not None or job.config.replay.replay is not None:
-            header = self._describe_run(job, context, transport.size, threads)
-            if order := await run_on_rank_zero(transport, partial(open_message_order, job, header)):
-                context = replace(context, message_order=order)
-        context = await choose_route(self.world, transport, job, context, self.job.config.ranks.collective_backend)
-        self._adapt_to_group(transport, job, context, connection)
-        if context.plan.route and not job.kind.is_loop:
-            plan = await follow_torch_group(transport, job, context.train_data, context.torch_group is not None)
-            context = replace(context, train_data=plan)
-        await start_generator(transport, job, context.train_data, context.restored)
-        await start_replay_check(transport, job, context)
-        await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=False)
-        await self._gather_warnings(transport)
-        rescue = await self.state.guard.begin_rescue(transport, job)
-        sends_states = bool(context.checkpointing or rescue or job.config.replay.replay)
-        context = await job.kind.connect(transport, job, replace(context, sends_states=sends_states, rescue=rescue))
-        transport.is_starting = False
-        self.reporting.observation.end_setup(transport)
-        return context, threads
-
-    def _adapt_to_group(self, transport: Transport, job: Job, context: RankContext, connection: ExitStack) -> None:
+    def adapt_to_group(self, transport: Transport, job: JobPlan, context: RankContext, connection: ExitStack) -> None:
         """Keep a default group of torch.distributed from harming the training, and from outliving a refusal."""
         if context.torch_group:
             connection.enter_context(_close_if_refused(transport, context.torch_group))
@@ -329,7 +303,7 @@ class Session:
             given = list_given_objects(job, self.reporting.callbacks)
             connection.enter_context(keep_metrics_local(context.module, given, context.group_advice is not None))
 
-    async def _gather_warnings(self, transport: Transport) -> None:
+    async def gather_warnings(self, transport: Transport) -> None:
         """Give rank 0 the warnings of the other processes."""
         if isinstance(self.world, VirtualWorld):
             return
@@ -337,15 +311,16 @@ class Session:
         if transport.rank == 0:
             self.state.warnings.extend(text for texts in gathered for text in texts)
 
-    async def _find_files(self, transport: Transport, needs_val_files: bool = True, trains: bool = True) -> Job:
-        """The job with the files that this rank's host finds in the file lists, without those that it leaves out."""
+    async def find_files(self, transport: Transport, job: JobPlan, needs_val_files: bool = True) -> Files:
+        """Return the files that this rank's host finds in the file lists, without the files that the job leaves out."""
         train_files = await share_file_list(transport, self.train_list, "--train-data")
         val_files = await share_file_list(transport, self.val_list, self.job.config.scored_set.flag, needs_val_files)
         scored = tuple(  # so that the list is not looked up again
             each._replace(files=val_files) if each.files is self.val_list else each for each in self.job.scored_files
         )
-        job = replace(self.job, train_files=train_files, val_files=val_files, scored_files=scored)
-        return await separate_files(transport, await inspect_ahead(transport, job, trains), trains)
+        job = job.trying(Files(train_files, val_files, scored_files=scored))
+        job = job.trying(await inspect_ahead(transport, job, job.trains))
+        return await separate_files(transport, job, job.trains)
 
     def _check_output_files(self) -> None:
         files = self.reporting.files
@@ -354,11 +329,17 @@ class Session:
             files.overwrite = self.state.overwrite
             files.check()
 
-    def _check_callbacks(self, job: Job, context: RankContext) -> None:
+    def keep_model_for_test(self, transport: Transport, module: nn.Module) -> None:
+        """If a test follows the training, leave the model to that test."""
+        if self.state.to_test and (transport.rank == 0 or self.world.hosts_coordinator):
+            self.state.to_test.module = module
+
+    def check_callbacks(self, job: JobPlan, context: RankContext) -> None:
+        """Raise OptionsError if a callback or `--keep-best` follows a metric that the run does not measure."""
         CallbackList(self.reporting.callbacks).check(measured_names(job, context))
         keep_best_monitor(job, context)
 
-    async def _set_threads(self, transport: Transport, places: Sequence[Placement]) -> list[int]:
+    async def set_threads(self, transport: Transport, places: Sequence[Placement]) -> list[int]:
         """Fit this rank's threads to its cores; returns the number of threads of each rank."""
         if isinstance(self.world, LocalWorld):
             set_threads_alone()
@@ -371,20 +352,20 @@ class Session:
         own = 0 if is_hosted else set_threads(transport.rank, places, masters)
         return await all_gather_object(transport, own)
 
-    def _describe_run(self, job: Job, context: RankContext, ranks: int, threads: list[int]) -> dict[str, Any]:
+    def _describe_run(self, job: JobPlan, context: RankContext, ranks: int, threads: list[int]) -> dict[str, Any]:
         """The header that --record stores, and --replay compares."""
         device_options = self.job.config.devices.recorded()
         settings = {**self.settings, **job.algo.recorded()}  # the set-up may have chosen the optimizer
         header = flatten_settings({name: value for name, value in settings.items() if name not in device_options})
         header |= {"ranks": ranks, "threads": threads, "checkpoints": str(context.checkpointing)}
-        if job.is_pipelined and job.keeps_pipeline:
+        if job.is_pipelined and job.earlier.keeps_pipeline:
             header[WHOLE_PIPELINE] = True
         if context.layout.norms:
             header[FOLLOWS_BATCHES] = True
         return header | fingerprint(job, context.layout, context.train_data, context.provenance, as_earlier=True)
 
     async def _run_rank_zero(
-        self, transport: Transport, job: Job, context: RankContext, exports: ModelExporter | None, history: History
+        self, transport: Transport, job: JobPlan, context: RankContext, exports: ModelExporter | None, history: History
     ) -> TrainingResult:
         role = run_rank_zero(transport, job, context, self.state, replace(self.reporting, exports=exports), history)
         try:
@@ -396,7 +377,7 @@ class Session:
         data = context.train_data
         return TrainingResult(history, context.plan, data.epoch_batches, context.layout, job, data.reading)
 
-    async def _run_other_rank(self, transport: Transport, job: Job, context: RankContext, host: str) -> None:
+    async def _run_other_rank(self, transport: Transport, job: JobPlan, context: RankContext, host: str) -> None:
         """Run the role of any rank but 0, then send what `run_rank_zero` collects for the history."""
         rank = transport.rank_in_job(transport.id)
         log_extra = {"worker": rank}
@@ -404,7 +385,7 @@ class Session:
         watchdog = self.state.guard.watchdog
         watchdog.name = f"rank {rank} on {host}"
         try:
-            waited = await run_role(transport, job, replace(context, watchdog=watchdog))
+            waited = await run_role(transport, job, context)
         finally:
             watchdog.end()
             if context.team:
@@ -427,7 +408,13 @@ class Session:
         await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=True)
 
     def _begin_history(
-        self, job: Job, peers: list[int], context: RankContext, hosts: list[str], threads: list[int], devices: list[str]
+        self,
+        job: JobPlan,
+        peers: list[int],
+        context: RankContext,
+        hosts: list[str],
+        threads: list[int],
+        devices: list[str],
     ) -> History:
         files = self.reporting.files
         arguments = {**self.job.config.arguments, **self.settings, **job.algo.recorded()}
@@ -470,23 +457,12 @@ class Session:
         return history
 
 
-async def _plan_batches(transport: Transport, job: Job, context: RankContext, loan: ExitStack) -> RankContext:
-    """Choose the order of the samples, and each worker's part of a batch. A resumed run keeps its order."""
-    context = await prepare_shares(transport, job, context)
-    with announce_if_slow("choosing the order of the samples", rank=transport.rank, verbose=job.config.verbose):
-        context = await choose_order(transport, job, context, loan)
-        context = await prepare_sizes(transport, job, context)
-    if (source := context.train_data.source) and isinstance(source.data, H5Data):
-        source.data.keep_labels({})  # only the set-up needs them
-    return context
-
-
-def _try_scheduler(job: Job, context: RankContext) -> SchedulerLength | None:
+def try_schedulers(job: JobPlan, context: RankContext) -> SchedulerLength | None:
     """Build the job's schedulers; returns the length of the first that steps at each interval. Raises OptionsError."""
     controller = TrainingController(job, context, CallbackList(), lambda: 0)
     controller.publish()
     for config in controller.schedulers:
-        if config.interval == job.config.scheduler_interval and config.frequency == 1:
+        if config.interval == job.scheduler_interval and config.frequency == 1:
             return find_length(config.scheduler)
     return None
 

@@ -22,11 +22,11 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.peers.route import describe_missing_overlap
 from nnlo.roles.plan import Backend, ExchangePlan
 from nnlo.text.formatting import pluralize
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
 def announce_start(
-    world: World, transport: Transport, job: Job, context: RankContext, mode: str, assignment: DeviceAssignment
+    world: World, transport: Transport, job: JobPlan, context: RankContext, mode: str, assignment: DeviceAssignment
 ) -> None:
     """Log the lines on rank 0. They read what the set-up has built, and call no optimizer function of the user's."""
     data = context.train_data
@@ -53,7 +53,7 @@ def announce_start(
     log_assignment(job.config.devices, assignment)
 
 
-def _describe_model(job: Job, context: RankContext) -> str:
+def _describe_model(job: JobPlan, context: RankContext) -> str:
     """The model's name and size, and the sizes of its data."""
     name = adapter_of(context.module).display_name(job.builder.name)
     if job.kind.other_models:  # the count of parameters includes theirs
@@ -66,7 +66,7 @@ def _describe_model(job: Job, context: RankContext) -> str:
     return f"{name}: {sizes}"
 
 
-def _describe_ranks(world: World, job: Job) -> str:
+def _describe_ranks(world: World, job: JobPlan) -> str:
     if isinstance(world, LocalWorld):
         return "one process (for more: mpirun -np 3 ...)"
     if world.hosts_coordinator:
@@ -75,13 +75,13 @@ def _describe_ranks(world: World, job: Job) -> str:
     return f"{ranks} on the virtual clock, so times and speeds are simulated" if has_virtual_clock(world) else ranks
 
 
-def _describe_fixed_micro_batches(job: Job) -> str:
+def _describe_fixed_micro_batches(job: JobPlan) -> str:
     if not job.config.ranks.fixed_micro_batches:
         return ""
     return f"fixed micro-batches, so BatchNorm and padding see {job.config.ranks.micro_batch} samples at a time"
 
 
-def _describe_mode(world: World, job: Job, mode: str) -> str:
+def _describe_mode(world: World, job: JobPlan, mode: str) -> str:
     """The mode; "" for the default in one process, where nothing is exchanged."""
     if isinstance(world, LocalWorld) and job.is_mode_open:
         return ""
@@ -91,7 +91,7 @@ def _describe_mode(world: World, job: Job, mode: str) -> str:
     return f"{'synchronous' if job.algorithm.synchronous else 'asynchronous'} mode {mode}{reason}"
 
 
-def _describe_exchange(world: World, job: Job, plan: ExchangePlan) -> str:
+def _describe_exchange(world: World, job: JobPlan, plan: ExchangePlan) -> str:
     """What travels between the ranks' GPUs, and how; "" if only one process trains."""
     has_one_trainer = job.topology.workers == job.topology.processes == 1 and not job.has_server
     if has_one_trainer or isinstance(world, VirtualWorld):
@@ -104,7 +104,7 @@ def _describe_exchange(world: World, job: Job, plan: ExchangePlan) -> str:
     return f"{content} {describe_carrier(plan.route)}"
 
 
-def _describe_optimizer(job: Job, context: RankContext) -> str:
+def _describe_optimizer(job: JobPlan, context: RankContext) -> str:
     spec = job.torch_optimizer
     model = context.optimized
     if spec is None:
@@ -115,7 +115,7 @@ def _describe_optimizer(job: Job, context: RankContext) -> str:
     return f"optimizer {name}" if job.optimizer else f"optimizer {name} on each worker"
 
 
-def _describe_rate(job: Job, context: RankContext) -> str:
+def _describe_rate(job: JobPlan, context: RankContext) -> str:
     rate = _find_rate(job, context)
     if math.isnan(rate):
         return ""
@@ -124,7 +124,7 @@ def _describe_rate(job: Job, context: RankContext) -> str:
     return f"learning rate {rate:g}"
 
 
-def _find_rate(job: Job, context: RankContext) -> float:
+def _find_rate(job: JobPlan, context: RankContext) -> float:
     """The first group's rate, before any schedule; NaN if the optimizer has none."""
     model = context.optimized
     if job.kind.initial_rate is not None:
@@ -138,7 +138,7 @@ def _find_rate(job: Job, context: RankContext) -> float:
     return job.optimizer.rate if job.optimizer else job.algorithm.rate
 
 
-def _describe_batches(job: Job) -> str:
+def _describe_batches(job: JobPlan) -> str:
     """How many batches a step takes; "" if one, or if a custom loop decides that."""
     algorithm = job.algorithm
     if job.kind.is_loop or job.data.is_full_batch or algorithm.pattern is Pattern.GOSSIP:

@@ -36,11 +36,11 @@ from nnlo.manager.data_setup import (
     require_full_batch,
     require_samples,
 )
-from nnlo.manager.order.columns import with_column_order
+from nnlo.manager.order.columns import order_columns
 from nnlo.manager.order.file_samples import select_classes_on_all
 from nnlo.manager.setup.generator_setup import plan_generator_validation
 from nnlo.runtime.rng import has_random_draws
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.seeds import SeedPurpose, derive_seed
 
 #: A worker that takes pieces of a validation reads about this many bytes at a time.
@@ -49,7 +49,7 @@ _PIECE_BYTES = 4 << 20
 
 async def plan_validation_data(
     transport: Transport,
-    job: Job,
+    job: JobPlan,
     held_out: SampleIndex | None,
     train_sample: ProbeBatch | None = None,
     epoch_samples: int = 0,
@@ -64,7 +64,7 @@ async def plan_validation_data(
         epoch_samples: The samples in an epoch of the training, if there is one.
     """
     flag = job.config.scored_set.flag
-    job = with_column_order(job, find_names(job.data, train_sample))
+    job = job.trying(order_columns(job, find_names(job.data, train_sample)))
     data = _copy_reader(job)
     if data.makes_batches:
         if not job.val_files and job.val_data is job.data:
@@ -97,14 +97,14 @@ async def plan_validation_data(
         return await _plan_on_rank_zero(transport, job, train_sample, error)
 
 
-def _copy_reader(job: Job) -> Data:
+def _copy_reader(job: JobPlan) -> Data:
     """A copy of the job's reader that goes through all files, in batches of `val_batch` if that is given."""
     data = copy_for_worker(job.val_data, 0, 1, job.val_files)
     data.batch_size = job.config.data.val_batch or data.batch_size
     return data
 
 
-def _plan_dataset_validation(job: Job, data: DatasetData, index: SampleIndex) -> ValidationDataPlan:
+def _plan_dataset_validation(job: JobPlan, data: DatasetData, index: SampleIndex) -> ValidationDataPlan:
     seed = derive_seed(job.split_seed, SeedPurpose.SPLIT)
     order = make_evaluation_order(data, index, seed)
     require_full_batch(data, order.batches, job.config.scored_set.flag)
@@ -129,7 +129,7 @@ def _plan_dataset_validation(job: Job, data: DatasetData, index: SampleIndex) ->
 
 
 async def _plan_on_rank_zero(
-    transport: Transport, job: Job, train_sample: ProbeBatch | None, error: DataError
+    transport: Transport, job: JobPlan, train_sample: ProbeBatch | None, error: DataError
 ) -> ValidationDataPlan:
     """The plan for validation files that only rank 0 can read. If it cannot either, all ranks raise `error`."""
 
@@ -151,7 +151,7 @@ async def _plan_on_rank_zero(
 
 
 async def _plan_validation_files(
-    transport: Transport, job: Job, held_out: SampleIndex | None, train_sample: ProbeBatch | None
+    transport: Transport, job: JobPlan, held_out: SampleIndex | None, train_sample: ProbeBatch | None
 ) -> ValidationDataPlan:
     flag = job.config.scored_set.flag
     data = _copy_reader(job)

@@ -15,7 +15,7 @@ _MARK = "is_for_recipe"
 
 
 def upgrade_steps(fingerprint: Mapping[str, Any], counts_updates: bool) -> dict[str, Any]:
-    """The fingerprint in today's form, for a job that `counts_updates`; see `Job.counts_updates`."""
+    """The fingerprint in today's form, for a job that `counts_updates`; see `JobPlan.counts_updates`."""
     if _MARK not in (fingerprint.get("scale") or {}):
         return dict(fingerprint)
     scale = {name: value for name, value in fingerprint["scale"].items() if name != _MARK}

@@ -24,12 +24,12 @@ from nnlo.resume.schedule_changes import (
 )
 from nnlo.roles.context import RankContext
 from nnlo.storage.checkpoint.serialize import Tree
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
 def upgrade_fit_schedule(
     restored: RestoredCheckpoint,
-    job: Job,
+    job: JobPlan,
     context: RankContext,
     schedule: Tree,
     configs: Sequence[SchedulerConfig],

@@ -32,7 +32,7 @@ from nnlo.optimize.trial import Parameters
 from nnlo.options import build_options, to_python_number
 from nnlo.runtime.trial_scope import note_trial_loss
 from nnlo.topology.blocks import DEFAULT_SIZE
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
 class _UnchosenSize(int):
@@ -138,7 +138,7 @@ def optimize(
     ranks_by_loss = not set(objective.names).isdisjoint(LOSSES)
     described: WeakKeyDictionary[nn.Module, str] = WeakKeyDictionary()
 
-    def describe_once(job: Job) -> str:
+    def describe_once(job: JobPlan) -> str:
         """A module that all trials share is the same loss, even if it counts its calls."""
         function = job.given_loss.function
         description = describe_loss(job)
@@ -154,7 +154,7 @@ def optimize(
         if prunes_by_validation and manager.job.config.training.validation_freq not in (None, 1):
             raise OptionsError("the pruner does not know the manager's validation_freq: drop one, or use nnlo.search")
         if ranks_by_loss and not ("val_loss" in objective.names and manager.job.loss.step.validation):
-            note_trial_loss(describe_once(manager.job))
+            note_trial_loss(describe_once(JobPlan.of(manager.job)))
         return manager
 
     with SearchWarnings():

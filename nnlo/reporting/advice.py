@@ -7,14 +7,14 @@ from collections.abc import Sequence
 from nnlo.data.cut import LEAST_PART
 from nnlo.data.plan import TrainingDataPlan
 from nnlo.logs import announce
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 #: From this share of a run on, and these seconds, the wait for a server is worth a line.
 _LONG_WAIT = 0.25
 _LONG_WAIT_SECONDS = 0.5
 
 
-def describe_global_batch(job: Job, data: TrainingDataPlan) -> str:
+def describe_global_batch(job: JobPlan, data: TrainingDataPlan) -> str:
     """The global batch, for the first line of the log; empty if it is unknown, or needs no attention."""
     workers = job.topology.workers
     batch = (data.generated_size or job.data.batch_size) if job.kind.has_dataset else job.kind.batch_size
@@ -40,14 +40,14 @@ def describe_global_batch(job: Job, data: TrainingDataPlan) -> str:
         return f"global batch {batch}, in {workers} parts"
     global_batch = job.step_batches * batch
     split_batch = job.algorithm.sync_every * batch
-    if not job.has_user_rate or global_batch <= split_batch:
+    if not job.method.has_user_rate or global_batch <= split_batch:
         return ""
     if job.has_teams or job.downpour_reason:
         return f"global batch {global_batch}"
     return f"global batch {global_batch} (to keep it at {split_batch} on any number of ranks, {job.splitting_advice})"
 
 
-def describe_repeated_reading(job: Job, data: TrainingDataPlan) -> str:
+def describe_repeated_reading(job: JobPlan, data: TrainingDataPlan) -> str:
     """Say that Downpour would divide the reading, if by default each worker reads all data; else empty."""
     if not (job.is_mode_open and data.is_replicated and job.batch_parts > 1):
         return ""
@@ -57,13 +57,13 @@ def describe_repeated_reading(job: Job, data: TrainingDataPlan) -> str:
     return f"each worker reads all training data for its part of each batch: --mode downpour {gain}"
 
 
-def advises_splitting_at_start(job: Job) -> bool:
+def advises_splitting_at_start(job: JobPlan) -> bool:
     """Whether the first lines of the log advise split batches, which later lines then do not repeat."""
-    has_larger_batch = job.has_user_rate and job.step_batches > job.algorithm.sync_every
+    has_larger_batch = job.method.has_user_rate and job.step_batches > job.algorithm.sync_every
     return has_larger_batch and not (job.has_teams or job.downpour_reason)
 
 
-def announce_server_wait(job: Job, waits: Sequence[float], seconds: float, is_validation_long: bool) -> None:
+def announce_server_wait(job: JobPlan, waits: Sequence[float], seconds: float, is_validation_long: bool) -> None:
     """Say so if workers have waited long for the server in a run of so many `seconds`.
 
     The shortest of their `waits` counts, since the others include waiting for slower workers. The line gives no

@@ -10,14 +10,14 @@ from nnlo.data.datasets.wrappers import DatasetData, IterableData
 from nnlo.data.h5 import H5Data
 from nnlo.data.plan import TrainingDataPlan
 from nnlo.errors import DataError
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 #: Filters that cost little beside a compression.
 _LIGHT_FILTERS = ("shuffle", "fletcher32")
 _STORE_PLAIN = "store the files without compression"
 
 
-def advise_on_reading(job: Job, plan: TrainingDataPlan) -> str:
+def advise_on_reading(job: JobPlan, plan: TrainingDataPlan) -> str:
     """What would deliver the training data faster; empty if nnlo knows of nothing."""
     data = plan.source.data if plan.source else job.data
     advice = ""

@@ -38,7 +38,8 @@ from nnlo.runtime.rng import RngState
 from nnlo.training.config.core import DataArguments, ModelArguments, option_names
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.scored_set import TEST_SET
-from nnlo.training.job import Job
+from nnlo.training.plan.findings import Files
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.signals import SignalCatcher
 
 T = TypeVar("T")
@@ -87,10 +88,10 @@ class HeldOutFiles:
         resolved = replace(resolved.with_options(self.option_set, options), val_list=files, val_set=val_reader)
         return build_manager(self.option_set, options, comm, resolved, verbose=False, split_batches=False)
 
-    def _build_job(self, resolved: ResolvedConfig | None = None) -> Job:
+    def _build_job(self, resolved: ResolvedConfig | None = None) -> JobPlan:
         manager = self._build_manager(None, resolved)
         manager.close()
-        return replace(manager.job, val_files=resolve_files(manager.val_list, TEST_SET.flag))
+        return JobPlan.of(manager.job).add(files=Files(val_files=resolve_files(manager.val_list, TEST_SET.flag)))
 
     def check(self) -> None:
         """Refuse rows that are trained on, and inspect the files unless nothing precedes the test.
@@ -114,7 +115,7 @@ class HeldOutFiles:
                 val_files = train_files if val_names else []
             else:
                 val_files = _list_files(resolved.val_list)
-                _inspect_files(job, replace(as_validation, val_files=[*val_files, *train_files][:1]))
+                _inspect_files(job, as_validation.trying(Files(val_files=[*val_files, *train_files][:1])))
         if not isinstance(job.val_data, H5Data):
             for name in find_test_names(self.options):
                 LOG.warning("%s has no effect, since no HDF5 file is read to test: drop it", flag_of(f"test_{name}"))
@@ -143,7 +144,7 @@ class HeldOutFiles:
         test_files = replace(self, workers=training.job.topology.workers)
         kept_batch = (training.history or {}).get("kept_val_batch")
         build = partial(test_files.build_scoring, model, training.signals, kept_batch=kept_batch)
-        return score_in_job(comm, build, training.job.shares_validation, obstacle)
+        return score_in_job(comm, build, JobPlan.of(training.job).shares_validation, obstacle)
 
     def is_shared(self) -> bool:
         """Whether a training with these options shares its validation."""
@@ -163,10 +164,10 @@ class HeldOutFiles:
         manager.close()  # it stays unused if another rank cannot build its own
         manager.signals = SignalCatcher(signals)
         if self.options.get("split_batches", self.resolved.algo().is_mode_open):
-            rank_batch = manager.job.find_rank_batch(self.workers)
+            rank_batch = JobPlan.of(manager.job).find_rank_batch(self.workers)
             manager.job = replace(manager.job, tested_rank_batch=rank_batch, kept_val_batch=kept_batch)
         if not isinstance(weights, Path):
-            manager.model = build_model(manager.job) if weights is None else weights
+            manager.model = build_model(JobPlan.of(manager.job)) if weights is None else weights
         return manager
 
     def _select_options(self, *names: str) -> dict[str, Any]:
@@ -228,7 +229,7 @@ def _list_files(files: FileList) -> list[str]:
     return []
 
 
-def _inspect_files(job: Job, known: Job) -> None:
+def _inspect_files(job: JobPlan, known: JobPlan) -> None:
     """Inspect the files of the test, and compare them with the one that `known` scores. Raises NnloError."""
 
     async def inspect(transport: Transport) -> None:
@@ -240,12 +241,12 @@ def _inspect_files(job: Job, known: Job) -> None:
     reader = job.val_data
     if isinstance(reader, H5Data) and isinstance(known.val_data, H5Data):  # which datasets correspond to each other
         reader = known.val_data.with_own_names(reader.list_hdf5_options(), TEST_SET.prefix)
-    compared = replace(job, data=known.val_data, val_data=reader)
-    with compared.release_on_exit(), HeldStates(find_generators({"data": reader}).values()):
+    compared = JobPlan.of(replace(job.request, data=known.val_data, val_data=reader)).add(files=job.files)
+    with compared.request.release_on_exit(), HeldStates(find_generators({"data": reader}).values()):
         LocalWorld(2).run(inspect)
 
 
-def _describe_overlap(job: Job, kind: str, reader: Data, files: list[str]) -> str:
+def _describe_overlap(job: JobPlan, kind: str, reader: Data, files: list[str]) -> str:
     """What the test has in common with the set of this `kind`, which `reader` reads from `files`; else ""."""
     paths = set(map(os.path.realpath, files))
     common = next((file for file in job.val_files if os.path.realpath(file) in paths), None)

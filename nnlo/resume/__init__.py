@@ -4,7 +4,7 @@ The job may differ from the saved run, so rules say what must agree, what may ch
 package has the rules that the roles need too. `manager/resume/` has those that need the set-up, and `loop/resume/`
 those of a custom loop. `storage/` reads the files, and `migrations/` gives what an earlier release stored today's form.
 
-`fit` takes these steps, of which `Session.train` (`manager/session.py`) calls the first five:
+`fit` takes these steps, of which `set_up` (`manager/setup/steps.py`) calls the first five:
 
 1. `--restore` names a folder. Before the model is built, `follow_earlier_run` (`manager/resume/take_over.py`) reads the
    newest manifest there. Every rank takes over the saved run's scale and, unless the job has one, its seed. Once the

@@ -18,7 +18,7 @@ from nnlo.storage.checkpoint.serialize import Tree, read_outline
 from nnlo.storage.checkpoint.store import MASTER_FILE, RECORD_FILE, SavedCheckpoint, worker_file
 from nnlo.storage.provenance import Provenance
 from nnlo.tensors.structure import map_tensors
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
 class RestoredCheckpoint:
@@ -88,7 +88,7 @@ class RestoredCheckpoint:
         epoch = self.checkpoint.manifest["epoch"]  # 0 throughout a loop that only counts steps
         return f"{self.checkpoint.folder}: " + (f"epoch {epoch:.4g}, step {step}" if epoch else f"step {step}")
 
-    def finished_reason(self, job: Job) -> str | None:
+    def finished_reason(self, job: JobPlan) -> str | None:
         """Why nothing is left to train with the job's epochs or rounds and its stopping rules; None if something is."""
         epochs = job.epochs
         if job.kind.has_all_steps(self.master.loop_step):

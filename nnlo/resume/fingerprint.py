@@ -29,7 +29,7 @@ from nnlo.storage.provenance import (
     has_other_samples,
 )
 from nnlo.tensors.flat import Layout
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 #: In the fingerprint of a job, a part that fits that of any checkpoint.
 ANY = "any"
@@ -37,7 +37,7 @@ ANY = "any"
 ORDER_SETTINGS = "order_settings"
 #: The key that names the order of a `PyDataset`, as "order" does for other data.
 SEEDED_BATCHES = "seeded_batches"
-#: The key of `Job.scheduler_intervals`. Runs without it have stepped by epoch, unless the user has said otherwise.
+#: The key of `JobPlan.scheduler_intervals`. Runs without it have stepped by epoch, unless the user has said otherwise.
 SCHEDULER_INTERVALS = "scheduler_intervals"
 #: A fingerprint has these options for every mode, also for a custom mode that declares nothing.
 OPTIONS_OF_ALL_MODES = (*Easgd.must_agree, *Gem.must_agree)
@@ -69,12 +69,12 @@ _FINGERPRINT_LABELS = {
 
 
 def fingerprint(
-    job: Job, layout: Layout, data: TrainingDataPlan, provenance: Provenance, as_earlier: bool = False
+    job: JobPlan, layout: Layout, data: TrainingDataPlan, provenance: Provenance, as_earlier: bool = False
 ) -> dict[str, Any]:
     """What a checkpoint or a record stores to recognise the job that wrote it; `as_earlier`, to compare them."""
     algorithm = job.algorithm
     classes = job.config.data_loading.classes or "all"
-    has_own_order = job.config.facts[OWN_ORDER] or job.has_unseeded_order
+    has_own_order = job.config.facts[OWN_ORDER] or job.earlier.has_unseeded_order
     may_gather_loss = not job.kind.own_loss and (job.divides_batches or job.data.is_full_batch)
     return {
         **_codec_fingerprint(algorithm.codec, "compress"),
@@ -100,18 +100,20 @@ def fingerprint(
         # A stream that makes its own batches has no setting to agree with, and its first batch may vary.
         "batch": 1 if job.data.awaits_batch_size and not job.data.is_full_batch else job.data.requested_batch,
         **({"in_order": True} if job.config.keeps_order and not has_own_order else {}),
-        **({SEEDED_BATCHES: True} if isinstance(job.data, PyDatasetData) and not job.has_unseeded_order else {}),
+        **(
+            {SEEDED_BATCHES: True} if isinstance(job.data, PyDatasetData) and not job.earlier.has_unseeded_order else {}
+        ),
         # A full-batch step is a whole epoch, whose micro-batches may get another size.
         "grain": ANY if job.data.is_full_batch else data.batches_per_assignment,
         **job.seeds.recorded(),
         "files": data.files_digest,  # a difference gives only a warning
-        **({"left_out": Path(job.left_out_files[0]).name} if job.left_out_files else {}),
+        **({"left_out": Path(job.files.left_out_files[0]).name} if job.files.left_out_files else {}),
         "order": data.order,  # which a job takes over from its checkpoint
-        **({"generator": job.generator_state} if job.generator_state else {}),
+        **({"generator": job.earlier.generator_state} if job.earlier.generator_state else {}),
         **({"scale": job.scale.recorded()} if job.scale else {}),
         **({EPOCH_SHARES: True} if data.locator.share else {}),
         **({ORDER_SETTINGS: data.order_settings} if data.order_settings else {}),
-        SCHEDULER_INTERVALS: list(map(list, job.scheduler_intervals)),
+        SCHEDULER_INTERVALS: list(map(list, job.schedulers.scheduler_intervals)),
         **job.kind.describe_for_resume(job.topology.workers),
         "provenance": provenance,
     }

@@ -27,11 +27,11 @@ from nnlo.resume.schedule_changes import (
 )
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.storage.provenance import spell_value
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.recorder import repeats_training_scores
 
 
-def read_optimizer_use(job: Job, model: OptimizedModel) -> OptimizerUse:
+def read_optimizer_use(job: JobPlan, model: OptimizedModel) -> OptimizerUse:
     """What the script's optimizer and scheduler objects have been through; nothing if nnlo creates the optimizer."""
     spec = job.torch_optimizer
     if spec is None or spec.kind is not None:
@@ -46,7 +46,7 @@ def read_optimizer_use(job: Job, model: OptimizedModel) -> OptimizerUse:
     return use
 
 
-def has_trained_rates(job: Job, restored: RestoredCheckpoint, use: OptimizerUse, may_change_rates: bool) -> bool:
+def has_trained_rates(job: JobPlan, restored: RestoredCheckpoint, use: OptimizerUse, may_change_rates: bool) -> bool:
     """Whether a training has left the rates in the script's optimizer, so that they are not the initial ones.
 
     `may_change_rates` if the job has a scheduler, or a callback that may change the training.
@@ -97,7 +97,12 @@ def check_scaled_rate(restored: RestoredCheckpoint, schedule: Tree) -> None:
 
 
 def find_changes(
-    job: Job, control: Tree, schedule: Tree, schedulers: Sequence[SchedulerConfig], has_callbacks: bool, is_used: bool
+    job: JobPlan,
+    control: Tree,
+    schedule: Tree,
+    schedulers: Sequence[SchedulerConfig],
+    has_callbacks: bool,
+    is_used: bool,
 ) -> list[Change]:
     """What makes the saved rates void. Raises OptionsError for a new rate that the run cannot go on with.
 
@@ -153,7 +158,7 @@ def find_setting_changes(restored: RestoredCheckpoint, schedule: Tree) -> list[C
     return find_other_settings(restored.master.controller["schedule"].get("settings", {}), schedule["settings"])
 
 
-def find_formula_changes(job: Job, restored: RestoredCheckpoint, schedule: Tree) -> list[Change]:
+def find_formula_changes(job: JobPlan, restored: RestoredCheckpoint, schedule: Tree) -> list[Change]:
     """How the schedules that have no state differ from the saved ones: --schedule, and one within the optimizer."""
     changes = []
     new = job.config.describe_schedule()
@@ -175,7 +180,7 @@ def _name_schedule(recorded: dict[str, Any]) -> str:
 
 
 def replay_schedulers(
-    job: Job, restored: RestoredCheckpoint, schedulers: Sequence[SchedulerConfig], epoch_batches: int
+    job: JobPlan, restored: RestoredCheckpoint, schedulers: Sequence[SchedulerConfig], epoch_batches: int
 ) -> None:
     """Step new schedulers as the saved run would have; a plateau scheduler gets the values of the saved history."""
     entries = restored.history["epochs"]
@@ -200,7 +205,7 @@ def replay_schedulers(
                 config.end_interval()
 
 
-def _has_extra_validation(job: Job, restored: RestoredCheckpoint, entry: Tree) -> bool:
+def _has_extra_validation(job: JobPlan, restored: RestoredCheckpoint, entry: Tree) -> bool:
     """Whether an epoch of the history was validated only because a job ended with it."""
     if not entry or entry["epoch"] % (job.config.training.validation_freq or 1) == 0:
         return False
@@ -208,7 +213,7 @@ def _has_extra_validation(job: Job, restored: RestoredCheckpoint, entry: Tree) -
     return entry["samples"] in job_ends
 
 
-def _count_steps(job: Job, restored: RestoredCheckpoint, batches: int) -> int:
+def _count_steps(job: JobPlan, restored: RestoredCheckpoint, batches: int) -> int:
     """The steps of a scheduler until the checkpoint, as a run with this job's workers would have counted them."""
     history = restored.history
     ranks = {part["ranks"] for part in (history, *history.get("restored", ()))}

@@ -36,7 +36,7 @@ from nnlo.roles.growing import GrowingDecoder, GrowingEncoder
 from nnlo.roles.model_metrics import count_updates, is_metric, list_state_names, was_changed
 from nnlo.torch_compat import tensor_version
 from nnlo.training.callbacks import Callback
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 _DATA_ROOTS = ("dataset", "sampler", "collate_fn")
 #: The root of what only a validation reads. Hooks may change that freely, and rank 0 then validates alone.
@@ -91,12 +91,12 @@ def _list_data_objects(data: Any) -> dict[str, Any]:
     return {"dataset": getattr(dataset, "arrays", dataset), "sampler": sampler, "collate_fn": collate_fn}
 
 
-def _list_validation_objects(job: Job) -> dict[str, Any]:
+def _list_validation_objects(job: JobPlan) -> dict[str, Any]:
     metrics = [metric.function for metric in job.metrics]
     return {"step": job.given_loss.step.validation, "metrics": metrics, **_list_data_objects(job.val_data)}
 
 
-def _find_shared(job: Job, context: RankContext) -> set[str]:
+def _find_shared(job: JobPlan, context: RankContext) -> set[str]:
     """The roots whose objects rank 0 shares with the workers in its process, so that no change has to be sent."""
     group = context.exchange_group
     if not isinstance(group, VirtualTransport):
@@ -111,7 +111,7 @@ def _find_shared(job: Job, context: RankContext) -> set[str]:
 class AttributeFollower:
     """Repeats in a worker's model, loss and step the changes that callbacks have made on rank 0."""
 
-    def __init__(self, job: Job, context: RankContext, is_on_rank_zero: bool = False) -> None:
+    def __init__(self, job: JobPlan, context: RankContext, is_on_rank_zero: bool = False) -> None:
         self._roots = {"model": context.module, **_list_loss_objects(job.loss)}
         self._own = self._roots.keys() - _find_shared(job, context)
         self._adopted: Mapping[str, str] = {}
@@ -159,7 +159,7 @@ class AttributeWatcher:
         has_unsent_changes: Whether a hook has changed something on rank 0 alone that a validation may read.
     """
 
-    def __init__(self, job: Job, context: RankContext) -> None:
+    def __init__(self, job: JobPlan, context: RankContext) -> None:
         self._roots = {"model": context.module, **_list_loss_objects(job.given_loss), **_list_data_objects(job.data)}
         if job.shares_validation and context.val_data and job.topology.workers > 1:
             self._roots[_VALIDATION_ROOT] = _list_validation_objects(job)  # last, so that other roots keep their paths

@@ -25,8 +25,8 @@ from nnlo.optim import FlatOptimizer
 from nnlo.roles.growing import count_kept
 from nnlo.storage.blob_channel import BlobChannel
 from nnlo.tensors.flat import HEADER_BYTES, Layout
-from nnlo.training.job import Job
 from nnlo.training.kind import Groups
+from nnlo.training.plan.job_plan import JobPlan
 
 #: Room in a broadcast for each parameter, which may have a group of its own, and once more for all else.
 _BYTES_PER_PARAMETER = 512
@@ -55,13 +55,13 @@ class Control:
     is_stepwise: bool = False
     attributes: Mapping[str, str] = field(default_factory=dict)
 
-    def factor_at(self, job: Job, lr_samples: int, epoch_samples: int) -> float:
+    def factor_at(self, job: JobPlan, lr_samples: int, epoch_samples: int) -> float:
         """The schedule's factor after `lr_samples` samples. `Algorithm.scale` gets it times `lr_ratio`."""
         if self.schedule_factor is None:
             return job.schedule_factor(lr_samples, epoch_samples)
         return self.schedule_factor
 
-    def with_loop_settings(self, job: Job, groups: Groups) -> Control:
+    def with_loop_settings(self, job: JobPlan, groups: Groups) -> Control:
         """A copy of this control with the optimizer's settings from a custom loop."""
         initial = job.kind.largest_rate
         ratio = float(max(group["lr"] for group in groups)) / initial if initial > 0 else 1.0

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 
 from nnlo.algos import Pattern
 from nnlo.comm.base import Transport
 from nnlo.migrations.counted_steps import CountingMaster, ShardedCountingMaster
 from nnlo.roles.compute.team_engine import TeamMember
-from nnlo.roles.context import RankContext
+from nnlo.roles.context import RankContext, Waiting
 from nnlo.roles.coordinator.base import Coordinator, Observers
 from nnlo.roles.peers.collective import CollectiveWorker
 from nnlo.roles.peers.coordinator import PeerCoordinator
@@ -32,10 +31,10 @@ from nnlo.roles.validation.assistant import ValidationAssistant
 from nnlo.roles.validation.sharing import list_assistants
 from nnlo.roles.validation.worker_state import open_giver
 from nnlo.topology import Role
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
-def make_coordinator(job: Job, context: RankContext, observers: Observers) -> Coordinator:
+def make_coordinator(job: JobPlan, context: RankContext, observers: Observers) -> Coordinator:
     """Build the role of rank 0; the arguments are those of `Coordinator`."""
     assert context.exchange_group is not None
     plan = context.plan
@@ -53,7 +52,7 @@ def make_coordinator(job: Job, context: RankContext, observers: Observers) -> Co
     return role(context.exchange_group, job, context, observers)
 
 
-async def run_role(transport: Transport, job: Job, context: RankContext) -> float | None:
+async def run_role(transport: Transport, job: JobPlan, context: RankContext) -> float | None:
     """Run the role of a rank other than 0 until training ends. `transport` is the group of all ranks.
 
     Returns:
@@ -63,10 +62,10 @@ async def run_role(transport: Transport, job: Job, context: RankContext) -> floa
     assistant = None
     if group is not None and group.id in list_assistants(group, job, context):
         assistant = ValidationAssistant(group, job, context)
-        context = replace(context, idle_wait=assistant.wait)
+        context = context.add(assistant=Waiting(assistant.wait))
     giver = None if group is None else open_giver(group, job, context.module)
     if giver:
-        context = replace(context, offer_state=giver.offer_if_needed)
+        context = context.add(offer_state=giver.offer_if_needed)
     waited = await _run_training(transport, job, context)
     if giver:
         await giver.serve_until_dismissed(context.idle_wait)
@@ -75,7 +74,7 @@ async def run_role(transport: Transport, job: Job, context: RankContext) -> floa
     return waited
 
 
-async def _run_training(transport: Transport, job: Job, context: RankContext) -> float | None:
+async def _run_training(transport: Transport, job: JobPlan, context: RankContext) -> float | None:
     group = context.exchange_group
     plan = context.plan
     if group is None:
@@ -93,7 +92,7 @@ async def _run_training(transport: Transport, job: Job, context: RankContext) ->
     return None
 
 
-def _peer_worker_class(job: Job, plan: ExchangePlan) -> type[PeerWorker]:
+def _peer_worker_class(job: JobPlan, plan: ExchangePlan) -> type[PeerWorker]:
     if job.config.data.cycle_data:
         return CyclingManualWorker if plan.averages_in_step else CyclingCollectiveWorker
     if job.whole_reason and plan.step is StepKind.MANUAL:

@@ -15,7 +15,7 @@ from torch import nn
 
 from nnlo.adapter import adapter_of
 from nnlo.roles.model_metrics import is_metric
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 #: The function by which a metric of torchmetrics asks whether there are other ranks.
 _IS_DISTRIBUTED = "distributed_available_fn"
@@ -41,7 +41,7 @@ class _NotDistributed:
         return getitem, ([self.original], 0)
 
 
-def list_given_objects(job: Job, callbacks: Iterable[object] = ()) -> list[object]:
+def list_given_objects(job: JobPlan, callbacks: Iterable[object] = ()) -> list[object]:
     """What may hold torchmetrics besides the model: the loss, the steps, the metrics and the callbacks' attributes."""
     given: list[object] = [metric.function for metric in job.metrics]
     for loss in (job.loss, job.given_loss):

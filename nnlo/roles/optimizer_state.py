@@ -23,12 +23,12 @@ from nnlo.optim.plain_state import to_plain_state_dict
 from nnlo.roles.context import RankContext
 from nnlo.storage.blob_channel import BlobChannel, Timeout
 from nnlo.storage.checkpoint.serialize import SerializedTree, Tree
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 _FAILED = "callbacks cannot get the optimizer's state: %s"
 
 
-def has_replicated_optimizer(job: Job, context: RankContext) -> bool:
+def has_replicated_optimizer(job: JobPlan, context: RankContext) -> bool:
     """Whether all workers have the same optimizer state between two rounds, so that the first can stand for all."""
     return "optimizer" in job.algorithm.alike and not (job.kind.is_loop or context.plan.averages_in_step)
 
@@ -43,7 +43,7 @@ class OptimizerStateSender:
         state: The algorithm's state, with the optimizer.
     """
 
-    def __init__(self, transport: Transport, job: Job, context: RankContext, state: State) -> None:
+    def __init__(self, transport: Transport, job: JobPlan, context: RankContext, state: State) -> None:
         self._transport = transport
         self._spec = job.torch_optimizer
         self._model = context.optimized

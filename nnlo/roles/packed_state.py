@@ -9,14 +9,14 @@ from collections.abc import Awaitable
 
 from nnlo.errors import PeerLost, describe_error
 from nnlo.storage.checkpoint.serialize import SerializedTree, Tree
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 #: A state begins with the length of its header, which is never zero.
 _NO_STATE = bytes(8)
 _MOST_REASON_CHARACTERS = 1000
 
 
-async def pack_state(job: Job, state: Awaitable[Tree]) -> bytes | SerializedTree:
+async def pack_state(job: JobPlan, state: Awaitable[Tree]) -> bytes | SerializedTree:
     """Await a worker's `state`, and return the message. Its errors are raised only if the user wants checkpoints."""
     try:
         return SerializedTree(await state)

@@ -129,12 +129,13 @@ class ExchangePlan:
     shares_weights: bool = False
 
     @classmethod
-    def of(cls, algorithm: Algorithm, workers: int) -> ExchangePlan:
+    def of(cls, algorithm: Algorithm, workers: int, step: StepKind = StepKind.GRADIENT) -> ExchangePlan:
         """Derive the plan of an algorithm. It uses shared memory only if the algorithm cannot do without.
 
         Args:
             algorithm: The algorithm, whose attributes declare its protocol.
             workers: The number of workers.
+            step: How batches lead to new weights.
 
         Raises:
             OptionsError: If the attributes contradict each other.
@@ -143,6 +144,7 @@ class ExchangePlan:
             raise OptionsError(f"algorithm {type(algorithm).__name__} {conflict}")
         plan = cls(
             pattern=algorithm.pattern,
+            step=step,
             participation=Participation.LOCKSTEP,
             sync_every=algorithm.sync_every,
             gradient_is_update=algorithm.gradient_is_update,

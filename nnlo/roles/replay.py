@@ -14,7 +14,7 @@ from nnlo.logs import LOG
 from nnlo.resume.fingerprint import ORDER_SETTINGS, SCHEDULER_INTERVALS, check_provenance
 from nnlo.tensors.flat import Arena
 from nnlo.text.redaction import equal_but_for_secrets
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.replay import CHECKPOINT_CODE, LOST_WORKER_CODE, RecordedRun, RecordedRunWriter, read_recorded_run
 
 
@@ -124,7 +124,7 @@ class ReplayOrder(MessageOrder):
         )
 
 
-def open_message_order(job: Job, settings: Mapping[str, Any]) -> MessageOrder:
+def open_message_order(job: JobPlan, settings: Mapping[str, Any]) -> MessageOrder:
     """Open the record of a job with --record or --replay.
 
     Args:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from nnlo.data.datasets.samplers import SampledEpochs
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 #: A user's generator is taken to be endless when it has yielded this many times the expected samples.
 _RUNAWAY_FACTOR = 2
@@ -123,7 +123,7 @@ class SyncPointSchedule:
 class SnapshotSchedule(SyncPointSchedule):
     """A schedule with further sync points for snapshots, which divide each epoch into `snapshots_per_epoch` parts."""
 
-    def __init__(self, epoch_samples: int, job: Job) -> None:
+    def __init__(self, epoch_samples: int, job: JobPlan) -> None:
         super().__init__(
             epoch_samples, job.epochs, job.validate_every, job.rounds is not None, job.sampler, job.cycles_data
         )
@@ -163,7 +163,7 @@ class SnapshotSchedule(SyncPointSchedule):
         self._samples_at_last = state.get("samples", self.epochs_closed * self._epoch_samples)
 
 
-def schedule_sync_points(job: Job, epoch_samples: int) -> SyncPointSchedule:
+def schedule_sync_points(job: JobPlan, epoch_samples: int) -> SyncPointSchedule:
     """The sync points of a job."""
     if job.snapshots_per_epoch:
         return SnapshotSchedule(epoch_samples, job)

@@ -16,7 +16,7 @@ from nnlo.comm.unasked_group import TEAMS_ADVICE
 from nnlo.errors import OptionsError, PeerLost
 from nnlo.tensors.placement import HOST
 from nnlo.topology import Node, Role
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 LEADER = 0
 
@@ -42,7 +42,7 @@ class Team(NamedTuple):
             self.torch_group.close()
 
 
-async def form_team(transport: Transport, job: Job, node: Node, device: torch.device) -> Team | None:
+async def form_team(transport: Transport, job: JobPlan, node: Node, device: torch.device) -> Team | None:
     """This rank's team; None if it has none. Every rank of the job calls this, and all raise the same OptionsError."""
     if job.topology.processes == 1:
         return None
@@ -54,7 +54,7 @@ async def form_team(transport: Transport, job: Job, node: Node, device: torch.de
 
 
 async def _form_torch_group(
-    transport: Transport, group: Transport | None, job: Job, device: torch.device
+    transport: Transport, group: Transport | None, job: JobPlan, device: torch.device
 ) -> TorchGroup | None:
     """Create a team's group in torch.distributed. Raises OptionsError on all ranks if that is not possible.
 
@@ -80,7 +80,7 @@ async def _form_torch_group(
     return None
 
 
-async def form_exchange_group(transport: Transport, job: Job, node: Node) -> Transport | None:
+async def form_exchange_group(transport: Transport, job: JobPlan, node: Node) -> Transport | None:
     """The group of ranks that exchange updates; None on members of teams. Every rank of the job calls this."""
     if job.topology.processes == 1:
         return transport

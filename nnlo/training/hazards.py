@@ -9,7 +9,7 @@ from nnlo.algos.downpour import ASYNCHRONOUS_OPTIONS, DownpourOptions
 from nnlo.algos.local import LocalOptions
 from nnlo.logs import LOG
 from nnlo.options import flag_of
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 #: The lag is the staleness times m / (1 - m), the mean age of the gradients in a momentum m. SGD suffers from the lag
 #: of 2 workers with m = 0.9 on. Adam and its like bear that of 7, or of 3 if the rate times the staleness is high.
@@ -23,7 +23,7 @@ _DIVISOR_GAIN = 8
 _HIGH_OUTER_MOMENTUM = 0.8
 
 
-def estimate_staleness(job: Job) -> float:
+def estimate_staleness(job: JobPlan) -> float:
     """The steps by which a gradient of equal workers is late; 0 unless the mode is asynchronous Downpour."""
     options = getattr(job.algorithm, "options", None)
     if not isinstance(options, DownpourOptions) or options.synchronous:
@@ -34,13 +34,13 @@ def estimate_staleness(job: Job) -> float:
     return updates / (options.aggregate or 1)
 
 
-def _advise_fresh_gradients(job: Job) -> str:
+def _advise_fresh_gradients(job: JobPlan) -> str:
     """What to leave out, so that the workers share each batch."""
     flags = [flag for flag in map(flag_of, ASYNCHRONOUS_OPTIONS) if job.config.facts.get(flag)]
     return f"leave out {' and '.join(['--mode downpour', *flags])}, so that the workers take the steps of one process"
 
 
-def warn_of_stale_momentum(job: Job, group: Mapping[str, Any], is_resumed: bool) -> None:
+def warn_of_stale_momentum(job: JobPlan, group: Mapping[str, Any], is_resumed: bool) -> None:
     """Warn if the job's gradients are too stale for an optimizer whose first parameter group is `group`."""
     staleness = estimate_staleness(job)
     if momentum := group.get("momentum"):
@@ -63,7 +63,7 @@ def warn_of_stale_momentum(job: Job, group: Mapping[str, Any], is_resumed: bool)
     )  # fmt: skip
 
 
-def warn_of_coarse_codec(job: Job) -> None:
+def warn_of_coarse_codec(job: JobPlan) -> None:
     """Warn if an outer momentum, such as DiLoCo's, adds up the errors of sparse updates, or of updates with one bit."""
     options = getattr(job.algorithm, "options", None)
     if not isinstance(options, LocalOptions) or options.outer_momentum < _HIGH_OUTER_MOMENTUM:

@@ -51,7 +51,7 @@ class TrainingKind:
     where_to_evaluate = "in on_test_end, and set how often that is called by validate_every"
 
     # A custom loop has a method of each of these names. It takes the place of the code that is named for `fit`.
-    prepare_rank: Callable[..., Any] | None = None  # in manager/preflight.py
+    plan_data: Callable[..., Any] | None = None  # `plan_training_data` in manager/data_setup.py
     describe_length: Callable[[], str] | None = None  # `describe_epoch_steps` in manager/schedule_check.py
     count_epoch: Callable[[], tuple[int, int | None]] | None = None  # `_count_epoch` there
     make_peer_coordinator: Callable[..., Any] | None = None  # `PeerCoordinator` or `GossipCoordinator`
@@ -59,7 +59,7 @@ class TrainingKind:
     make_engine: Callable[..., Any] | None = None  # a `GradientEngine`
 
     async def connect(self, transport: Transport, job: Any, context: Any) -> Any:
-        """The last step of the set-up; returns the `RankContext` for the roles of the `Job`."""
+        """The last step of the set-up; returns the `RankContext` for the roles."""
         return context
 
     def can_resume(self) -> bool:

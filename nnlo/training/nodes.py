@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from nnlo.data.loader import BatchLoader
 from nnlo.tensors.placement import on_host
 from nnlo.training.callbacks import Callback
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
 @dataclass(frozen=True)
@@ -24,7 +24,7 @@ class NodeView:
         make_val_loader: Makes a loader of the validation data; None without any.
     """
 
-    job: Job
+    job: JobPlan
     models: Callable[[], Iterator[tuple[int, nn.Module]]]
     make_val_loader: Callable[[], BatchLoader] | None
 

@@ -42,7 +42,7 @@ class Scale:
         rate: The factor of all learning rates.
         warmup: The epochs in which that factor rises from 1.
         options: Options of the mode, by name.
-        is_for_recipe: True only in a replay that `Job.counts_batches`; stored only if true.
+        is_for_recipe: True only in a replay that `JobPlan.counts_batches`; stored only if true.
     """
 
     workers: int

@@ -144,12 +144,14 @@ def test_validation_waits_for_the_device_only_at_its_end(device, count):
 
 
 def keep_on_cpu(monkeypatch, rank):
-    prepare = session.prepare_rank
-    monkeypatch.setattr(
-        session,
-        "prepare_rank",
-        lambda group, job, device, loan: prepare(group, job, "cpu" if group.rank == rank else device, loan),
-    )
+    take_devices = session.take_devices
+
+    async def take(*arguments, **keywords):
+        assignment = await take_devices(*arguments, **keywords)
+        assignment.devices[rank] = "cpu"
+        return assignment
+
+    monkeypatch.setattr(session, "take_devices", take)
 
 
 def test_workers_on_devices_share_the_validation_of_a_cpu(monkeypatch):

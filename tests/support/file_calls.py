@@ -28,10 +28,10 @@ def count_setup_calls():
         is_counting = False
         return set_threads(*args)
 
-    set_threads = Session._set_threads
+    set_threads = Session.set_threads
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(os, "stat", counted(os.stat, "stats"))
         patch.setattr(os, "lstat", counted(os.lstat, "stats"))
         patch.setattr(h5py.h5f, "open", counted(h5py.h5f.open, "opens"))
-        patch.setattr(Session, "_set_threads", stop)
+        patch.setattr(Session, "set_threads", stop)
         yield calls

@@ -29,8 +29,8 @@ from nnlo.runtime.worker_info import ModelContext, WorkerInfo
 from nnlo.tensors.flat import Arena, count_elements
 from nnlo.tensors.gradients import GradientVector
 from nnlo.tensors.named import find_parameter
-from nnlo.training.job import Job
 from nnlo.training.kind import Groups
+from nnlo.training.plan.job_plan import JobPlan
 
 
 class Activity(Enum):
@@ -60,7 +60,7 @@ class LoopEngine(GradientEngine):
         state: LoopState,
         optimizers: OptimizerLink,
         transport: Transport,
-        job: Job,
+        job: JobPlan,
         context: RankContext,
         *arguments: Any,
     ) -> None:
@@ -89,7 +89,7 @@ class LoopEngine(GradientEngine):
     def trace(self) -> Trace:
         return self._transport.trace
 
-    def _prepare_step(self, job: Job, context: RankContext) -> Any:
+    def _prepare_step(self, job: JobPlan, context: RankContext) -> Any:
         return _NoStep()
 
     def pass_settings_to(self, follow: Callable[[Groups], None]) -> None:

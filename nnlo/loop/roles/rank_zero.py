@@ -30,7 +30,7 @@ from nnlo.roles.validation.scheduler import ValidationScheduler
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.storage.checkpoint.store import SHARDED_FORMAT
 from nnlo.tensors.named import as_real, find_parameter
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.recorder import EpochRecorder
 
 #: More sync points than any run has; a header has 32 bits for their number.
@@ -274,7 +274,7 @@ class LoopValidation(ValidationScheduler):
     sync_points: IdleSyncPoints
 
     def __init__(
-        self, links: ScriptLinks, transport: Transport, job: Job, context: RankContext, *arguments: Any
+        self, links: ScriptLinks, transport: Transport, job: JobPlan, context: RankContext, *arguments: Any
     ) -> None:
         super().__init__(transport, job, context, *arguments)
         self._links = links

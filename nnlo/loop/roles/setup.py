@@ -1,20 +1,18 @@
 """Sets up the roles for a custom loop, in which nnlo can neither try out the step nor read the data itself.
 
-`LoopRoles` is the `TrainingKind` of a custom loop. The phases of `Session.train` call its `prepare_rank` in place of
-that of `fit`, and at their end its `connect`. Rank 0 then builds its coordinator with the parts that `connect` has
+`LoopRoles` is the `TrainingKind` of a custom loop. `set_up` (`manager/setup/steps.py`) calls its `plan_data`, and
+at the end its `connect`. Rank 0 then builds its coordinator with the parts that `connect` has
 given it, and each worker builds its role by `make_peer_worker` and `make_engine`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, ClassVar, NamedTuple
 
 import torch
-from torch import nn
 from torch.nn.parameter import is_lazy
 
 from nnlo.algos import Pattern
@@ -25,7 +23,6 @@ from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.loader import Batch, BatchLoader
 from nnlo.data.plan import BatchRange, TrainingDataPlan
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator
-from nnlo.data.sources import find_names
 from nnlo.errors import Finished
 from nnlo.loop.data.source import FIRST
 from nnlo.loop.distributed.checkpoints import check_shared_folder
@@ -42,29 +39,20 @@ from nnlo.loop.roles.progress_line import LoopProgress
 from nnlo.loop.roles.step_log import STEP_LOG_SUMS, LoopStepLog
 from nnlo.loop.roles.sync_points import Announcer, Follower, IdleSyncPoints
 from nnlo.loop.state import LoopState
-from nnlo.manager import preflight
 from nnlo.manager.data_probe import count_dataset
-from nnlo.manager.provenance import note_training
-from nnlo.manager.resume.take_over import take_over_constants
-from nnlo.manager.setup.agree import agree
-from nnlo.manager.setup.own_model import borrow_model, shape_and_place
-from nnlo.manager.setup.probe import ModelFacts
-from nnlo.model.inspect.state import list_declared
 from nnlo.resume.fingerprint import ANY
-from nnlo.roles.context import RankContext
+from nnlo.roles.context import RankContext, SavedRun, Waiting
 from nnlo.roles.coordinator.accounting import UpdateFilter
 from nnlo.roles.coordinator.base import Observers
 from nnlo.roles.coordinator.parts import CoordinatorParts
 from nnlo.roles.heartbeats import HeartbeatReceiver, HeartbeatSender
 from nnlo.roles.peers.coordinator import PeerCoordinator
 from nnlo.roles.peers.worker import PeerWorker
-from nnlo.tensors.flat import StateChanges, is_all_finite
-from nnlo.tensors.named import is_persistent
 from nnlo.tensors.ownership import ModelTurn
 from nnlo.text.formatting import pluralize
 from nnlo.training.best_weights import find_saved_best
-from nnlo.training.job import Job
 from nnlo.training.kind import Groups, TrainingKind
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.seeds import JobSeeds
 
 
@@ -87,19 +75,6 @@ class _EmptyLoader(BatchLoader):
 
     def read(self, epoch: int, k: int) -> Batch | None:
         return None
-
-
-def _assume_changes(module: nn.Module) -> StateChanges:
-    """Return the state that training presumably changes: what the model declares, and its persistent buffers.
-
-    Buffers that look like masks (boolean, sparse or not finite) are left out.
-    """
-    changing = list_declared(module)
-    for name, buffer in module.named_buffers():
-        is_mask = buffer.dtype is torch.bool or buffer.is_sparse or not is_all_finite(buffer)
-        if is_persistent(module, name) and not is_mask:
-            changing.add(name)
-    return StateChanges(frozenset(changing))
 
 
 @dataclass(eq=False)
@@ -165,29 +140,7 @@ class LoopRoles(TrainingKind):
         self.sum_names = (*LOOP_SUMS, *(f"number {index}" for index in range(further)))
         self.batches = self.epoch_steps = 0
 
-    async def prepare_rank(
-        self, transport: Transport, job: Job, device: str, loan: ExitStack
-    ) -> tuple[Job, RankContext]:
-        """Set up this rank, as the function of this name does for `fit`, but without running the model."""
-        place = torch.device(device)
-        plan, workers = await preflight.plan_exchange(transport, job, device)
-        job, train_data, val_data = await preflight.inspect_data(transport, job, self._plan_data)
-        with preflight.report_if_slow(transport, job, preflight.BUILDING):
-            module = await borrow_model(transport, job, loan, warns_of_modes=False)  # the script sets the modes
-            note_training(module, job, find_names(job.data), warns=transport.rank == 0)
-            await shape_and_place(transport, job, module, train_data.sample, place)
-            job = await take_over_constants(transport, job, module)
-        job = await preflight.adapt_to_model(transport, job, module, train_data, place)
-        with preflight.report_if_slow(transport, job, preflight.PROBING):
-            facts = ModelFacts(changes=await run_on_all(transport, partial(_assume_changes, module)))
-        with preflight.report_if_slow(transport, job, preflight.COMPARING):
-            agreement = await agree(transport, job, plan, module, facts)
-        with preflight.report_if_slow(transport, job, preflight.CONNECTING):
-            job, context = await preflight.build_rank(transport, agreement, module, train_data, val_data, place, loan)
-        context = replace(context, plan=replace(context.plan, idles_at_sync_points=True))
-        return job, await preflight.place_centre(transport, job, context, workers, loan)
-
-    async def _plan_data(self, transport: Transport, job: Job) -> TrainingDataPlan:
+    async def plan_data(self, transport: Transport, job: JobPlan) -> TrainingDataPlan:
         """Check that the ranks' first loaders agree, count their samples, and return a data plan that reads nothing."""
         self.seeds = job.seeds
         self.has_dataset = all(await all_gather_object(transport, self.has_dataset))
@@ -247,7 +200,7 @@ class LoopRoles(TrainingKind):
     def read_loop_settings(self, sums: Sequence[float]) -> Groups | None:
         return self.optimizers.settings.decode(sums) if self.sends_settings else None
 
-    async def connect(self, transport: Transport, job: Job, context: RankContext) -> RankContext:
+    async def connect(self, transport: Transport, job: JobPlan, context: RankContext) -> RankContext:
         """Connect rank 0 with the workers' scripts, restore them from any checkpoint, and return the adapted context.
 
         Raises:
@@ -262,13 +215,13 @@ class LoopRoles(TrainingKind):
             workers = [transport.peers[rank] for rank in job.topology.leads]
             announcer = Announcer(transport, workers, centre)
             dispatcher = BatchDispatcher(transport, workers) if shares_by_speed else None
-            context = replace(context, loop_parts=self._build_parts(transport, context, announcer, dispatcher))
+            context = context.add(loop_parts=self._build_parts(transport, context, announcer, dispatcher))
         elif job.topology.nodes[transport.rank].worker:
             follower = Follower(transport, self.handover, self.state, self.optimizers, centre, context.signals)
             self.follower = follower
             follower.heartbeats = HeartbeatSender(transport, job.config.fault_tolerance.stall_timeout)
             self.claims = Claims(transport) if shares_by_speed else None
-            context = replace(context, idle_wait=follower.wait)
+            context = context.add(script_waiting=Waiting(follower.wait))
         if context.resuming:
             context = await self._resume(transport, job, context, announcer, follower)
         await raise_on_all(transport, None)
@@ -310,7 +263,7 @@ class LoopRoles(TrainingKind):
     async def _resume(
         self,
         transport: Transport,
-        job: Job,
+        job: JobPlan,
         context: RankContext,
         announcer: Announcer | None,
         follower: Follower | None,
@@ -328,7 +281,7 @@ class LoopRoles(TrainingKind):
                 if number == 1 and transport.shares_process:  # which needs no copy
                     self.restored = saved
                 await channel.send_tree(None if saved is self.restored else vars(saved))
-            context = replace(context, restored=states.for_roles)
+            context = context.add(script_states=SavedRun(True, states.for_roles))
             if not context.layout.parameters:
                 states.for_roles.master.weights["vector"] = torch.zeros(0, device="cpu")
         if follower and (message := await follower.channel.receive_tree("the checkpoint")):
@@ -339,19 +292,19 @@ class LoopRoles(TrainingKind):
         return context
 
     def make_peer_coordinator(
-        self, transport: Transport, job: Job, context: RankContext, observers: Observers
+        self, transport: Transport, job: JobPlan, context: RankContext, observers: Observers
     ) -> PeerCoordinator:
         role = rank_zero.LoopGossipCoordinator if context.plan.pattern is Pattern.GOSSIP else self.coordinator
         return role(transport, job, context, observers)
 
     def make_peer_worker(
-        self, transport: Transport, workers: CollectiveTransport, job: Job, context: RankContext
+        self, transport: Transport, workers: CollectiveTransport, job: JobPlan, context: RankContext
     ) -> PeerWorker:
         if context.plan.pattern is Pattern.GOSSIP:
             return LoopNode(self.state, transport, workers, job, context)
         return self._make_collective_worker(job, transport, workers, job, context)
 
-    def _make_collective_worker(self, job: Job, *arguments: Any) -> LoopCollectiveWorker:
+    def _make_collective_worker(self, job: JobPlan, *arguments: Any) -> LoopCollectiveWorker:
         return LoopCollectiveWorker(self.state, *arguments)
 
     def make_engine(self, *arguments: Any) -> LoopEngine:
@@ -378,16 +331,17 @@ class AllreduceRoles(LoopRoles):
         super().__post_init__()
         self.sum_names += ("has stepped",)
 
-    async def connect(self, transport: Transport, job: Job, context: RankContext) -> RankContext:
+    async def connect(self, transport: Transport, job: JobPlan, context: RankContext) -> RankContext:
         if self.has_shards and job.config.checkpoints.checkpoint:
             await check_shared_folder(transport, job.config.checkpoints.checkpoint)
         layout = replace(context.layout, parameters=())
-        context = replace(context, layout=layout, turn=context.turn and ModelTurn(context.module, layout))
+        turn = context.turn and ModelTurn(context.module, layout)
+        context = context.add(script_model=replace(context.model, layout=layout, turn=turn))
         context.local_state.warns = False  # what the scripts change in frozen parameters, they change alike
         context.local_state.is_collected = False
         return await super().connect(transport, job, context)
 
-    def _make_collective_worker(self, job: Job, *arguments: Any) -> LoopCollectiveWorker:
+    def _make_collective_worker(self, job: JobPlan, *arguments: Any) -> LoopCollectiveWorker:
         self.allreduce = AllreduceWorker(self.handover, self.state, *arguments)
         return self.allreduce
 
@@ -395,7 +349,7 @@ class AllreduceRoles(LoopRoles):
 class LocalRoles(LoopRoles):
     engine = LocalStepEngine
 
-    def _make_collective_worker(self, job: Job, *arguments: Any) -> LoopCollectiveWorker:
+    def _make_collective_worker(self, job: JobPlan, *arguments: Any) -> LoopCollectiveWorker:
         return (EncodingWorker if job.algorithm.codec else LoopCollectiveWorker)(self.state, *arguments)
 
 

@@ -17,13 +17,14 @@ from nnlo.model import ModelPytorch
 from nnlo.model.weighted_loss import LabelWeightedLoss, OutputScale
 from nnlo.storage.io.weights import get_provenance
 from nnlo.training.config.scored_set import GIVEN_SET
-from nnlo.training.job import Job
+from nnlo.training.plan.findings import DataReaders, StepObjective
+from nnlo.training.plan.job_plan import JobPlan
 
 #: For each output, the weights of its classes.
 ClassTables = list[list[float]]
 
 
-def find_trained_weights(job: Job, model: nn.Module | None) -> ClassTables | None:
+def find_trained_weights(job: JobPlan, model: nn.Module | None) -> ClassTables | None:
     """The balanced class weights with which `model`, or else the builder's, was trained, if the job asks for them."""
     if not has_balanced_weights(job):
         return None
@@ -36,9 +37,9 @@ def find_trained_weights(job: Job, model: nn.Module | None) -> ClassTables | Non
 
 
 async def weigh_loss(
-    transport: Transport, job: Job, module: nn.Module, trained: ClassTables | None, sample: ProbeBatch
-) -> Job:
-    """The job with a loss that is ready to use. Every rank must call this, with rank 0's `find_trained_weights`."""
+    transport: Transport, job: JobPlan, module: nn.Module, trained: ClassTables | None, sample: ProbeBatch
+) -> StepObjective:
+    """Return the objective with its class weights. Every rank must call this, with rank 0's `find_trained_weights`."""
     if not trained:
         return await _count_labels(transport, job, module, "the model has none from a training")
     if job.config.scored_set is GIVEN_SET:  # whose model may have got another head since its training
@@ -55,17 +56,17 @@ async def weigh_loss(
     assert isinstance(loss, LabelWeightedLoss)
     # The mean weight only scales gradients.
     scales = [OutputScale(torch.tensor(table, dtype=torch.float64, device="cpu"), 1.0) for table in trained]
-    return replace(job, loss=LabelWeightedLoss(loss.unweighted, loss.weighting, scales))
+    return replace(job.objective, loss=LabelWeightedLoss(loss.unweighted, loss.weighting, scales))
 
 
-async def _count_labels(transport: Transport, job: Job, module: nn.Module, reason: str) -> Job:
-    """The job with a loss whose balanced class weights, if it has any, count labels. `reason` is for the warning."""
+async def _count_labels(transport: Transport, job: JobPlan, module: nn.Module, reason: str) -> StepObjective:
+    """Return the objective whose balanced class weights, if it has any, count labels. `reason` is for the warning."""
     counted = job
     source = "the training data"
     if job.config.scored_set is GIVEN_SET:
-        counted = replace(job, data=job.val_data, train_files=job.val_files)
+        counted = job.trying(DataReaders(job.val_data, job.val_data), replace(job.files, train_files=job.val_files))
         source = GIVEN_SET.flag
-    counted = await resolve_weights(transport, counted, module, trains=False)
+    objective = await resolve_weights(transport, counted, module, trains=False)
     if has_balanced_weights(job) and transport.rank == 0:
         LOG.warning(
             "the balanced class weights count the labels of %s, since %s: for other weights, give --class-weights as "
@@ -73,4 +74,4 @@ async def _count_labels(transport: Transport, job: Job, module: nn.Module, reaso
             source,
             reason,
         )
-    return replace(job, loss=counted.loss)
+    return objective

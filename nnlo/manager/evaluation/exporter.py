@@ -20,10 +20,10 @@ from nnlo.model.builder import ModelPytorch
 from nnlo.model.spec import ModelSpec
 from nnlo.runtime.rng import RngState
 from nnlo.storage.io.export import ModelExporter, export_inputs
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
-def make_exporter(paths: Mapping[str, Path], job: Job, module: nn.Module, batch: Batch) -> ModelExporter:
+def make_exporter(paths: Mapping[str, Path], job: JobPlan, module: nn.Module, batch: Batch) -> ModelExporter:
     """The exporter that traces `module` with `batch`. Warns of the steps that `--predict` runs besides the model.
 
     A step that changes values gets a warning. One that only selects or arranges them is a part of reading the files,

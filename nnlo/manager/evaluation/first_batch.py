@@ -19,7 +19,7 @@ from nnlo.model.replica import try_on_device
 from nnlo.model.scores.threshold import THRESHOLDS, OutputKindRecorder, observe_threshold
 from nnlo.model.step import Evaluation
 from nnlo.runtime.rng import RngState, isolated_rng
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
 class FirstBatch:
@@ -34,7 +34,7 @@ class FirstBatch:
         facts: What the step has shown.
     """
 
-    def __init__(self, job: Job, state: SavedState, batch: Batch) -> None:
+    def __init__(self, job: JobPlan, state: SavedState, batch: Batch) -> None:
         self._job = job
         self._module = state.module
         self._parts: list[tuple[Any, Any, int]] = [(batch.x, batch.y, batch.samples)]

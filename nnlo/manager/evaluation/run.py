@@ -37,9 +37,9 @@ from nnlo.manager.evaluation.class_weights import ClassTables, find_trained_weig
 from nnlo.manager.evaluation.exporter import make_exporter
 from nnlo.manager.evaluation.scoring import RankScoring, read_first_batch
 from nnlo.manager.evaluation.stored_split import plan_stored_split
-from nnlo.manager.order.columns import with_column_order
+from nnlo.manager.order.columns import order_columns
 from nnlo.manager.setup.lightning import attach_stand_ins
-from nnlo.manager.setup.loss_rule import needs_whole_batch, with_one_batch
+from nnlo.manager.setup.loss_rule import needs_whole_batch, read_as_one_batch
 from nnlo.manager.setup.own_model import build_model
 from nnlo.manager.setup.probe import StepFacts
 from nnlo.manager.sharing import lend_model
@@ -54,7 +54,7 @@ from nnlo.runtime.threads import own_placement, set_threads, set_threads_alone
 from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.ownership import BorrowedModel
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.seeds import JobSeeds
 from nnlo.training.signals import SignalCatcher
 
@@ -77,7 +77,7 @@ class Evaluator:
 
     world: World
     transport: Transport
-    job: Job
+    job: JobPlan
     given: nn.Module | None
     exports: Mapping[str, Path]
     is_shared: bool
@@ -93,14 +93,15 @@ class Evaluator:
         """
         transport = self.transport
         seeds = (await all_gather_object(transport, asdict(self.job.seeds)))[0]  # a script may seed each rank
-        self.job = replace(self.job, trains=False, seeds=JobSeeds(**seeds))
+        self.job = self.job.add(common_seeds=JobSeeds(**seeds))
         class_weights = await run_and_broadcast(transport, partial(find_trained_weights, self.job, self.given))
         self._counts_labels = has_balanced_weights(self.job) and not class_weights
+        files = self.job.files
         if self.job.config.train_split is None and not self._counts_labels:
-            self.job = replace(self.job, train_files=[])  # not read, so not copied to the cache either
+            files = replace(files, train_files=[])  # not read, so not copied to the cache either
         await self._choose_ranks()
-        with CachedFiles(self.job) as cache, ExitStack() as loan:
-            self.job = await cache.copy_files(transport)
+        with CachedFiles(self.job.trying(files)) as cache, ExitStack() as loan:
+            self.job = self.job.add(cached_files=await cache.copy_files(transport))
             module = await self._place_model(loan)
             return await self._score(module, class_weights, loan)
 
@@ -121,7 +122,7 @@ class Evaluator:
         transport = self.transport
         data = await self._plan_data(module)
         sample = data.sample or await self._share_first_batch(data, module)
-        self.job = await weigh_loss(transport, self.job, module, class_weights, sample)
+        self.job = self.job.add(label_weights=await weigh_loss(transport, self.job, module, class_weights, sample))
         state = SavedState(module, is_sparing=True)
         if self._computes:
             loan.enter_context(RngState())
@@ -138,8 +139,9 @@ class Evaluator:
         await self._set_threads()
         if await run_and_broadcast(transport, partial(self._needs_one_batch, data, scoring.facts)):
             assert data.samples is not None
-            self.job = with_one_batch(self.job, data.samples)
-            self.job = self.job.with_micro_batches(self.job.config.ranks.micro_batch or DEFAULT_MICRO_BATCH)
+            self.job = self.job.add(one_batch=read_as_one_batch(self.job, data.samples))
+            most = self.job.config.ranks.micro_batch or DEFAULT_MICRO_BATCH
+            self.job = self.job.add(micro_batches=self.job.with_micro_batches(most).objective)
             scoring.job = self.job
             data = await plan_validation_data(transport, self.job, self._held_out) or data
         return await scoring.run(data)
@@ -204,7 +206,7 @@ class Evaluator:
     async def _plan_data(self, module: nn.Module) -> ValidationDataPlan:
         transport = self.transport
         trained = await run_and_broadcast(transport, lambda: get_trained_names(module) or find_names(self.job.data))
-        self.job = with_column_order(self.job, trained)
+        self.job = self.job.add(column_order=order_columns(self.job, trained))
         scored_set = self.job.config.scored_set
         self._held_out = None
         train_sample = None

@@ -31,13 +31,12 @@ from nnlo.manager.setup.probe import StepFacts, adapt_to_facts, probe_validation
 from nnlo.model.checks import with_input_names
 from nnlo.model.global_batch.step_group import GatherCalls
 from nnlo.model.inspect.state import SavedState, has_lazy_tensors
-from nnlo.model.replica import place_objective
 from nnlo.model.step import eval_mode
 from nnlo.runtime.forks import EndForks
 from nnlo.storage.blob_channel import BlobChannel
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.placement import device_of
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.seeds import SeedPurpose, derive_seed
 from nnlo.training.signals import SignalCatcher
 
@@ -73,7 +72,7 @@ class RankScoring:
 
     transport: Transport
     ranks: Sequence[int]
-    job: Job
+    job: JobPlan
     state: SavedState
     sample: ProbeBatch
     signals: SignalCatcher
@@ -97,7 +96,7 @@ class RankScoring:
 
     async def run(self, plan: ValidationDataPlan) -> dict[str, float] | None:
         """Returns the loss and the metrics on rank 0; None elsewhere. Raises the same NnloError on all ranks."""
-        data = self._open_data(plan, self.job.kept_val_batch)
+        data = self._open_data(plan, self.job.request.kept_val_batch)
         with ExitStack() as modes:
             if self._computes:
                 with self.state.watching():  # `eval()` may merge an adapter into the weights
@@ -118,9 +117,9 @@ class RankScoring:
     def _adapt_to_model(self) -> None:
         if self._computes:
             job = adapter_of(self._module).adapt_job(self.job, self.sample)
-            loss, metrics = place_objective(job.loss, job.metrics, device_of(self._module), self._module)
-            loss = with_input_names(loss, self._module, self.sample.feature_names)
-            self.job = replace(job, loss=loss, metrics=metrics)
+            placed = job.objective.to(device_of(self._module), self._module)
+            loss = with_input_names(placed.loss, self._module, self.sample.feature_names)
+            self.job = job.add(placed_objective=replace(placed, loss=loss))
 
     async def _learn_from(self, find_facts: Callable[[], StepFacts], ranks: Sequence[int]) -> None:
         """Call `find_facts` on `ranks`, and adapt the job on all ranks to what rank 0 has seen."""
@@ -134,7 +133,8 @@ class RankScoring:
 
         own = await run_on_all(self.transport, find)
         self.facts = facts = StepFacts(**(await all_gather_object(self.transport, asdict(own)))[0])
-        self.job = plan_joining(adapt_to_facts(self.job, facts), [facts], facts.calls_gather)
+        adapted = self.job.trying(adapt_to_facts(self.job, facts))
+        self.job = self.job.add(probed_objective=plan_joining(adapted, [facts], facts.calls_gather))
         if self.transport.rank == 0:
             warn_of_metrics(self.job, [], [facts])
 
@@ -163,7 +163,7 @@ class RankScoring:
     def _open_data(self, plan: ValidationDataPlan, size: int | None) -> BatchFallback:
         dtype = parameter_dtype(self._module) if self._computes else torch.get_default_dtype()
         subject = f"scoring {self.job.config.scored_set.flag}"
-        data = BatchFallback(plan, dtype, self.job.tested_rank_batch, len(self.ranks) > 1, subject)
+        data = BatchFallback(plan, dtype, self.job.request.tested_rank_batch, len(self.ranks) > 1, subject)
         data.use_size(size)
         return data
 
@@ -215,7 +215,7 @@ class RankScoring:
         await serve_requests(channel, scorer, data)
 
 
-def read_first_batch(job: Job, loader: BatchLoader) -> Batch:
+def read_first_batch(job: JobPlan, loader: BatchLoader) -> Batch:
     """Begin a pass over the data. Raises DataError if it is empty."""
     batch = next(loader.iter_batches(1, 0, 1), None)
     if batch is None:

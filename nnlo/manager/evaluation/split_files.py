@@ -31,7 +31,7 @@ from nnlo.data.plan import ProbeBatch, TrainingDataPlan
 from nnlo.data.split import FileSplit
 from nnlo.io_errors import suppress_unless_io_error
 from nnlo.tensors.structure import list_arrays
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 #: What a provenance stores of one file.
 FileEntry: TypeAlias = dict[str, Any]
@@ -46,7 +46,7 @@ _PLACES = 16
 _PLACE_BYTES = 1 << 10
 
 
-def find_kept_splits(job: Job, data: Data, index: SampleIndex) -> list[FileSplit | None]:
+def find_kept_splits(job: JobPlan, data: Data, index: SampleIndex) -> list[FileSplit | None]:
     """For each file, the split that an earlier training of the weights has made. An evaluation takes any share."""
     earlier = _Catalog(job.earlier_split["files"])
 
@@ -60,7 +60,7 @@ def find_kept_splits(job: Job, data: Data, index: SampleIndex) -> list[FileSplit
     return [find(entry) for entry in _identify_files(job, data, index, len(index.files))]
 
 
-def describe_files(job: Job, plan: TrainingDataPlan) -> list[FileEntry]:
+def describe_files(job: JobPlan, plan: TrainingDataPlan) -> list[FileEntry]:
     """An entry for each training file, or one for a dataset. No code of the user's is run.
 
     Unless the job `identifies_files`, they have no "content", and are known by their paths and names.
@@ -127,7 +127,7 @@ class _Catalog:
         return [key for key in keys if None not in key]
 
 
-def _identify_files(job: Job, data: Data, index: SampleIndex, most_read: int) -> list[FileEntry]:
+def _identify_files(job: JobPlan, data: Data, index: SampleIndex, most_read: int) -> list[FileEntry]:
     """The parts of the entries that do not depend on the split. The first `most_read` files get a "content"."""
     classes = job.config.data_loading.classes
     if isinstance(data, DatasetData):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from typing import Any
 
 from torch import nn
 
@@ -18,20 +19,22 @@ from nnlo.model import ModelPytorch
 from nnlo.model.weight_files import read_provenance
 from nnlo.storage.io.weights import get_provenance
 from nnlo.storage.provenance import Provenance
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
-async def keep_training_split(transport: Transport, job: Job) -> Job:
-    """The job with the split of its checkpoint, or else of its initial weights. Every rank must call this."""
+async def find_training_split(transport: Transport, job: JobPlan) -> dict[str, Any]:
+    """Return the split of the job's checkpoint, or else of its initial weights. Every rank must call this."""
 
     def read() -> Provenance | None:
         resumed = earlier_fingerprint(job.config.checkpoints.source, None) or {}
-        return resumed.get("provenance") or _read_stored(job) or job.model_provenance
+        return resumed.get("provenance") or _read_stored(job) or job.request.model_provenance
 
-    return job if job.kind.is_loop else await keep_split(transport, job, read)
+    return {} if job.kind.is_loop else await keep_split(transport, read)
 
 
-async def plan_stored_split(transport: Transport, job: Job, given: nn.Module | None) -> tuple[Job, TrainingDataPlan]:
+async def plan_stored_split(
+    transport: Transport, job: JobPlan, given: nn.Module | None
+) -> tuple[JobPlan, TrainingDataPlan]:
     """The job with the split that is stored with its weights, and its training data. Every rank must call this.
 
     `given` is on rank 0 the model that this job has trained; None if the weights are those of the job's builder.
@@ -49,7 +52,7 @@ async def plan_stored_split(transport: Transport, job: Job, given: nn.Module | N
             )  # fmt: skip
         return provenance
 
-    job = await keep_split(transport, job, read)
+    job = job.add(earlier_split=await keep_split(transport, read))
     plan = await plan_training_data(transport, job)
     earlier = job.earlier_split
     if earlier and plan.held_out:
@@ -61,7 +64,7 @@ async def plan_stored_split(transport: Transport, job: Job, given: nn.Module | N
     return job, plan
 
 
-def _read_stored(job: Job) -> Provenance | None:
+def _read_stored(job: JobPlan) -> Provenance | None:
     if not isinstance(job.builder, ModelPytorch):
         return None
     stored = job.builder.read_provenance()

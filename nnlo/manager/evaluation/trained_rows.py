@@ -9,7 +9,6 @@ its first sample.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import replace
 from typing import Any
 
 from nnlo.comm.agreement import run_and_broadcast
@@ -19,13 +18,13 @@ from nnlo.errors import OptionsError
 from nnlo.manager.evaluation.split_files import FileEntry, digest, find_resplit_files, has_common_class, has_same
 from nnlo.migrations.held_out import upgrade_split
 from nnlo.storage.provenance import DataFingerprint, Provenance, has_other_samples
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 _NEW_SAMPLES = "validate on new samples with --val-data instead"
 
 
-async def keep_split(transport: Transport, job: Job, read: Callable[[], Provenance | None]) -> Job:
-    """The job with the split of its weights, whose provenance rank 0 gets from `read`. Every rank must call this."""
+async def keep_split(transport: Transport, read: Callable[[], Provenance | None]) -> dict[str, Any]:
+    """Return the split of the job's weights, whose provenance rank 0 gets from `read`. Every rank must call this."""
 
     def read_split() -> dict[str, Any]:
         provenance = read() or {}
@@ -33,11 +32,11 @@ async def keep_split(transport: Transport, job: Job, read: Callable[[], Provenan
             return {}
         return upgrade_split(provenance["split"], digest) | {"data": provenance.get("data")}
 
-    return replace(job, earlier_split=await run_and_broadcast(transport, read_split))
+    return dict(await run_and_broadcast(transport, read_split))
 
 
 def refuse_trained_rows(
-    job: Job, files: Sequence[FileEntry], held_out: int, fingerprints: Iterable[DataFingerprint]
+    job: JobPlan, files: Sequence[FileEntry], held_out: int, fingerprints: Iterable[DataFingerprint]
 ) -> None:
     """Raise OptionsError if a job holds out samples that its weights were trained on.
 
@@ -49,7 +48,7 @@ def refuse_trained_rows(
     """
     earlier = job.earlier_split
     if not earlier.get("files"):  # as from a custom loop, a stream, or version 0.10.0
-        resumes_fold = isinstance(job.config.train_split, Fold) and job.stored_digest is not None
+        resumes_fold = isinstance(job.config.train_split, Fold) and job.earlier.stored_digest is not None
         share = None if resumes_fold else job.config.train_split
         is_split_alike = (earlier["share"], earlier["is_of_files"]) == (share, bool(job.train_files))
         if not is_split_alike and _has_same_samples(earlier, fingerprints, default=earlier["held_out"] == held_out):
@@ -97,7 +96,7 @@ def _advise(old: FileEntry, new: FileEntry) -> str:
     return "give the data of that training in the same form"
 
 
-def _make_error(job: Job, old: Provenance, advice: str) -> OptionsError:
+def _make_error(job: JobPlan, old: Provenance, advice: str) -> OptionsError:
     """`old` is the earlier split, or its entry for a file. `advice` is used only if both runs have `--train-split`."""
     is_fold = isinstance(job.config.train_split, Fold)
     if not old["held_out"] and not old["share"]:

@@ -8,10 +8,10 @@ from typing import Any
 
 from nnlo.model.replica import evaluate_on_device
 from nnlo.roles.context import RankContext
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
-def measure_worker(job: Job, context: RankContext) -> dict[str, float]:
+def measure_worker(job: JobPlan, context: RankContext) -> dict[str, float]:
     """Loss and metrics of this worker's final weights on its share of the training samples, and their number.
 
     If the share is empty, there is only the number, 0. Raises DataError.

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from torch import nn
 
 from nnlo.comm.agreement import run_and_broadcast
@@ -12,17 +10,18 @@ from nnlo.data.arrays.names import DataNames, has_other_order
 from nnlo.data.sources import reorder_columns
 from nnlo.manager.resume.take_over import earlier_fingerprint
 from nnlo.model.weight_files import get_trained_names
-from nnlo.training.job import Job
+from nnlo.training.plan.findings import DataReaders
+from nnlo.training.plan.job_plan import JobPlan
 
 
-def with_column_order(job: Job, known: DataNames) -> Job:
-    """Return the job whose training and validation data have their columns in the order of the `known` names."""
+def order_columns(job: JobPlan, known: DataNames) -> DataReaders:
+    """Return the training and validation data with their columns in the order of the `known` names."""
     data = reorder_columns(job.data, known)
     val_data = data if job.val_data is job.data else reorder_columns(job.val_data, known)
-    return replace(job, data=data, val_data=val_data)
+    return DataReaders(data, val_data)
 
 
-async def find_earlier_order(transport: Transport, job: Job, module: nn.Module, names: DataNames) -> DataNames:
+async def find_earlier_order(transport: Transport, job: JobPlan, module: nn.Module, names: DataNames) -> DataNames:
     """Return the names of an earlier training whose columns were in another order than in `names`; else nothing.
 
     The earlier training is the run that the job resumes, or else the one that the weights of `module` are from.

@@ -11,10 +11,12 @@ from nnlo.data.plan import TrainingDataPlan
 from nnlo.data.share_scheduler import EPOCH_SHARES, count_share
 from nnlo.manager.resume.stored_order import read_stored_fingerprint
 from nnlo.roles.context import RankContext
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
-async def plan_shares(transport: Transport, job: Job, context: RankContext, plan: TrainingDataPlan) -> TrainingDataPlan:
+async def plan_shares(
+    transport: Transport, job: JobPlan, context: RankContext, plan: TrainingDataPlan
+) -> TrainingDataPlan:
     """Return `plan` with shares if asynchronous workers read the same buffered files. Every rank must call this."""
     if not plan.window_batches or len(plan.epoch_batches) > 1 or job.algorithm.synchronous:
         return plan
@@ -24,7 +26,7 @@ async def plan_shares(transport: Transport, job: Job, context: RankContext, plan
     return replace(plan, locator=replace(plan.locator, share=share))
 
 
-def _allows_shares(job: Job, context: RankContext) -> bool:
+def _allows_shares(job: JobPlan, context: RankContext) -> bool:
     """A run that began without shares, as all did up to version 0.9.0, resumes and replays without them."""
     stored = read_stored_fingerprint(job, context)
     return stored is None or EPOCH_SHARES in stored

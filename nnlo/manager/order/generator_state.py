@@ -23,7 +23,7 @@ from nnlo.resume.fingerprint import has_other_data
 from nnlo.roles.context import RankContext
 from nnlo.runtime.rng import isolated_rng
 from nnlo.storage.checkpoint.serialize import deserialize, serialize
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.seeds import GeneratorState, SeedPurpose, derive_seed
 
 
@@ -32,7 +32,7 @@ def has_own_generator(data: Data) -> bool:
     return data.makes_batches and not isinstance(data, IterableData | PyDatasetData)
 
 
-async def share_object(transport: Transport, job: Job, data: Data) -> tuple[Data, EpochStarts | None]:
+async def share_object(transport: Transport, job: JobPlan, data: Data) -> tuple[Data, EpochStarts | None]:
     """Return the object to probe and to train on, and what checkpoints keep of it. Every rank must call this.
 
     A process probes only once. If rank 0 shares it with the first worker, both take one object, so that the worker's
@@ -58,7 +58,7 @@ def copy_with_own_list(data: Data) -> Data:
     return twin
 
 
-async def watch_loader(transport: Transport, job: Job, starts: EpochStarts | None) -> None:
+async def watch_loader(transport: Transport, job: JobPlan, starts: EpochStarts | None) -> None:
     """Have checkpoints keep the state of the training loader, if it has one.
 
     Every rank must call this right after the pass that counts the samples, since later probes stop within a pass.
@@ -72,7 +72,7 @@ async def watch_loader(transport: Transport, job: Job, starts: EpochStarts | Non
 
 
 async def start_generator(
-    transport: Transport, job: Job, plan: TrainingDataPlan, restored: RestoredCheckpoint | None
+    transport: Transport, job: JobPlan, plan: TrainingDataPlan, restored: RestoredCheckpoint | None
 ) -> None:
     """Rewind the random generators of the training data, and hand the data their states from a checkpoint.
 
@@ -93,7 +93,7 @@ async def start_generator(
         starts.resume_with_others(by_rank[0])
 
 
-async def start_replay_check(transport: Transport, job: Job, context: RankContext) -> None:
+async def start_replay_check(transport: Transport, job: JobPlan, context: RankContext) -> None:
     """Have the first worker record the order of its epochs, and compare the order of an interrupted epoch.
 
     Every rank must call this.
@@ -120,7 +120,7 @@ async def start_replay_check(transport: Transport, job: Job, context: RankContex
         plan.sampler.report_to(check)
 
 
-def _read_epoch_starts(job: Job, restored: RestoredCheckpoint) -> dict[int, Any]:
+def _read_epoch_starts(job: JobPlan, restored: RestoredCheckpoint) -> dict[int, Any]:
     """Return what the workers have saved of their generators, by their numbers from 0."""
     saved = {}
     for number in restored.worker_numbers:

@@ -15,7 +15,7 @@ from nnlo.logs import warn_once
 from nnlo.manager.order.generator_state import has_own_generator
 from nnlo.tensors.structure import list_arrays
 from nnlo.training.config.scored_set import VALIDATION_SET
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
 def has_own_count(data: Data) -> bool:
@@ -36,7 +36,7 @@ def warn_of_nested_lists(data: Data, sample: ProbeBatch) -> None:
 
 
 def watch_count(
-    transport: Transport, job: Job, data: Data, sample: ProbeBatch | None, counts: Sequence[int]
+    transport: Transport, job: JobPlan, data: Data, sample: ProbeBatch | None, counts: Sequence[int]
 ) -> list[PassWatcher]:
     """Return what checks the user's `count_data` on the first worker; `counts` are those that add up to an epoch."""
     if not has_own_count(data) or transport.rank != job.topology.leads[0]:
@@ -53,7 +53,7 @@ def watch_count(
 
 
 async def watch_classes(
-    transport: Transport, job: Job, data: Data, sample: ProbeBatch | None, classifies: bool
+    transport: Transport, job: JobPlan, data: Data, sample: ProbeBatch | None, classifies: bool
 ) -> list[PassWatcher]:
     """Return what checks on the first worker that its files have several classes. Every rank must call this.
 
@@ -69,7 +69,7 @@ async def watch_classes(
     return [ClassWatcher(type(data).__name__, [by_rank[lead] for lead in others], job.splitting_advice)]
 
 
-def warn_of_unread_files(job: Job, data: Data) -> None:
+def warn_of_unread_files(job: JobPlan, data: Data) -> None:
     """Warn if `data`, which was given the files to score, has made its first batch without them."""
     can_tell = has_own_generator(data) and type(data).file_names is Data.file_names
     if not can_tell or data.reads_files or not job.val_files:

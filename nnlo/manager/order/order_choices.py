@@ -21,7 +21,7 @@ from nnlo.data.order.aligned_shuffle import AlignedShuffle
 from nnlo.data.order.shuffle import StratifiedShuffle, StreamedShuffle, WindowShuffle
 from nnlo.data.order.stretches import MIXING_LEVELS, MixingLevel, stretch_edges
 from nnlo.data.plan import FileSource
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 #: By default, up to this many workers can split a batch without reading one another's samples.
 DEFAULT_STREAMS = 16
@@ -67,7 +67,7 @@ class OrderChoices:
         shards: The number of streams that the user asks for, if any.
     """
 
-    job: Job
+    job: JobPlan
     source: FileSource
     index: SampleIndex
     chunk_rows: Mapping[str, int]

@@ -32,7 +32,7 @@ from nnlo.manager.order.read_factor import (
 from nnlo.manager.resume.stored_order import StoredOrder, read_order_entries, record_settings
 from nnlo.model.sync_norm.layers import list_norms
 from nnlo.roles.context import RankContext
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 #: The name of the order of data that are shuffled as a whole.
 _WHOLE = "whole"
@@ -42,8 +42,10 @@ _READ_ONCE = "each worker reads its files once, and keeps the samples in memory"
 _ASSIGNED_WINDOWS = 8
 
 
-async def choose_order(transport: Transport, job: Job, context: RankContext, cleanup: ExitStack) -> RankContext:
-    """Choose how the training samples are shuffled, and return `context` with a data plan for that order.
+async def choose_order(
+    transport: Transport, job: JobPlan, context: RankContext, cleanup: ExitStack
+) -> TrainingDataPlan:
+    """Choose how the training samples are shuffled, and return the data plan for that order.
 
     Every rank must call this, once the checkpoint to resume from is known. A checkpoint or record that names no order
     was begun in blocks of consecutive samples, and keeps that order. `cleanup` frees large shuffle buffers.
@@ -53,7 +55,7 @@ async def choose_order(transport: Transport, job: Job, context: RankContext, cle
     """
     source = context.train_data.source
     if source is None and context.train_data.order is None:
-        return context
+        return context.train_data
     stored = None
     if context.resuming or job.config.replay.replay is not None:
         entries = await run_and_broadcast(transport, partial(read_order_entries, job, context))
@@ -63,19 +65,19 @@ async def choose_order(transport: Transport, job: Job, context: RankContext, cle
         window = await _count_rows_in_order(transport, source, source.order.buffer)
         make_loader = partial(_make_ordered_loader, source, window, stride=stride)
         plan = replace(context.train_data, make_loader=make_loader, order=f"{DATASET_ORDER}{stride}")
-        context = replace(context, train_data=plan)
-    if source is None or job.config.keeps_order:
-        return _keep_stride(context, stored.name if stored else None)
+        return _keep_stride(plan, stored.name if stored else None)
+    if source is None:
+        return _keep_stride(context.train_data, stored.name if stored else None)
     if stored and stored.name is None:
         if source.largest_part > source.buffer and await _measure_skew(transport, job, context, None) > HARMFUL_SKEW:
             _warn(transport, job, "this run goes on in the order it began in: train anew to have the samples mixed")
-        return context
+        return context.train_data
     plan = await _mix(transport, job, context, stored, cleanup)
     if stored and stored.name != plan.order and context.restored and len(plan.epoch_batches) == 1:
         LOG.warning("--restore: the training files have other chunks: samples of this epoch may count twice")
     if job.config.data.shuffle_shards and plan.reading == _READ_ONCE and transport.rank == 0:
         LOG.warning("--shuffle-shards has no effect, since each worker keeps all samples in memory: drop it")
-    return replace(context, train_data=await plan_shares(transport, job, context, plan))
+    return await plan_shares(transport, job, context, plan)
 
 
 def _make_ordered_loader(source: FileSource, window: int, dtype: torch.dtype, stride: int) -> IndexedLoader:
@@ -83,16 +85,16 @@ def _make_ordered_loader(source: FileSource, window: int, dtype: torch.dtype, st
     return IndexedLoader(source.data, source.index, order, dtype)
 
 
-def _keep_stride(context: RankContext, stored: str | None) -> RankContext:
-    """Return `context` with unshuffled batches numbered as in the resumed run, even if the worker count changed."""
+def _keep_stride(plan: TrainingDataPlan, stored: str | None) -> TrainingDataPlan:
+    """Return `plan` with unshuffled batches numbered as in the resumed run, even if the worker count changed."""
     if stored is None or not stored.startswith(DATASET_ORDER):
-        return context
-    make_loader = partial(context.train_data.make_loader, stride=int(stored.removeprefix(DATASET_ORDER)))  # type: ignore[call-arg]
-    return replace(context, train_data=replace(context.train_data, make_loader=make_loader, order=stored))
+        return plan
+    make_loader = partial(plan.make_loader, stride=int(stored.removeprefix(DATASET_ORDER)))  # type: ignore[call-arg]
+    return replace(plan, make_loader=make_loader, order=stored)
 
 
 async def _mix(
-    transport: Transport, job: Job, context: RankContext, stored: StoredOrder | None, cleanup: ExitStack
+    transport: Transport, job: JobPlan, context: RankContext, stored: StoredOrder | None, cleanup: ExitStack
 ) -> TrainingDataPlan:
     """Return the data plan that shuffles all samples at once if memory and options allow, else buffer by buffer.
 
@@ -159,7 +161,9 @@ def _open_loader(source: FileSource, order: WindowShuffle, cleanup: ExitStack, d
     return cleanup.enter_context(closing(IndexedLoader(source.data, source.index, order, dtype)))
 
 
-async def _choose_by_labels(transport: Transport, job: Job, context: RankContext, choices: OrderChoices) -> OrderChoice:
+async def _choose_by_labels(
+    transport: Transport, job: JobPlan, context: RankContext, choices: OrderChoices
+) -> OrderChoice:
     """Return the cheapest order that mixes the labels well, or else the one that mixes them best."""
     skews = {}
     for choice in choices.list_for_new_run():
@@ -180,7 +184,7 @@ async def _choose_by_labels(transport: Transport, job: Job, context: RankContext
 
 
 async def _try_longer_stretches(
-    transport: Transport, job: Job, context: RankContext, choices: OrderChoices, usual: OrderChoice
+    transport: Transport, job: JobPlan, context: RankContext, choices: OrderChoices, usual: OrderChoice
 ) -> OrderChoice | None:
     """Return the `usual` order with longer stretches, unless the samples may be sorted in a way that would harm."""
     for longer in _list_longer_stretches(job, context, choices, usual):
@@ -191,7 +195,7 @@ async def _try_longer_stretches(
 
 
 def _list_longer_stretches(
-    job: Job, context: RankContext, choices: OrderChoices, usual: OrderChoice
+    job: JobPlan, context: RankContext, choices: OrderChoices, usual: OrderChoice
 ) -> list[OrderChoice]:
     """Return the ways to lengthen the stretches of `usual`, from the fastest on."""
     fewer = None
@@ -231,7 +235,11 @@ def _has_batch_statistics(context: RankContext) -> bool:
 
 
 async def _measure_skew(
-    transport: Transport, job: Job, context: RankContext, order: WindowShuffle | None, stretches: int = USUAL_STRETCHES
+    transport: Transport,
+    job: JobPlan,
+    context: RankContext,
+    order: WindowShuffle | None,
+    stretches: int = USUAL_STRETCHES,
 ) -> float:
     """Return how unevenly `order` spreads the labels over shuffle buffers: 0 is random. All ranks must call it.
 
@@ -251,7 +259,7 @@ async def _measure_skew(
     return max(skews)
 
 
-def _warn(transport: Transport, job: Job, fix: str) -> None:
+def _warn(transport: Transport, job: JobPlan, fix: str) -> None:
     if transport.rank == 0 and is_classification(job):
         LOG.warning(
             "--train-data: batches are far from the overall shares of the classes, which harms training: %s", fix

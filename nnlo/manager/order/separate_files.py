@@ -23,7 +23,8 @@ from nnlo.errors import DataError
 from nnlo.io_errors import suppress_bad_file
 from nnlo.logs import LOG
 from nnlo.training.config.scored_set import ScoredFiles
-from nnlo.training.job import Job
+from nnlo.training.plan.findings import Files
+from nnlo.training.plan.job_plan import JobPlan
 
 _Identities: TypeAlias = Mapping[str, Hashable]
 _TRAIN_FLAG = "--train-data"
@@ -192,15 +193,15 @@ def refuse_shared_rows(train_files: Sequence[str], reader: Data, given: ScoredFi
         _refuse_shared_rows(_Files(train_files, reader), train_files, scored, given)
 
 
-def list_compared_files(job: Job, trains: bool) -> tuple[list[str], list[str]]:
+def list_compared_files(job: JobPlan, trains: bool) -> tuple[list[str], list[str]]:
     """The training and the validation files that `separate_files` compares; none if it has nothing to decide."""
-    may_refuse = trains and any(given.files for given in job.scored_files)
+    may_refuse = trains and any(given.files for given in job.files.scored_files)
     train_files = job.train_files if may_refuse or any(map(_is_matched, job.train_files)) else []
     return train_files, job.val_files if train_files or any(map(_is_matched, job.val_files)) else []
 
 
-async def separate_files(transport: Transport, job: Job, trains: bool) -> Job:
-    """The job without the files that its folders and globs leave out. Every rank must call this.
+async def separate_files(transport: Transport, job: JobPlan, trains: bool) -> Files:
+    """Return the files without the names that a folder or a glob leaves out. Every rank must call this.
 
     Args:
         transport: All ranks of the job.
@@ -212,33 +213,34 @@ async def separate_files(transport: Transport, job: Job, trains: bool) -> Job:
     """
     train_files, val_files = list_compared_files(job, trains)
     if not (train_files or val_files):
-        return job
+        return job.files
     plain_train, plain_val = _list_plain(job, job.data), _list_plain(job, job.val_data)
     train, val = _Files(train_files, job.data, plain_train), _Files(val_files, job.val_data, plain_val)
     choose = partial(_choose_left_out, job, train, val, plain_val, trains)
     left_train, left_val = await run_and_broadcast(transport, choose)
     return replace(
-        job,
+        job.files,
         train_files=_without(job.train_files, set(left_train)),
         val_files=_without(job.val_files, set(left_val)),
         left_out_files=tuple(left_train),
     )
 
 
-def _list_plain(job: Job, reader: Data) -> _Identities:
+def _list_plain(job: JobPlan, reader: Data) -> _Identities:
     return {name: each.identity for name, each in job.find_inspected(reader).items() if each.layout.is_self_contained}
 
 
-def _choose_left_out(job: Job, train: _Files, val: _Files, plain_val: _Identities, trains: bool) -> list[list[str]]:
+def _choose_left_out(job: JobPlan, train: _Files, val: _Files, plain_val: _Identities, trains: bool) -> list[list[str]]:
     """The training files and the validation files to leave out."""
     scored_sets = [
-        _open_scored(given, job.data, plain_val if given.files is job.val_files else None) for given in job.scored_files
+        _open_scored(given, job.data, plain_val if given.files is job.val_files else None)
+        for given in job.files.scored_files
     ]
     train_files = _select(train, scored_sets)
     val_files = _select(val, [])
     if trains:
-        for scored, given in zip(scored_sets, job.scored_files, strict=True):
-            if scored.names and (job.validate_every != 0 or given.words is not job.config.scored_set):
+        for scored, given in zip(scored_sets, job.files.scored_files, strict=True):
+            if scored.names and (job.request.validate_every != 0 or given.words is not job.config.scored_set):
                 _refuse_shared_rows(train, train_files, scored, given)
     left_out = _without(train.names, set(train_files))
     if left_out and trains:

@@ -10,14 +10,14 @@ from nnlo.data.scheduler import even_share
 from nnlo.logs import LOG
 from nnlo.roles.plan import ExchangePlan, StepKind
 from nnlo.text.formatting import pluralize
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 #: Shards are too unequal if, on average, a worker has batches in less than this share of an epoch's rounds. One of two
 #: workers then trains alone in most rounds.
 _LEAST_BUSY = 0.75
 
 
-def check_shards(job: Job, plan: ExchangePlan, data: TrainingDataPlan) -> None:
+def check_shards(job: JobPlan, plan: ExchangePlan, data: TrainingDataPlan) -> None:
     """Warn if some workers run out of batches long before others, or if an epoch is too short for one round."""
     if job.cycles_data or job.data.is_full_batch or not job.trains:
         return
@@ -43,7 +43,7 @@ def check_shards(job: Job, plan: ExchangePlan, data: TrainingDataPlan) -> None:
         )  # fmt: skip
 
 
-def _count_worker_batches(job: Job, plan: ExchangePlan, data: TrainingDataPlan) -> list[int]:
+def _count_worker_batches(job: JobPlan, plan: ExchangePlan, data: TrainingDataPlan) -> list[int]:
     """The batches that each worker can take in an epoch; those of generators are estimated."""
     workers = job.topology.workers
     if job.splits_batches:
@@ -64,7 +64,7 @@ def _are_too_unequal(shards: list[int], sync_every: int) -> bool:
     return max(rounds) - min(rounds) > 1 and sum(rounds) < _LEAST_BUSY * max(rounds) * len(rounds)
 
 
-def _advise_cycling(job: Job, plan: ExchangePlan) -> str:
+def _advise_cycling(job: JobPlan, plan: ExchangePlan) -> str:
     """The flags with which the workers cycle through their shards; empty if this training cannot have them."""
     if job.splits_batches or plan.step is StepKind.CLOSURE:
         return ""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 from itertools import chain
 from pathlib import Path
 
@@ -19,7 +18,7 @@ from nnlo.resume.checkpoint import RestoredCheckpoint, catch_malformed_checkpoin
 from nnlo.resume.fingerprint import check_fingerprint, fingerprint, has_other_validation
 from nnlo.resume.schedule_changes import describe_changes, find_other_settings, refuse_finished
 from nnlo.roles.attributes import AttributeWatcher
-from nnlo.roles.context import RankContext
+from nnlo.roles.context import RankContext, SavedRun
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.runtime.status import read_status
 from nnlo.storage.checkpoint.store import CheckpointStore, find_latest_checkpoint, list_checkpoints
@@ -27,7 +26,7 @@ from nnlo.storage.io.atomic import merge_write_errors
 from nnlo.training.best_weights import find_saved_best
 from nnlo.training.callbacks import Callback, CallbackList
 from nnlo.training.history import History
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
 def is_restart(source: Path | None, files: OutputFiles | None) -> bool:
@@ -56,7 +55,7 @@ def open_checkpoint_folder(folder: Path, source: Path | None, overwrite: bool) -
 
 def load_checkpoint(
     source: Path,
-    job: Job,
+    job: JobPlan,
     context: RankContext,
     files: OutputFiles | None,
     overwrite: bool,
@@ -127,7 +126,7 @@ def load_checkpoint(
 
 
 def _list_other_settings(
-    restored: RestoredCheckpoint, job: Job, context: RankContext, callbacks: Sequence[Callback]
+    restored: RestoredCheckpoint, job: JobPlan, context: RankContext, callbacks: Sequence[Callback]
 ) -> Iterator[str]:
     """The differences that a run may go on with silently, but that would have given a finished run another result."""
     if has_other_validation(restored.provenance, context.provenance):
@@ -136,7 +135,9 @@ def _list_other_settings(
         yield "the saved run has ended with its best weights, and this run asks for the last ones"
     changes = find_other_settings(restored.provenance.get("settings", {}), context.provenance["settings"])
     if not job.kind.is_loop:  # a loop's workers compare its optimizers, in `follow_script`
-        controller = TrainingController(job, replace(context, restored=restored), CallbackList(callbacks), lambda: 0)
+        controller = TrainingController(
+            job, context.trying(SavedRun(restored=restored)), CallbackList(callbacks), lambda: 0
+        )
         controller.note_schedule()
         changes += controller.list_changes(restored)
     if changes:
@@ -158,7 +159,7 @@ def _has_missing_results(restored: RestoredCheckpoint) -> bool:
     return read_status(folder.parent).get("results") != folder.name and restored.is_over
 
 
-def _write_missing_results(history: History, job: Job, context: RankContext, files: OutputFiles) -> None:
+def _write_missing_results(history: History, job: JobPlan, context: RankContext, files: OutputFiles) -> None:
     """Write the output files of the model and the history that were loaded. Raises WriteError if that fails again."""
     writer = ResultWriter(files, job, context, context.module, prepare_exports(files, job, context))
     if error := merge_write_errors([writer.write_weights(), *writer.write_other_files(history, [], failed=False)]):

@@ -22,7 +22,7 @@ from nnlo.tensors.loading.hooks import ENTRIES_KEY, has_load_hooks
 from nnlo.tensors.loading.pruning import list_pruned_layers
 from nnlo.tensors.module_state import keep_state, list_tensors, write_tensors
 from nnlo.topology.tree import Role
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
 def needs_load_hooks(context: RankContext) -> bool:
@@ -30,7 +30,7 @@ def needs_load_hooks(context: RankContext) -> bool:
     return not context.layout.sharded and (has_load_hooks(context.module) or bool(list_pruned_layers(context.module)))
 
 
-async def run_hooks_on_all(transport: Transport, job: Job, context: RankContext) -> None:
+async def run_hooks_on_all(transport: Transport, job: JobPlan, context: RankContext) -> None:
     """Run the hooks with the weights of the checkpoint that rank 0 has read. Every rank must call this."""
     first = await run_on_rank_zero(transport, lambda: _read_model(job, context))
     saved = await broadcast_state(transport, first, transport.rank == 0)
@@ -42,7 +42,7 @@ async def run_hooks_on_all(transport: Transport, job: Job, context: RankContext)
         context.local_state.write_adopted(context.restored.master.weights["vector"], context.optimized.layout)
 
 
-def _read_model(job: Job, context: RankContext) -> dict[str, Any]:
+def _read_model(job: JobPlan, context: RankContext) -> dict[str, Any]:
     """What only the first worker has saved of the model, and the weights, unless a custom loop loads these itself."""
     restored = context.restored
     assert restored is not None

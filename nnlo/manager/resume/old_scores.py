@@ -20,7 +20,7 @@ from nnlo.roles.coordinator.checkpointer import keep_best_monitor
 from nnlo.storage.checkpoint.store import CheckpointStore, SavedCheckpoint
 from nnlo.storage.io.earlier_best import keep_earlier_best
 from nnlo.training.callbacks import Callback
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.score_rules import BestWeights, FreshStart, ScoreKeeper, ScoreRule, find_scored_metrics
 
 #: What rounding may change in a score, as on another number of ranks.
@@ -147,7 +147,7 @@ def _reset_plateau(scheduler: ReduceLROnPlateau) -> None:
     scheduler.num_bad_epochs = 0
 
 
-def _list_best_checkpoint(job: Job) -> list[Path]:
+def _list_best_checkpoint(job: JobPlan) -> list[Path]:
     """The checkpoint that --keep-best keeps, if there is one."""
     folder = job.config.checkpoints.checkpoint
     name = folder and CheckpointStore(folder).best_name()

@@ -10,7 +10,7 @@ from nnlo.errors import DataError
 from nnlo.manager.order.order_choices import OrderChoice
 from nnlo.resume.fingerprint import ORDER_SETTINGS
 from nnlo.roles.context import RankContext
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.replay import read_recorded_run
 
 _COUNTS = ("stretches", "reads", "window", "shards")
@@ -31,7 +31,7 @@ class StoredOrder(NamedTuple):
     grain: int | None = None
 
     @classmethod
-    def parse(cls, entries: Mapping[str, Any], job: Job) -> StoredOrder:
+    def parse(cls, entries: Mapping[str, Any], job: JobPlan) -> StoredOrder:
         """The order in the result of `read_order_entries`."""
         name = entries["order"]
         settings = entries[ORDER_SETTINGS]
@@ -45,7 +45,7 @@ class StoredOrder(NamedTuple):
         return cls(name, choice, entries["grain"] if has_same_buffer else None)
 
 
-def record_settings(choice: OrderChoice, job: Job) -> dict[str, Any]:
+def record_settings(choice: OrderChoice, job: JobPlan) -> dict[str, Any]:
     """All that is needed to build the order again, whatever the defaults are then. The keys are part of the formats."""
     return {
         "stretches": choice.level.stretches,
@@ -58,14 +58,14 @@ def record_settings(choice: OrderChoice, job: Job) -> dict[str, Any]:
     }
 
 
-def read_stored_fingerprint(job: Job, context: RankContext) -> dict[str, Any] | None:
+def read_stored_fingerprint(job: JobPlan, context: RankContext) -> dict[str, Any] | None:
     """On rank 0, the fingerprint of the checkpoint or of the replayed record; None for a new run."""
     if context.restored:
         return context.restored.checkpoint.fingerprint
     return read_recorded_run(job.config.replay.replay).job_info if job.config.replay.replay else None
 
 
-def read_order_entries(job: Job, context: RankContext) -> dict[str, Any] | None:
+def read_order_entries(job: JobPlan, context: RankContext) -> dict[str, Any] | None:
     """On rank 0, what the checkpoint or the replayed record has about its order; None for a new run.
 
     Raises:

@@ -27,7 +27,8 @@ from nnlo.resume.constants import describe_constants, find_other_constants, read
 from nnlo.resume.fingerprint import SEEDED_BATCHES
 from nnlo.roles.broadcast import broadcast_state
 from nnlo.storage.checkpoint.store import SavedCheckpoint, list_checkpoints
-from nnlo.training.job import Job
+from nnlo.training.plan.findings import BatchDivision, EarlierRun, Method
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.replay import WHOLE_PIPELINE, read_recorded_run
 from nnlo.training.seeds import JobSeeds
 
@@ -48,49 +49,55 @@ def earlier_fingerprint(source: Path | None, replay: Path | None) -> dict[str, A
     return None
 
 
-async def follow_earlier_run(transport: Transport, job: Job, cleanup: ExitStack) -> Job:
-    """The job with the seed and the scale of the run that it resumes or repeats, or else with rank 0's own."""
+async def follow_earlier_run(
+    transport: Transport, job: JobPlan, cleanup: ExitStack
+) -> tuple[EarlierRun, JobSeeds, Method, BatchDivision]:
+    """Return what the job takes over from the run that it resumes or replays. A new run takes the seeds of rank 0."""
     read_earlier = partial(earlier_fingerprint, job.config.checkpoints.source, job.config.replay.replay)
     earlier = await run_on_rank_zero(transport, read_earlier)
     earlier, first_seeds = (await all_gather_object(transport, [earlier, asdict(job.seeds)]))[0]
     seeds = JobSeeds(**first_seeds) if job.seeds.is_from_script else job.seeds
-    job = replace(job, seeds=seeds.continuing(earlier) if earlier else seeds)
+    division = job.batch_division
+    digest = None
+    is_unseeded = False
     if earlier:
+        seeds = seeds.continuing(earlier)
         if (algo := job.algo.with_stored_optimizer(earlier.get("optimizer"))) is not job.algo:
-            job = job.with_algo(algo)
+            job = job.trying(Method.of(algo, job.config, job.builder, job.method.is_optimizer_chosen))
         earlier = upgrade_steps(earlier, job.counts_updates)
-        loss_rule = replace(job.loss_rule, decision=earlier.get("loss_gets", "none"))
+        digest = earlier.get("digest")
         is_unseeded = isinstance(job.data, PyDatasetData) and SEEDED_BATCHES not in earlier
-        job = replace(job, stored_digest=earlier.get("digest"), loss_rule=loss_rule, has_unseeded_order=is_unseeded)
-        job = replace(job, division=Division(**earlier["division"]) if "division" in earlier else None)
+        loss_rule = replace(job.loss_rule, decision=earlier.get("loss_gets", "none"))
+        decided = Division(**earlier["division"]) if "division" in earlier else None
+        division = replace(division, loss_rule=loss_rule, division=decided)
+    keeps_pipeline = True
     if record := job.config.replay.replay:
         recorded = await run_and_broadcast(transport, lambda: read_recorded_run(record).job_info)
-        job = replace(job, keeps_pipeline=WHOLE_PIPELINE in recorded or not job.is_pipelined)
+        keeps_pipeline = WHOLE_PIPELINE in recorded or not job.is_pipelined
         earlier = keep_recorded_steps(earlier, recorded)
-        if job.has_teams and "loss_gets" not in recorded:  # in such a record, each rank has computed its part by itself
-            ranks = replace(job.config.ranks, sync_batchnorm=False, gather_loss=False)
-            job = replace(job, config=replace(job.config, ranks=ranks))
-    job = await _align_generators(transport, job, earlier, cleanup)
-    return await run_on_all(transport, partial(job.scaled, earlier))
+    generator_state = await _align_generators(transport, job, earlier, cleanup)
+    method = await run_on_all(transport, partial(job.choose_scale, earlier))
+    return EarlierRun(digest, keeps_pipeline, is_unseeded, generator_state), seeds, method, division
 
 
-async def take_over_constants(transport: Transport, job: Job, module: nn.Module) -> Job:
+async def take_over_constants(transport: Transport, job: JobPlan, module: nn.Module) -> str | None:
     """Give every rank's model the frozen weights and constant buffers of the run that the job resumes, if any.
 
-    Returns the job with `stored_shapes`. Every rank must call this. Raises DataError if the constants are damaged.
+    Returns that run's `Layout.shapes_digest`, or None if the run has stored no constants. Every rank must call this.
+    Raises DataError if the constants are damaged.
     """
     source = job.config.checkpoints.source
     if source is None:
-        return job
+        return None
     stored = await run_and_broadcast(transport, partial(_describe_constants, source))
     if not stored:
-        return job
+        return None
     differing = await all_gather_object(transport, find_other_constants(module, stored))
     if names := {name for own in differing for name in own}:
         constants = await run_on_rank_zero(transport, partial(_read_constants, source, names))
         constants = await broadcast_state(transport, constants, transport.rank == 0)
         await run_on_all(transport, partial(write_constants, module, constants))
-    return replace(job, stored_shapes=stored["shapes"])
+    return str(stored["shapes"])
 
 
 def _describe_constants(source: Path) -> dict[str, Any]:
@@ -111,9 +118,9 @@ def _read_constants(source: Path, names: Collection[str]) -> dict[str, torch.Ten
 
 
 async def _align_generators(
-    transport: Transport, job: Job, earlier: Mapping[str, Any] | None, cleanup: ExitStack
-) -> Job:
-    """Give the DataLoader's `generator` one state on all ranks, if the order follows it; return the job with it.
+    transport: Transport, job: JobPlan, earlier: Mapping[str, Any] | None, cleanup: ExitStack
+) -> str | None:
+    """Give the DataLoader's `generator` one state on all ranks, if the order follows it; return that state.
 
     Args:
         transport: All ranks of the job. Their generators get the state of rank 0's.
@@ -122,7 +129,7 @@ async def _align_generators(
         cleanup: Rewinds the generator after a trial, so that a search does not depend on the order of its trials.
     """
     if job.kind.is_loop:
-        return job
+        return None
     source = find_batch_source(job.data)
     if isinstance(source, DataLoader) and type(source).__iter__ is DataLoader.__iter__ and not job.data.shards_itself:
         # Each worker iterates this loader for its share of the batches. Checkpoints keep the generators of a stream.
@@ -131,10 +138,10 @@ async def _align_generators(
     loader = job.data.loader if isinstance(job.data, DatasetData) else None
     generator = None if loader is None else find_sampler_generator(loader)
     if generator is None or not job.splits_batches:
-        return job
+        return None
     if job.config.is_trial:
         cleanup.callback(generator.set_state, generator.get_state())
-    return replace(job, generator_state=await _broadcast_state(transport, generator, earlier))
+    return await _broadcast_state(transport, generator, earlier)
 
 
 async def _broadcast_state(transport: Transport, generator: torch.Generator, earlier: Mapping[str, Any] | None) -> str:

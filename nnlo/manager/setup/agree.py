@@ -1,4 +1,4 @@
-"""The second step of set-up: the ranks merge what their trial steps showed, and agree on the message layout."""
+"""The step of the set-up in which the ranks merge what their trial steps showed, and agree on the message layout."""
 
 from __future__ import annotations
 
@@ -22,29 +22,32 @@ from nnlo.model.running_statistics.layers import find_norms
 from nnlo.roles.plan import ExchangePlan, ReplyContent
 from nnlo.tensors.flat import Layout, StateChanges
 from nnlo.tensors.named import compute_checksum
-from nnlo.training.job import Job
+from nnlo.training.plan.findings import StepObjective
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.replay import FOLLOWS_BATCHES, read_recorded_run
 
 
 @dataclass(frozen=True)
 class Agreement:
-    """The result of `agree`: the job, the plan and the layout, which are the same on all ranks.
+    """What all ranks have agreed on, after each has tried its model.
 
     Attributes:
-        job: The job, with its adapted step.
-        plan: How the ranks exchange updates.
+        objective: The loss and the metrics, adapted to what the step returns.
+        weight_index: Which of an update's sums is its weight in means; None if that is its number of samples.
         layout: Which parameters and buffers messages carry, and where.
         unused: The parameters that have got a gradient on no rank, if they were looked for.
     """
 
-    job: Job
-    plan: ExchangePlan
+    objective: StepObjective
+    weight_index: int | None
     layout: Layout
     unused: frozenset[str]
 
 
-async def agree(transport: Transport, job: Job, plan: ExchangePlan, module: nn.Module, facts: ModelFacts) -> Agreement:
-    """Merge all ranks' `facts` about the model into one job, exchange plan and message layout.
+async def agree(
+    transport: Transport, job: JobPlan, plan: ExchangePlan, module: nn.Module, facts: ModelFacts
+) -> Agreement:
+    """Merge all ranks' `facts` about the model into one objective and one message layout.
 
     Every rank must call this. It does not run the model.
 
@@ -55,7 +58,7 @@ async def agree(transport: Transport, job: Job, plan: ExchangePlan, module: nn.M
     gathered = await all_gather_object(transport, own)
     training = [StepFacts(**step) for step, _ in gathered if step]
     validation = [StepFacts(**step) for _, step in gathered if step]
-    job = await run_on_all(transport, partial(_adapt_to_all, job, training, validation))
+    job = job.trying(await run_on_all(transport, partial(_adapt_to_all, job, training, validation)))
     is_compared = job.batch_parts > 1  # a batch with its parts, which shows a wrong weight
     if transport.rank == 0 and not is_compared and not all(step.is_weight_known for step in training):
         split = "" if job.splits_batches or job.topology.workers == 1 else f"{job.splitting_advice}, and "
@@ -68,15 +71,14 @@ async def agree(transport: Transport, job: Job, plan: ExchangePlan, module: nn.M
         )
     if transport.rank == 0:
         warn_of_metrics(job, training, validation)
-    plan = replace(plan, weight_index=job.weight_index)
     layout = await _agree_on_layout(transport, job, plan, module, facts)
     if await _follows_batches(transport, job):
         layout = replace(layout, norms=tuple(slots for _, slots in find_norms(module, layout)))
     unused = frozenset.intersection(*[frozenset(step.unused) for step in training] or [frozenset()])
-    return Agreement(job, plan, layout, unused)
+    return Agreement(job.objective, job.weight_index, layout, unused)
 
 
-async def _follows_batches(transport: Transport, job: Job) -> bool:
+async def _follows_batches(transport: Transport, job: JobPlan) -> bool:
     """Whether the running statistics are to follow each batch. Those of a single worker do so by themselves."""
     if job.topology.workers == 1 or job.splits_batches:  # the parts of a split batch count as one
         return False
@@ -85,18 +87,19 @@ async def _follows_batches(transport: Transport, job: Job) -> bool:
     return job.algorithm.follows_batches
 
 
-def warn_of_metrics(job: Job, training: Sequence[StepFacts], validation: Sequence[StepFacts]) -> None:
+def warn_of_metrics(job: JobPlan, training: Sequence[StepFacts], validation: Sequence[StepFacts]) -> None:
     """Warn of metrics whose values may not be those that the user expects."""
     if training or validation:
         _warn_of_unseen_pairing(job, [*training, *validation])
 
 
-def _adapt_to_all(job: Job, training: Sequence[StepFacts], validation: Sequence[StepFacts]) -> Job:
+def _adapt_to_all(job: JobPlan, training: Sequence[StepFacts], validation: Sequence[StepFacts]) -> StepObjective:
     names = sorted({", ".join(["loss", *sorted(step.names)]) for step in training})
     if len(names) > 1:
         raise OptionsError(
             f"the step returns {names[0]} for one batch and {names[1]} for another: return the same for all"
         )
+    objective = job.objective
     if training:
         weights = [step.weight for step in training if step.weight != BatchWeight.SAMPLES]
         first = max(training, key=lambda step: step.reads_divisor)  # a batch without labels may lack the cross entropy
@@ -104,12 +107,12 @@ def _adapt_to_all(job: Job, training: Sequence[StepFacts], validation: Sequence[
         fits = all(step.fits_default_metrics for step in (*training, *validation))
         shown = max((*training, *validation), key=_rate_token_facts)
         facts = replace(facts, class_axis=shown.class_axis, unscored_label=shown.unscored_label)
-        job = adapt_to_facts(job, replace(facts, fits_default_metrics=fits, pairing=shown.pairing))
+        objective = adapt_to_facts(job, replace(facts, fits_default_metrics=fits, pairing=shown.pairing))
     if validation:
-        job = replace(job, loss=job.loss.with_step(replace(job.loss.step, validation_names=tuple(validation[0].names))))
-        metrics = (replace(metric, validation_threshold=validation[0].threshold) for metric in job.metrics)
-        job = replace(job, metrics=tuple(metrics))
-    return job
+        objective = objective.with_step(validation_names=tuple(validation[0].names))
+        metrics = (replace(metric, validation_threshold=validation[0].threshold) for metric in objective.metrics)
+        objective = replace(objective, metrics=tuple(metrics))
+    return objective
 
 
 def _rate_token_facts(step: StepFacts) -> tuple[bool, bool, bool]:
@@ -117,7 +120,7 @@ def _rate_token_facts(step: StepFacts) -> tuple[bool, bool, bool]:
     return step.class_axis is not None, step.unscored_label != IGNORED_LABEL, step.is_pairing_seen
 
 
-def _warn_of_unseen_pairing(job: Job, steps: Sequence[StepFacts]) -> None:
+def _warn_of_unseen_pairing(job: JobPlan, steps: Sequence[StepFacts]) -> None:
     names = [metric.name for metric in job.metrics if metric.tokens]
     shown = max(steps, key=_rate_token_facts)
     if names and not shown.is_pairing_seen:
@@ -130,7 +133,7 @@ def _warn_of_unseen_pairing(job: Job, steps: Sequence[StepFacts]) -> None:
 
 
 async def _merge_changes(
-    transport: Transport, job: Job, plan: ExchangePlan, module: nn.Module, own: StateChanges
+    transport: Transport, job: JobPlan, plan: ExchangePlan, module: nn.Module, own: StateChanges
 ) -> StateChanges:
     """Return what changes on any rank, or differs between ranks. Every rank must call this."""
     own_checksums = {name: compute_checksum(buffer) for name, buffer in module.named_buffers()}
@@ -145,7 +148,7 @@ async def _merge_changes(
 
 
 async def _agree_on_layout(
-    transport: Transport, job: Job, plan: ExchangePlan, module: nn.Module, facts: ModelFacts
+    transport: Transport, job: JobPlan, plan: ExchangePlan, module: nn.Module, facts: ModelFacts
 ) -> Layout:
     """Return the message layout, which includes each buffer that changes on any rank or differs between ranks.
 
@@ -156,12 +159,12 @@ async def _agree_on_layout(
     changes = await _merge_changes(transport, job, plan, module, facts.changes)
     layout = await run_on_all(transport, partial(Layout.of, module, changes))
     if job.stored_shapes == layout.shapes_digest:  # a constant that differs has changed, and the workers have saved it
-        layout = replace(layout, earlier_digest=job.stored_digest)
-    elif job.stored_digest and job.stored_digest != layout.digest:
-        layout = adopt_earlier_layout(module, changes, layout, job.stored_digest, warns=transport.rank == 0)
-    if job.stored_digest:
+        layout = replace(layout, earlier_digest=job.earlier.stored_digest)
+    elif job.earlier.stored_digest and job.earlier.stored_digest != layout.digest:
+        layout = adopt_earlier_layout(module, changes, layout, job.earlier.stored_digest, warns=transport.rank == 0)
+    if job.earlier.stored_digest:
         earlier = await _merge_changes(transport, job, plan, module, facts.earlier_changes or facts.changes)
-        if earlier != changes and (spoiled := Layout.of(module, earlier)).digest == job.stored_digest:
+        if earlier != changes and (spoiled := Layout.of(module, earlier)).digest == job.earlier.stored_digest:
             layout = spoiled
     digests = await all_gather_object(transport, [layout.digest, len(job.sum_names)])
     differing = [rank for rank, other in zip(transport.job_ranks, digests, strict=True) if other != digests[0]]

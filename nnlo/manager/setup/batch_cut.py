@@ -24,6 +24,7 @@ from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.h5 import H5Data
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import IndexedLoader
+from nnlo.data.plan import TrainingDataPlan
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.data_probe import Inspection, count_files
@@ -31,13 +32,13 @@ from nnlo.model.sync_norm.layers import list_norms
 from nnlo.roles.compute.prefetch import DEPTH
 from nnlo.roles.context import RankContext
 from nnlo.text.formatting import pluralize
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 _NAME_FIX = "drop it, or give fit() an array"
 
 
-async def prepare_shares(transport: Transport, job: Job, context: RankContext) -> RankContext:
-    """Check `--batch-shares`; for automatic shares, add to `context` the most batches that any worker prefetches.
+async def prepare_shares(transport: Transport, job: JobPlan, context: RankContext) -> int:
+    """Check `--batch-shares`; return the most batches that any worker prefetches if shares are automatic, else 0.
 
     Every rank must call this, once the checkpoint to resume from is known.
 
@@ -47,12 +48,12 @@ async def prepare_shares(transport: Transport, job: Job, context: RankContext) -
     if job.config.ranks.fixed_shares:
         await run_on_rank_zero(transport, partial(_check_share_count, job, context.resuming))
     if job.kind.is_loop or not job.config.ranks.has_automatic_shares:
-        return context
+        return 0
     processes = job.data.processes.count if isinstance(job.data, DatasetData) else 0
-    return replace(context, read_ahead=DEPTH + PREFETCH_FACTOR * max(await all_gather_object(transport, processes)))
+    return int(DEPTH + PREFETCH_FACTOR * max(await all_gather_object(transport, processes)))
 
 
-def _check_share_count(job: Job, is_resumed: bool) -> None:
+def _check_share_count(job: JobPlan, is_resumed: bool) -> None:
     """Raise OptionsError unless `--batch-shares` has one share per worker.
 
     A resumed run only gets a warning, since it may have lost hosts.
@@ -67,18 +68,18 @@ def _check_share_count(job: Job, is_resumed: bool) -> None:
     LOG.warning("--batch-shares has %s for %s: the run resumes with equal shares", shares, workers)
 
 
-async def prepare_sizes(transport: Transport, job: Job, context: RankContext) -> RankContext:
-    """Read and check --sample-sizes, give them to this worker's cut, and add the expected gain to `context`.
+async def prepare_sizes(transport: Transport, job: JobPlan, context: RankContext) -> TrainingDataPlan:
+    """Read and check --sample-sizes, give them to this worker's cut, and return the data with the expected gain.
 
     Every rank must call this, once the order of the samples is chosen. Bad sizes raise NnloError on every rank.
     """
     plan = context.train_data
     given = job.config.sample_sizes
     if plan.cut is None:
-        return context
+        return plan
     await _require_same(transport, given)
     if given is None:
-        return context
+        return plan
     if plan.source is None or plan.index is None:
         sizes = await run_on_all(transport, partial(_find_dataset_sizes, given, job.data))
     else:
@@ -94,7 +95,7 @@ async def prepare_sizes(transport: Transport, job: Job, context: RankContext) ->
     assert isinstance(loader, DatasetLoader | IndexedLoader)
     batches = (loader.list_keys(0, k) for k in range(plan.batches))
     estimate = partial(estimate_size_gain, sizes, batches, plan.cut.shares(0, 0), job.config.ranks.micro_batch)
-    return replace(context, train_data=replace(plan, size_gain=await run_on_all(transport, estimate)))
+    return replace(plan, size_gain=await run_on_all(transport, estimate))
 
 
 async def _require_same(transport: Transport, sizes: SampleSizes | str | None) -> None:

@@ -11,10 +11,10 @@ from nnlo.data.datasets.layout import fits
 from nnlo.data.datasets.loader import DatasetLoader
 from nnlo.data.loader import BatchLoader, join_sides
 from nnlo.data.plan import LoaderFactory, ProbeBatch, TrainingDataPlan, ValidationDataPlan
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
-def plan_training_collation(job: Job, plan: TrainingDataPlan) -> TrainingDataPlan:
+def plan_training_collation(job: JobPlan, plan: TrainingDataPlan) -> TrainingDataPlan:
     """Return the plan with loaders that cut the whole part by rows for a loss that gets the whole batch."""
     if job.loss.step.micro_batching is None:
         return plan
@@ -27,7 +27,7 @@ def plan_training_collation(job: Job, plan: TrainingDataPlan) -> TrainingDataPla
     return replace(plan, make_loader=make_loader, accuracy_batches=measured)
 
 
-def plan_validation_collation(job: Job, plan: ValidationDataPlan) -> ValidationDataPlan:
+def plan_validation_collation(job: JobPlan, plan: ValidationDataPlan) -> ValidationDataPlan:
     """Return the plan with a loader that cuts whole batches by rows if their outputs are joined."""
     collated = replace(plan, make_loader=_for_evaluation(job, plan.make_loader, plan.sample))
     if (in_batches_of := plan.in_batches_of) is None:
@@ -35,7 +35,7 @@ def plan_validation_collation(job: Job, plan: ValidationDataPlan) -> ValidationD
     return replace(collated, in_batches_of=lambda size: plan_validation_collation(job, in_batches_of(size)))
 
 
-def _for_evaluation(job: Job, make_loader: LoaderFactory, sample: ProbeBatch | None) -> LoaderFactory:
+def _for_evaluation(job: JobPlan, make_loader: LoaderFactory, sample: ProbeBatch | None) -> LoaderFactory:
     micro_batching = job.loss.step.micro_batching
     needs_whole = micro_batching is not None and micro_batching.needs_whole
     return _cut_rows(make_loader) if needs_whole and _may_have_rows(sample) else make_loader

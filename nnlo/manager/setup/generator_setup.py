@@ -58,7 +58,7 @@ from nnlo.manager.setup.held_generators import HeldStates, choose_evaluation_loa
 from nnlo.runtime.rng import fingerprint_torch_rng, has_random_draws, isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.training.default_mode import NeedsDownpour
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.seeds import SeedPurpose, derive_seed
 
 _OTHER_BATCHES = "the training data yield other batches on each worker"
@@ -101,7 +101,7 @@ class _GeneratorProbe:
 
 
 async def plan_generator(
-    transport: Transport, job: Job, data: Data, unsharded: Data, checks_balance: bool
+    transport: Transport, job: JobPlan, data: Data, unsharded: Data, checks_balance: bool
 ) -> TrainingDataPlan:
     """Return the plan by which each worker runs the user's batch generator, after counting an epoch's samples.
 
@@ -192,7 +192,7 @@ async def plan_generator(
     return await _cut_for_teams(transport, job, plan, probe) if job.has_teams else plan
 
 
-async def _reject_own_shards(transport: Transport, job: Job, fault: str) -> None:
+async def _reject_own_shards(transport: Transport, job: JobPlan, fault: str) -> None:
     """Raise NeedsDownpour on every rank, or an OptionsError if the user has asked for split batches."""
     if job.is_mode_open:
         raise NeedsDownpour("training data that differ between the workers")
@@ -200,7 +200,7 @@ async def _reject_own_shards(transport: Transport, job: Job, fault: str) -> None
 
 
 async def _plan_split_generator(
-    transport: Transport, job: Job, data: Data, worker: int, checks_balance: bool
+    transport: Transport, job: JobPlan, data: Data, worker: int, checks_balance: bool
 ) -> TrainingDataPlan:
     """Return the data plan for `split_batches`: each worker runs the whole generator, and keeps its part of a batch."""
     await _begin_first_epoch(transport, job, data)
@@ -272,7 +272,7 @@ async def _plan_split_generator(
     )
 
 
-def collate_stream_whole(job: Job, plan: TrainingDataPlan, warns: bool) -> TrainingDataPlan:
+def collate_stream_whole(job: JobPlan, plan: TrainingDataPlan, warns: bool) -> TrainingDataPlan:
     """Return the plan of a stream with loaders that collate each batch whole. Planning anew would read it again."""
     if getattr(plan.make_loader, "func", None) is RowsLoader:
         return plan
@@ -285,7 +285,7 @@ def _has_own_collation(data: Data) -> TypeGuard[IterableData]:
     return isinstance(data, IterableData) and data.has_own_collation
 
 
-def _choose_stream_reading(job: Job, collates_whole: bool) -> Reading:
+def _choose_stream_reading(job: JobPlan, collates_whole: bool) -> Reading:
     """Return how a stream's samples are collated. Micro-batches are rows of the collated part, if that has rows."""
     ranks = job.config.ranks
     return Reading(
@@ -306,7 +306,7 @@ async def _require_samples(transport: Transport, data: Data, samples: int) -> No
 
 
 async def follow_torch_group(
-    transport: Transport, job: Job, plan: TrainingDataPlan, is_member: bool
+    transport: Transport, job: JobPlan, plan: TrainingDataPlan, is_member: bool
 ) -> TrainingDataPlan:
     """Return the data plan, changed so that nnlo does not shard a stream that shards itself by torch.distributed.
 
@@ -393,9 +393,9 @@ def _fingerprint_first_batch(data: Data, worker: int) -> list[float]:
     return fingerprint(sample and (sample.x, sample.y))
 
 
-async def _begin_first_epoch(transport: Transport, job: Job, data: Data) -> bool:
+async def _begin_first_epoch(transport: Transport, job: JobPlan, data: Data) -> bool:
     """Set the dataset to epoch 0. Return True, after a warning, if a Keras `PyDataset` differs between ranks."""
-    if isinstance(data, PyDatasetData) and not job.has_unseeded_order:
+    if isinstance(data, PyDatasetData) and not job.earlier.has_unseeded_order:
         data.seed = derive_seed(job.seed, SeedPurpose.SHUFFLE)
     if hasattr(data, "set_epoch") and not has_own_generator(data):  # else `share_object` does so, once in a process
         await run_on_all(transport, partial(data.set_epoch, 0))
@@ -404,7 +404,7 @@ async def _begin_first_epoch(transport: Transport, job: Job, data: Data) -> bool
     first = await all_gather_object(transport, data.first_fingerprint)
     compare = partial(compare_samples, transport, data, data.class_name)
     differs = job.topology.workers > 1 and not np.allclose(first, first[0]) and await compare() > 0
-    if differs or not job.has_unseeded_order:  # Keras too calls on_epoch_end before the first epoch
+    if differs or not job.earlier.has_unseeded_order:  # Keras too calls on_epoch_end before the first epoch
         await run_on_all(transport, data.reshuffle)
     if not differs:
         return False
@@ -417,7 +417,7 @@ async def _begin_first_epoch(transport: Transport, job: Job, data: Data) -> bool
     return True
 
 
-async def _probe_on_workers(transport: Transport, job: Job, data: Data) -> _GeneratorProbe:
+async def _probe_on_workers(transport: Transport, job: JobPlan, data: Data) -> _GeneratorProbe:
     """Try the user's generator on each worker, and return this rank's findings. Every rank must call this.
 
     Shuffling of a Keras `PyDataset` is turned on only afterwards, so that the trial sees its short batch last.
@@ -431,7 +431,7 @@ async def _probe_on_workers(transport: Transport, job: Job, data: Data) -> _Gene
     return probe
 
 
-async def _warn_of_rank_shards(transport: Transport, job: Job, data: Data) -> None:
+async def _warn_of_rank_shards(transport: Transport, job: JobPlan, data: Data) -> None:
     """Warn if the data seem to be sharded by MPI rank: rank 0 does not train, so its share would be lost."""
     lead = job.topology.leads[0]
     processes = await all_gather_object(transport, [socket.gethostname(), os.getpid()])
@@ -457,7 +457,7 @@ async def _warn_of_rank_shards(transport: Transport, job: Job, data: Data) -> No
         )
 
 
-async def _refuse_different_orders(transport: Transport, job: Job, data: Data) -> None:
+async def _refuse_different_orders(transport: Transport, job: JobPlan, data: Data) -> None:
     """Raise DataError if the workers get the same samples in different orders; only warn if the samples differ."""
 
     def summarize() -> list[list[int]] | None:
@@ -480,7 +480,7 @@ async def _refuse_different_orders(transport: Transport, job: Job, data: Data) -
         LOG.warning("%s, which is right only for samples that are made anew: otherwise %s", what, fix)
 
 
-def _probe_generator(job: Job, data: Data) -> _GeneratorProbe:
+def _probe_generator(job: JobPlan, data: Data) -> _GeneratorProbe:
     """Try the user's generator under a fixed seed; return its first batch, epoch size, and how to shard it."""
     probe = _GeneratorProbe()
 
@@ -497,12 +497,12 @@ def _probe_generator(job: Job, data: Data) -> _GeneratorProbe:
     return probe
 
 
-def _plan_parts(job: Job, data: Data, probe: _GeneratorProbe) -> None:
+def _plan_parts(job: JobPlan, data: Data, probe: _GeneratorProbe) -> None:
     """Find out how split batches are divided: by their samples, by their rows, or not at all; and count an epoch."""
     assert probe.sample is not None
     shares = job.config.ranks.first_shares(job.topology.workers)
     if _has_own_collation(data):
-        if not job.config.ranks.collate_whole:
+        if not job.collates_whole:
             with suppress_unless_io_error("collating a batch"):  # a collate_fn may count on the size of its batch
                 _count_by_samples(job, data, probe, shares)
                 return
@@ -520,7 +520,7 @@ def _plan_parts(job: Job, data: Data, probe: _GeneratorProbe) -> None:
             _count_epoch(data, probe, count_batch)
 
 
-def _count_by_samples(job: Job, data: IterableData, probe: _GeneratorProbe, shares: Shares | None) -> None:
+def _count_by_samples(job: JobPlan, data: IterableData, probe: _GeneratorProbe, shares: Shares | None) -> None:
     """Count and digest the samples of a pass. Only with `shares`, a part is collated, to become `probe.part`."""
     reading = replace(_choose_stream_reading(job, collates_whole=False), cuts_rows=False)
 
@@ -569,7 +569,7 @@ def _digest_restarts(data: Data, order: int | None) -> int:
     return (order or 0) ^ digest.value
 
 
-def _find_full_batch(job: Job, data: Data, probe: _GeneratorProbe) -> BatchLayout:
+def _find_full_batch(job: JobPlan, data: Data, probe: _GeneratorProbe) -> BatchLayout:
     """Return the layout of the first batch of full size, which becomes `probe.sample`, if an early batch has that size.
 
     A short batch would be mistaken for a batch whose first axis is time.
@@ -593,7 +593,7 @@ def _find_full_batch(job: Job, data: Data, probe: _GeneratorProbe) -> BatchLayou
     return layout
 
 
-def _require_rows(job: Job, data: Data, sample: ProbeBatch) -> None:
+def _require_rows(job: JobPlan, data: Data, sample: ProbeBatch) -> None:
     """Raise OptionsError if a generator's batch exceeds `--micro-batch`, and cannot be sliced by sample."""
     size = job.config.ranks.micro_batch
     samples = count_batch(sample.x, sample.y)
@@ -606,7 +606,7 @@ def _require_rows(job: Job, data: Data, sample: ProbeBatch) -> None:
         )
 
 
-def _plan_team_parts(job: Job, data: Data, probe: _GeneratorProbe) -> None:
+def _plan_team_parts(job: JobPlan, data: Data, probe: _GeneratorProbe) -> None:
     """Find out how a team cuts the generator's batches by their rows, or why it cannot."""
     full = replace(probe)  # the first batch stays the sample, by which a worker of one rank counts its steps too
     try:
@@ -619,7 +619,7 @@ def _plan_team_parts(job: Job, data: Data, probe: _GeneratorProbe) -> None:
 
 
 async def _cut_for_teams(
-    transport: Transport, job: Job, plan: TrainingDataPlan, probe: _GeneratorProbe
+    transport: Transport, job: JobPlan, plan: TrainingDataPlan, probe: _GeneratorProbe
 ) -> TrainingDataPlan:
     """Return the plan by which each rank of a team reads its worker's batches, and keeps its own rows."""
     whole_reason = next(filter(None, await all_gather_object(transport, probe.whole_reason)), "")
@@ -630,7 +630,7 @@ async def _cut_for_teams(
     return replace(plan, sample=sample, make_loader=make_loader, whole_reason=whole_reason, first_batch=probe.sample)
 
 
-def _inspect_generator(job: Job, data: Data, probe: _GeneratorProbe) -> None:
+def _inspect_generator(job: JobPlan, data: Data, probe: _GeneratorProbe) -> None:
     context = _as_worker(data)
     data.reads_files = False
     data.reads_worker = False
@@ -671,7 +671,7 @@ def _inspect_generator(job: Job, data: Data, probe: _GeneratorProbe) -> None:
 
 
 async def plan_generator_validation(
-    transport: Transport, job: Job, data: Data, epoch_samples: int
+    transport: Transport, job: JobPlan, data: Data, epoch_samples: int
 ) -> ValidationDataPlan:
     """Return the data plan for a validation generator, seeded so that every validation sees the same samples.
 

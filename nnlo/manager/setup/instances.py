@@ -18,24 +18,24 @@ from nnlo.runtime.memory import discard_shared_pages
 from nnlo.storage.checkpoint.schedulers import SchedulerState, filter_entries
 from nnlo.tensors.outline import is_dense
 from nnlo.tensors.structure import map_tensors
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
-def _master_steps(job: Job) -> bool:
+def _master_steps(job: JobPlan) -> bool:
     return job.algorithm.pattern is Pattern.SERVER and not (job.server.in_place or job.algorithm.worker_optimizer)
 
 
-def _has_slices(job: Job) -> bool:
+def _has_slices(job: JobPlan) -> bool:
     return _master_steps(job) and job.topology.servers > 1
 
 
-def log_separate_states(job: Job) -> None:
+def log_separate_states(job: JobPlan) -> None:
     """Note in the log file which state the script's optimizer object gets, if each worker keeps its own."""
     if job.instances and job.topology.workers > 1 and not (_master_steps(job) or "optimizer" in job.algorithm.alike):
         LOG.info("each worker's optimizer has a state of its own; your optimizer gets the first worker's", extra=DETAIL)
 
 
-def keep_trained_state(job: Job, context: RankContext, peer: int) -> None:
+def keep_trained_state(job: JobPlan, context: RankContext, peer: int) -> None:
     """When role `peer` has ended, keep its optimizer state on the CPU for the script's optimizer object.
 
     Only roles that step the optimizer do so. The role's optimizer cannot be used afterwards.
@@ -56,7 +56,7 @@ def _take_over(is_in_shared_store: bool, tensor: Tensor) -> Tensor:
     return taken
 
 
-def keep_finished_state(job: Job, restored: RestoredCheckpoint) -> None:
+def keep_finished_state(job: JobPlan, restored: RestoredCheckpoint) -> None:
     """Keep the optimizer and scheduler state of a finished run's checkpoint, for the script's own objects."""
     if job.instances is None:
         return
@@ -69,7 +69,7 @@ def keep_finished_state(job: Job, restored: RestoredCheckpoint) -> None:
     job.instances.trained[0] = algorithm["optimizer"]
 
 
-async def share_trained_state(transport: Transport, job: Job) -> None:
+async def share_trained_state(transport: Transport, job: JobPlan) -> None:
     """Send all ranks the trained optimizer state, and rank 0's learning rates and schedulers. All must call it."""
     if (instances := job.instances) is None:
         return
@@ -89,7 +89,7 @@ async def share_trained_state(transport: Transport, job: Job) -> None:
     instances.settings, instances.scheduler_states = gathered[0]
 
 
-def warn_of_lost_progress(job: Job, model: nn.Module) -> None:
+def warn_of_lost_progress(job: JobPlan, model: nn.Module) -> None:
     """After Ctrl-C without a checkpoint, warn if the script has objects that a finished training would have updated."""
     if job.instances:
         has_scheduler = bool(job.instances.schedulers)
@@ -106,7 +106,7 @@ def warn_of_lost_progress(job: Job, model: nn.Module) -> None:
         )
 
 
-def load_trained_state(job: Job) -> None:
+def load_trained_state(job: JobPlan) -> None:
     """Load the trained state into the script's optimizer and schedulers, once the model is back on its device."""
     if (instances := job.instances) is None:
         return

@@ -16,7 +16,7 @@ from nnlo.data.scheduler import BatchLocator
 from nnlo.logs import LOG, warn_once
 from nnlo.model.batch_step import BatchStep
 from nnlo.runtime.worker_info import WorkerInfo, get_worker_info
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 #: Prefixes of the `LightningModule` methods that only a `Trainer` calls.
 _HOOKS = ("on_", "configure_", "optimizer_", "lr_scheduler_", "backward", "setup", "teardown", "prepare_", "transfer_")
@@ -116,7 +116,7 @@ def _remove_filter(entry: object) -> None:
     warnings.filters = [other for other in warnings.filters if other != entry]
 
 
-def count_optimizer_steps(job: Job, locator: BatchLocator, place: WorkerInfo) -> int:
+def count_optimizer_steps(job: JobPlan, locator: BatchLocator, place: WorkerInfo) -> int:
     """Return the number of optimizer steps before the batch at `place`, assuming equally fast async workers."""
     algorithm = job.algorithm
     if algorithm.worker_optimizer is not None or algorithm.pattern is Pattern.GOSSIP:
@@ -133,7 +133,7 @@ def count_optimizer_steps(job: Job, locator: BatchLocator, place: WorkerInfo) ->
     return steps if algorithm.synchronous else steps * job.topology.workers // job.server.aggregate
 
 
-def warn_of_hooks(job: Job, module: nn.Module) -> None:
+def warn_of_hooks(job: JobPlan, module: nn.Module) -> None:
     """Log one warning that lists the Lightning hooks which `module` overrides, but which nnlo never calls."""
     base = _find_base(module)
     if base is None:

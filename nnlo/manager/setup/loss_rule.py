@@ -42,7 +42,6 @@ from nnlo.data.plan import ProbeBatch, TrainingDataPlan
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.facts import check_facts
-from nnlo.manager.setup.agree import Agreement
 from nnlo.manager.setup.division.joining import LossFindings, observe_joining, observe_labels
 from nnlo.manager.setup.division.joining_passes import TrialPasses
 from nnlo.manager.setup.division.samples import TRYING_WORKERS, TrialSamples
@@ -65,7 +64,8 @@ from nnlo.roles.plan import ExchangePlan
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.named import parameter_dtype
 from nnlo.text.formatting import format_size
-from nnlo.training.job import Job
+from nnlo.training.plan.findings import BatchDivision, DataReaders, StepObjective
+from nnlo.training.plan.job_plan import JobPlan
 
 #: Above this size, a global batch is gathered only if the user asks for it.
 _MOST_BYTES = 256 << 20
@@ -82,7 +82,7 @@ _GATHER_INPUTS = "or return model(**nnlo.gather(batch)).loss, for which each wor
 class _Gathering(NamedTuple):
     """A job whose `loss_rule` says whether the loss is gathered, and what the workers have found to decide that."""
 
-    job: Job
+    job: JobPlan
     steps: Sequence[StepFacts]
     findings: Sequence[LossFindings]
 
@@ -100,15 +100,21 @@ class _Gathering(NamedTuple):
 
 
 async def choose_loss_rule(
-    transport: Transport, agreement: Agreement, state: SavedState, data: TrainingDataPlan, facts: StepFacts | None
-) -> Job:
-    """Return the job with its `loss_rule`, and with batches that are collated or computed whole if they have to be.
+    transport: Transport,
+    job: JobPlan,
+    layout: Layout,
+    state: SavedState,
+    data: TrainingDataPlan,
+    facts: StepFacts | None,
+) -> tuple[BatchDivision, StepObjective]:
+    """Decide which samples the loss sees, and whether batches have to be collated or computed whole.
 
     Every rank must call this. It may run the step on a few samples.
 
     Args:
         transport: All ranks of the job.
-        agreement: The job, with its adapted step, and the layout.
+        job: The job, with the objective that the ranks have agreed on.
+        layout: The layout that the ranks have agreed on.
         state: This rank's saved model.
         data: This rank's training data.
         facts: What this rank has found of the training step; None if it does not train.
@@ -116,14 +122,13 @@ async def choose_loss_rule(
     Raises:
         OptionsError: On every rank, if the loss cannot get the samples that it needs.
     """
-    job = agreement.job
     if job.config.ranks.gather_loss is False and _divides(job):
-        job = replace(job, division=Division())
+        job = job.trying(replace(job.batch_division, division=Division()))
     if not (_averages(job) or job.step_batches > 1 or job.data.is_full_batch):
-        return job
+        return job.batch_division, job.objective
     if job.division and job.division.collates_whole and _can_collate_whole(job):
         job = _with_whole_collation(job)
-    compare = partial(_compare_parts, transport, state, data, facts, agreement.layout)
+    compare = partial(_compare_parts, transport, state, data, facts, layout)
     gathering = await _choose_gathering(transport, job, state, data, facts)
     verdict = await compare(gathering)
     collates_whole = False
@@ -139,11 +144,11 @@ async def choose_loss_rule(
         can_cut = all(found.can_repeat for found in gathering.findings) and not gathering.failure_on_part
         if can_cut and data.samples > DEFAULT_MICRO_BATCH:
             job = job.with_micro_batches(DEFAULT_MICRO_BATCH)
-    return plan_joining(job, gathering.steps, rule.calls_gather)
+    return job.batch_division, plan_joining(job, gathering.steps, rule.calls_gather)
 
 
 async def _choose_gathering(
-    transport: Transport, job: Job, state: SavedState, data: TrainingDataPlan, facts: StepFacts | None
+    transport: Transport, job: JobPlan, state: SavedState, data: TrainingDataPlan, facts: StepFacts | None
 ) -> _Gathering:
     own = facts and [asdict(facts), asdict(_try_loss(job, state, data, facts))]
     gathered = [entry for entry in await all_gather_object(transport, own) if entry]
@@ -151,7 +156,8 @@ async def _choose_gathering(
     growth = Observer.growth if Observer.current else 1.0
     findings = [LossFindings(**found).shrink(growth) for _, found in gathered]
     rule = await run_on_all(transport, partial(_decide, job, data, steps, findings, warns=transport.rank == 0))
-    return _Gathering(replace(job, loss_rule=replace(rule, most_bytes=rule.most_bytes * growth)), steps, findings)
+    rule = replace(rule, most_bytes=rule.most_bytes * growth)
+    return _Gathering(job.trying(replace(job.batch_division, loss_rule=rule)), steps, findings)
 
 
 async def _compare_parts(
@@ -191,7 +197,7 @@ async def _compare_parts(
 
 def _conclude(
     gathering: _Gathering, verdict: PartsVerdict, collates_whole: bool, state: SavedState, warns: bool
-) -> Job:
+) -> JobPlan:
     """Return the job that follows from the `verdict`; warn or raise if its parts do not give the batch's result."""
     job, steps, findings = gathering
     cure = _name_cure(job, steps[0], findings, is_optional=job.loss_rule.decision == "part")
@@ -219,18 +225,18 @@ def _conclude(
     return job
 
 
-def _divide(gathering: _Gathering, division: Division) -> Job:
+def _divide(gathering: _Gathering, division: Division) -> JobPlan:
     """Return the job that treats the parts of its batches as `division` says. A known sum is added in any case."""
     job = gathering.job
     rule = job.loss_rule
     is_known_sum = job.loss.reduction is LossReduction.SUM and _can_defer(job, gathering.steps[0])
     if division.adds_parts or (is_known_sum and not gathering.sees_batch):
         rule = replace(rule, most_bytes=math.inf, adds_parts=True, summary="the losses of the parts are added")
-        job = replace(job, loss=job.loss.with_step(replace(job.loss.step, adds_parts=True)))
+        job = job.trying(job.objective.with_step(adds_parts=True))
     if division.collates_whole:
         rule = replace(rule, summary="; ".join(filter(None, ["each batch is collated whole", rule.summary])))
-    job = replace(job, division=division, loss_rule=rule)
-    return compute_whole(job, division.whole_reason) if division.whole_reason else job
+    job = job.trying(replace(job.batch_division, division=division, loss_rule=rule))
+    return job.trying(compute_whole(job, division.whole_reason)) if division.whole_reason else job
 
 
 def _describe_fault(gathering: _Gathering, verdict: PartsVerdict, loss_cure: str) -> str:
@@ -262,29 +268,29 @@ def _describe_fault(gathering: _Gathering, verdict: PartsVerdict, loss_cure: str
     return f"{subject} relates the samples of a batch to each other: {cure}"
 
 
-def _divides(job: Job) -> bool:
+def _divides(job: JobPlan) -> bool:
     """Return whether batches have parts, for ranks or as micro-batches, that are to give the batch's result."""
     return job.divides_batches and not job.data.is_full_batch and (job.batch_parts > 1 or _accumulates(job))
 
 
-def _can_compute_whole(job: Job, state: SavedState) -> bool:
+def _can_compute_whole(job: JobPlan, state: SavedState) -> bool:
     """Return whether one worker alone would compute anything else. Whole micro-batches are the same on any worker."""
     has_whole_ones = job.config.ranks.fixed_micro_batches or find_whole_micro_batch(job, state.module)
     return _divides(job) and job.batch_parts > 1 and not has_whole_ones
 
 
-def _pools_norms(job: Job, state: SavedState) -> bool:
+def _pools_norms(job: JobPlan, state: SavedState) -> bool:
     """Return whether BatchNorm gets the rows of all workers. The probe of a part then fails on one row for nothing."""
     is_wanted = job.config.ranks.sync_batchnorm is not False and _can_compute_whole(job, state)
     return is_wanted and bool(list_norms(state.module, includes_plain=True))
 
 
-def _can_collate_whole(job: Job) -> bool:
+def _can_collate_whole(job: JobPlan) -> bool:
     return _divides(job) and job.config.sample_sizes is None and not job.config.ranks.fixed_micro_batches
 
 
-def _with_whole_collation(job: Job) -> Job:
-    return replace(job, config=replace(job.config, ranks=replace(job.config.ranks, collate_whole=True)))
+def _with_whole_collation(job: JobPlan) -> JobPlan:
+    return job.trying(replace(job.batch_division, collates_whole=True))
 
 
 def _may_warn(gathering: _Gathering, state: SavedState) -> bool:
@@ -297,50 +303,50 @@ def _may_warn(gathering: _Gathering, state: SavedState) -> bool:
     return not (is_known or is_manual or gathering.sees_batch) and all(step.is_weight_known for step in steps)
 
 
-def plan_joining(job: Job, steps: Sequence[StepFacts], calls_gather: bool) -> Job:
-    """Return the job with a step that knows whether an evaluation has to join the outputs of its micro-batches."""
+def plan_joining(job: JobPlan, steps: Sequence[StepFacts], calls_gather: bool) -> StepObjective:
+    """Return the objective whose step knows whether an evaluation has to join the outputs of its micro-batches."""
     cutter = job.loss.step.micro_batching
     if cutter is None:
-        return job
+        return job.objective
     cutter = replace(cutter, needs_whole=needs_whole_batch(job, steps, calls_gather))  # type: ignore[type-var]
-    return replace(job, loss=job.loss.with_step(replace(job.loss.step, micro_batching=cutter)))
+    return job.objective.with_step(micro_batching=cutter)
 
 
-def needs_whole_batch(job: Job, steps: Sequence[StepFacts], calls_gather: bool) -> bool:
+def needs_whole_batch(job: JobPlan, steps: Sequence[StepFacts], calls_gather: bool) -> bool:
     """Return whether the loss of a batch may differ from the mean over the losses of its parts."""
     is_mean = job.loss.reduction is LossReduction.MEAN or not all(_can_defer(job, step) for step in steps)
     is_mean &= job.loss.step.reduction is None  # a mean of Keras may be masked
     return calls_gather or not is_mean
 
 
-def count_global_batch(job: Job, data: TrainingDataPlan) -> int:
+def count_global_batch(job: JobPlan, data: TrainingDataPlan) -> int:
     """Return the number of samples in a full batch, before it is split among workers or into micro-batches."""
     return data.samples if job.data.is_full_batch else min(data.generated_size or job.data.batch_size, data.samples)
 
 
-def _can_defer(job: Job, facts: StepFacts) -> bool:
+def _can_defer(job: JobPlan, facts: StepFacts) -> bool:
     """Return whether nnlo computes the loss from outputs and labels, and so can gather these before the loss."""
     return not facts.gives_loss or job.loss.step.reduction is not None
 
 
-def _has_own_loss(job: Job, facts: StepFacts) -> bool:
+def _has_own_loss(job: JobPlan, facts: StepFacts) -> bool:
     """Return whether a torch model computes the loss, without a step of the user's."""
     return not (_can_defer(job, facts) or job.loss.step.training)
 
 
-def _may_need_batch(job: Job, facts: StepFacts) -> bool:
+def _may_need_batch(job: JobPlan, facts: StepFacts) -> bool:
     """Return whether gathering may be needed: the batch is split, and nnlo computes a loss that is no known mean."""
     is_cut = job.data.is_full_batch or job.batch_parts > 1 or _accumulates(job)
     return is_cut and _can_defer(job, facts) and job.loss.reduction is not LossReduction.MEAN
 
 
-def _can_read_one_batch(job: Job) -> bool:
+def _can_read_one_batch(job: JobPlan) -> bool:
     """Return False only if the job has `--batch all`, and its data cannot be loaded as a single global batch."""
     has_own_samples = job.data_split is not None and job.data_split.name != "shared"
     return not (job.data.is_full_batch and (job.data.makes_batches or has_own_samples or job.has_teams))
 
 
-def _try_loss(job: Job, state: SavedState, data: TrainingDataPlan, facts: StepFacts) -> LossFindings:
+def _try_loss(job: JobPlan, state: SavedState, data: TrainingDataPlan, facts: StepFacts) -> LossFindings:
     """Return what this worker can tell about gathering: from the probe's `facts`, and from a trial."""
     if not (_may_need_batch(job, facts) and _can_read_one_batch(job)):
         return LossFindings()
@@ -381,7 +387,7 @@ def _add_padding(rule: LossRule, facts: StepFacts, findings: Sequence[LossFindin
 
 
 def _decide(
-    job: Job, data: TrainingDataPlan, steps: Sequence[StepFacts], findings: Sequence[LossFindings], warns: bool
+    job: JobPlan, data: TrainingDataPlan, steps: Sequence[StepFacts], findings: Sequence[LossFindings], warns: bool
 ) -> LossRule:
     """Return the `LossRule` that follows from all workers' trials. Raises OptionsError if it cannot be kept."""
     wanted = job.config.ranks.gather_loss
@@ -414,7 +420,7 @@ def _decide(
     return rule
 
 
-def _name_cure(job: Job, facts: StepFacts, findings: Sequence[LossFindings], is_optional: bool = False) -> str:
+def _name_cure(job: JobPlan, facts: StepFacts, findings: Sequence[LossFindings], is_optional: bool = False) -> str:
     """Return advice on how to give the loss the global batch; `is_optional` if nnlo itself chose not to gather."""
     cures = ["drop --sync-every, and raise the batch size"] if job.algorithm.sync_every > 1 else []
     if not _can_read_one_batch(job):
@@ -438,11 +444,11 @@ def _name_cure(job: Job, facts: StepFacts, findings: Sequence[LossFindings], is_
     return ", and ".join(cures)
 
 
-def _advise_splitting(job: Job) -> str:
+def _advise_splitting(job: JobPlan) -> str:
     return "" if job.config.ranks.split_batches else job.splitting_advice
 
 
-def _find_reason_to_stay_local(job: Job, samples: int, facts: StepFacts, findings: Sequence[LossFindings]) -> str:
+def _find_reason_to_stay_local(job: JobPlan, samples: int, facts: StepFacts, findings: Sequence[LossFindings]) -> str:
     """Return why the loss is computed on each worker's own samples, or "" if outputs and labels are gathered.
 
     Raises OptionsError if `--gather-loss` is given, but gathering is impossible.
@@ -466,7 +472,7 @@ def _find_reason_to_stay_local(job: Job, samples: int, facts: StepFacts, finding
     return next((found.doubt for found in findings if found.doubt), "")
 
 
-def _check_idle_option(job: Job, facts: StepFacts, warns: bool) -> None:
+def _check_idle_option(job: JobPlan, facts: StepFacts, warns: bool) -> None:
     """For a loss that is not gathered, raise OptionsError if `--gather-loss` cannot work, or warn if it is needless."""
     if not _can_defer(job, facts):
         raise OptionsError(f"--gather-loss: the step or the model computes the loss: drop it, and {_GATHER_IN_STEP}")
@@ -476,16 +482,16 @@ def _check_idle_option(job: Job, facts: StepFacts, warns: bool) -> None:
         LOG.warning("--gather-loss has no effect, since loss '%s' is a mean over samples: drop it", job.loss.name)
 
 
-def _averages(job: Job) -> bool:
+def _averages(job: JobPlan) -> bool:
     return job.averages_batches or job.batch_parts > 1 or _accumulates(job)
 
 
-def _accumulates(job: Job) -> bool:
+def _accumulates(job: JobPlan) -> bool:
     return job.loss.step.micro_batching is not None
 
 
-def with_one_batch(job: Job, samples: int) -> Job:
-    """Return the job with `samples` as its batch size, so that `--batch all` loads one unshuffled batch."""
+def read_as_one_batch(job: JobPlan, samples: int) -> DataReaders:
+    """Return the data with `samples` as their batch size, so that `--batch all` loads one unshuffled batch."""
 
     def enlarge(data: Data) -> Data:
         data = copy.copy(data)
@@ -496,15 +502,15 @@ def with_one_batch(job: Job, samples: int) -> Job:
 
     data = enlarge(job.data)
     if job.val_data is job.data:
-        return replace(job, data=data, val_data=data)
+        return DataReaders(data, data)
     is_cut = job.val_data.is_full_batch and not job.val_data.makes_batches
-    return replace(job, data=data, val_data=enlarge(job.val_data) if is_cut else job.val_data)
+    return DataReaders(data, enlarge(job.val_data) if is_cut else job.val_data)
 
 
-def plan_gathers(job: Job, plan: ExchangePlan) -> ExchangePlan:
-    """Return the exchange plan, adapted if the step calls `nnlo.gather`; raise OptionsError if it cannot block."""
+def pauses_for_gathers(job: JobPlan, plan: ExchangePlan) -> bool:
+    """Return whether the step calls `nnlo.gather` on a part of a batch; raise OptionsError if it cannot wait there."""
     if not job.loss_rule.calls_gather or job.batch_parts == 1:
-        return plan
+        return False
     if fixes := list_fixes_for_pausing(plan):
         raise OptionsError(f"nnlo.gather() cannot wait for the other workers in this step: {'; '.join(fixes)}")
-    return replace(plan, calls_gather=True)
+    return True

@@ -6,11 +6,11 @@ from torch import nn
 
 from nnlo.adapter import adapter_of
 from nnlo.training.history import History
-from nnlo.training.job import Job
 from nnlo.training.metric_monitor import MeasuredNames, known_mode
+from nnlo.training.plan.job_plan import JobPlan
 
 
-def record_measured(history: History, job: Job, module: nn.Module) -> None:
+def record_measured(history: History, job: JobPlan, module: nn.Module) -> None:
     """Write into `history` the metrics that the run really measures, with their modes; drop an unused default loss."""
     arguments = history["arguments"]
     step = job.loss.step

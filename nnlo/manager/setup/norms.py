@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
-from dataclasses import replace
 
 from torch import nn
 
@@ -18,13 +17,14 @@ from nnlo.model.step import in_mode
 from nnlo.model.sync_norm import list_norms
 from nnlo.model.sync_norm.layers import is_frozen
 from nnlo.roles.plan import ExchangePlan
-from nnlo.training.job import Job
+from nnlo.training.plan.findings import BatchDivision
+from nnlo.training.plan.job_plan import JobPlan
 
 
 def plan_norms(
-    job: Job, plan: ExchangePlan, module: nn.Module, data: TrainingDataPlan, warns: bool
-) -> tuple[Job, ExchangePlan]:
-    """Return the job and the plan, set up for BatchNorm layers that need the samples of all workers.
+    job: JobPlan, plan: ExchangePlan, module: nn.Module, data: TrainingDataPlan, warns: bool
+) -> tuple[BatchDivision, bool]:
+    """Return the division that the BatchNorm layers need, and whether the ranks have to meet at these layers.
 
     The ranks that share a batch add up their statistics at each layer. With micro-batches, each rank takes whole ones
     instead. If the step cannot wait for other workers, a split batch is computed whole. Where ranks share batches,
@@ -34,7 +34,7 @@ def plan_norms(
         OptionsError: If `--sync-batchnorm` is given without split batches, and the workers cannot meet at the layers.
     """
     if not _list_shared_norms(job, module) or _may_leave_frozen_norms(job, module):
-        return job, plan
+        return job.batch_division, False
     fixes = "; ".join(_list_fixes(job, plan))
     if fixes and not job.splits_batches and job.topology.workers > 1:
         if job.config.ranks.sync_batchnorm:
@@ -43,22 +43,22 @@ def plan_norms(
             LOG.warning("SyncBatchNorm normalises each worker's batch by itself here: to synchronise it, %s", fixes)
     if size := find_whole_micro_batch(job, module):
         _keep_micro_batches_whole(job, data, size, warns)
-        return job, plan
+        return job.batch_division, False
     if not fixes or job.has_teams:  # the ranks of a team can meet in any mode
-        return job, replace(plan, syncs_norms=not job.kind.is_loop)  # `Run.prepare` sets a loop's layers up
+        return job.batch_division, not job.kind.is_loop  # `Run.prepare` sets a loop's layers up
     if _has_only_frozen_norms(job, module):
         fixes += ", or give --no-sync-batchnorm if all layers stay frozen"
-    return compute_whole(job, f"BatchNorm cannot wait for the other workers in this step: {fixes}"), plan
+    return compute_whole(job, f"BatchNorm cannot wait for the other workers in this step: {fixes}"), False
 
 
-def find_whole_micro_batch(job: Job, module: nn.Module) -> int | None:
+def find_whole_micro_batch(job: JobPlan, module: nn.Module) -> int | None:
     """Return the size of the micro-batches, if BatchNorm needs each of them whole on one worker; else None."""
     cutter = job.loss.step.micro_batching
     size = cutter.most if cutter else job.config.ranks.micro_batch
     return size if job.divides_batches and _list_shared_norms(job, module) else None
 
 
-def _list_shared_norms(job: Job, module: nn.Module) -> list[nn.Module]:
+def _list_shared_norms(job: JobPlan, module: nn.Module) -> list[nn.Module]:
     """Return the layers that are to normalise over samples which several ranks hold."""
     is_alone = job.whole_reason or (job.topology.workers == 1 and not job.has_teams)
     if is_alone or job.config.ranks.sync_batchnorm is False:
@@ -66,19 +66,19 @@ def _list_shared_norms(job: Job, module: nn.Module) -> list[nn.Module]:
     return list_norms(module, job.syncs_plain_norms)
 
 
-def _may_leave_frozen_norms(job: Job, module: nn.Module) -> bool:
+def _may_leave_frozen_norms(job: JobPlan, module: nn.Module) -> bool:
     """Return whether the layers are frozen in a run of `fit` that does not promise the statistics of one process."""
     promises_statistics = job.divides_batches or job.config.ranks.sync_batchnorm
     return not (job.kind.is_loop or promises_statistics) and _has_only_frozen_norms(job, module)
 
 
-def _has_only_frozen_norms(job: Job, module: nn.Module) -> bool:
+def _has_only_frozen_norms(job: JobPlan, module: nn.Module) -> bool:
     """Return whether no layer takes statistics in training, as the model is now."""
     with nullcontext() if module.training else in_mode(module, training=True):  # as the step does
         return all(map(is_frozen, _list_shared_norms(job, module)))
 
 
-def _keep_micro_batches_whole(job: Job, data: TrainingDataPlan, size: int, warns: bool) -> None:
+def _keep_micro_batches_whole(job: JobPlan, data: TrainingDataPlan, size: int, warns: bool) -> None:
     if job.kind.is_loop or job.config.ranks.fixed_micro_batches:  # their cuts do so already
         return
     assert data.cut is not None
@@ -87,7 +87,7 @@ def _keep_micro_batches_whole(job: Job, data: TrainingDataPlan, size: int, warns
         warn_of_uneven_parts(min(job.data.batch_size, data.samples), data.cut.shares(0, 0), size)
 
 
-def _list_fixes(job: Job, plan: ExchangePlan) -> list[str]:
+def _list_fixes(job: JobPlan, plan: ExchangePlan) -> list[str]:
     """Return what the user has to change before the workers can meet at each layer; [] if nothing."""
     obstacles = {
         "give --mode allreduce": not isinstance(job.algorithm, Allreduce),

@@ -5,10 +5,10 @@ from __future__ import annotations
 from nnlo.manager.setup.step_kinds import list_fixes_for_pausing
 from nnlo.observer import Feature, Observer
 from nnlo.roles.plan import ExchangePlan, StepKind
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
-def show_obstacles(observer: Observer, job: Job, plan: ExchangePlan) -> None:
+def show_obstacles(observer: Observer, job: JobPlan, plan: ExchangePlan) -> None:
     """Show the observer what the user has to change before this job can use each `Feature`."""
     observer.see_obstacles(Feature.GATHER, list_fixes_for_pausing(plan))
     if plan.step is StepKind.MANUAL:

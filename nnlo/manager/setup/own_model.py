@@ -33,13 +33,13 @@ from nnlo.tensors.loading.new_buffers import note_built_buffers
 from nnlo.tensors.ownership import BorrowedModel
 from nnlo.tensors.placement import HOST, copy_to, device_of
 from nnlo.tensors.sharded import has_shards
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.seeds import seed_construction
 
 _BUILDER_ADVICE = "give MPIManager a ModelBuilder that builds a new model each time, or use mpirun"
 
 
-def build_model(job: Job) -> nn.Module:
+def build_model(job: JobPlan) -> nn.Module:
     """Seed the random generators, and return the job's model as a torch module. Raises OptionsError if it is unfit."""
     seed_construction(job.seed)
     module = as_torch_module(job.builder.build_model())
@@ -50,7 +50,7 @@ def build_model(job: Job) -> nn.Module:
     return module
 
 
-async def borrow_model(transport: Transport, job: Job, loan: ExitStack, warns_of_modes: bool = True) -> nn.Module:
+async def borrow_model(transport: Transport, job: JobPlan, loan: ExitStack, warns_of_modes: bool = True) -> nn.Module:
     """Build and return this rank's model. Closing `loan` gives its parameters their own memory back.
 
     Every rank must call this. A worker that runs in the process of rank 0 shares rank 0's model.
@@ -78,7 +78,7 @@ async def borrow_model(transport: Transport, job: Job, loan: ExitStack, warns_of
     return module
 
 
-def _find_original(job: Job, rank: int) -> nn.Module | None:
+def _find_original(job: JobPlan, rank: int) -> nn.Module | None:
     """Return the model of a lower virtual rank in this process if the builder gave `rank` the same model, or None."""
     module = job.built_modules.get(rank)
     for other_rank in range(rank):
@@ -88,7 +88,7 @@ def _find_original(job: Job, rank: int) -> nn.Module | None:
     return None
 
 
-def _copy_if_taken(job: Job, rank: int) -> nn.Module:
+def _copy_if_taken(job: JobPlan, rank: int) -> nn.Module:
     original = _find_original(job, rank)
     if original is None:
         return job.built_modules[rank]
@@ -120,7 +120,7 @@ class _UseDetector(TorchFunctionMode):
 
 
 @contextmanager
-def forbid_original(job: Job, rank: int) -> Iterator[None]:
+def forbid_original(job: JobPlan, rank: int) -> Iterator[None]:
     """Raise OptionsError if this virtual rank trains a model copy, but the `with` body uses the original's weights."""
     original = _find_original(job, rank)
     if original is None:
@@ -137,14 +137,14 @@ def forbid_original(job: Job, rank: int) -> Iterator[None]:
                 )
 
 
-def list_models(job: Job, rank: int, module: nn.Module) -> list[nn.Module]:
+def list_models(job: JobPlan, rank: int, module: nn.Module) -> list[nn.Module]:
     """Return the rank's model `module` and, if that is the copy of a virtual rank, the original."""
     original = _find_original(job, rank)
     return [module] if original is None else [module, original]
 
 
 async def shape_and_place(
-    transport: Transport, job: Job, module: nn.Module, sample: ProbeBatch | None, device: torch.device
+    transport: Transport, job: JobPlan, module: nn.Module, sample: ProbeBatch | None, device: torch.device
 ) -> None:
     """Move the model to `device`, and initialise its lazy modules by a forward pass. Raises OptionsError on all ranks.
 
@@ -159,7 +159,7 @@ async def shape_and_place(
         await raise_on_all(transport, None)
 
 
-def _shape_and_place(job: Job, module: nn.Module, sample: ProbeBatch | None, device: torch.device) -> None:
+def _shape_and_place(job: JobPlan, module: nn.Module, sample: ProbeBatch | None, device: torch.device) -> None:
     if has_lazy_tensors(module) and sample is None:
         with torch.random.fork_rng(devices=[]):
             sample = read_first_batch(unsharded_copy(job))  # only workers have run a generator

@@ -49,7 +49,8 @@ from nnlo.tensors.flat import StateChanges, is_all_finite
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.rows import list_rows
 from nnlo.tensors.structure import copy_trial_batch, is_array, list_arrays, list_non_tensors, map_leaves, map_tensors
-from nnlo.training.job import Job
+from nnlo.training.plan.findings import StepObjective
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.recorder import NON_METRIC_KEYS
 
 T = TypeVar("T")
@@ -130,12 +131,16 @@ class ModelFacts:
 NO_FACTS = ModelFacts(StateChanges(frozenset()), training=None)
 
 
-def refuse_unused_methods(job: Job, module: nn.Module) -> None:
+def refuse_unused_methods(job: JobPlan, module: nn.Module) -> None:
     """Raise OptionsError if nnlo would silently ignore the model's `training_step` or `configure_optimizers`."""
     lines = {}
     if hasattr(module, "training_step") and job.loss.step.prefers_model_loss and not job.loss.step.training:
         lines["training_step"] = "step=lambda model, batch: model.training_step(batch, 0)"
-    if hasattr(module, "configure_optimizers") and job.torch_optimizer is not None and not job.is_optimizer_chosen:
+    if (
+        hasattr(module, "configure_optimizers")
+        and job.torch_optimizer is not None
+        and not job.method.is_optimizer_chosen
+    ):
         lines["configure_optimizers"] = "optimizer=lambda model: model.configure_optimizers()"
     if lines:
         raise OptionsError(
@@ -144,7 +149,7 @@ def refuse_unused_methods(job: Job, module: nn.Module) -> None:
         )
 
 
-def probe_training(job: Job, state: SavedState, sample: ProbeBatch, finds_unused: bool = False) -> ModelFacts:
+def probe_training(job: JobPlan, state: SavedState, sample: ProbeBatch, finds_unused: bool = False) -> ModelFacts:
     """Try the training step, loss and metrics without side effects; return what the step outputs and changes.
 
     Args:
@@ -176,7 +181,7 @@ def repeat_samples(sample: ProbeBatch, module: nn.Module, count: int) -> ProbeBa
     return replace(sample, x=x, y=y, batch=Batch(x, y, count))
 
 
-def _probe_training(job: Job, state: SavedState, sample: ProbeBatch, finds_unused: bool) -> ModelFacts:
+def _probe_training(job: JobPlan, state: SavedState, sample: ProbeBatch, finds_unused: bool) -> ModelFacts:
     loss = _unadapted_loss(job, state, sample)
     usable = _make_usable(sample, state, loss, validates=False)
     facts = _probe_samples(job, state, usable, loss, finds_unused)
@@ -184,7 +189,7 @@ def _probe_training(job: Job, state: SavedState, sample: ProbeBatch, finds_unuse
     changes = facts.changes
     if not facts.training.has_finite_loss:  # training undoes what such a batch leaves in the buffers
         facts = replace(facts, changes=replace(changes, exact=changes.exact - changes.spoiled), earlier_changes=changes)
-    if usable is not sample and job.stored_digest:
+    if usable is not sample and job.earlier.stored_digest:
         with suppress(OptionsError):  # the earlier run cannot have begun with samples that are refused
             facts = replace(facts, earlier_changes=_probe_samples(job, state, sample, loss, finds_unused).changes)
     return facts
@@ -203,7 +208,7 @@ def _make_usable(sample: ProbeBatch, state: SavedState, loss: Loss, validates: b
     return sample if usable is batch else replace(sample, x=usable.x, y=usable.y, batch=usable)
 
 
-def _probe_samples(job: Job, state: SavedState, sample: ProbeBatch, loss: Loss, finds_unused: bool) -> ModelFacts:
+def _probe_samples(job: JobPlan, state: SavedState, sample: ProbeBatch, loss: Loss, finds_unused: bool) -> ModelFacts:
     module = state.module
     batches = list_trial_batches(sample, module)
     found: list[StepFacts] = []
@@ -231,7 +236,7 @@ def _probe_samples(job: Job, state: SavedState, sample: ProbeBatch, loss: Loss, 
 
 
 def _try_training(
-    job: Job, module: nn.Module, batch: Batch, loss: Loss, finds_unused: bool, needs_gradient: bool = True
+    job: JobPlan, module: nn.Module, batch: Batch, loss: Loss, finds_unused: bool, needs_gradient: bool = True
 ) -> StepFacts:
     result, recorder = _run_recorded(module, *batch_on_device(batch, module), loss, for_metrics=_has_given_metrics(job))
     if any(parameter.grad is not None for parameter in module.parameters()):
@@ -266,7 +271,7 @@ def _try_training(
     return replace(facts, unused=_list_unused(module, value)) if finds_unused else facts
 
 
-def _may_read_divisor(job: Job, step: BatchStep, result: StepResult) -> bool:
+def _may_read_divisor(job: JobPlan, step: BatchStep, result: StepResult) -> bool:
     """Return whether the parts of a batch make one gradient, and come from torch code that gives no "samples"."""
     if job.config.ranks.fixed_micro_batches:  # which asks for the mean of the micro-batches' losses
         return False
@@ -275,12 +280,12 @@ def _may_read_divisor(job: Job, step: BatchStep, result: StepResult) -> bool:
     return has_parts and type(step) is BatchStep and not (step.training and result.weight is not None)
 
 
-def _has_given_metrics(job: Job) -> bool:
+def _has_given_metrics(job: JobPlan) -> bool:
     return bool(job.metrics) and not job.has_default_metrics
 
 
 def _check_loss_for_tokens(
-    job: Job, facts: StepFacts, loss: Loss, result: StepResult, recorder: TargetRecorder
+    job: JobPlan, facts: StepFacts, loss: Loss, result: StepResult, recorder: TargetRecorder
 ) -> StepFacts:
     """Check the loss, and return `facts` with how it reads the labels. `recorder` has watched the step."""
     if is_told_by_loss(loss, result) or not (_has_given_metrics(job) or loss.step.class_axis):
@@ -322,7 +327,7 @@ def _run_recorded(
         return run_step(module, x, y, loss, validates), recorder
 
 
-def probe_validation(job: Job, state: SavedState, sample: ProbeBatch, label_name: str | None = None) -> StepFacts:
+def probe_validation(job: JobPlan, state: SavedState, sample: ProbeBatch, label_name: str | None = None) -> StepFacts:
     """Try the validation step, loss and metrics in eval mode, and return what they show. Raises OptionsError.
 
     `label_name` is that of the training step, if that has been tried.
@@ -343,7 +348,7 @@ def probe_validation(job: Job, state: SavedState, sample: ProbeBatch, label_name
 
 
 def inspect_validation(
-    job: Job, module: nn.Module, loss: Loss, result: StepResult, recorder: TargetRecorder, batch: Batch
+    job: JobPlan, module: nn.Module, loss: Loss, result: StepResult, recorder: TargetRecorder, batch: Batch
 ) -> StepFacts:
     """What the `result` of a validation step shows, but for the threshold. Raises OptionsError."""
     facts = _read_result(job, module, loss, result, recorder, batch, validates=True)
@@ -353,7 +358,7 @@ def inspect_validation(
     return replace(facts, needs_threshold=_needs_threshold(loss, metrics, result))
 
 
-def run_forward(job: Job, module: nn.Module, sample: ProbeBatch) -> None:
+def run_forward(job: JobPlan, module: nn.Module, sample: ProbeBatch) -> None:
     """Run one forward pass of the training step on at most one micro-batch, in the model's current mode."""
     with SavedState(module) as state:
         step = _unadapted_loss(job, state, sample).step
@@ -368,8 +373,8 @@ def run_forward(job: Job, module: nn.Module, sample: ProbeBatch) -> None:
     _try_in_turn(run, list_trial_batches(sample, module))
 
 
-def adapt_to_facts(job: Job, facts: StepFacts) -> Job:
-    """Return the job with its step configured from the trial's `facts`, and without default metrics that fail."""
+def adapt_to_facts(job: JobPlan, facts: StepFacts) -> StepObjective:
+    """Return the objective with its step configured from the trial's `facts`, and without default metrics that fail."""
     step = replace(job.loss.step, input_names=tuple(facts.input_names), names=tuple(facts.names))
     step = replace(
         step, label_name=facts.label_name, weight=BatchWeight(facts.weight), ignored_label=facts.unscored_label
@@ -378,16 +383,16 @@ def adapt_to_facts(job: Job, facts: StepFacts) -> Job:
         step = _with_divisor(step, facts.has_class_weights)
     if facts.has_several_means:
         step = replace(step, reduction=LossReduction.SEVERAL_MEANS)
+    metrics = job.metrics
     if job.has_default_metrics:
-        metrics = tuple(map(make_lenient, job.metrics)) if facts.fits_default_metrics else ()
-        job = replace(job, metrics=metrics)
+        metrics = tuple(map(make_lenient, metrics)) if facts.fits_default_metrics else ()
     if facts.threshold is not None:
-        job = replace(job, metrics=tuple(replace(metric, threshold=facts.threshold) for metric in job.metrics))
+        metrics = tuple(replace(metric, threshold=facts.threshold) for metric in metrics)
     if facts.class_axis:
         is_weighed = step.weight in _TOKEN_WEIGHTS and step.ignored_label == IGNORED_LABEL
         tokens = TokenLayout(facts.class_axis, step.ignored_label, Pairing(facts.pairing), is_weighed)
-        job = replace(job, metrics=read_as_tokens(job.metrics, tokens))
-    return replace(job, loss=job.loss.with_step(step))
+        metrics = read_as_tokens(metrics, tokens)
+    return StepObjective(job.loss.with_step(step), metrics, job.has_default_metrics)
 
 
 def _with_divisor(step: BatchStep, has_class_weights: bool) -> BatchStep:
@@ -428,7 +433,7 @@ def _with_threshold(facts: StepFacts, state: SavedState, loss: Loss, batch: Batc
     return replace(facts, threshold=observe_threshold(module, loss, run)) if facts.needs_threshold else facts
 
 
-def _unadapted_loss(job: Job, state: SavedState, sample: ProbeBatch, label_name: str | None = None) -> Loss:
+def _unadapted_loss(job: JobPlan, state: SavedState, sample: ProbeBatch, label_name: str | None = None) -> Loss:
     module = state.module
     loss = with_input_names(job.loss, module, sample.feature_names)
     step = replace(loss.step, label_name="", weight=BatchWeight.SAMPLES, reads_divisor=False)
@@ -438,7 +443,7 @@ def _unadapted_loss(job: Job, state: SavedState, sample: ProbeBatch, label_name:
     return loss.with_step(replace(step, label_name=label_name))
 
 
-def _fits_default_metrics(job: Job, loss: Loss, result: StepResult) -> bool:
+def _fits_default_metrics(job: JobPlan, loss: Loss, result: StepResult) -> bool:
     """Return whether the default metrics work on `result`; they need a loss function, or a model that takes labels."""
     if not job.has_default_metrics or (result.loss is not None and not loss.step.label_name):
         return False
@@ -450,7 +455,7 @@ def _fits_default_metrics(job: Job, loss: Loss, result: StepResult) -> bool:
 
 
 def _read_result(
-    job: Job,
+    job: JobPlan,
     module: nn.Module,
     loss: Loss,
     result: StepResult,

@@ -20,7 +20,7 @@ from nnlo.model.inspect.walker import MOST_ELEMENTS, SCALARS, Member, count_item
 from nnlo.tensors.named import named_tensors
 from nnlo.tensors.structure import clone_batch
 from nnlo.text.formatting import format_size
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 #: Arrays of more than this in all are not copied, and so rule out a trial.
 _MOST_BYTES = 256 << 20
@@ -30,7 +30,7 @@ _MOST_ITEMS = 4096
 _WEIGHT_BYTES = 4 << 20
 
 
-def list_reachable(job: Job, module: nn.Module) -> list[Member]:
+def list_reachable(job: JobPlan, module: nn.Module) -> list[Member]:
     """Return the attributes of the model, the steps and the loss, and the variables that their code reads."""
     return list(walk(_list_roots(job, module), _list_parts))
 
@@ -41,7 +41,7 @@ def _list_parts(path: str, value: Any) -> dict[Any, Any]:
     return _list_constants(path, value)
 
 
-def _list_roots(job: Job, module: nn.Module) -> dict[str, Any]:
+def _list_roots(job: JobPlan, module: nn.Module) -> dict[str, Any]:
     step = job.loss.step
     methods = {name: item for name, item in vars(type(module)).items() if inspect.isfunction(item)}
     return {

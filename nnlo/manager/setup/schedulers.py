@@ -34,49 +34,49 @@ from nnlo.roles.coordinator.schedulers import build_schedulers
 from nnlo.runtime.rng import isolated_rng
 from nnlo.text.formatting import pluralize
 from nnlo.torch_compat import mark_stepped
-from nnlo.training.job import Job
+from nnlo.training.plan.findings import Schedulers
+from nnlo.training.plan.job_plan import JobPlan
 
 
-def adopt_schedulers(job: Job, module: nn.Module) -> Job:
-    """Return the job, set to use any learning-rate schedulers that the user's optimizer function returns.
+def adopt_schedulers(job: JobPlan, module: nn.Module) -> Schedulers:
+    """Return the schedulers that the user's optimizer function returns, or else the job's own schedulers.
 
     Raises:
         OptionsError: If the function fails, or the job has another scheduler or rate.
     """
     spec = job.torch_optimizer
     if spec is None or spec.kind is not None:
-        return job
+        return job.schedulers
     _, configs = _call_function(job, spec, module)
     check_facts(job, {SCHEDULER: bool(configs or job.scheduler)})
     if not configs:
-        return job
+        return job.schedulers
     if job.scheduler is not None:
         raise OptionsError(f"optimizer '{spec.name}' returns a scheduler, and the run has another: drop one of them")
     if "lr" in spec.settings:
         raise OptionsError(
             f"optimizer '{spec.name}' returns a scheduler: drop --lr, and set the learning rate in that function"
         )
-    if job.config.scheduler_interval == "step" and all(config.interval == "epoch" for config in configs):
+    if job.scheduler_interval == "step" and all(config.interval == "epoch" for config in configs):
         raise OptionsError(f"optimizer '{spec.name}' returns the interval 'epoch': drop --scheduler-interval step")
-    return replace(job, scheduler=partial(_create_schedulers, job, spec, module))
+    return replace(job.schedulers, scheduler=partial(_create_schedulers, job, spec, module))
 
 
-async def settle_intervals(transport: Transport, job: Job, context: RankContext) -> Job:
-    """Return the job with an interval for each scheduler. Its `scheduler_interval` is "step" if any scheduler's is.
+async def settle_intervals(transport: Transport, job: JobPlan, context: RankContext) -> Schedulers:
+    """Return the schedulers, each with the interval at which it is stepped.
 
     Raises:
         OptionsError: On every rank, if the user has to name the interval.
     """
     if job.scheduler is None:
-        return job
+        return job.schedulers
     chosen = await run_and_broadcast(transport, partial(_choose_intervals, job, context))
     interval = "step" if any(own == "step" for _, _, own in chosen) else "epoch"
-    config = replace(job.config, scheduler_interval=interval)
-    return replace(job, config=config, scheduler_intervals=tuple(map(tuple, chosen)))
+    return Schedulers(job.scheduler, interval, tuple(map(tuple, chosen)))
 
 
-def _choose_intervals(job: Job, context: RankContext) -> list[list[Any]]:
-    """Build the schedulers on trial, and return the entries of `Job.scheduler_intervals`."""
+def _choose_intervals(job: JobPlan, context: RankContext) -> list[list[Any]]:
+    """Build the schedulers on trial, and return the entries of `Schedulers.scheduler_intervals`."""
     run = measure_run(job, context.train_data)
     earlier = earlier_fingerprint(job.config.checkpoints.source, job.config.replay.replay)
     with isolated_rng(job.seed):
@@ -138,18 +138,20 @@ def _check_ordinary(config: SchedulerConfig, configs: list[SchedulerConfig], uns
     return "epoch"
 
 
-def _call_function(job: Job, spec: OptimizerSpec, module: nn.Module) -> tuple[list[Any], list[SchedulerConfig]]:
+def _call_function(job: JobPlan, spec: OptimizerSpec, module: nn.Module) -> tuple[list[Any], list[SchedulerConfig]]:
     function = spec.source or job.builder.get_optimizer
     if function is None or job.kind.is_loop or adapter_of(module).is_keras:
         return [], []
     with explain_creation(spec.name), undo_changes(module), isolated_rng(job.seed):
         optimizers, configs = split_schedulers(spec.name, function(module))
     for config in configs:
-        config.interval = config.interval or job.config.scheduler_interval
+        config.interval = config.interval or job.scheduler_interval
     return as_list(optimizers), configs
 
 
-def _create_schedulers(job: Job, spec: OptimizerSpec, module: nn.Module, target: Optimizer) -> list[SchedulerConfig]:
+def _create_schedulers(
+    job: JobPlan, spec: OptimizerSpec, module: nn.Module, target: Optimizer
+) -> list[SchedulerConfig]:
     """Call the user's optimizer function again; return its schedulers, rewired to `target`'s parameter groups."""
     optimizers, configs = _call_function(job, spec, module)
     own_groups = [group for optimizer in optimizers for group in optimizer.param_groups]

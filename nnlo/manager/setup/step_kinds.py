@@ -20,13 +20,14 @@ from nnlo.roles.compute.compiled import require_compiler
 from nnlo.roles.plan import ExchangePlan, StepKind
 from nnlo.topology import Node
 from nnlo.torch_compat import BATCH_NORMS
-from nnlo.training.job import Job
+from nnlo.training.plan.findings import Method
+from nnlo.training.plan.job_plan import JobPlan
 
 
 def plan_steps(
-    job: Job, plan: ExchangePlan, model: OptimizedModel, module: nn.Module, data: TrainingDataPlan, node: Node
-) -> tuple[Job, ExchangePlan]:
-    """Return the job and plan, adapted to manual optimization, a closure optimizer or `--batch all`, if used.
+    job: JobPlan, plan: ExchangePlan, model: OptimizedModel, module: nn.Module, data: TrainingDataPlan, node: Node
+) -> tuple[Method, ExchangePlan]:
+    """Return the method and its plan, adapted to manual optimization, a closure optimizer or `--batch all`, if used.
 
     Args:
         job: The job.
@@ -42,17 +43,18 @@ def plan_steps(
     check_facts(job, describe_steps(job, model))
     if job.config.devices.compile and node.worker:
         require_compiler(module)
+    method = job.method
     kind = StepKind.CLOSURE if model.needs_closure else StepKind.GRADIENT
     if isinstance(job.loss.step.training, TrialStep):
         kind = StepKind.MANUAL
-        job = _prepare_manual_step(job, job.loss.step.training, model, node.worker > 0 and data.sample is None)
+        method = _prepare_manual_step(job, job.loss.step.training, model, node.worker > 0 and data.sample is None)
     elif model.needs_closure:
-        job = _with_allreduce(job, job.algorithm.sync_every)
+        method = _with_allreduce(job, job.algorithm.sync_every)
     if job.data.is_full_batch:
-        job = _prepare_full_batch(job, module, data, warns=node.rank == 0)
+        method = _prepare_full_batch(job, module, data, warns=node.rank == 0)
     elif kind is StepKind.GRADIENT:
-        return job, plan
-    return job, replace(ExchangePlan.of(job.algorithm, job.topology.workers), weight_index=plan.weight_index, step=kind)
+        return method, plan
+    return method, ExchangePlan.of(method.algorithm, job.topology.workers, kind)
 
 
 def list_fixes_for_pausing(plan: ExchangePlan) -> list[str]:
@@ -60,24 +62,24 @@ def list_fixes_for_pausing(plan: ExchangePlan) -> list[str]:
     return ["choose an optimizer that needs no closure"] if plan.step is StepKind.CLOSURE else []
 
 
-def plan_shared_weights(job: Job, plan: ExchangePlan) -> ExchangePlan:
-    """Return the plan, adapted if the gradient of a worker has to count even though its labels have no weight.
+def shares_weights(job: JobPlan, plan: ExchangePlan) -> bool:
+    """Return whether the gradient of a worker has to count even though its labels have no weight.
 
     A weighted mean of gradients would drop it, so each worker needs the weight of the global batch for its loss.
     """
     is_one_round = isinstance(job.algorithm, Allreduce) and job.algorithm.sync_every == 1 and job.topology.workers > 1
     has_parts = job.batch_parts > 1 if job.divides_batches else is_one_round
-    return replace(plan, shares_weights=job.loss.has_weightless_terms and has_parts and plan.step is StepKind.GRADIENT)
+    return job.loss.has_weightless_terms and has_parts and plan.step is StepKind.GRADIENT
 
 
-def _prepare_manual_step(job: Job, step: TrialStep, model: OptimizedModel, lacks_samples: bool) -> Job:
+def _prepare_manual_step(job: JobPlan, step: TrialStep, model: OptimizedModel, lacks_samples: bool) -> Method:
     spec = job.torch_optimizer
     assert spec is not None
     module = model.module
     model.optimizers = OptimizerSet(spec.name, step.create_optimizers, model, spec.clip)
     if job.algorithm.worker_optimizer is not None:
         job.algorithm.rate = model.optimizers.lr
-        return job
+        return job.method
     if lacks_samples:
         raise OptionsError(
             f"{MANUAL} does not work with a worker that has no samples at all: start fewer workers, or give "
@@ -91,8 +93,8 @@ def _prepare_manual_step(job: Job, step: TrialStep, model: OptimizedModel, lacks
     return _with_allreduce(job, 1)
 
 
-def _prepare_full_batch(job: Job, module: nn.Module, data: TrainingDataPlan, warns: bool) -> Job:
-    """Return the job for `--batch all`: it accumulates the gradients of a whole epoch for each optimizer step."""
+def _prepare_full_batch(job: JobPlan, module: nn.Module, data: TrainingDataPlan, warns: bool) -> Method:
+    """Return the method for `--batch all`, which accumulates the gradients of a whole epoch for each optimizer step."""
     size = job.data.batch_size
     has_batch_norm = any(isinstance(part, BATCH_NORMS) for part in module.modules())
     if warns and has_batch_norm and data.samples > size and not job.config.ranks.micro_batch:
@@ -101,6 +103,6 @@ def _prepare_full_batch(job: Job, module: nn.Module, data: TrainingDataPlan, war
     return _with_allreduce(job, min(max(data.epoch_batches), data.samples + 1))
 
 
-def _with_allreduce(job: Job, sync_every: int) -> Job:
-    """Return the job with plain allreduce as its algorithm, which with one worker steps exactly like Downpour."""
-    return replace(job, algorithm=Allreduce(AllreduceOptions(sync_every=sync_every)))
+def _with_allreduce(job: JobPlan, sync_every: int) -> Method:
+    """Return the method with plain allreduce as its algorithm, which with one worker steps exactly like Downpour."""
+    return replace(job.method, algorithm=Allreduce(AllreduceOptions(sync_every=sync_every)))

@@ -20,25 +20,24 @@ from nnlo.logs import LOG
 from nnlo.manager.setup.probe import list_trial_batches
 from nnlo.model.global_batch.gathered_loss import LossRule
 from nnlo.model.global_batch.time_axis import watch_time_axis
-from nnlo.training.job import Job
+from nnlo.training.plan.findings import BatchDivision
+from nnlo.training.plan.job_plan import JobPlan
 
 
-def compute_whole(job: Job, reason: str) -> Job:
-    """Return the job with a first worker that computes each batch whole. Every rank must make the same call.
+def compute_whole(job: JobPlan, reason: str) -> BatchDivision:
+    """Return the division in which one rank computes each batch whole. Every rank must make the same call.
 
-    A job stays as it is if its batches are not divided among ranks, as after an earlier call.
+    The division stays as it is if batches have no parts, as after an earlier call.
 
     Args:
         job: The job, at any point of the set-up before `apply_whole`.
         reason: The cause and the cure, as "cause: cure", for the warning.
     """
-    if job.batch_parts == 1:
-        return job
-    return replace(job, whole_reason=reason)
+    return job.batch_division if job.batch_parts == 1 else replace(job.batch_division, whole_reason=reason)
 
 
 @contextmanager
-def watch_batch_axis(job: Job, module: nn.Module, data: TrainingDataPlan) -> Iterator[list[str]]:
+def watch_batch_axis(job: JobPlan, module: nn.Module, data: TrainingDataPlan) -> Iterator[list[str]]:
     """A context for the probe. It yields a list, which gets a finding if collated batches are cut along their time."""
     findings: list[str] = []
     with ExitStack() as watches:
@@ -48,8 +47,8 @@ def watch_batch_axis(job: Job, module: nn.Module, data: TrainingDataPlan) -> Ite
         yield findings
 
 
-async def follow_data(transport: Transport, job: Job, data: TrainingDataPlan, findings: list[str]) -> Job:
-    """Return the job, with whole batches if the batches cannot be cut, or `watch_batch_axis` has `findings`.
+async def follow_data(transport: Transport, job: JobPlan, data: TrainingDataPlan, findings: list[str]) -> BatchDivision:
+    """Return the division, with whole batches if they cannot be cut, or if `watch_batch_axis` has `findings`.
 
     Every rank must call this.
     """
@@ -57,24 +56,25 @@ async def follow_data(transport: Transport, job: Job, data: TrainingDataPlan, fi
         return compute_whole(job, data.whole_reason)
     if _cuts_ready_batches(job, data) and (found := list(filter(None, await all_gather_object(transport, findings)))):
         return compute_whole(job, f"{found[0][0]}: put the samples first, or give a DataLoader of single samples")
-    return job
+    return job.batch_division
 
 
-def _cuts_ready_batches(job: Job, data: TrainingDataPlan) -> bool:
+def _cuts_ready_batches(job: JobPlan, data: TrainingDataPlan) -> bool:
     """Return whether ranks take their rows from batches that the user's code has made."""
     if job.has_teams:
-        return job.data.makes_batches or job.config.ranks.collate_whole
+        return job.data.makes_batches or job.collates_whole
     return data.cut is not None and data.is_replicated
 
 
-def apply_whole(job: Job, data: TrainingDataPlan, warns: bool) -> Job:
-    """If batches are computed whole, tell this worker's cut, and warn; returns the job without what parts need."""
+def apply_whole(job: JobPlan, data: TrainingDataPlan, warns: bool) -> BatchDivision:
+    """If batches are computed whole, tell this worker's cut, and warn; returns the final division."""
     if not job.whole_reason:
-        return job
+        return job.batch_division
     assert data.cut is not None
     data.cut.is_whole = True
     if warns:
         who = "one rank of a team" if job.has_teams else "one worker"
         LOG.warning("%s computes each batch whole, so more ranks bring no speed: %s", who, job.whole_reason)
     has_micro_batches = job.loss.step.micro_batching is not None or job.data.is_full_batch
-    return job if has_micro_batches or job.step_batches > 1 else replace(job, loss_rule=LossRule())
+    needs_rule = has_micro_batches or job.step_batches > 1
+    return job.batch_division if needs_rule else replace(job.batch_division, loss_rule=LossRule())

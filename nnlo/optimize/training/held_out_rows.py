@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import replace
 from functools import partial
 
 from nnlo.comm.base import Transport
@@ -16,11 +15,13 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import suppress_unless_io_error
 from nnlo.manager import MPIManager
 from nnlo.manager.data_setup import plan_training_data
-from nnlo.manager.evaluation.stored_split import keep_training_split
+from nnlo.manager.evaluation.stored_split import find_training_split
 from nnlo.manager.order.separate_files import list_training_files, refuse_shared_rows
 from nnlo.manager.provenance import check_held_out, fingerprint_training_data
 from nnlo.resolve.training import ResolvedConfig
 from nnlo.training.config.scored_set import ScoredFiles
+from nnlo.training.plan.findings import Files
+from nnlo.training.plan.job_plan import JobPlan
 
 
 def check_validation_files(resolve: Callable[[], ResolvedConfig]) -> None:
@@ -50,10 +51,12 @@ def check_split_of_weights(build: Callable[[], MPIManager]) -> None:
 
 async def _prepare_check(transport: Transport, manager: MPIManager) -> Callable[[], object] | None:
     """Split the data as the training would. Returns what compares the split with that of the weights, if any."""
-    job = await keep_training_split(transport, manager.job)
+    job = JobPlan.of(manager.job)
+    job = job.add(earlier_split=await find_training_split(transport, job))
     if not job.earlier_split:
         return None
-    if manager.train_list is not None:
-        job = replace(job, train_files=list_training_files(manager.train_list, job.data, job.scored_files))
+    train_list = manager.train_list
+    files = [] if train_list is None else list_training_files(train_list, job.data, manager.job.scored_files)
+    job = job.add(files=Files(files))
     plan = await plan_training_data(transport, job)
     return partial(check_held_out, job, plan, fingerprint_training_data(transport, job, plan))

@@ -52,7 +52,7 @@ class TrialLengths:
         return [space.drop_unused(point) for point in list_combinations(grids)]
 
     def _count_epochs(self, resolved: ResolvedConfig) -> int:
-        """The epochs of one trial; with `rounds`, those that they reach into, as in `Job.with_rounds_in_epochs`."""
+        """The epochs of one trial; with `rounds`, those that they reach into, as in `JobPlan.find_length`."""
         rounds = resolved.training.rounds
         if rounds is None:
             return resolved.training.epochs

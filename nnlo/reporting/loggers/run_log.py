@@ -14,7 +14,7 @@ from nnlo.text.formatting import format_rate_short
 from nnlo.text.redaction import redact_command
 from nnlo.training.callbacks import Callback, Logs
 from nnlo.training.history import History, package_versions
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.recorder import split_metrics
 from nnlo.version import __version__
 
@@ -24,7 +24,7 @@ class RunLogger(Callback):
 
     may_stop = False
 
-    def __init__(self, job: Job, history: History, job_ranks: Sequence[int]) -> None:
+    def __init__(self, job: JobPlan, history: History, job_ranks: Sequence[int]) -> None:
         self._job_ranks = job_ranks
         self._job = job
         self._history = history

@@ -15,6 +15,7 @@ from nnlo.storage.io.files import file_stem
 from nnlo.training.callbacks import Logs
 from nnlo.training.config.tracking import require_tracker
 from nnlo.training.output_callback import OutputCallback
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.recorder import split_metrics
 
 
@@ -65,7 +66,7 @@ class TensorBoard(OutputCallback):
         train_metrics, _ = split_metrics(logs)
         scalars = {f"{name}/train": value for name, value in train_metrics.items()}
         scalars |= {"samples_per_second": logs["samples_per_second"]}
-        if self.manager.job.has_staleness:
+        if JobPlan.of(self.manager.job).has_staleness:
             scalars |= {f"staleness/{name}": logs["staleness"][name] for name in ("mean", "max")}
         scalars |= {f"bytes/{direction}": logs[f"bytes_{direction}"] for direction in ("up", "down")}
         scalars |= {} if logs["lr"] is None else {"lr": logs["lr"]}

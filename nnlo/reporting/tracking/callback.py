@@ -13,7 +13,7 @@ from nnlo.reporting.tracking.sender import MAIN
 from nnlo.reporting.traits import shown_arguments
 from nnlo.training.callbacks import Callback, Logs
 from nnlo.training.history import History
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.recorder import split_metrics
 
 
@@ -28,7 +28,7 @@ class TrackingCallback(Callback):
     may_stop = False
 
     def __init__(
-        self, job: Job, history: History, provenance: Mapping[str, Any], files: OutputFiles | None, rate: float
+        self, job: JobPlan, history: History, provenance: Mapping[str, Any], files: OutputFiles | None, rate: float
     ) -> None:
         self._history = history
         self._files = files

@@ -11,10 +11,10 @@ import torch
 from nnlo.comm.base import BackgroundProgress
 from nnlo.model.backward.gradient_tracker import GradientTracker
 from nnlo.roles.plan import ExchangePlan, StepKind
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
-def find_bucket_obstacle(job: Job, plan: ExchangePlan) -> str | None:
+def find_bucket_obstacle(job: JobPlan, plan: ExchangePlan) -> str | None:
     """Why no part of a gradient is final before its backward pass has ended; None if nothing is in the way."""
     if job.amp is torch.float16 or job.loss.step.loss_scale:
         return "a loss scale may repeat that pass: compute in bf16"

@@ -21,7 +21,7 @@ from nnlo.model import BatchGradient, Loss, Metric
 from nnlo.model.batch_step import StepResult
 from nnlo.roles.context import RankContext
 from nnlo.torch_compat import is_compiler_error
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
 def require_compiler(module: nn.Module) -> None:
@@ -40,7 +40,7 @@ class CompiledGradient(BatchGradient):
 
     def __init__(
         self,
-        job: Job,
+        job: JobPlan,
         context: RankContext,
         gradient: Tensor,
         loss: Loss,

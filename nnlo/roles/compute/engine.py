@@ -42,8 +42,8 @@ from nnlo.tensors.gather.joining import Joined
 from nnlo.tensors.gather.parts import ListMemory
 from nnlo.tensors.placement import HOST
 from nnlo.tensors.staging import StagedBatch, Staging
-from nnlo.training.job import Job
 from nnlo.training.kind import Groups
+from nnlo.training.plan.job_plan import JobPlan
 
 if TYPE_CHECKING:
     from nnlo.model.micro_batches.step import AccumulationPlan
@@ -83,7 +83,7 @@ class ComputeResult:
     unread: int = 0
 
 
-def _plan_accumulation(job: Job, context: RankContext, lists: ListMemory) -> AccumulationPlan | None:
+def _plan_accumulation(job: JobPlan, context: RankContext, lists: ListMemory) -> AccumulationPlan | None:
     if job.loss.step.micro_batching is None:
         return None
     from nnlo.model.micro_batches.state import ModelState
@@ -96,7 +96,7 @@ def _plan_accumulation(job: Job, context: RankContext, lists: ListMemory) -> Acc
     # The worker with the most micro-batches warns.
     warns = context.train_data.locator.worker == job.topology.workers - 1 if is_fixed else context.local_state.warns
     has_own_collation = not (has_lists_of_fields(job.data) or job.data.makes_batches)
-    has_two_forms = has_own_collation and not (is_fixed or job.config.ranks.collate_whole)
+    has_two_forms = has_own_collation and not (is_fixed or job.collates_whole)
     return AccumulationPlan(
         ModelState(lambda: [module], lambda _: changing, LOG.warning if warns else None, lambda _: changing),
         lists,
@@ -134,7 +134,7 @@ class GradientEngine:
     def __init__(
         self,
         transport: Transport,
-        job: Job,
+        job: JobPlan,
         context: RankContext,
         x: Tensor,
         gradient: Tensor,
@@ -186,7 +186,7 @@ class GradientEngine:
         numbers = SameNumbers(lambda: (seed, prefetcher.taken), lambda: True)
         self._same_numbers = numbers if job.divides_batches else nullcontext()
 
-    def _prepare_step(self, job: Job, context: RankContext) -> BatchGradient | ManualStep:
+    def _prepare_step(self, job: JobPlan, context: RankContext) -> BatchGradient | ManualStep:
         """Return what runs the forward and backward passes of a batch, and ready the engine for that."""
         if context.plan.step is not StepKind.GRADIENT:
             self._progress = ClosureProgress(self._transport, self._watchdog, job.config.fault_tolerance.stall_timeout)

@@ -34,7 +34,7 @@ from nnlo.tensors.gather.parts import Part
 from nnlo.tensors.gather.rows import TensorParts
 from nnlo.tensors.placement import upload
 from nnlo.torch_compat import read_backward_pass
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 T = TypeVar("T")
 
@@ -62,7 +62,7 @@ class PausingEngine(GradientEngine):
     follows_later = False
     _holds_buckets = False
 
-    def __init__(self, transport: Transport, job: Job, context: RankContext, *arguments: Any) -> None:
+    def __init__(self, transport: Transport, job: JobPlan, context: RankContext, *arguments: Any) -> None:
         super().__init__(transport, job, context, *arguments)
         widths = [len(buffer) for buffer in context.module.buffers() if buffer.dim() == 1]
         self._room = 1 + 2 * max([_LEAST_CHANNELS, *(width for width in widths if width <= _MOST_CHANNELS)])

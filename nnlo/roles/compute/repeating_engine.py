@@ -11,7 +11,7 @@ from nnlo.data.loader import Batch
 from nnlo.data.scheduler import BatchSpan
 from nnlo.roles.compute.engine import BatchHook, ComputeResult, GradientEngine
 from nnlo.tensors.structure import clone_batch, list_arrays
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 #: Of the batches of one step, so many bytes stay in memory for the next evaluation; the others are read again.
 KEPT_BYTES = 256 << 20
@@ -24,7 +24,7 @@ class RepeatingEngine(GradientEngine):
         loss_sum: The sum of the batches' losses, each times the weight of its batch.
     """
 
-    def __init__(self, transport: Transport, job: Job, *arguments: Any) -> None:
+    def __init__(self, transport: Transport, job: JobPlan, *arguments: Any) -> None:
         super().__init__(transport, job, *arguments)
         self.loss_sum = 0.0
         self._kept: list[Batch] = []

@@ -31,7 +31,7 @@ from nnlo.storage.checkpoint.serialize import deserialize, serialize
 from nnlo.tensors.flat import count_elements
 from nnlo.tensors.gather.joining import Joined
 from nnlo.tensors.structure import map_tensors
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 #: The user is warned once so many batches have been computed whole, if they are at least this share of all.
 _WARNED_BATCHES = 8
@@ -72,7 +72,7 @@ class RetryingEngine(PausingEngine):
 
     calls: NormCalls
 
-    def __init__(self, transport: Transport, job: Job, context: RankContext, *arguments: Any) -> None:
+    def __init__(self, transport: Transport, job: JobPlan, context: RankContext, *arguments: Any) -> None:
         super().__init__(transport, job, context, *arguments)
         self.undo_exchange: Callable[[], Awaitable[None]] = _do_nothing
         self._layers = list_norms(context.module, job.syncs_plain_norms)

@@ -40,7 +40,7 @@ from nnlo.storage.checkpoint.serialize import deserialize, serialize
 from nnlo.tensors.flat import HEADER_BYTES, Arena
 from nnlo.tensors.ops import samples_per_unit
 from nnlo.tensors.staging import Staging
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 _DIFFERENT_BATCHES = (
     "generate_data() gave the ranks of one worker different batches: let its random choices come from torch's, "
@@ -58,7 +58,7 @@ class TeamGroup(BatchGroup):
 
     samples = missing = 0
 
-    def __init__(self, job: Job, context: RankContext, engine: GradientEngine, arena: Arena) -> None:
+    def __init__(self, job: JobPlan, context: RankContext, engine: GradientEngine, arena: Arena) -> None:
         assert context.team is not None
         ranks, torch_group = context.team.ranks, context.team.torch_group
         self._staging = Staging(context.device)
@@ -164,7 +164,7 @@ class TeamLeader(GradientEngine):
     def __init__(
         self,
         transport: Transport,
-        job: Job,
+        job: JobPlan,
         context: RankContext,
         x: Tensor,
         gradient: Tensor,
@@ -248,7 +248,7 @@ class RetryingLeader(TeamLeader, RetryingEngine):
 class TeamMember:
     """The role of a team's other ranks: each computes its part of a batch when the leader says so."""
 
-    def __init__(self, transport: Transport, job: Job, context: RankContext) -> None:
+    def __init__(self, transport: Transport, job: JobPlan, context: RankContext) -> None:
         sums = len(job.sum_names)
         mirror = Staging(context.device).mirror
         arena = Arena(context.layout, sums, mirror(transport.alloc(Arena.nbytes(context.layout, sums))))
@@ -295,7 +295,7 @@ class TeamMember:
             await self._engine.load_state_dict(members[group.ranks.rank - 1])
 
 
-def choose_engine(job: Job, context: RankContext) -> Callable[..., GradientEngine]:
+def choose_engine(job: JobPlan, context: RankContext) -> Callable[..., GradientEngine]:
     """What builds the engine of a worker, which computes on this rank alone or as the leader of its team."""
     if job.kind.make_engine:
         return job.kind.make_engine
@@ -304,7 +304,7 @@ def choose_engine(job: Job, context: RankContext) -> Callable[..., GradientEngin
     return leaders[engine] if context.team else engine
 
 
-def _choose_part_engine(job: Job, context: RankContext) -> type[GradientEngine]:
+def _choose_part_engine(job: JobPlan, context: RankContext) -> type[GradientEngine]:
     """The engine for a rank's own samples, by what the step needs from other ranks."""
     plan = context.plan
     if plan.step is StepKind.CLOSURE:

@@ -25,7 +25,7 @@ from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.flat import Arena
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.history import History
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
 class Observers(NamedTuple):
@@ -69,7 +69,7 @@ class Coordinator(ABC):
         exit_code: The code with which the script of a custom loop is exiting, if any.
     """
 
-    def __init__(self, transport: Transport, job: Job, context: RankContext, observers: Observers) -> None:
+    def __init__(self, transport: Transport, job: JobPlan, context: RankContext, observers: Observers) -> None:
         callbacks, stop_request, history = observers
         self.transport = transport
         self.job = job

@@ -40,8 +40,8 @@ from nnlo.storage.checkpoint.history_log import HistoryLog
 from nnlo.storage.checkpoint.serialize import SerializedTree, Tree
 from nnlo.storage.checkpoint.store import MASTER_FILE, RECORD_FILE, CheckpointDraft, CheckpointStore, worker_file
 from nnlo.training.history import History
-from nnlo.training.job import Job
 from nnlo.training.metric_monitor import MeasuredNames, MetricMonitor, make_monitor
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.version import __version__
 
 #: The folders whose latest checkpoint this process has failed to write, and why. A preempted search asks for them.
@@ -71,7 +71,7 @@ class Checkpointer:
     """
 
     transport: Transport
-    job: Job
+    job: JobPlan
     context: RankContext
     validation: ValidationScheduler
     owner: Any
@@ -408,7 +408,7 @@ class Checkpointer:
         self.owner.guard.report(**fields)
 
 
-def keep_best_monitor(job: Job, context: RankContext) -> MetricMonitor | None:
+def keep_best_monitor(job: JobPlan, context: RankContext) -> MetricMonitor | None:
     """The monitor of --keep-best, None without it. Raises OptionsError if its loss or metric is not measured."""
     if not job.config.checkpoints.keep_best:
         return None
@@ -417,7 +417,7 @@ def keep_best_monitor(job: Job, context: RankContext) -> MetricMonitor | None:
     return make_monitor(name, mode, measured_names(job, context), "--keep-best")
 
 
-def measured_names(job: Job, context: RankContext) -> list[str]:
+def measured_names(job: JobPlan, context: RankContext) -> list[str]:
     """The names of the losses and metrics that are measured, as in histories."""
     if job.kind.monitored is not None:
         return job.kind.monitored

@@ -38,8 +38,8 @@ from nnlo.roles.plan import Backend
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.torch_compat import list_step_hooks
 from nnlo.training.callbacks import CallbackList
-from nnlo.training.job import Job
 from nnlo.training.kind import Groups
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.recorder import repeats_training_scores
 from nnlo.training.stopping import StoppingRule
 
@@ -69,7 +69,9 @@ class TrainingController:
         OptionsError: If the scheduler cannot work.
     """
 
-    def __init__(self, job: Job, context: RankContext, callbacks: CallbackList, lr_samples: Callable[[], int]) -> None:
+    def __init__(
+        self, job: JobPlan, context: RankContext, callbacks: CallbackList, lr_samples: Callable[[], int]
+    ) -> None:
         self._job = job
         self._context = context
         self._lr_samples = lr_samples

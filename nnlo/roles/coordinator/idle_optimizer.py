@@ -23,7 +23,7 @@ from nnlo.optim.saved_state import number_parameters
 from nnlo.roles.context import RankContext
 from nnlo.tensors.structure import map_tensors
 from nnlo.torch_compat import mark_stepped
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
 class AbsentState(defaultdict[Tensor, Any]):
@@ -64,7 +64,7 @@ class IdleOptimizer:
         fetch_state: Gives a worker's state dict, without the settings that rank 0 has; empty if there is none.
     """
 
-    def __init__(self, job: Job, context: RankContext) -> None:
+    def __init__(self, job: JobPlan, context: RankContext) -> None:
         self._job = job
         self._context = context
         self.initial: list[dict[str, Any]] = []

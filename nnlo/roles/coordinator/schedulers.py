@@ -10,11 +10,11 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.idle_optimizer import IdleOptimizer
 from nnlo.storage.checkpoint.schedulers import SchedulerState
 from nnlo.storage.checkpoint.serialize import serialize
-from nnlo.training.job import Job
 from nnlo.training.metric_monitor import MeasuredNames, known_mode
+from nnlo.training.plan.job_plan import JobPlan
 
 
-def build_schedulers(job: Job, context: RankContext, idle: IdleOptimizer) -> list[SchedulerConfig]:
+def build_schedulers(job: JobPlan, context: RankContext, idle: IdleOptimizer) -> list[SchedulerConfig]:
     """The job's schedulers, built for the idle optimizer. Raises OptionsError if one cannot work."""
     if job.scheduler is None:
         return []
@@ -23,17 +23,17 @@ def build_schedulers(job: Job, context: RankContext, idle: IdleOptimizer) -> lis
     if isinstance(built, list) and built and isinstance(built[0], SchedulerConfig):
         configs = built
     elif drives_any(built, [idle.optimizer]) and hasattr(built, "step"):
-        configs = [SchedulerConfig(built, job.config.scheduler_interval)]
+        configs = [SchedulerConfig(built, job.scheduler_interval)]
     else:
         raise OptionsError("scheduler: the function must return an lr_scheduler for the optimizer that it is given")
-    for config, (_, _, interval) in zip(configs, job.scheduler_intervals, strict=False):
+    for config, (_, _, interval) in zip(configs, job.schedulers.scheduler_intervals, strict=False):
         config.interval = interval
     for config in configs:
         config.monitor = _find_monitor(job, context, config) if config.is_plateau else None
     return configs
 
 
-def track_schedulers(job: Job, schedulers: list[SchedulerConfig]) -> list[SchedulerState]:
+def track_schedulers(job: JobPlan, schedulers: list[SchedulerConfig]) -> list[SchedulerState]:
     """What saves and loads each scheduler. A state that no checkpoint can hold fails here, before the training."""
     with user_code("scheduler, state_dict"):
         states = [SchedulerState(config.scheduler) for config in schedulers]
@@ -42,7 +42,7 @@ def track_schedulers(job: Job, schedulers: list[SchedulerConfig]) -> list[Schedu
     return states
 
 
-def _find_monitor(job: Job, context: RankContext, config: SchedulerConfig) -> str:
+def _find_monitor(job: JobPlan, context: RankContext, config: SchedulerConfig) -> str:
     """What a plateau scheduler follows: by default the loss or, in mode "max", the first score."""
     if config.interval == "step":
         raise OptionsError("a plateau scheduler is stepped by epoch: drop the scheduler interval 'step'")

@@ -36,7 +36,7 @@ from nnlo.runtime.memory import release_freed_memory
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.storage.checkpoint.store import worker_file
 from nnlo.tensors.flat import Arena
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
 class PeerCoordinator(Coordinator):
@@ -46,7 +46,7 @@ class PeerCoordinator(Coordinator):
     round is counted once all workers are known to have completed it: with the next report, or with its full report.
     """
 
-    def __init__(self, transport: Transport, job: Job, context: RankContext, observers: Observers) -> None:
+    def __init__(self, transport: Transport, job: JobPlan, context: RankContext, observers: Observers) -> None:
         self._workers = list(transport.peers[1:])  # those of the current rounds, some of them perhaps lost
         self._layout = context.layout
         self._common_weights = context.common_weights

@@ -42,7 +42,7 @@ from nnlo.roles.peers.node_mail import Load, NodeMail, RoundReport, weights_byte
 from nnlo.tensors.flat import HEADER_BYTES, Arena, is_all_finite
 from nnlo.tensors.ops import flag_finite
 from nnlo.topology.mixing import Mixing
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 #: A node announces its loads up to twice this many rounds ahead, once fewer than this many are left.
 _ROUNDS_AHEAD = 64
@@ -55,7 +55,7 @@ class GossipWorker(CyclingWorker):
 
     _reducer: NeighbourExchange
 
-    def __init__(self, transport: Transport, workers: CollectiveTransport, job: Job, context: RankContext) -> None:
+    def __init__(self, transport: Transport, workers: CollectiveTransport, job: JobPlan, context: RankContext) -> None:
         self._nodes = list(workers.peers)  # a lost one stays among them until rank 0 announces a new graph
         self._present = list(range(workers.size))  # their places in the first graph
         self._mail = NodeMail(transport, context.idle_wait)

@@ -25,8 +25,8 @@ from nnlo.roles.peers.partition import StaticPartition
 from nnlo.roles.peers.restore import send_states
 from nnlo.roles.validation.model import SecondValidationModel, ValidationModel
 from nnlo.tensors.flat import Arena
-from nnlo.training.job import Job
 from nnlo.training.nodes import NodeCallback, NodeView
+from nnlo.training.plan.job_plan import JobPlan
 
 _PROGRESS_COUNTS = ("samples", "updates", "refused", "bytes_up", "bytes_down")
 
@@ -90,7 +90,7 @@ class GossipCoordinator(PeerCoordinator):
     describes the protocol.
     """
 
-    def __init__(self, transport: Transport, job: Job, context: RankContext, observers: Observers) -> None:
+    def __init__(self, transport: Transport, job: JobPlan, context: RankContext, observers: Observers) -> None:
         super().__init__(transport, job, context, observers)
         callbacks = observers.callbacks
         self._totals: defaultdict[str, Counter[str]] = defaultdict(Counter)

@@ -28,10 +28,10 @@ from nnlo.roles.context import IdleWait
 from nnlo.roles.peers.reporting import FLUSH_SECONDS, MAX_BUFFERED
 from nnlo.storage.blob_channel import BlobChannel, Timeout
 from nnlo.tensors.flat import Arena, Layout, align_up
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
-def weights_bytes(job: Job, layout: Layout) -> int:
+def weights_bytes(job: JobPlan, layout: Layout) -> int:
     """Room for an arena with a node's model and, behind it, the first node's own weights if --ema follows them."""
     nbytes = Arena.nbytes(layout, 0)
     if job.config.ema is None:

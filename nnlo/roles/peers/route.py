@@ -9,34 +9,39 @@ from nnlo.algos.allreduce import Allreduce
 from nnlo.comm.agreement import all_gather_object, raise_on_all
 from nnlo.comm.base import Transport, World
 from nnlo.comm.torch_group import TorchGroup, create_torch_group, default_backend, find_obstacle, has_place_in_group
-from nnlo.comm.unasked_group import WORKERS_ADVICE
+from nnlo.comm.unasked_group import TEAMS_ADVICE, WORKERS_ADVICE
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
 from nnlo.roles.compute.bucket_queue import find_bucket_obstacle
-from nnlo.roles.context import RankContext
+from nnlo.roles.context import RankContext, Route
+from nnlo.roles.plan import ExchangePlan
 from nnlo.runtime.accelerator import has_streams
 from nnlo.topology import Role
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 FLAG = "--collective-backend"
 
 
-async def choose_route(world: World, transport: Transport, job: Job, context: RankContext, wanted: str) -> RankContext:
-    """The context with the workers' group in torch.distributed, if they can have one, and with a plan that says so.
+async def choose_route(
+    world: World, transport: Transport, job: JobPlan, context: RankContext
+) -> tuple[Route, ExchangePlan]:
+    """Return the workers' group in torch.distributed, if they can have one, and the plan that names the route.
 
-    Every rank of the job calls this. All raise the same OptionsError if `wanted`, the option's value, cannot be had.
+    Every rank of the job calls this. All raise the same OptionsError if their `--collective-backend` cannot be had.
     """
+    wanted = job.config.ranks.collective_backend
+    plain = Route(None, None if job.config.ranks.team_backend == "mpi" else TEAMS_ADVICE)
     if context.plan.pattern is not Pattern.COLLECTIVE:
-        return context
+        return plain, context.plan
     if wanted == "mpi-native":
         transport.use_native_collectives()
     is_worker = job.topology.nodes[transport.rank].role is Role.WORKER
     kinds = set(await all_gather_object(transport, context.device.type if is_worker else None)) - {None}
     if wanted != "torch" and (kinds == {"cpu"} or job.topology.workers == 1):
-        return context
+        return plain, context.plan
     if wanted in ("mpi", "mpi-native"):
-        return _with_route(context, "through the host and MPI")
+        return plain, replace(context.plan, route="through the host and MPI")
     kind = min(kinds)
     backend = default_backend(kind)
     obstacle: str | None
@@ -50,7 +55,7 @@ async def choose_route(world: World, transport: Transport, job: Job, context: Ra
         place = (job.topology.nodes[transport.rank].worker - 1, job.topology.workers)
         if all(await all_gather_object(transport, not is_worker or has_place_in_group(*place, str(backend)))):
             group = TorchGroup(context.device, is_borrowed=True) if is_worker else None
-            return replace(_with_route(context, f"by {backend}"), torch_group=group)
+            return Route(group, plain.group_advice), replace(context.plan, route=f"by {backend}")
     if obstacle is None:
         obstacle = await find_obstacle(transport, str(backend), context.device if is_worker else None)
     if obstacle is None:
@@ -60,7 +65,7 @@ async def choose_route(world: World, transport: Transport, job: Job, context: Ra
             group = await create_torch_group(
                 transport, workers, str(backend), context.device, timeout, warning=WORKERS_ADVICE.after_use
             )
-            return replace(_with_route(context, f"by {backend}"), torch_group=group, group_advice=WORKERS_ADVICE)
+            return Route(group, WORKERS_ADVICE), replace(context.plan, route=f"by {backend}")
         except OptionsError as error:
             obstacle = str(error)
     if wanted == "torch":
@@ -70,10 +75,10 @@ async def choose_route(world: World, transport: Transport, job: Job, context: Ra
     if has_choice and transport.rank == 0:
         slower = f"the workers exchange through the host and MPI, which is slower than {backend}"
         warn_once(f"{obstacle}, so {slower}: if that is meant, give {FLAG} mpi")
-    return _with_route(context, f"through the host and MPI ({obstacle})")
+    return plain, replace(context.plan, route=f"through the host and MPI ({obstacle})")
 
 
-def describe_missing_overlap(transport: Transport, job: Job, context: RankContext) -> str:
+def describe_missing_overlap(transport: Transport, job: JobPlan, context: RankContext) -> str:
     """For the first line of the log, why sums that should overlap with the backward pass do not; else empty."""
     plan = context.plan
     shares_memory = transport.hosts == 1 or transport.has_shared_memory
@@ -93,11 +98,7 @@ def describe_missing_overlap(transport: Transport, job: Job, context: RankContex
     return f"gradients travel only after the backward pass, since {cause}" if cause else ""
 
 
-def _with_route(context: RankContext, route: str) -> RankContext:
-    return replace(context, plan=replace(context.plan, route=route))
-
-
-def _find_job_obstacle(world: World, transport: Transport, job: Job) -> str | None:
+def _find_job_obstacle(world: World, transport: Transport, job: JobPlan) -> str | None:
     """What this job needs that torch.distributed cannot do; None if there is nothing."""
     if isinstance(world, VirtualWorld):
         return "all ranks are in one process"

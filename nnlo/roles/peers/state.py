@@ -23,7 +23,7 @@ from nnlo.storage.checkpoint.serialize import algorithm_state_dict, split_replic
 from nnlo.tensors.flat import Arena, Layout
 from nnlo.tensors.placement import HOST
 from nnlo.tensors.staging import Staging
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 #: The rounds of a worker that has no weights yet.
 NOT_BEGUN = -1
@@ -33,7 +33,7 @@ MODEL_PARTS = ("vector", "buffers", "counters")
 REPORT_BYTES = 1 << 16
 
 
-def full_report_bytes(job: Job, context: RankContext, workers: int) -> int:
+def full_report_bytes(job: JobPlan, context: RankContext, workers: int) -> int:
     """The size of an arena with the statistics of all workers, the buffers, and the weights unless they are common."""
     return Arena.nbytes(context.layout, workers * row_size(len(job.sum_names)), 0 if context.common_weights else None)
 
@@ -115,7 +115,7 @@ class LocalModel:
         staging: Copies between the host and the device.
     """
 
-    def __init__(self, transport: Transport, job: Job, context: RankContext, init: InitContext) -> None:
+    def __init__(self, transport: Transport, job: JobPlan, context: RankContext, init: InitContext) -> None:
         plan = context.plan
         sums = len(job.sum_names)
         self._algorithm = job.algorithm

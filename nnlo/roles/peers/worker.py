@@ -45,12 +45,12 @@ from nnlo.roles.validation.sharing import list_helpers
 from nnlo.storage.blob_channel import BlobChannel
 from nnlo.storage.checkpoint.serialize import Tree, deserialize, load_algorithm_state, serialize
 from nnlo.tensors.flat import Arena
-from nnlo.training.job import Job
 from nnlo.training.kind import Groups
+from nnlo.training.plan.job_plan import JobPlan
 
 
 async def run_peer(
-    make_worker: Callable[..., PeerWorker], transport: Transport, job: Job, context: RankContext
+    make_worker: Callable[..., PeerWorker], transport: Transport, job: JobPlan, context: RankContext
 ) -> None:
     """Form the group of all workers, and train until all epochs are done or rank 0 says stop."""
     workers = await transport.split(0)
@@ -71,7 +71,7 @@ class PeerWorker(ABC):
         context: This rank's model and data.
     """
 
-    def __init__(self, transport: Transport, workers: CollectiveTransport, job: Job, context: RankContext) -> None:
+    def __init__(self, transport: Transport, workers: CollectiveTransport, job: JobPlan, context: RankContext) -> None:
         self.transport = transport
         self._warnings = context.warnings
         self._workers = workers

@@ -31,7 +31,7 @@ from nnlo.roles.server.store import combined_info, merge_buffers, merge_effects
 from nnlo.roles.server.wire import WireFormat
 from nnlo.tensors.flat import Arena
 from nnlo.tensors.placement import HOST
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
 def select_messages(plan: ExchangePlan, workers: Sequence[int], pending: Mapping[int, Header]) -> dict[int, Header]:
@@ -51,7 +51,7 @@ def select_messages(plan: ExchangePlan, workers: Sequence[int], pending: Mapping
 class Aggregator:
     """The event loop of an aggregator, which relays updates to the master and its replies to the workers."""
 
-    def __init__(self, transport: Transport, job: Job, context: RankContext) -> None:
+    def __init__(self, transport: Transport, job: JobPlan, context: RankContext) -> None:
         plan = context.plan
         self._transport = transport
         self._plan = plan

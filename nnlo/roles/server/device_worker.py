@@ -24,7 +24,7 @@ from nnlo.roles.server.worker import PendingRequest
 from nnlo.roles.shared_store import SAMPLES, DeviceStoreMemory
 from nnlo.tensors.flat import HEADER_BYTES
 from nnlo.tensors.ops import flag_finite
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 #: The journal lags by at most so many seconds and updates, for the sake of progress lines and timed checkpoints.
 MOST_LAG_SECONDS = 1.0
@@ -36,7 +36,7 @@ class DeviceStoreWorker(AsyncSharedMemoryWorker):
 
     _shared: DeviceStoreMemory
 
-    def __init__(self, transport: Transport, job: Job, context: RankContext) -> None:
+    def __init__(self, transport: Transport, job: JobPlan, context: RankContext) -> None:
         super().__init__(transport, job, context)
         has_step_schedule = job.rounds is not None and self._lr_varies  # which a step that is left out would shift
         self._lags = self._algorithm.steps_by_optimizer and not (has_step_schedule or context.layout.mutated)

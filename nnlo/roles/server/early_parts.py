@@ -25,13 +25,13 @@ from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.shards.channel import ShardedChannel
 from nnlo.roles.shards.links import describe_slice_messages
 from nnlo.tensors.flat import Arena
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 #: A part is a run of whole parameters of at least so many bytes.
 PART_BYTES = 256 << 10
 
 
-async def segment_exchanges(job: Job, context: RankContext) -> None:
+async def segment_exchanges(job: JobPlan, context: RankContext) -> None:
     """Let updates and replies travel in segments, where that is faster. Every rank calls this before opening links."""
     group = context.exchange_group
     plan = context.plan
@@ -52,7 +52,7 @@ async def segment_exchanges(job: Job, context: RankContext) -> None:
         await group.segment_messages(segmenting)
 
 
-def _may_send_early(job: Job, context: RankContext) -> bool:
+def _may_send_early(job: JobPlan, context: RankContext) -> bool:
     """Whether each update is the plain gradient of one batch, in several parts, and is a step of its own.
 
     Synchronous steps would get slower, since all workers would send to the same server at a time.

@@ -31,7 +31,7 @@ from nnlo.roles.sync_points import NEVER, RUNAWAY_MESSAGE
 from nnlo.storage.checkpoint.serialize import Tree, split_replicated
 from nnlo.tensors.flat import Arena
 from nnlo.tensors.placement import HOST
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
 def select_updates(
@@ -70,7 +70,7 @@ class Master(Coordinator):
     #: The fewest batches to assign at a time, other than at the end of an epoch.
     _min_span = 1
 
-    def __init__(self, transport: Transport, job: Job, context: RankContext, observers: Observers) -> None:
+    def __init__(self, transport: Transport, job: JobPlan, context: RankContext, observers: Observers) -> None:
         plan = context.plan
         tree = job.topology.exchange_group
         self._store = self._make_store(transport, job, context)
@@ -123,7 +123,7 @@ class Master(Coordinator):
             return False
         return self.controller.awaits_validation or bool(self.controller.schedulers) or self.checkpointer.has_folder
 
-    def _make_store(self, transport: Transport, job: Job, context: RankContext) -> MasterStore:
+    def _make_store(self, transport: Transport, job: JobPlan, context: RankContext) -> MasterStore:
         plan = context.plan
         if behind := job.topology.behind:
             wire = WireFormat.for_aggregator(job, plan, context.layout, behind)

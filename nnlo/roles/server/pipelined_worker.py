@@ -14,7 +14,7 @@ from nnlo.migrations.unsent_updates import add_effect
 from nnlo.roles.context import RankContext
 from nnlo.roles.server.worker import PendingRequest, Worker
 from nnlo.tensors.flat import Arena
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
 class PipelinedWorker(Worker):
@@ -32,7 +32,7 @@ class PipelinedWorker(Worker):
     If training stops, the update that has not been sent yet goes into the checkpoint, and a resumed run begins with it.
     """
 
-    def __init__(self, transport: Transport, job: Job, context: RankContext) -> None:
+    def __init__(self, transport: Transport, job: JobPlan, context: RankContext) -> None:
         super().__init__(transport, job, context)
         self._in_flight = self._wire.update_arena(self._channel.send_buffer(self._wire.update_bytes))
         self._counters_before = torch.zeros_like(self._send_arena.counters)  # those before the last update's batches
@@ -40,7 +40,7 @@ class PipelinedWorker(Worker):
         self._unsent: Header | None = None  # that of the update which a stop has kept in `_message`
         self._is_alone = job.topology.workers == 1 and not self._plan.is_synchronous  # so its pipeline never empties
         self._has_finished = False
-        self._keeps_pipeline = job.keeps_pipeline
+        self._keeps_pipeline = job.earlier.keeps_pipeline
         self._keeps_buffers = self._keeps_pipeline and job.topology.workers == 1
 
     async def _train_step(self) -> Header:

@@ -28,7 +28,7 @@ from nnlo.roles.shared_store import (
 from nnlo.roles.sync_points import NEVER
 from nnlo.runtime.memory import release_freed_memory
 from nnlo.tensors.flat import HEADER_BYTES
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
 class SharedMemoryMaster(Master):
@@ -41,7 +41,7 @@ class SharedMemoryMaster(Master):
     #: Batches are the only thing that workers have to ask for, so they get several at a time.
     _min_span = 2 * DEPTH
 
-    def __init__(self, transport: Transport, job: Job, context: RankContext, observers: Observers) -> None:
+    def __init__(self, transport: Transport, job: JobPlan, context: RankContext, observers: Observers) -> None:
         super().__init__(transport, job, context, observers)
         assert context.shared is not None
         self._shared: SharedStoreMemory = context.shared

@@ -26,7 +26,7 @@ from nnlo.roles.shared_store import (
     StepBarrier,
 )
 from nnlo.tensors.flat import HEADER_BYTES
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
 class SharedMemoryWorker(Worker):
@@ -35,7 +35,7 @@ class SharedMemoryWorker(Worker):
     Reading the centre weights needs the lock, unless this worker's update is still missing for the next step.
     """
 
-    def __init__(self, transport: Transport, job: Job, context: RankContext) -> None:
+    def __init__(self, transport: Transport, job: JobPlan, context: RankContext) -> None:
         super().__init__(transport, job, context)
         assert context.shared is not None
         self._shared: SharedStoreMemory = context.shared
@@ -97,7 +97,7 @@ class SharedMemoryWorker(Worker):
 class AsyncSharedMemoryWorker(SharedMemoryWorker):
     """Does with each update what a master would, and asks the master for batches before it runs out of them."""
 
-    def __init__(self, transport: Transport, job: Job, context: RankContext) -> None:
+    def __init__(self, transport: Transport, job: JobPlan, context: RankContext) -> None:
         super().__init__(transport, job, context)
         # If `receive` overwrites the update, which the step needs first, it gets a copy of the weights from before.
         self._weights_before = torch.zeros_like(self.x) if self._plan.keeps_update else None
@@ -262,7 +262,7 @@ class AsyncSharedMemoryWorker(SharedMemoryWorker):
 class SyncSharedMemoryWorker(SharedMemoryWorker):
     """Leaves each update in its slot of the `StepBarrier`; the last worker to arrive takes the step for all."""
 
-    def __init__(self, transport: Transport, job: Job, context: RankContext) -> None:
+    def __init__(self, transport: Transport, job: JobPlan, context: RankContext) -> None:
         super().__init__(transport, job, context)
         assert context.barrier is not None
         self._barrier: StepBarrier = context.barrier

@@ -13,7 +13,7 @@ from nnlo.compress import Codec
 from nnlo.compress.levels import IntegerLevels
 from nnlo.roles.plan import Backend, ExchangePlan
 from nnlo.tensors.flat import HEADER_BYTES, Arena, Layout
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
 @dataclass(frozen=True)
@@ -39,12 +39,12 @@ class WireFormat:
     shares_weights: bool = False
 
     @classmethod
-    def for_messages(cls, job: Job, layout: Layout) -> WireFormat:
+    def for_messages(cls, job: JobPlan, layout: Layout) -> WireFormat:
         """The format between a worker and its master or aggregator, if they share no memory."""
         return cls(layout, len(job.sum_names), job.server.wire(layout), job.server.reply_wire(layout))
 
     @classmethod
-    def for_worker(cls, job: Job, plan: ExchangePlan, layout: Layout) -> WireFormat:
+    def for_worker(cls, job: JobPlan, plan: ExchangePlan, layout: Layout) -> WireFormat:
         """The format between a worker and its master or aggregator, with the plan's backend."""
         algorithm = job.server
         sums = len(job.sum_names)
@@ -54,7 +54,7 @@ class WireFormat:
         return cls(layout, sums, algorithm.wire(layout), algorithm.reply_wire(layout), shares_weights=plan.is_in_place)
 
     @classmethod
-    def for_aggregator(cls, job: Job, plan: ExchangePlan, layout: Layout, workers: int) -> WireFormat:
+    def for_aggregator(cls, job: JobPlan, plan: ExchangePlan, layout: Layout, workers: int) -> WireFormat:
         """The format between the master and an aggregator of that many workers.
 
         Combined updates are never compressed, and the aggregator computes the delta of each of its workers itself.

@@ -32,8 +32,8 @@ from nnlo.storage.checkpoint.serialize import algorithm_state_dict, load_algorit
 from nnlo.tensors.flat import HEADER_BYTES, Arena, is_all_finite
 from nnlo.tensors.ops import flag_finite
 from nnlo.tensors.staging import Staging
-from nnlo.training.job import Job
 from nnlo.training.kind import Groups
+from nnlo.training.plan.job_plan import JobPlan
 
 
 class PendingRequest(NamedTuple):
@@ -60,7 +60,7 @@ class Worker:
         x: The worker's weights, shape (n,).
     """
 
-    def __init__(self, transport: Transport, job: Job, context: RankContext) -> None:
+    def __init__(self, transport: Transport, job: JobPlan, context: RankContext) -> None:
         plan = context.plan
         self.transport = transport
         self._warnings = context.warnings

@@ -23,7 +23,7 @@ from nnlo.roles.shards.store import squared_norm
 from nnlo.tensors.flat import Arena
 from nnlo.tensors.missing import MissingFinder, is_missing, mark_present
 from nnlo.tensors.slices import cut_parameters
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
 class _Queued(SendRequest):
@@ -47,7 +47,7 @@ class ShardedChannel(Channel):
         frozen: The ranges of the weights that do not count for the norm of an update.
     """
 
-    def __init__(self, transport: Transport, job: Job, context: RankContext) -> None:
+    def __init__(self, transport: Transport, job: JobPlan, context: RankContext) -> None:
         self.wire = whole = replace(WireFormat.for_messages(job, context.layout), reply_codec=None)
         self.frozen: Sequence[Sequence[int]] = ()
         super().__init__(transport, transport.peers[tags.MASTER], whole.weights_bytes)

@@ -23,7 +23,7 @@ from nnlo.roles.shards.store import SliceStore
 from nnlo.storage.blob_channel import BlobChannel, Timeout
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.flat import Arena
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
 class LeadStore(SliceStore):
@@ -38,7 +38,7 @@ class LeadStore(SliceStore):
         whole_average: The moving average of all weights, as of the last `gather`.
     """
 
-    def __init__(self, transport: Transport, job: Job, context: RankContext) -> None:
+    def __init__(self, transport: Transport, job: JobPlan, context: RankContext) -> None:
         super().__init__(transport, job, context)
         layout = context.layout
         self.whole = Arena(layout, 0, torch.zeros(Arena.nbytes(layout, 0), dtype=torch.uint8, device="cpu"))

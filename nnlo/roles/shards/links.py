@@ -22,7 +22,7 @@ from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.shards.partition import slice_wire
 from nnlo.tensors.flat import Arena, align_up
 from nnlo.tensors.slices import LayoutSlice
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
 class ServerLink(ABC):
@@ -140,7 +140,7 @@ def link_to_worker(transport: Transport, peer: int, wire: WireFormat) -> WorkerL
     return WorkerLink(split or transport.channel(peer, tags.EXCHANGE, wire.update_bytes), wire, [peer])
 
 
-def describe_slice_messages(group: Transport, job: Job, context: RankContext) -> Segmenting:
+def describe_slice_messages(group: Transport, job: JobPlan, context: RankContext) -> Segmenting:
     """What this rank of `group` needs for the slices to travel in segments."""
     plan = context.plan
     wires = [slice_wire(job, context.layout, part) for part in context.slices]

@@ -18,7 +18,7 @@ from nnlo.roles.shards.orders import OrderKind
 from nnlo.roles.shards.partition import norm_limit, sends_norm
 from nnlo.storage.checkpoint.serialize import Tree
 from nnlo.tensors.flat import Arena
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
 class ShardedMaster(Master):
@@ -30,7 +30,7 @@ class ShardedMaster(Master):
 
     _store: LeadStore
 
-    def _make_store(self, transport: Transport, job: Job, context: RankContext) -> LeadStore:
+    def _make_store(self, transport: Transport, job: JobPlan, context: RankContext) -> LeadStore:
         store = LeadStore(transport, job, context)
         self._sends_norm = sends_norm(job)
         self._prepares = context.plan.is_synchronous and (transport.is_fault_tolerant or norm_limit(job) is not None)

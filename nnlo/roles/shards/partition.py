@@ -24,16 +24,16 @@ from nnlo.compress.base import Scope, SliceableCodec
 from nnlo.errors import OptionsError
 from nnlo.model.local_state import LocalState
 from nnlo.optim.module_optimizer import explain_inseparable
-from nnlo.roles.context import RankContext
+from nnlo.roles.context import RankContext, RankModel
 from nnlo.roles.server.wire import WireFormat
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.named import copy_structure, with_data, without_values
 from nnlo.tensors.placement import HOST
 from nnlo.tensors.slices import LayoutSlice, split_layout
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
-def plan_slices(job: Job, context: RankContext) -> tuple[LayoutSlice, ...]:
+def plan_slices(job: JobPlan, context: RankContext) -> tuple[LayoutSlice, ...]:
     """The slice of each server. Raises OptionsError if the job cannot be divided like this."""
     servers = job.topology.servers
     flag = f"--n-servers {servers}"
@@ -50,22 +50,22 @@ def plan_slices(job: Job, context: RankContext) -> tuple[LayoutSlice, ...]:
     return slices
 
 
-def slices_of(job: Job, layout: Layout, runs: Iterable[int] = ()) -> tuple[LayoutSlice, ...]:
+def slices_of(job: JobPlan, layout: Layout, runs: Iterable[int] = ()) -> tuple[LayoutSlice, ...]:
     """Cut the layout into a slice for each server, without checks. `runs` are passed to `split_layout`."""
     return split_layout(layout, job.topology.servers, _keeps_tensors(job, layout), runs)
 
 
-def _keeps_tensors(job: Job, layout: Layout) -> bool:
+def _keeps_tensors(job: JobPlan, layout: Layout) -> bool:
     """Whether servers need whole parameters. Updates do not matter: workers encode them before they cut them."""
     reply_codec = job.server.reply_wire(layout)
     return _needs_shapes(job) or (reply_codec is not None and reply_codec.scope is Scope.TENSOR)
 
 
-def _needs_shapes(job: Job) -> bool:
+def _needs_shapes(job: JobPlan) -> bool:
     return job.optimizer is not None and not job.optimizer.is_flat
 
 
-def _describe_slicing(job: Job, context: RankContext) -> Facts:
+def _describe_slicing(job: JobPlan, context: RankContext) -> Facts:
     """What the model, the codecs and the optimizer need, as terms of `nnlo.combinations`."""
     layout = context.layout
     update_codec = job.server.wire(layout)
@@ -87,17 +87,17 @@ def _describe_slicing(job: Job, context: RankContext) -> Facts:
     }
 
 
-def norm_limit(job: Job) -> float | None:
+def norm_limit(job: JobPlan) -> float | None:
     """The limit of --clip-norm, if it is given."""
     return job.optimizer.clip.norm if job.optimizer else None
 
 
-def sends_norm(job: Job) -> bool:
+def sends_norm(job: JobPlan) -> bool:
     """Whether workers send the norm of each update, behind its sums."""
     return norm_limit(job) is not None and not job.algorithm.synchronous
 
 
-def slice_wire(job: Job, whole: Layout, part: LayoutSlice) -> WireFormat:
+def slice_wire(job: JobPlan, whole: Layout, part: LayoutSlice) -> WireFormat:
     """The format between a worker and the server of that slice."""
     wire = WireFormat.for_messages(job, part.layout)
     codec = None
@@ -106,8 +106,8 @@ def slice_wire(job: Job, whole: Layout, part: LayoutSlice) -> WireFormat:
     return replace(wire, sums=wire.sums + sends_norm(job), update_codec=codec)
 
 
-def without_model(job: Job, context: RankContext) -> RankContext:
-    """The context of a server other than rank 0, with the shapes of the model if its optimizer needs them."""
+def without_model(job: JobPlan, context: RankContext) -> RankModel:
+    """Return what a server other than rank 0 keeps of the model: its shapes, if the server's optimizer needs them."""
     module = nn.Module()
     if adapter_of(context.module).uses_keras_optimizer(job):  # all ranks share its state, by way of the model
         module = context.module
@@ -115,4 +115,4 @@ def without_model(job: Job, context: RankContext) -> RankContext:
         module = copy_structure(context.module, lambda tensor: with_data(tensor, without_values(tensor)))
     if not context.optimized.gives_module:
         context.optimized.module = module
-    return replace(context, module=module, local_state=LocalState(nn.Module(), context.layout))
+    return replace(context.model, module=module, local_state=LocalState(nn.Module(), context.layout))

@@ -23,7 +23,7 @@ from nnlo.roles.shards.store import SliceStore
 from nnlo.runtime.watchdog import add_stall_advice
 from nnlo.storage.blob_channel import BlobChannel
 from nnlo.storage.checkpoint.serialize import Tree
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 #: The orders that wait for their workers' updates.
 _NEED_UPDATES = (OrderKind.PREPARE, OrderKind.STEP)
@@ -47,7 +47,7 @@ class SliceServer:
     may apply updates in different orders. A run that is recorded or replayed keeps the order of rank 0.
     """
 
-    def __init__(self, transport: Transport, job: Job, context: RankContext) -> None:
+    def __init__(self, transport: Transport, job: JobPlan, context: RankContext) -> None:
         self._transport = transport
         self._plan = context.plan
         self._algorithm = job.server

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from nnlo.roles.server.wire import WireFormat
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 #: A server's core time for an update: a fixed part, and a part for each parameter of its slice.
 #: benchmarks/studies/parameter_servers_forecast.py measures both.
@@ -15,7 +15,7 @@ SECONDS_PER_PARAMETER = 2.5e-9
 _UTILISATION = 0.7
 
 
-def server_bytes(job: Job, wire: WireFormat) -> int:
+def server_bytes(job: JobPlan, wire: WireFormat) -> int:
     """The memory of a server whose messages have that format, without the optimizer's state and replies in flight.
 
     That is its weights, and for each worker an update, a decoded one, and the weights that it holds, where needed.

@@ -18,7 +18,7 @@ from nnlo.roles.server.store import MasterStore, combined_info
 from nnlo.roles.shards.optimizers import SliceOptimizerSpec
 from nnlo.roles.shards.partition import slice_wire
 from nnlo.tensors.missing import mark_missing
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
 def squared_norm(gradient: Tensor, clip: Clip, frozen: Sequence[Sequence[int]]) -> float:
@@ -41,7 +41,7 @@ class SliceStore(MasterStore):
         average: The moving average of the slice's weights, if one is kept.
     """
 
-    def __init__(self, transport: Transport, job: Job, context: RankContext) -> None:
+    def __init__(self, transport: Transport, job: JobPlan, context: RankContext) -> None:
         self.part = part = context.slices[transport.rank]
         self.norm = 0.0
         self.absent: Collection[int] = ()

@@ -25,7 +25,7 @@ from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.flat import HEADER_BYTES, Arena
 from nnlo.tensors.named import list_parts
 from nnlo.tensors.placement import HOST, copy_to, on_host
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 #: A worker listens for pieces only once it has waited this many seconds, so that ordinary exchanges cost no more.
 _PATIENCE_SECONDS = 0.02
@@ -42,7 +42,7 @@ class PieceScorer:
         cancelled: Set to end a piece after the current batch.
     """
 
-    def __init__(self, job: Job, context: RankContext) -> None:
+    def __init__(self, job: JobPlan, context: RankContext) -> None:
         self._job = job
         self._context = context
         self.cancelled = False
@@ -110,7 +110,7 @@ class ValidationAssistant:
         context: This rank's model and data.
     """
 
-    def __init__(self, transport: Transport, job: Job, context: RankContext) -> None:
+    def __init__(self, transport: Transport, job: JobPlan, context: RankContext) -> None:
         assert context.val_data is not None
         self._transport = transport
         self._layout = context.layout

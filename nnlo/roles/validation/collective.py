@@ -40,7 +40,7 @@ from nnlo.runtime.worker_info import ModelContext, WorkerInfo
 from nnlo.storage.blob_channel import BlobChannel
 from nnlo.tensors.flat import FlatModel
 from nnlo.tensors.module_state import encode_extra, keep_state, read_extra, write_encoded_extra
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.seeds import SeedPurpose, derive_seed
 
 #: A moving average travels in parts of so many elements, so that no helper needs room for all of it.
@@ -144,7 +144,7 @@ class ValidationHelper:
     def __init__(
         self,
         transport: Transport,
-        job: Job,
+        job: JobPlan,
         context: RankContext,
         flat: FlatModel,
         spare: Tensor | None,

@@ -13,7 +13,7 @@ from nnlo.roles.validation.dispatcher import PieceDispatcher
 from nnlo.roles.validation.model import ValidationModel
 from nnlo.roles.validation.validator import Validator
 from nnlo.roles.validation.worker_state import StateReceiver
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
 class ValidationRanks:
@@ -36,7 +36,7 @@ class ValidationRanks:
     def __init__(
         self,
         transport: Transport,
-        job: Job,
+        job: JobPlan,
         context: RankContext,
         validator: Validator,
         model: ValidationModel,

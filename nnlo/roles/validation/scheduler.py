@@ -33,7 +33,7 @@ from nnlo.tensors.flat import Arena
 from nnlo.tensors.placement import HOST
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.history import History
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.recorder import EpochRecorder, split_metrics
 from nnlo.training.score_rules import mark_extra_validation
 from nnlo.training.snapshots import SnapshotKeeper
@@ -106,7 +106,7 @@ class ValidationScheduler:
     def __init__(
         self,
         transport: Transport,
-        job: Job,
+        job: JobPlan,
         context: RankContext,
         recorder: EpochRecorder,
         callbacks: CallbackList,
@@ -488,7 +488,7 @@ class ValidationScheduler:
             self._callbacks.on_epoch_begin(self.announced_epoch, {})
 
 
-def _open_val_data(job: Job, context: RankContext, history: History) -> BatchFallback | None:
+def _open_val_data(job: JobPlan, context: RankContext, history: History) -> BatchFallback | None:
     """The validation data, in the smaller batches of the resumed run if it had those, and `val_batch` is not given."""
     if job.config.data.val_batch:
         history.pop(_KEPT_BATCH, None)
@@ -504,7 +504,7 @@ def _open_val_data(job: Job, context: RankContext, history: History) -> BatchFal
 
 
 def _find_centre_to_validate(
-    transport: Transport, job: Job, context: RankContext, callbacks: CallbackList
+    transport: Transport, job: JobPlan, context: RankContext, callbacks: CallbackList
 ) -> Tensor | None:
     """The centre weights, if they can be validated in place; None if the validation needs a copy.
 

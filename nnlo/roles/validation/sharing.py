@@ -17,7 +17,7 @@ from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.reporting.advice import advises_splitting_at_start
 from nnlo.roles.context import RankContext
 from nnlo.text.formatting import pluralize
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 #: Assistants take no part in a validation of fewer batches.
 MIN_BATCHES = 8
@@ -30,13 +30,13 @@ LOST_WORKER = "a worker was lost"
 SET_BY_CALLBACK = "a callback has set something on rank 0 alone: let it follow from nnlo.get_worker_info() instead"
 
 
-def is_collective(transport: Transport, job: Job) -> bool:
+def is_collective(transport: Transport, job: JobPlan) -> bool:
     """Whether the workers wait for each validation. Virtual ranks have only one thread and one set of generators."""
     is_virtual = isinstance(transport, VirtualTransport)
     return job.shares_validation and job.algorithm.pattern is Pattern.COLLECTIVE and not is_virtual
 
 
-def find_fixed_obstacle(transport: Transport, job: Job, context: RankContext) -> str:
+def find_fixed_obstacle(transport: Transport, job: JobPlan, context: RankContext) -> str:
     """Why the options or the data leave every validation to rank 0, with the remedy; else "". All ranks agree."""
     data = context.val_data
     ranks = job.config.ranks
@@ -62,7 +62,7 @@ def describe_few_batches(batches: int) -> str:
     return f"it has {count}: give a smaller --val-batch (val_batch)"
 
 
-def advise_collective(job: Job) -> str:
+def advise_collective(job: JobPlan) -> str:
     """How to get a validation that all workers wait for."""
     if job.algorithm.pattern is Pattern.COLLECTIVE and job.shares_validation:  # so the ranks are virtual
         return "run on real ranks, by mpirun"
@@ -73,7 +73,7 @@ def advise_collective(job: Job) -> str:
     return f"{job.splitting_advice}, and give --share-validation (share_validation=True)"
 
 
-def list_helpers(transport: Transport, job: Job, context: RankContext) -> list[int]:
+def list_helpers(transport: Transport, job: JobPlan, context: RankContext) -> list[int]:
     """The workers that score a part of each validation; the same on all ranks of `transport`, the exchange group."""
     if not is_collective(transport, job) or find_fixed_obstacle(transport, job, context):
         return []
@@ -81,7 +81,7 @@ def list_helpers(transport: Transport, job: Job, context: RankContext) -> list[i
     return [peer for peer in transport.peers if transport.rank_in_job(peer) != first_rank]
 
 
-def list_assistants(transport: Transport, job: Job, context: RankContext) -> list[int]:
+def list_assistants(transport: Transport, job: JobPlan, context: RankContext) -> list[int]:
     """The workers that may be asked for pieces; the same on all ranks of `transport`, the exchange group."""
     if is_collective(transport, job) or transport.is_one_process or find_fixed_obstacle(transport, job, context):
         return []

@@ -38,10 +38,10 @@ from nnlo.tensors.flat import HEADER_BYTES
 from nnlo.tensors.module_state import describe_entry, encode_extra, read_extra
 from nnlo.tensors.named import are_identical, list_persistent_buffers, saved_name
 from nnlo.torch_compat import non_persistent_buffers, own_buffers
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
-def _find_giver(transport: Transport, job: Job) -> int | None:
+def _find_giver(transport: Transport, job: JobPlan) -> int | None:
     """The first worker's peer id; None where that worker and rank 0 share the model, or if scripts validate."""
     if transport.shares_process or job.kind.is_loop:
         return None
@@ -134,7 +134,7 @@ class StateGiver:
         await wait(self._transport, [Condition(lambda: self._transport.listener is None)])
 
 
-def open_giver(transport: Transport, job: Job, module: nn.Module) -> StateGiver | None:
+def open_giver(transport: Transport, job: JobPlan, module: nn.Module) -> StateGiver | None:
     """Before a rank trains, make its state available to rank 0 if it is the first worker; a virtual one gets None."""
     if transport.id != _find_giver(transport, job):
         return None
@@ -157,7 +157,7 @@ class StateReceiver:
         latest: The state that the model has got last; empty if training has changed none.
     """
 
-    def __init__(self, transport: Transport, job: Job, context: RankContext, timeout: Timeout) -> None:
+    def __init__(self, transport: Transport, job: JobPlan, context: RankContext, timeout: Timeout) -> None:
         self._transport = transport
         self._timeout = timeout
         self._module = context.module

@@ -73,7 +73,7 @@ class RunConfig:
         warmup_steps: The steps of a warm-up before it, or below 1 their share of all steps.
         has_warmup: Whether the user has set its warm-up, even to 0.
         scheduler: A function from the optimizer to a scheduler of torch's.
-        scheduler_interval: When the scheduler is stepped; None until the set-up has chosen.
+        scheduler_interval: When the scheduler is stepped; None to let the set-up choose.
         ema: The decay of the weights' moving average.
         rules: The stopping rules.
         exports: The formats to export the model in.

@@ -22,6 +22,7 @@ from nnlo.manager.setup.scale import fit_scale, warn_of_few_batches
 from nnlo.model import ModelSource, load_model
 from nnlo.optim import Schedule
 from nnlo.resolve.training import ResolvedConfig, build_manager
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.scale import Scale
 from tests.support.dyadic import integers, linear
 from tests.support.jobs import Batches, Built, Rows, Run, cut, labelled, on_one_host, same_bits, train_here
@@ -43,7 +44,7 @@ def chosen(workers: int, algo: Algo, batches: int = 600, **options: Any) -> Scal
 
 
 def fitted(manager: MPIManager, batches: int = 600, dtype: torch.dtype = torch.float32) -> Scale | None:
-    return fit_scale(manager.job, SimpleNamespace(batches=batches), nn.Linear(8, 4, dtype=dtype)).scale
+    return fit_scale(JobPlan.of(manager.job), SimpleNamespace(batches=batches), nn.Linear(8, 4, dtype=dtype)).scale
 
 
 @pytest.mark.parametrize(
@@ -105,8 +106,9 @@ def test_the_rest_of_the_run_has_a_say() -> None:
     assert chosen(8, algo, epochs=90) == Scale(8, 8, 5.0)
     assert chosen(8, algo, schedule=Schedule.of(warmup=2)) == Scale(8, 8, 0.0)
     assert chosen(8, algo, scheduler=partial(torch.optim.lr_scheduler.StepLR, step_size=1)) is None
-    job = manager_of(8, algo, rounds=1).job.scaled(None).with_rounds_in_epochs(200)
-    assert job.scale == Scale(8, 8, 0.4)
+    job = JobPlan.of(manager_of(8, algo, rounds=1).job)
+    _, method = job.add(model_scale=job.choose_scale(None)).find_length(200)
+    assert method.scale == Scale(8, 8, 0.4)
 
 
 @pytest.mark.parametrize(
@@ -127,7 +129,7 @@ def test_a_models_rate_is_the_base_and_a_flags_is_given(flags: str, expected: Sc
     resolved = ResolvedConfig(load_model("mlp"), None, None, {}, (), labelled(8)).with_options(line, options)
     manager = build_manager(line, options, VirtualWorld(9), resolved, output=None)
     manager.close()
-    assert manager.job.scaled(None).scale == expected
+    assert JobPlan.of(manager.job).choose_scale(None).scale == expected
 
 
 @pytest.mark.parametrize(
@@ -201,7 +203,7 @@ def test_workers_step_with_the_models_optimizer_and_keep_what_was_given(defaults
 def test_a_short_run_raises_the_rate_of_a_wide_model_less(mode: str, batches: int) -> None:
     def rate(module: nn.Module) -> float:
         job = manager_of(6, Algo("adam" if mode == "allreduce" else None, mode=mode), epochs=2).job
-        return fit_scale(job, SimpleNamespace(batches=batches), module).scale.rate
+        return fit_scale(JobPlan.of(job), SimpleNamespace(batches=batches), module).scale.rate
 
     narrow = rate(nn.Linear(8, 4))
     assert narrow > 5
@@ -224,7 +226,7 @@ def test_a_model_in_float16_keeps_sgd() -> None:
     ],
 )
 def test_too_few_data_get_one_line(workers, batches, epochs, said, caplog: pytest.LogCaptureFixture) -> None:
-    warn_of_few_batches(manager_of(workers, Algo(**DOWNPOUR), epochs=epochs).job, batches)
+    warn_of_few_batches(JobPlan.of(manager_of(workers, Algo(**DOWNPOUR), epochs=epochs).job), batches)
     assert caplog.messages == ([f"the data are too few for {said}, or lower --batch"] if said else [])
 
 

@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader
 import nnlo
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.manager import preflight
+from nnlo.manager.setup import steps
 from nnlo.manager.setup.whole import compute_whole
 from tests.support.split_cases import Stream, assert_same_weights
 
@@ -63,12 +63,11 @@ def fit(workers, data=None, layer=nn.Dropout, **changes):
 @pytest.fixture
 def whole(monkeypatch):
     """Has each batch computed whole, whatever the set-up finds."""
-    choose = preflight.adapt_to_model
 
-    async def adapt(*arguments):
-        return compute_whole(await choose(*arguments), "the cause: the cure")
+    async def follow_data(transport, job, data, findings):
+        return compute_whole(job, "the cause: the cure")
 
-    monkeypatch.setattr(preflight, "adapt_to_model", adapt)
+    monkeypatch.setattr(steps, "follow_data", follow_data)
 
 
 MANUAL = {"step": manual_step, "optimizer": lambda model: torch.optim.Adam(model.parameters(), 0.01), "lr": None}

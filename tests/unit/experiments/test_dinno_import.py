@@ -44,7 +44,7 @@ def test_the_published_settings(tmp_path: Path) -> None:
         "dsgd": {**common, **plain, "mode": "dsgd", "lr": 0.005, "dsgd_mu": 0.001, "dsgd_order": "combine-then-adapt"},
     }  # fmt: skip
     dinno, dsgt, _ = (found.build_manager(run, found.create_world(run)).job for run in found.runs)
-    assert (dinno.rounds, dinno.validate_every, dsgt.validate_every) == (2000, 20 * 10 * 2, 20 * 10)
+    assert (dinno.config.training.rounds, dinno.validate_every, dsgt.validate_every) == (2000, 20 * 10 * 2, 20 * 10)
     assert (dinno.data.batch_size, dinno.val_data.batch_size) == (64, 128)
 
 

@@ -17,6 +17,8 @@ from nnlo.errors import OptionsError
 from nnlo.experiments.runner import train_run
 from nnlo.lidar import Drive
 from nnlo.manager.data_setup import plan_training_data
+from nnlo.training.plan.findings import Files
+from nnlo.training.plan.job_plan import JobPlan
 from tests.support.experiments import drive
 from tests.support.lidar import SMALL, planner_of
 
@@ -31,14 +33,15 @@ def test_a_robot_learns_window_by_window_and_stands_at_its_end(tmp_path: Path) -
     async def plan(transport: Any, job: Any) -> None:
         plans[transport.rank] = await plan_training_data(transport, job)
 
-    VirtualWorld(4).run(partial(plan, job=manager.job))
+    job = JobPlan.of(manager.job).add(files=Files())
+    VirtualWorld(4).run(partial(plan, job=job))
     for robot, scans in enumerate(survey.robots):
         loader = plans[robot + 1].make_loader(torch.float32)
         laps = [torch.cat([batch.x for batch in loader.iter_batches(lap)]).tolist() for lap in range(2)]
         assert laps[0] != laps[1] and len(laps[0]) == 80
         for window in (slice(0, 32), slice(32, 64), slice(64, 80)):
             assert sorted(laps[0][window]) == sorted(laps[1][window]) == sorted(scans.tensors[0][window].tolist())
-    moves = Drive(survey, manager.job)
+    moves = Drive(survey, job)
     for round_number, scan in enumerate([3, 3, 7, 7, 9, 3]):
         assert (moves.positions(round_number) == [scans.places[scan] for scans in survey.robots]).all()
     distance = float(np.sqrt(np.square(np.subtract(*moves.positions(0)[:2])).sum()))

@@ -41,7 +41,7 @@ from nnlo.tensors.gather.rows import Parts
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.rows import digest_rows, list_rows
 from nnlo.tensors.structure import is_array, list_arrays, list_non_tensors, map_tensors
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 _MOST_SAMPLES = 32
 _HALVED_SAMPLES = 4
@@ -160,7 +160,7 @@ def _join(passes: TrialPasses, batch: Batch, whole: BatchLoss) -> LossFindings:
     return LossFindings(not is_mean)
 
 
-def observe_labels(job: Job, module: nn.Module, findings: LossFindings, ignored_label: int | None) -> LossFindings:
+def observe_labels(job: JobPlan, module: nn.Module, findings: LossFindings, ignored_label: int | None) -> LossFindings:
     """Return `findings` with how `collate_fn` pads the labels, or an obstacle if they depend on the batch otherwise.
 
     This runs no model.
@@ -184,12 +184,12 @@ def _list_labels(module: nn.Module, batches: Sequence[Batch]) -> list[Any]:
     return [split_labels(module, batch.x)[1] if batch.y is None else batch.y for batch in batches]
 
 
-def _collate(job: Job, module: nn.Module, most: int, cut: Callable[[int], list[slice]]) -> list[Batch]:
+def _collate(job: JobPlan, module: nn.Module, most: int, cut: Callable[[int], list[slice]]) -> list[Batch]:
     """Collate up to `most` samples with the user's `collate_fn`; return that batch twice, and then its slices.
 
     Returns [] unless each worker's samples are collated separately by a `collate_fn` of the user's.
     """
-    if job.config.ranks.collate_whole or not isinstance(job.data, DatasetData):
+    if job.collates_whole or not isinstance(job.data, DatasetData):
         return []
     collated = job.data.collate_parts(most, lambda size: [slice(size), slice(size), *cut(size)])
     return [make_batch(job.data, *split_batch(batch), parameter_dtype(module), size) for batch, size in collated]

@@ -31,7 +31,7 @@ from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.placement import copy_samples
 from nnlo.tensors.structure import is_array, list_arrays, list_children
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 #: The number of workers that make a trial, side by side.
 TRYING_WORKERS = 4
@@ -52,7 +52,7 @@ class TrialSamples:
         most: The most samples that a pass may get: those of a global batch, or of a micro-batch.
     """
 
-    def __init__(self, job: Job, data: TrainingDataPlan, module: nn.Module, full: int, worker: int) -> None:
+    def __init__(self, job: JobPlan, data: TrainingDataPlan, module: nn.Module, full: int, worker: int) -> None:
         assert data.sample is not None
         self._job = job
         self._sample = data.sample
@@ -103,7 +103,7 @@ class TrialSamples:
     @cached_property
     def collates_parts(self) -> bool:
         """Whether the user's code makes each part from its samples."""
-        return self.has_own_collation and not self._job.config.ranks.collate_whole
+        return self.has_own_collation and not self._job.collates_whole
 
     def can_cut(self, batch: Batch) -> bool:
         """Return whether a batch has a row for each sample."""

@@ -31,7 +31,7 @@ from nnlo.manager.setup.reachable import SavedMembers, find_irreversible, list_g
 from nnlo.model.inspect.state import SavedState
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.sync_norm import list_norms
-from nnlo.training.job import Job
+from nnlo.training.plan.job_plan import JobPlan
 
 
 class Relation(StrEnum):
@@ -74,7 +74,7 @@ class PartsVerdict(NamedTuple):
         return self.relation not in (Relation.SUM, Relation.MEAN, Relation.UNKNOWN)
 
 
-def try_parts(job: Job, state: SavedState, samples: TrialSamples, buffers: Collection[str]) -> PartsVerdict:
+def try_parts(job: JobPlan, state: SavedState, samples: TrialSamples, buffers: Collection[str]) -> PartsVerdict:
     """Compare a batch with its parts.
 
     Args:

@@ -1,0 +1,278 @@
+"""Every step between a call of `train` and the first batch, in order. Read `set_up` from top to bottom.
+
+Every rank takes the same steps, since most steps are collectives, and an error on any rank is raised on all ranks.
+A rank here is a role: if every process trains, process 0 takes the steps twice, as the coordinator and as rank 1.
+
+To add a step, write a function that returns what it finds, name the finding in `JobFindings`
+(`training/plan/findings.py`) or `RankFindings` (`roles/context.py`), and call the function in `set_up`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
+from functools import partial
+from typing import ParamSpec, TypeVar
+
+import torch
+
+from nnlo.adapter import adapter_of
+from nnlo.comm.agreement import run_on_all, run_on_rank_zero
+from nnlo.comm.base import Transport
+from nnlo.data.h5 import H5Data
+from nnlo.data.sources import find_names
+from nnlo.logs import announce_if_slow
+from nnlo.manager import preflight
+from nnlo.manager.data_cache import CachedFiles
+from nnlo.manager.evaluation.stored_split import find_training_split
+from nnlo.manager.facts import warn_of_unread_options
+from nnlo.manager.order.columns import find_earlier_order, order_columns
+from nnlo.manager.order.generator_state import start_generator, start_replay_check
+from nnlo.manager.order.sample_order import choose_order
+from nnlo.manager.order.shard_check import check_shards
+from nnlo.manager.outputs import prepare_exports
+from nnlo.manager.provenance import (
+    describe_provenance,
+    fingerprint_training_data,
+    fingerprint_validation_data,
+    note_training,
+)
+from nnlo.manager.resume.take_over import follow_earlier_run, take_over_constants
+from nnlo.manager.schedule_check import count_epoch_steps
+from nnlo.manager.session import ReadyRank, Session, Start, TrainingResult, try_schedulers
+from nnlo.manager.setup.agree import agree
+from nnlo.manager.setup.batch_cut import prepare_shares, prepare_sizes
+from nnlo.manager.setup.generator_setup import follow_torch_group
+from nnlo.manager.setup.lightning import attach_stand_ins, count_optimizer_steps, list_stand_ins, warn_of_hooks
+from nnlo.manager.setup.loss_rule import choose_loss_rule, read_as_one_batch
+from nnlo.manager.setup.norms import plan_norms
+from nnlo.manager.setup.obstacles import show_obstacles
+from nnlo.manager.setup.own_model import borrow_model, list_models, shape_and_place
+from nnlo.manager.setup.probe import refuse_unused_methods
+from nnlo.manager.setup.scale import fit_scale, warn_of_few_batches
+from nnlo.manager.setup.schedulers import adopt_schedulers, settle_intervals
+from nnlo.manager.setup.step_kinds import plan_steps
+from nnlo.manager.setup.whole import apply_whole, follow_data, watch_batch_axis
+from nnlo.manager.weighting import resolve_weights
+from nnlo.model.inspect.old_views import OldViews
+from nnlo.model.inspect.state import SavedState
+from nnlo.model.labels import warn_of_labels_first
+from nnlo.observer import Observer
+from nnlo.roles.context import RankContext
+from nnlo.roles.peers.route import choose_route
+from nnlo.roles.server.early_parts import segment_exchanges
+from nnlo.roles.shards.partition import plan_slices, without_model
+from nnlo.storage.io.weights import select_saved_tensors
+from nnlo.tensors.default_device import redirect_default_device
+from nnlo.topology import Role
+from nnlo.training.default_mode import NeedsDownpour
+from nnlo.training.plan.job_plan import JobPlan
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+async def train(session: Session, transport: Transport) -> TrainingResult | None:
+    """Set up this rank and train; returns the result on rank 0.
+
+    If no mode is named and a step finds that the workers cannot share each batch, the set-up begins anew with Downpour.
+    """
+    start = await session.start(transport)
+    try:
+        await session.check_stored_mode(transport)
+        return await _set_up_and_run(session, transport, start)
+    except NeedsDownpour as need:
+        reason = str(need)
+    session = await run_on_all(transport, partial(session.with_downpour, reason))
+    return await _set_up_and_run(session, transport, start)
+
+
+async def _set_up_and_run(session: Session, transport: Transport, start: Start) -> TrainingResult | None:
+    with ExitStack() as copies, ExitStack() as loan, ExitStack() as connection:
+        return await session.run(transport, start, await set_up(session, transport, start, copies, loan, connection))
+
+
+async def set_up(
+    session: Session, transport: Transport, start: Start, copies: ExitStack, loan: ExitStack, connection: ExitStack
+) -> ReadyRank:
+    """Prepare this rank for `fit` or for a custom loop.
+
+    Args:
+        session: The job, and where the job reports to.
+        transport: All ranks of the job.
+        start: The host, the cores and the device of each rank.
+        copies: Removes the cached copies of the data files. The caller closes all three stacks when the run ends.
+        loan: Gives the model back to its owner.
+        connection: Undoes the changes to torch.distributed and to the metrics.
+
+    Raises:
+        NnloError: The same on every rank, if any rank cannot start.
+    """
+    job = JobPlan.of(session.job)
+    rank = transport.rank
+    node = job.topology.nodes[rank]
+    device = start.assignment.devices[rank]
+    is_fit = not job.kind.is_loop  # in a custom loop, nnlo neither reads the batches nor runs the step
+    if_slow = partial(announce_if_slow, rank=rank, verbose=job.config.verbose)
+
+    def on_all(step: Callable[P, T], *arguments: P.args, **keywords: P.kwargs) -> Awaitable[T]:
+        return run_on_all(transport, partial(step, *arguments, **keywords))
+
+    def on_rank_zero(step: Callable[P, T], *arguments: P.args, **keywords: P.kwargs) -> Awaitable[T | None]:
+        return run_on_rank_zero(transport, partial(step, *arguments, **keywords))
+
+    # 1. Find the files, and follow the run that this job resumes or replays.
+    job = job.add(files=await session.find_files(transport, job, needs_val_files=rank == 0))
+    cache = copies.enter_context(CachedFiles(job))
+    if is_fit and (rank == 0 or node.worker):
+        loan.enter_context(redirect_default_device(device))
+    with if_slow("copying the data files"):
+        job = job.add(cached_files=await cache.copy_files(transport))
+        job = job.add(earlier_run=await follow_earlier_run(transport, job, loan))
+    job = job.add(earlier_split=await find_training_split(transport, job))
+
+    # 2. Check that the algorithm can run on the workers' devices, and plan the batches.
+    protocol, workers = await preflight.plan_exchange(transport, job, device)
+    with if_slow("inspecting the data"):
+        train_data, val_data = await preflight.plan_data(transport, job)
+
+    # 3. Build the model, and move it to its device.
+    with if_slow("building the model, and moving it to its device"):
+        module = await borrow_model(transport, job, loan, warns_of_modes=is_fit)
+        old_views = OldViews(list_models(job, rank, module) if is_fit else [])
+        names = find_names(job.data, train_data.sample)
+        if is_fit and (trained_names := await find_earlier_order(transport, job, module, names)):
+            job = job.add(column_order=order_columns(job, trained_names))
+            with if_slow("inspecting the data"):
+                train_data, val_data = await preflight.plan_data(transport, job)
+        note_training(module, job, find_names(job.data, train_data.sample), warns=rank == 0)
+        if is_fit:
+            await on_all(refuse_unused_methods, job, module)
+            attach_stand_ins(module, rank, workers.hosts, loan)
+            if rank == 0:
+                warn_of_hooks(job, module)
+                warn_of_labels_first(job.given_loss.name, job.given_loss.function)
+        await shape_and_place(transport, job, module, train_data.sample, torch.device(device))
+        job = job.add(stored_shapes=await take_over_constants(transport, job, module))
+
+    # 4. Fit the schedulers, the learning rate, the loss and the metrics to the model.
+    job = job.add(model_schedulers=await on_all(adopt_schedulers, job, module))
+    job = job.add(model_scale=await on_all(fit_scale, job, train_data, module))
+    if job.config.warmup_steps is not None:
+        job = job.add(epoch_steps=count_epoch_steps(job, train_data))
+    with if_slow("counting the labels"):
+        weighted = await resolve_weights(transport, job, module, is_replicated=train_data.is_replicated)
+        job = job.add(label_weights=weighted)
+    if adapter_of(module).is_keras:
+        job = job.add(keras_settings=await on_all(preflight.follow_keras, job, module, train_data.sample, rank == 0))
+    job = job.add(placed_objective=job.objective.to(torch.device(device), module))
+
+    # 5. Try the step on a few samples, agree on what it changes, and decide how the workers divide a batch.
+    if is_fit:
+        with SavedState(module) as state:
+            with if_slow("trying the model on a few samples"), watch_batch_axis(job, module, train_data) as axes:
+                facts = await preflight.probe(transport, job, state, train_data, val_data, old_views)
+            job = job.add(batch_axis=await follow_data(transport, job, train_data, axes))
+            with if_slow("comparing the models of the ranks"):
+                agreement = await agree(transport, job, protocol, module, facts)
+                job = job.add(probed_objective=agreement.objective)
+                divided = await choose_loss_rule(transport, job, agreement.layout, state, train_data, facts.training)
+                job = job.add(divided_loss=divided)
+                if job.needs_all_samples:
+                    samples = max(train_data.samples, (val_data and val_data.samples) or 0)
+                    job = job.add(one_batch=read_as_one_batch(job, samples))
+                train_data, val_data = await preflight.plan_collation(transport, job, train_data, val_data)
+        if Observer.current:
+            Observer.current.see_functions(job.loss.step.training, job.loss.function)
+    else:
+        with if_slow("comparing the models of the ranks"):
+            agreement = await agree(transport, job, protocol, module, await on_all(preflight.assume_facts, module))
+            job = job.add(probed_objective=agreement.objective)
+
+    # 6. Try the optimizer, settle what a step exchanges, and connect the ranks.
+    with if_slow("trying the optimizer, and connecting the ranks"):
+        optimized = await on_all(preflight.describe_for_optimizer, job, agreement, module)
+        method, protocol = await on_all(plan_steps, job, protocol, optimized, module, train_data, node)
+        job = job.add(step_kind=method)
+        if Observer.current:
+            show_obstacles(Observer.current, job, protocol)
+        division, syncs_norms = await on_all(plan_norms, job, protocol, module, train_data, rank == 0)
+        job = job.add(batch_norm=division)
+        job = job.add(whole_batches=apply_whole(job, train_data, warns=rank == 0))
+        plan = await preflight.complete_plan(transport, job, protocol, agreement.weight_index, syncs_norms)
+        preflight.seed_rank(transport, job)
+        links = await session.link_ranks(transport, job, plan, torch.device(device), loan)
+        model = preflight.hold_model(transport, job, module, torch.device(device), agreement.layout, optimized)
+        context = RankContext.of(plan, model, links, train_data, val_data)
+        if job.topology.servers > 1:
+            context = context.add(slices=await on_all(plan_slices, job, context))
+        await segment_exchanges(job, context)
+        if rank == 0:
+            warn_of_unread_options(job, validates=val_data is not None)
+            warn_of_few_batches(job, train_data.batches)
+    if is_fit:
+        job = job.add(intervals=await settle_intervals(transport, job, context))
+        for trainer in list_stand_ins(module):
+            trainer.count_steps = partial(count_optimizer_steps, job, train_data.locator)
+            trainer.step = job.loss.step
+        if rank == 0:
+            check_shards(job, plan, train_data)
+
+    # 7. Decide where the centre weights lie. A server other than rank 0 gives its model up.
+    context = context.add(centre=await preflight.place_centre(transport, job, context, workers))
+    if node.role is Role.SERVER:
+        loan.close()
+        context = context.add(server_model=without_model(job, context))
+    del module, model, old_views  # so that such a server frees its model now
+    session.keep_model_for_test(transport, context.module)
+
+    # 8. Describe the run for its files, fix its length, and check the callbacks and the schedulers.
+    training = fingerprint_training_data(transport, job, train_data)
+    validation = fingerprint_validation_data(transport, job, context)
+    if rank == 0:
+        select_saved_tensors(context.module, job.config.output.save_trainable_only)
+    context = context.add(provenance=await on_rank_zero(describe_provenance, job, context, training, validation) or {})
+    job = job.add(run_length=await on_all(job.find_length, train_data.samples))
+    await on_rank_zero(session.check_callbacks, job, context)
+    scheduler_length = await on_rank_zero(try_schedulers, job, context)
+
+    # 9. Read the checkpoint to resume from; see `nnlo.resume`.
+    with if_slow("reading the checkpoint"):
+        context = context.add(saved_run=await session.read_checkpoint(transport, job, context, start.overwrite))
+    context = context.add(checkpointing=context.resuming or job.config.checkpoints.checkpoint is not None)
+
+    # 10. Choose the order of the samples, and each worker's part of a batch. A resumed run keeps its order.
+    context = context.add(read_ahead=await prepare_shares(transport, job, context))
+    with if_slow("choosing the order of the samples"):
+        context = context.add(sample_order=await choose_order(transport, job, context, loan))
+        context = context.add(sample_sizes=await prepare_sizes(transport, job, context))
+    if (source := context.train_data.source) and isinstance(source.data, H5Data):
+        source.data.keep_labels({})  # only the set-up needs them
+
+    # 11. Try each format of --export, so that no format fails after the training.
+    with if_slow("trying the formats of --export"):
+        exports = await on_rank_zero(prepare_exports, session.reporting.files, job, context)
+
+    # 12. Share out the cores, open the file of --record or --replay, and choose the route of the collectives.
+    threads = await session.set_threads(transport, start.places)
+    context = context.add(shares_cores=await session.check_cores(transport, start.places, threads))
+    context = context.add(message_order=await session.order_messages(transport, job, context, threads))
+    context = context.add(route=await choose_route(session.world, transport, job, context))
+    session.adapt_to_group(transport, job, context, connection)
+    if is_fit and context.plan.route:
+        has_group = context.torch_group is not None
+        context = context.add(routed_data=await follow_torch_group(transport, job, context.train_data, has_group))
+
+    # 13. Start the data and the optimizer where the earlier run has left them, and prepare the rescue checkpoint.
+    await start_generator(transport, job, context.train_data, context.restored)
+    await start_replay_check(transport, job, context)
+    await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=False)
+    await session.gather_warnings(transport)
+    context = context.add(rescue=await session.state.guard.begin_rescue(transport, job))
+    context = context.add(sends_states=bool(context.checkpointing or context.rescue or job.config.replay.replay))
+
+    # 14. A custom loop connects rank 0 with the workers' scripts, and restores the scripts from the checkpoint.
+    context = await job.kind.connect(transport, job, context)
+    transport.is_starting = False
+    session.reporting.observation.end_setup(transport)
+    return ReadyRank(job, context, threads, scheduler_length, exports)
