@@ -25,6 +25,7 @@ get_model.parameter_range = {"width": [2, 3]}
 get_model.defaults = {"loss": "mse", "epochs": 1, "batch": 4}
 data = torch.ones(8, 3), torch.ones(8, 1)
 get_datasets = lambda: (data, data)
+predict_step = lambda model, features: model(features)
 """
 TRAIN = ["--model", "net.py"]
 SEARCH = [*TRAIN, "--num-iterations", "1", "--hyper-opt", "random"]

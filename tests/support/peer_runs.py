@@ -76,7 +76,7 @@ def check_counts(comm):
         added = count_exchange(COUNT, lambda: comm, "standin", COLLECTIVES[name], 1)
         assert not comm.rank or added == {"to host": SUMS_BYTES + flags, "to device": 0, "blocking": 1}, (name, added)
     through_host = count_exchange(COUNT, lambda: comm, "standin", COLLECTIVES["local"], 1, collective_backend="mpi")
-    assert not comm.rank or through_host["to device"] == VECTOR_BYTES + BUFFER_BYTES, through_host
+    assert not comm.rank or through_host["to device"] == VECTOR_BYTES + SUMMAND_BYTES, through_host
     os.environ[SHARED] = "the same"
     with mock.patch.object(LOG, "warning") as warning:
         assert count_exchange(COUNT, lambda: comm, "standin", COLLECTIVES["local"], 1) == through_host
