@@ -196,13 +196,13 @@ async def inspect_files(
     return summaries
 
 
-async def inspect_ahead(transport: Transport, job: JobPlan, trains: bool) -> Files:
+async def inspect_ahead(transport: Transport, job: JobPlan) -> Files:
     """Return the files, with summaries of those that `separate_files` would have to open. Every rank must call this.
 
     The set-up takes these summaries over, so that each file is opened once. It also reports any fault, since a file
     that has one may yet be left out.
     """
-    train_files, val_files = list_compared_files(job, trains)
+    train_files, val_files = list_compared_files(job)
     if len(train_files) + len(val_files) <= _FILES_OF_RANK_ZERO:
         return job.files
     inspected = []

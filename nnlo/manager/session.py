@@ -319,8 +319,8 @@ class Session:
             each._replace(files=val_files) if each.files is self.val_list else each for each in self.job.scored_files
         )
         job = job.trying(Files(train_files, val_files, scored_files=scored))
-        job = job.trying(await inspect_ahead(transport, job, job.trains))
-        return await separate_files(transport, job, job.trains)
+        job = job.trying(await inspect_ahead(transport, job))
+        return await separate_files(transport, job)
 
     def _check_output_files(self) -> None:
         files = self.reporting.files

@@ -95,15 +95,14 @@ def has_balanced_weights(job: JobPlan) -> bool:
 
 
 async def resolve_weights(
-    transport: Transport, job: JobPlan, module: nn.Module, trains: bool = True, is_replicated: bool = False
+    transport: Transport, job: JobPlan, module: nn.Module, is_replicated: bool = False
 ) -> StepObjective:
     """Return the objective with the weights of classes and samples in its loss, the same on every rank.
 
     Args:
         transport: all ranks of the job.
-        job: the job, with its files.
+        job: the job, with its files. An evaluation reads the training data only for balanced class weights.
         module: its model, which stays as it is.
-        trains: False if the job only evaluates; then just balanced class weights need the training data.
         is_replicated: whether every worker makes all batches, so that each process has to read all labels.
 
     Raises:
@@ -113,12 +112,12 @@ async def resolve_weights(
     if adapter_of(module).computes_loss(job):
         return job.objective
     loss = weighted_loss(job)
-    if not isinstance(loss, LabelWeightedLoss) or not (trains or has_balanced_weights(job)):
+    if not isinstance(loss, LabelWeightedLoss) or not (job.trains or has_balanced_weights(job)):
         return replace(job.objective, loss=loss)
     data = unsharded_copy(job)
     index = None
     if not data.makes_batches:
-        flag = "--train-data" if trains else f"--class-weights {BALANCED} counts the labels of --train-data"
+        flag = "--train-data" if job.trains else f"--class-weights {BALANCED} counts the labels of --train-data"
         index, _ = await index_training_data(transport, job, data, warns=False)
         await run_on_all(transport, partial(require_samples, index, 1, flag))
     sample = await read_on_all(transport, partial(_read_sample, data, index))

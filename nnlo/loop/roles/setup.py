@@ -1,8 +1,8 @@
 """Sets up the roles for a custom loop, in which nnlo can neither try out the step nor read the data itself.
 
-`LoopRoles` is the `TrainingKind` of a custom loop. `set_up` (`manager/setup/steps.py`) calls its `plan_data`, and
-at the end its `connect`. Rank 0 then builds its coordinator with the parts that `connect` has
-given it, and each worker builds its role by `make_peer_worker` and `make_engine`.
+`LoopRoles` is the `TrainingKind` of a custom loop. `set_up` (`manager/setup/steps.py`) calls its `plan_data`, and at
+the end its `connect`. Rank 0 then builds its coordinator with the parts from `connect`, and each worker builds its role
+by `make_peer_worker` and `make_engine`.
 """
 
 from __future__ import annotations

@@ -66,7 +66,7 @@ async def _count_labels(transport: Transport, job: JobPlan, module: nn.Module, r
     if job.config.scored_set is GIVEN_SET:
         counted = job.trying(DataReaders(job.val_data, job.val_data), replace(job.files, train_files=job.val_files))
         source = GIVEN_SET.flag
-    objective = await resolve_weights(transport, counted, module, trains=False)
+    objective = await resolve_weights(transport, counted, module)
     if has_balanced_weights(job) and transport.rank == 0:
         LOG.warning(
             "the balanced class weights count the labels of %s, since %s: for other weights, give --class-weights as "

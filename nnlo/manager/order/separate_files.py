@@ -193,30 +193,27 @@ def refuse_shared_rows(train_files: Sequence[str], reader: Data, given: ScoredFi
         _refuse_shared_rows(_Files(train_files, reader), train_files, scored, given)
 
 
-def list_compared_files(job: JobPlan, trains: bool) -> tuple[list[str], list[str]]:
+def list_compared_files(job: JobPlan) -> tuple[list[str], list[str]]:
     """The training and the validation files that `separate_files` compares; none if it has nothing to decide."""
-    may_refuse = trains and any(given.files for given in job.files.scored_files)
+    may_refuse = job.trains and any(given.files for given in job.files.scored_files)
     train_files = job.train_files if may_refuse or any(map(_is_matched, job.train_files)) else []
     return train_files, job.val_files if train_files or any(map(_is_matched, job.val_files)) else []
 
 
-async def separate_files(transport: Transport, job: JobPlan, trains: bool) -> Files:
+async def separate_files(transport: Transport, job: JobPlan) -> Files:
     """Return the files without the names that a folder or a glob leaves out. Every rank must call this.
 
-    Args:
-        transport: All ranks of the job.
-        job: The job, with all files of its lists. Rank 0 opens those that are not `inspected`, or have sources.
-        trains: False for an evaluation, which may score the training files on purpose.
+    `job` has all files of its lists. Rank 0 opens the files that are not `inspected`, or that have sources.
 
     Raises:
         DataError: On every rank, if rows would be both trained on and scored.
     """
-    train_files, val_files = list_compared_files(job, trains)
+    train_files, val_files = list_compared_files(job)
     if not (train_files or val_files):
         return job.files
     plain_train, plain_val = _list_plain(job, job.data), _list_plain(job, job.val_data)
     train, val = _Files(train_files, job.data, plain_train), _Files(val_files, job.val_data, plain_val)
-    choose = partial(_choose_left_out, job, train, val, plain_val, trains)
+    choose = partial(_choose_left_out, job, train, val, plain_val)
     left_train, left_val = await run_and_broadcast(transport, choose)
     return replace(
         job.files,
@@ -230,7 +227,7 @@ def _list_plain(job: JobPlan, reader: Data) -> _Identities:
     return {name: each.identity for name, each in job.find_inspected(reader).items() if each.layout.is_self_contained}
 
 
-def _choose_left_out(job: JobPlan, train: _Files, val: _Files, plain_val: _Identities, trains: bool) -> list[list[str]]:
+def _choose_left_out(job: JobPlan, train: _Files, val: _Files, plain_val: _Identities) -> list[list[str]]:
     """The training files and the validation files to leave out."""
     scored_sets = [
         _open_scored(given, job.data, plain_val if given.files is job.val_files else None)
@@ -238,12 +235,12 @@ def _choose_left_out(job: JobPlan, train: _Files, val: _Files, plain_val: _Ident
     ]
     train_files = _select(train, scored_sets)
     val_files = _select(val, [])
-    if trains:
+    if job.trains:  # an evaluation may score the training files on purpose
         for scored, given in zip(scored_sets, job.files.scored_files, strict=True):
             if scored.names and (job.request.validate_every != 0 or given.words is not job.config.scored_set):
                 _refuse_shared_rows(train, train_files, scored, given)
     left_out = _without(train.names, set(train_files))
-    if left_out and trains:
+    if left_out and job.trains:
         more = f" and {len(left_out) - _NAMED_FILES} more files" if len(left_out) > _NAMED_FILES else ""
         named = ", ".join(left_out[:_NAMED_FILES])
         LOG.info("%s leaves out %s%s: validated, tested, or read by way of another file", _TRAIN_FLAG, named, more)

@@ -1,4 +1,4 @@
-"""The step of the set-up in which the ranks merge what their trial steps showed, and agree on the message layout."""
+"""The step of the set-up in which the ranks merge what their trials have shown, and agree on the message layout."""
 
 from __future__ import annotations
 

@@ -159,7 +159,7 @@ class JobPlan(FindingHolder):
 
     @property
     def held_out_seed(self) -> int:
-        """The seed by which `train_split` holds out samples: that of the weights, of the search, or of this job."""
+        """The seed by which `train_split` holds out samples. A seed of the weights or of the search comes first."""
         seed: int | None = self.earlier_split.get("held_out_seed", self.request.search_split_seed)
         return self.split_seed if seed is None else seed
 
@@ -265,10 +265,10 @@ class JobPlan(FindingHolder):
         """Return the method after `auto_scale`. The set-up asks before it plans the data, and again afterwards.
 
         Args:
-            earlier: The fingerprint of a run that it resumes.
+            earlier: The fingerprint of the run that the job resumes.
             batches: The batches of an epoch.
-            optimizer: The model's own, if the workers may step with it.
-            width: The model's; see `Situation`.
+            optimizer: The model's own optimizer, if the workers may step with it.
+            width: The model's width; see `Situation`.
 
         Raises:
             OptionsError: If the scale contradicts the user's options.
