@@ -20,6 +20,7 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import NnloError, OptionsError
 from nnlo.keras.backend import import_keras
 from nnlo.tensors.placement import move_module
+from tests.support.hdf5 import copy_file
 from tests.support.jobs import labelled
 
 X, Y = map(torch.from_numpy, labelled(24))
@@ -160,7 +161,8 @@ CASES: dict[str, tuple[Callable[[], nn.Module], dict[str, Any]]] = {
 
 def fit(model: Any, device: object, data: Any = (X, Y), **options: Any) -> dict[str, float]:
     options = options if "optimizer" in options else {"optimizer": "sgd", "lr": 0.1, **options}
-    history = nnlo.fit(model, data, data, batch=6, epochs=2, device=str(device), verbose=False, **options)
+    val_data = copy_file(data) if isinstance(data, Path) else data
+    history = nnlo.fit(model, data, val_data, batch=6, epochs=2, device=str(device), verbose=False, **options)
     assert history["devices"][-1] == str(device)
     last = history["epochs"][-1]
     return {name: value for name, value in last.items() if name.startswith("val_") or name in ("loss", "size", "rows")}
