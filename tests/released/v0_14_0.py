@@ -59,6 +59,7 @@ RECORDS = {
     "no_mode": (3, EXACT),
     "no_mode_8": (9, EXACT),
     "asynchronous": (5, v0_13_0.ASYNCHRONOUS),
+    "teams": (5, {**v0_13_0.ASYNCHRONOUS, "n_processes": 2}),
 }
 
 HALVING = {

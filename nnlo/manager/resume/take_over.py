@@ -71,13 +71,15 @@ async def follow_earlier_run(
         decided = Division(**earlier["division"]) if "division" in earlier else None
         division = replace(division, loss_rule=loss_rule, division=decided)
     keeps_pipeline = True
+    has_separate_parts = False
     if record := job.config.replay.replay:
         recorded = await run_and_broadcast(transport, lambda: read_recorded_run(record).job_info)
         keeps_pipeline = WHOLE_PIPELINE in recorded or not job.is_pipelined
+        has_separate_parts = job.has_teams and "loss_gets" not in recorded
         earlier = keep_recorded_steps(earlier, recorded)
     generator_state = await _align_generators(transport, job, earlier, cleanup)
     method = await run_on_all(transport, partial(job.choose_scale, earlier))
-    return EarlierRun(digest, keeps_pipeline, is_unseeded, generator_state), seeds, method, division
+    return EarlierRun(digest, keeps_pipeline, is_unseeded, has_separate_parts, generator_state), seeds, method, division
 
 
 async def take_over_constants(transport: Transport, job: JobPlan, module: nn.Module) -> str | None:

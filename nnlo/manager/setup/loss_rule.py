@@ -122,7 +122,7 @@ async def choose_loss_rule(
     Raises:
         OptionsError: On every rank, if the loss cannot get the samples that it needs.
     """
-    if job.config.ranks.gather_loss is False and _divides(job):
+    if job.gather_loss is False and _divides(job):
         job = job.trying(replace(job.batch_division, division=Division()))
     if not (_averages(job) or job.step_batches > 1 or job.data.is_full_batch):
         return job.batch_division, job.objective
@@ -172,7 +172,7 @@ async def _compare_parts(
     job = gathering.job
     can_compute_whole = _can_compute_whole(job, state)
     is_decided = (_divides(job) and job.division is not None) or (bool(job.whole_reason) and not _accumulates(job))
-    if is_decided or job.config.ranks.gather_loss is False or not (can_compute_whole or _may_warn(gathering, state)):
+    if is_decided or job.gather_loss is False or not (can_compute_whole or _may_warn(gathering, state)):
         return PartsVerdict()
     failure = "" if gathering.sees_batch else gathering.failure_on_part
     if failure and not _pools_norms(job, state):
@@ -281,7 +281,7 @@ def _can_compute_whole(job: JobPlan, state: SavedState) -> bool:
 
 def _pools_norms(job: JobPlan, state: SavedState) -> bool:
     """Return whether BatchNorm gets the rows of all workers. The probe of a part then fails on one row for nothing."""
-    is_wanted = job.config.ranks.sync_batchnorm is not False and _can_compute_whole(job, state)
+    is_wanted = job.sync_batchnorm is not False and _can_compute_whole(job, state)
     return is_wanted and bool(list_norms(state.module, includes_plain=True))
 
 
@@ -353,7 +353,7 @@ def _try_loss(job: JobPlan, state: SavedState, data: TrainingDataPlan, facts: St
     module = state.module
     obstacle = "the outputs or labels are not tensors with a row for each sample" if facts.output_bytes is None else ""
     findings = LossFindings(obstacle=obstacle, gathers_itself=facts.calls_gather, output_bytes=facts.output_bytes or 0)
-    if job.config.ranks.gather_loss is False:
+    if job.gather_loss is False:
         return findings
     assert data.sample is not None
     members = list_reachable(job, module)
@@ -390,7 +390,7 @@ def _decide(
     job: JobPlan, data: TrainingDataPlan, steps: Sequence[StepFacts], findings: Sequence[LossFindings], warns: bool
 ) -> LossRule:
     """Return the `LossRule` that follows from all workers' trials. Raises OptionsError if it cannot be kept."""
-    wanted = job.config.ranks.gather_loss
+    wanted = job.gather_loss
     calls_gather = any(step.calls_gather for step in steps)
     rule = LossRule(calls_gather=calls_gather and (job.batch_parts > 1 or job.data.is_full_batch or _accumulates(job)))
     gathers_itself = any(found.gathers_itself for found in findings)
@@ -453,7 +453,7 @@ def _find_reason_to_stay_local(job: JobPlan, samples: int, facts: StepFacts, fin
 
     Raises OptionsError if `--gather-loss` is given, but gathering is impossible.
     """
-    wanted = job.config.ranks.gather_loss
+    wanted = job.gather_loss
     obstacle = next((found.obstacle for found in findings if found.obstacle), "")
     if wanted and obstacle:
         raise OptionsError(f"--gather-loss: loss '{job.loss.name}': {obstacle}: {_name_cure(job, facts, findings)}")

@@ -37,7 +37,7 @@ def plan_norms(
         return job.batch_division, False
     fixes = "; ".join(_list_fixes(job, plan))
     if fixes and not job.splits_batches and job.topology.workers > 1:
-        if job.config.ranks.sync_batchnorm:
+        if job.sync_batchnorm:
             refuse(UNSYNCED_NORMS, fixes=fixes)
         if warns and list_norms(module, includes_plain=False) and not _has_only_frozen_norms(job, module):
             LOG.warning("SyncBatchNorm normalises each worker's batch by itself here: to synchronise it, %s", fixes)
@@ -61,14 +61,14 @@ def find_whole_micro_batch(job: JobPlan, module: nn.Module) -> int | None:
 def _list_shared_norms(job: JobPlan, module: nn.Module) -> list[nn.Module]:
     """Return the layers that are to normalise over samples which several ranks hold."""
     is_alone = job.whole_reason or (job.topology.workers == 1 and not job.has_teams)
-    if is_alone or job.config.ranks.sync_batchnorm is False:
+    if is_alone or job.sync_batchnorm is False:
         return []
     return list_norms(module, job.syncs_plain_norms)
 
 
 def _may_leave_frozen_norms(job: JobPlan, module: nn.Module) -> bool:
     """Return whether the layers are frozen in a run of `fit` that does not promise the statistics of one process."""
-    promises_statistics = job.divides_batches or job.config.ranks.sync_batchnorm
+    promises_statistics = job.divides_batches or job.sync_batchnorm
     return not (job.kind.is_loop or promises_statistics) and _has_only_frozen_norms(job, module)
 
 

@@ -62,6 +62,8 @@ class EarlierRun:
             False only in the replay of a record without the key `WHOLE_PIPELINE`.
         has_unseeded_order: Whether the earlier run has read a `PyDataset` in the dataset's own order, with hooks that
             the run's seed does not reach. The position within an epoch refers to that order.
+        has_separate_parts: Whether each rank of a team has computed its part by itself, with neither gathers nor
+            synchronised BatchNorm. True only in the replay of a record without the key `loss_gets`.
         generator_state: The first state of the user's generator that orders split batches, in base64; a new run has
             such a state too.
     """
@@ -69,6 +71,7 @@ class EarlierRun:
     stored_digest: str | None = None
     keeps_pipeline: bool = True
     has_unseeded_order: bool = False
+    has_separate_parts: bool = False
     generator_state: str | None = None
 
 

@@ -203,8 +203,17 @@ class JobPlan(FindingHolder):
     @property
     def syncs_plain_norms(self) -> bool:
         """Whether all BatchNorm layers are to see the samples of other ranks, and not only `SyncBatchNorm`."""
-        option = self.config.ranks.sync_batchnorm
-        return self.divides_batches if option is None else option
+        return self.divides_batches if self.sync_batchnorm is None else self.sync_batchnorm
+
+    @property
+    def sync_batchnorm(self) -> bool | None:
+        """The option, unless a replay has to do without it."""
+        return not self.earlier.has_separate_parts and self.config.ranks.sync_batchnorm
+
+    @property
+    def gather_loss(self) -> bool | None:
+        """The option, unless a replay has to do without it."""
+        return not self.earlier.has_separate_parts and self.config.ranks.gather_loss
 
     @property
     def has_teams(self) -> bool:
