@@ -10,6 +10,7 @@ from typing import Any, NoReturn
 import nnlo.runtime.fast_import  # noqa: F401  (before anything imports torch)
 from nnlo import MPIManager
 from nnlo.adapter import keep_backend
+from nnlo.checkpoint.take_over import earlier_fingerprint
 from nnlo.cli.command import Command, run
 from nnlo.cli.evaluate import complete_options, evaluate, format_metrics
 from nnlo.cli.predict import write_predictions
@@ -20,7 +21,6 @@ from nnlo.comm.agreement import all_gather_sync, broadcast_result, run_on_all_sy
 from nnlo.errors import OptionsError
 from nnlo.logs import RunWarnings, configure_logging
 from nnlo.manager.guard import watch_for_hangs
-from nnlo.manager.resume.take_over import earlier_fingerprint
 from nnlo.optim.spec import MODEL_OPTIMIZER
 from nnlo.options import build_options, flag_of
 from nnlo.reporting.loggers.run_log import log_command

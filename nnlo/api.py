@@ -26,8 +26,6 @@ from nnlo.data.sources import hint_at_several_sets
 from nnlo.errors import OptionsError
 from nnlo.logs import configure_logging, keep_logging, warn_once
 from nnlo.manager.checks import choose_masterless_world
-from nnlo.manager.evaluation.ranks import OneModel, choose_ranks
-from nnlo.manager.evaluation.same_data import require_same_data
 from nnlo.manager.setup.held_generators import save_loop_generators
 from nnlo.manager.setup.instances import load_trained_state, warn_of_lost_progress
 from nnlo.manager.sharing import lend_model
@@ -59,6 +57,7 @@ from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.history import History
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.seeds import EARLIER_FITS, JobSeeds
+from nnlo.validation.calls import OneModel, choose_ranks, require_same_data
 
 if TYPE_CHECKING:
     from nnlo.optimize.python.result import SearchResult

@@ -166,7 +166,7 @@ def handle_ctrl_c() -> None:
 @pytest.fixture(autouse=True)
 def steady_checkpoints(monkeypatch: pytest.MonkeyPatch) -> None:
     """By default, a run saves the epochs that take long enough. A busy machine must not add checkpoints to a test."""
-    monkeypatch.setattr("nnlo.roles.coordinator.checkpoint_timing._FIRST_SECONDS", 2.0)
+    monkeypatch.setattr("nnlo.checkpoint.checkpointer._FIRST_SECONDS", 2.0)
 
 
 @pytest.fixture(autouse=True, scope="session")

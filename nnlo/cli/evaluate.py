@@ -8,11 +8,11 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from nnlo.checkpoint.take_over import earlier_fingerprint
 from nnlo.comm import world_comm
 from nnlo.comm.agreement import broadcast_result
 from nnlo.logs import LOG, announce
 from nnlo.manager import MPIManager
-from nnlo.manager.resume.take_over import earlier_fingerprint
 from nnlo.model.scores.trained_loss import LossKind, TrainedLoss
 from nnlo.model.weight_files import read_provenance
 from nnlo.options import build_options

@@ -28,9 +28,9 @@ from nnlo.lidar import Drive, Survey
 from nnlo.logs import SearchWarnings
 from nnlo.manager import MPIManager
 from nnlo.manager.data_setup import plan_training_data
-from nnlo.manager.evaluation.trained_model import TrainedModel
 from nnlo.manager.order.separate_files import list_training_files, refuse_shared_rows
 from nnlo.manager.provenance import fingerprint_data
+from nnlo.manager.result import TrainedModel
 from nnlo.resolve.data_lists import with_test_files
 from nnlo.resolve.held_out import HeldOutFiles
 from nnlo.topology import Topology

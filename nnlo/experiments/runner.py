@@ -32,7 +32,7 @@ from nnlo.logs import LOG
 from nnlo.manager import MPIManager
 from nnlo.resolve.held_out import may_lose_ranks
 from nnlo.runtime.threads import allowed_cores
-from nnlo.storage.checkpoint.serialize import save_to_bytes
+from nnlo.storage.serialize import save_to_bytes
 from nnlo.training.history import package_versions
 from nnlo.training.plan.job_plan import JobPlan
 

@@ -17,7 +17,6 @@ from nnlo.landscape.analysis import Analysis, Weights
 from nnlo.landscape.options import LandscapeOptions
 from nnlo.manager import MPIManager
 from nnlo.manager.checks import choose_masterless_world
-from nnlo.manager.evaluation.ranks import choose_ranks
 from nnlo.model import ModelBuilder, user_code
 from nnlo.model.weight_files import get_trained_names, set_trained_names
 from nnlo.options import build_options
@@ -27,6 +26,7 @@ from nnlo.training.algo import Algo
 from nnlo.training.config.core import option_names
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.snapshots import list_snapshots
+from nnlo.validation.calls import choose_ranks
 
 #: The snapshots of a run: its folder of --snapshots-per-epoch, or weights in their order.
 Run = str | os.PathLike[str] | Sequence[Weights]

@@ -16,10 +16,8 @@ from nnlo.data.loader import Batch, BatchLoader, GeneratorLoader
 from nnlo.data.plan import ProbeBatch, TrainingDataPlan, ValidationDataPlan
 from nnlo.errors import DataError
 from nnlo.manager.data_setup import plan_training_data
-from nnlo.manager.evaluation.stored_split import find_training_split
 from nnlo.manager.order.columns import order_columns
 from nnlo.manager.setup.probe import adapt_to_facts, probe_validation
-from nnlo.manager.validation_data import plan_validation_data
 from nnlo.manager.weighting import resolve_weights
 from nnlo.model.inspect.state import SavedState
 from nnlo.model.weight_files import get_trained_names
@@ -28,6 +26,8 @@ from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.placement import device_of
 from nnlo.topology import Topology
 from nnlo.training.plan.job_plan import JobPlan
+from nnlo.validation.data import plan_validation_data
+from nnlo.validation.stored_split import find_training_split
 
 
 @dataclass(frozen=True)

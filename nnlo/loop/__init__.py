@@ -30,7 +30,7 @@ for `run.steps`. These are the states of a run:
 
     CheckpointStatus  NONE -(falls due)-> WANTED -(the scripts could resume)-> SAVING -> NONE
 
-`nnlo.evaluate` and `nnlo.predict` see an `OpenLoop` (`open_loop.py`), by which `manager/evaluation/ranks.py`
+`nnlo.evaluate` and `nnlo.predict` see an `OpenLoop` (`open_loop.py`), by which `validation/calls.py`
 chooses their ranks.
 
 The set-up and the roles ask the loop's `TrainingKind` (`loop/roles/setup.py`). In `allreduce`, messages carry no

@@ -22,7 +22,7 @@ from nnlo.loop.handover import Stage
 from nnlo.loop.loaders import Fetcher
 from nnlo.loop.progress import Progress
 from nnlo.loop.rendezvous import START
-from nnlo.storage.checkpoint.serialize import Tree, save_to_bytes
+from nnlo.storage.serialize import Tree, save_to_bytes
 
 #: A tensor with more elements is summed by an all-reduce, whose traffic does not grow with the number of workers.
 _MOST_GATHERED_NUMBERS = 4096

@@ -9,6 +9,7 @@ from weakref import WeakSet
 
 import numpy as np
 
+from nnlo.checkpoint.script_exits import ExitPlace
 from nnlo.combinations import BEST_WEIGHTS, ENDED, RANGE_RESUME, refuse
 from nnlo.errors import OptionsError
 from nnlo.loop.data.iterators import LoaderIterator
@@ -19,7 +20,6 @@ from nnlo.loop.logs import Means
 from nnlo.loop.objects import OUTSIDE_LOOP
 from nnlo.loop.progress import EpochPolicy, Progress
 from nnlo.loop.rendezvous import END_EPOCH, END_PHASE, FINISH, FOLLOW
-from nnlo.loop.resume.exits import ExitPlace
 from nnlo.loop.roles.setup import Length
 from nnlo.loop.roles.step_rendezvous import RECORD, Call
 from nnlo.runtime.forks import is_exit_for_error, is_exiting

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 from nnlo.model.global_batch.same_random import LOOP_NUMBERS, SameNumbers
 from nnlo.runtime.rng import RNG_LOCK, RngState
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.serialize import Tree
 
 #: The holder (see `Generators.hold`) for a batch from `Run.split` or a prefetcher, until its step ends.
 LOOSE_PART = "part"

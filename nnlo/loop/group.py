@@ -16,7 +16,7 @@ from nnlo.errors import PeerLost
 from nnlo.loop.distributed.models import DistributedModels
 from nnlo.loop.logs import Totals
 from nnlo.storage.blob_channel import BlobChannel
-from nnlo.storage.checkpoint.serialize import Tree, deserialize, serialize
+from nnlo.storage.serialize import Tree, deserialize, serialize
 from nnlo.tensors.flat import HEADER_BYTES
 
 #: The calls that announce a forward pass of a DDP or FSDP model, with and without gradients.

@@ -13,6 +13,7 @@ from typing import Any
 from torch import nn
 from torch.utils.data import DataLoader
 
+from nnlo.checkpoint.shards import split_shards
 from nnlo.combinations import BEST_WEIGHTS, NO_MODEL, refuse
 from nnlo.comm.base import World
 from nnlo.data.datasets.lengths import find_length
@@ -29,8 +30,7 @@ from nnlo.manager import MPIManager
 from nnlo.model import user_code
 from nnlo.model.spec import ModelSpec
 from nnlo.resolve.training import ResolvedConfig, build_manager, training_options
-from nnlo.storage.checkpoint.serialize import SerializedTree
-from nnlo.storage.checkpoint.shards import split_shards
+from nnlo.storage.serialize import SerializedTree
 from nnlo.tensors.sharded import has_shards
 from nnlo.training.best_weights import BestWeightsRestorer
 from nnlo.training.seeds import JobSeeds

@@ -44,7 +44,7 @@ from nnlo.manager.setup.held_generators import save_loop_generators
 from nnlo.resolve.keywords import name_keywords_in_errors
 from nnlo.resolve.training import training_options
 from nnlo.runtime.worker_info import WorkerInfo
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.serialize import Tree
 from nnlo.tensors.gather.parts import ListMemory
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.staging import Staging

@@ -14,6 +14,13 @@ from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from nnlo.checkpoint.schedule_changes import (
+    IMPLEMENTATION_KEYS,
+    Change,
+    compare_torch_settings,
+    describe_settings,
+    describe_start,
+)
 from nnlo.combinations import BEST_WEIGHTS, OTHER_GROUPS, OTHER_OBJECTS, PLAIN_TENSOR, refuse
 from nnlo.loop.distributed.models import DistributedModels
 from nnlo.loop.optimizer_state import OptimizerState
@@ -21,15 +28,8 @@ from nnlo.migrations.compiled_names import rename_late_modules
 from nnlo.model.local_state import refuse_parameters
 from nnlo.optim.use import OptimizerUse
 from nnlo.optim.wrappers import drives_any, list_states
-from nnlo.resume.schedule_changes import (
-    IMPLEMENTATION_KEYS,
-    Change,
-    compare_torch_settings,
-    describe_settings,
-    describe_start,
-)
-from nnlo.storage.checkpoint.serialize import Tree, load_object_state
 from nnlo.storage.provenance import read_literals, spell_value
+from nnlo.storage.serialize import Tree, load_object_state
 from nnlo.tensors import module_state
 from nnlo.tensors.loading.hooks import ENTRIES_KEY, describe_entries, run_load_hooks
 from nnlo.tensors.loading.pruning import read_lagging_weights, write_lagging_weights

@@ -14,6 +14,7 @@ from typing import Any
 from torch import Tensor
 from torch.optim import Optimizer
 
+from nnlo.checkpoint.shards import split_shards
 from nnlo.optim.saved_state import (
     casting_loaded_state,
     list_attributes,
@@ -23,8 +24,7 @@ from nnlo.optim.saved_state import (
     save_optimizer,
 )
 from nnlo.optim.wrappers import is_plain, keep_containers, named_optimizers
-from nnlo.storage.checkpoint.serialize import SerializedTree, Tree
-from nnlo.storage.checkpoint.shards import split_shards
+from nnlo.storage.serialize import SerializedTree, Tree
 from nnlo.torch_compat import is_initialized
 
 _WRAPPER = "nnlo.wrapper"

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, nullcontext
 from functools import partial
 
+from nnlo.checkpoint.script_exits import ExitPlace, PassEnd, StepWatch
 from nnlo.errors import Preempted
 from nnlo.loop.data.iterators import IteratorState, LoaderIterator
 from nnlo.loop.data.shards import RoundRobinShard
@@ -15,12 +16,11 @@ from nnlo.loop.diagnostics.comparison import Comparison
 from nnlo.loop.handover import CheckpointStatus, MicroStep, Report, Stage
 from nnlo.loop.logs import Means
 from nnlo.loop.rendezvous import END_EPOCH, END_PASS, END_PHASE, FINISH, PAUSE, START, TRAIN, Rendezvous
-from nnlo.loop.resume.exits import ExitPlace, PassEnd, StepWatch
 from nnlo.loop.roles.setup import Length
 from nnlo.loop.seeding import Seeding
 from nnlo.runtime.forks import note_exit
 from nnlo.runtime.rng import RngState
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.serialize import Tree
 from nnlo.torch_compat import is_in_backward_pass
 
 #: A checkpoint waits for the optimizer step that ends a gradient accumulation, but at most this many batches.

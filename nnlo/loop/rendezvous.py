@@ -22,7 +22,7 @@ from nnlo.loop.handover import MicroStep, Report, Stage
 from nnlo.loop.logs import merge_logs
 from nnlo.loop.roles.step_rendezvous import LOADER, RECORD, Call
 from nnlo.loop.state import Gradients, LoopState
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.serialize import Tree
 
 PREPARE = "calls run.prepare()"
 START = "begins the training"

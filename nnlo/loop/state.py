@@ -14,7 +14,7 @@ from nnlo.loop.logs import VALIDATION_PREFIX, Means
 from nnlo.loop.objects import LoopObjects
 from nnlo.loop.roles.norm_names import NormNames
 from nnlo.loop.values import ScriptValues
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.serialize import Tree
 
 _POSITION = ("step", "phase", "first_epoch", "first_step", "is_within_epoch", "start", "backward_passes")
 

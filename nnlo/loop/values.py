@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 
 from nnlo.model import user_code
-from nnlo.storage.checkpoint.serialize import SerializedTree, Tree
+from nnlo.storage.serialize import SerializedTree, Tree
 from nnlo.tensors.structure import is_array, map_leaves
 
 #: The keys and indices that lead to an entry.

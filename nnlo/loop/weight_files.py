@@ -12,15 +12,15 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from nnlo.checkpoint.shards import copy_overlap
 from nnlo.combinations import ENDED_GROUP, refuse
 from nnlo.comm.torch_group import count_group_ranks
 from nnlo.errors import OptionsError
 from nnlo.loop.distributed.models import unwrap
 from nnlo.model.weight_files import load_weights
-from nnlo.storage.checkpoint.serialize import StoredTensor, encode_header, has_header_name, iterate_bytes, read_header
-from nnlo.storage.checkpoint.shards import copy_overlap
 from nnlo.storage.io.atomic import atomic_write
 from nnlo.storage.io.weights import copy_state_dict, drop_tied_tensors, safetensors_metadata, write_pt
+from nnlo.storage.serialize import StoredTensor, encode_header, has_header_name, iterate_bytes, read_header
 from nnlo.tensors.loading.hooks import run_load_hooks
 from nnlo.tensors.module_state import read_state_dict
 from nnlo.tensors.named import encode_unknown_dtypes, parse_encoded_name

@@ -31,7 +31,6 @@ from nnlo.manager.data_probe import SAMPLE_ROWS, inspect_files
 from nnlo.manager.data_setup import copy_for_worker, plan_training_data
 from nnlo.manager.setup.own_model import borrow_model
 from nnlo.manager.setup.probe import adapt_to_facts, probe_training
-from nnlo.manager.validation_data import plan_validation_data
 from nnlo.manager.weighting import resolve_weights, weighted_loss
 from nnlo.model.checks import check_training_fit
 from nnlo.model.inspect.state import SavedState
@@ -41,6 +40,7 @@ from nnlo.tensors.placement import HOST
 from nnlo.topology import Role, Topology
 from nnlo.training.config.scored_set import VALIDATION_SET
 from nnlo.training.plan.job_plan import JobPlan
+from nnlo.validation.data import plan_validation_data
 
 
 async def check_job_data(transport: Transport, job: JobPlan, original: JobPlan) -> list[str]:

@@ -40,7 +40,6 @@ from nnlo.data.schema import FileLayout, FileSummary, Schema
 from nnlo.errors import DataError, FileSystemError, NnloError, OptionsError
 from nnlo.io_errors import report_io_error, suppress_bad_file, suppress_unless_io_error
 from nnlo.logs import LOG
-from nnlo.manager.evaluation.split_files import digest_file
 from nnlo.manager.order.file_lookup import look_up_files
 from nnlo.manager.order.separate_files import list_compared_files, refuse_repeats
 from nnlo.manager.setup.file_consistency import check_same_files
@@ -50,6 +49,7 @@ from nnlo.tensors.structure import Inputs
 from nnlo.text.formatting import pluralize
 from nnlo.training.plan.findings import Files
 from nnlo.training.plan.job_plan import JobPlan
+from nnlo.validation.trained_rows import digest_file
 
 T = TypeVar("T")
 

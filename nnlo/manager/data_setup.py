@@ -10,6 +10,7 @@ from functools import partial
 import numpy as np
 
 from nnlo.algos import Pattern
+from nnlo.checkpoint.store import CheckpointStore
 from nnlo.comm.agreement import run_and_broadcast, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.base import Data
@@ -44,7 +45,6 @@ from nnlo.manager.data_probe import (
     read_first_rows,
     read_on_all,
 )
-from nnlo.manager.evaluation.split_files import find_kept_splits
 from nnlo.manager.order.file_samples import (
     read_first_unit,
     select_classes_on_all,
@@ -54,11 +54,11 @@ from nnlo.manager.order.file_samples import (
 )
 from nnlo.manager.setup.generator_setup import plan_generator
 from nnlo.model import user_code
-from nnlo.storage.checkpoint.store import CheckpointStore
 from nnlo.topology import Node
 from nnlo.training.job import BUFFER_BYTES
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.seeds import SeedPurpose, derive_seed
+from nnlo.validation.trained_rows import find_kept_splits
 
 #: The classes of a split are compared in lists of up to this many files (it takes runs from each, so those of a long
 #: list are many), in this many samples of each part. From this `label_skew` on, the user is warned.

@@ -16,6 +16,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
+from nnlo.checkpoint.rescue import RescueFolder
 from nnlo.comm import excepthook
 from nnlo.comm.agreement import all_gather_object, run_and_broadcast, run_on_rank_zero
 from nnlo.comm.base import Transport
@@ -25,7 +26,6 @@ from nnlo.errors import Finished, OptionsError, Preempted, PreemptedWithoutCheck
 from nnlo.logs import LOG, warn_once
 from nnlo.observer import Observer
 from nnlo.reporting.files import OutputFiles
-from nnlo.reporting.rescue import RescueFolder
 from nnlo.roles.coordinator.base import Coordinator
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.reservation import LOCK_FILE, Reservation

@@ -27,10 +27,10 @@ from nnlo.errors import Finished, OptionsError, TrainingError
 from nnlo.logs import LOG, RunWarnings, announce_if_slow, log_as_master
 from nnlo.manager.checks import check_split, check_types, choose_world, make_topology, resolve_devices, wrap_data
 from nnlo.manager.dry_run import DryRun, format_report
-from nnlo.manager.evaluation.trained_model import TrainedModel
 from nnlo.manager.facts import describe_data, describe_options, describe_world
 from nnlo.manager.guard import JobGuard, watch_for_hangs
 from nnlo.manager.rank_zero import Reporting
+from nnlo.manager.result import TrainedModel
 from nnlo.manager.session import Session, TrainingResult
 from nnlo.manager.setup import steps
 from nnlo.manager.setup.instances import share_trained_state

@@ -43,7 +43,6 @@ from nnlo.manager.setup.probe import (
     repeat_samples,
 )
 from nnlo.manager.setup.step_kinds import shares_weights
-from nnlo.manager.validation_data import plan_validation_data
 from nnlo.model import user_code
 from nnlo.model.checks import ModelError
 from nnlo.model.inspect.old_views import OLD_VIEW_WARNING, OldViews
@@ -62,7 +61,7 @@ from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.shared_store import DeviceStoreMemory, SharedStoreMemory, StepBarrier
 from nnlo.runtime.memory import release_freed_memory
 from nnlo.runtime.rng import RngState
-from nnlo.storage.checkpoint.serialize import SerializedTree
+from nnlo.storage.serialize import SerializedTree
 from nnlo.tensors.flat import Arena, Layout, StateChanges, align_up, is_all_finite
 from nnlo.tensors.named import is_persistent
 from nnlo.tensors.ownership import ModelTurn
@@ -71,6 +70,7 @@ from nnlo.training.config.devices import CPU
 from nnlo.training.plan.findings import Method, StepObjective
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.seeds import SeedPurpose, derive_seed
+from nnlo.validation.data import plan_validation_data
 
 
 class WorkerPlaces(NamedTuple):

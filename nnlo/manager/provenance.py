@@ -22,8 +22,6 @@ from nnlo.data.split import split_index
 from nnlo.logs import LOG
 from nnlo.manager.data_probe import read_first_batch, reads_with_rank_zero
 from nnlo.manager.data_setup import unsharded_copy
-from nnlo.manager.evaluation.split_files import FileEntry, describe_files, is_plain_h5, merge_files
-from nnlo.manager.evaluation.trained_rows import refuse_trained_rows
 from nnlo.manager.order.loader_state import LoaderState
 from nnlo.manager.weighting import has_balanced_weights, weighting_of
 from nnlo.model import ModelBuilder, ModelPytorch
@@ -33,7 +31,6 @@ from nnlo.model.weighted_loss import LabelWeightedLoss
 from nnlo.roles.context import RankContext
 from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
-from nnlo.storage.checkpoint.serialize import serialize
 from nnlo.storage.io.weights import set_provenance
 from nnlo.storage.provenance import (
     DataFingerprint,
@@ -43,9 +40,11 @@ from nnlo.storage.provenance import (
     spell_value,
     take_stable_fingerprint,
 )
+from nnlo.storage.serialize import serialize
 from nnlo.text.redaction import mask
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.seeds import SeedPurpose, derive_seed
+from nnlo.validation.trained_rows import FileEntry, describe_files, is_plain_h5, merge_files, refuse_trained_rows
 
 #: The fingerprint of files and arrays is taken at so many places, from about so many bytes at each.
 PLACES = 16

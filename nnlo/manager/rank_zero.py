@@ -12,17 +12,18 @@ import torch
 from torch import nn
 
 from nnlo.adapter import adapter_of
+from nnlo.checkpoint.old_scores import review_old_scores, warn_of_fresh_starts
+from nnlo.checkpoint.restored import RestoredCheckpoint
+from nnlo.checkpoint.state import load_callback_states
 from nnlo.comm.agreement import all_gather_object, raise_on_all
 from nnlo.comm.base import Transport
 from nnlo.comm.trace import Trace
 from nnlo.data.plan import TrainingDataPlan
 from nnlo.errors import DataError, NnloError, Preempted, ScriptExit, TrainingError
 from nnlo.logs import RunWarnings, announce
-from nnlo.manager.evaluation.trained_model import TrainedModel
 from nnlo.manager.guard import JobGuard
 from nnlo.manager.outputs import ResultWriter, record_failure, record_late_warnings
-from nnlo.manager.result import save_result, watch_all_tensors
-from nnlo.manager.resume.old_scores import review_old_scores, warn_of_fresh_starts
+from nnlo.manager.result import TrainedModel, save_result, watch_all_tensors
 from nnlo.manager.setup.instances import keep_trained_state, log_separate_states
 from nnlo.manager.setup.lightning import list_stand_ins
 from nnlo.manager.setup.own_model import collect_local_state
@@ -34,8 +35,6 @@ from nnlo.reporting.loggers.run_log import RunLogger
 from nnlo.reporting.profiling.session import ProfilingSession
 from nnlo.reporting.profiling.time_spent import describe_time, is_reading_long, is_validation_long
 from nnlo.reporting.tracking.callback import TrackingCallback
-from nnlo.resume.callback_states import load_callback_states
-from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Coordinator, Observers
 from nnlo.roles.coordinator.controller import TrainingController

@@ -1,31 +1,45 @@
-"""The result of a finished training, for a script that is run again: the final model and the history.
+"""The result of a finished training: the model for a test that follows, and a file for a script that is run again.
 
 The last checkpoint is written before the training ends. What changes after it, as when a callback restores the best
-weights, is kept in a further file in its folder.
+weights, is kept with the final history in a further file in its folder.
 """
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from torch import nn
 
 from nnlo.adapter import adapter_of
+from nnlo.checkpoint.restored import RestoredCheckpoint
 from nnlo.errors import DataError
 from nnlo.io_errors import is_file
 from nnlo.logs import LOG
 from nnlo.model.local_state import LocalState
-from nnlo.resume.checkpoint import RestoredCheckpoint
-from nnlo.roles.validation.model import ValidationModel
-from nnlo.storage.checkpoint.serialize import read_tree, write_tree
 from nnlo.storage.io.atomic import atomic_write
+from nnlo.storage.serialize import read_tree, write_tree
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.loading.hooks import ENTRIES_KEY, run_load_hooks
 from nnlo.training.best_weights import find_saved_best, restore_best
 from nnlo.training.history import History
+from nnlo.validation.model import ValidationModel
 
 RESULT_FILE = "result.safetensors"
+
+
+@dataclass
+class TrainedModel:
+    """One rank's model after a training.
+
+    Attributes:
+        module: The model. Only that of rank 0 is sure to have the final weights. If rank 0 has not trained, the
+            other ranks have None: a new model is more like rank 0's than one in which steps have set attributes.
+        is_set_by_callbacks: On rank 0, whether callbacks may have set something that other ranks lack.
+    """
+
+    module: nn.Module | None = None
+    is_set_by_callbacks: bool = False
 
 
 def watch_all_tensors(module: nn.Module, layout: Layout, watches: bool = True) -> LocalState:

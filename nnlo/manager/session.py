@@ -18,6 +18,10 @@ import torch
 from torch import nn
 
 from nnlo.adapter import adapter_of
+from nnlo.checkpoint.checkpointer import keep_best_monitor, measured_names
+from nnlo.checkpoint.fingerprint import fingerprint
+from nnlo.checkpoint.load import is_restart, load_checkpoint, needs_load_hooks, open_checkpoint_folder, run_hooks_on_all
+from nnlo.checkpoint.take_over import earlier_fingerprint
 from nnlo.combinations import SHARED_MEMORY
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_broadcast, run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport, World
@@ -32,16 +36,11 @@ from nnlo.manager.check_data import check_job_data
 from nnlo.manager.data_cache import CachedFiles
 from nnlo.manager.data_probe import inspect_ahead
 from nnlo.manager.devices import DeviceAssignment, options_for_algorithm, take_devices
-from nnlo.manager.evaluation.run import Evaluator
-from nnlo.manager.evaluation.worker import measure_worker
 from nnlo.manager.facts import check_facts
 from nnlo.manager.order.file_lookup import share_file_list
 from nnlo.manager.order.separate_files import separate_files
 from nnlo.manager.outputs import record_late_warnings
 from nnlo.manager.rank_zero import Reporting, RunState, run_rank_zero
-from nnlo.manager.resume.load import is_restart, load_checkpoint, open_checkpoint_folder
-from nnlo.manager.resume.load_hooks import needs_load_hooks, run_hooks_on_all
-from nnlo.manager.resume.take_over import earlier_fingerprint
 from nnlo.manager.schedule_check import (
     check_optimizer_schedule,
     check_scheduler,
@@ -51,9 +50,7 @@ from nnlo.manager.setup.measured import record_measured
 from nnlo.manager.setup.own_model import collect_local_state
 from nnlo.manager.start_lines import announce_start
 from nnlo.optim.scheduler_length import SchedulerLength, find_length
-from nnlo.resume.fingerprint import fingerprint
 from nnlo.roles.context import Links, RankContext, SavedRun
-from nnlo.roles.coordinator.checkpointer import keep_best_monitor, measured_names
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.dispatch import run_role
 from nnlo.roles.local_metrics import keep_metrics_local, list_given_objects
@@ -84,6 +81,7 @@ from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.replay import FOLLOWS_BATCHES, WHOLE_PIPELINE, flatten_settings
 from nnlo.training.seeds import seeds_by_purpose
 from nnlo.training.signals import SignalCatcher
+from nnlo.validation.evaluate import Evaluator, measure_worker
 from nnlo.version import __version__
 
 

@@ -19,7 +19,7 @@ from nnlo.open_loop import is_loop_training
 from nnlo.optim.saved_state import load_optimizer, save_optimizer
 from nnlo.optim.wrappers import is_wrapper, keep_containers, list_states
 from nnlo.roles.broadcast import broadcast_state, broadcast_tensors, find_room
-from nnlo.storage.checkpoint.serialize import save_to_bytes
+from nnlo.storage.serialize import save_to_bytes
 from nnlo.tensors.loading.hooks import describe_entries, run_load_hooks
 from nnlo.tensors.module_state import check_parameters, keep_state, list_tensors, read_extra, write_extra, write_tensors
 from nnlo.tensors.named import compute_checksum, find_owner, list_persistent_buffers

@@ -5,7 +5,7 @@ from __future__ import annotations
 from torch import nn
 
 from nnlo.model.local_state import refuse_parameters, warn_of_parameters
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.serialize import Tree
 from nnlo.tensors.named import name_parameters, saved_name
 
 

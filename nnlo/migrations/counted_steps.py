@@ -9,13 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from nnlo.resume.checkpoint import RestoredCheckpoint
+from nnlo.checkpoint.restored import RestoredCheckpoint
+from nnlo.checkpoint.store import MASTER_FILE
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.server.master import Master
 from nnlo.roles.server.replies import Reply
 from nnlo.roles.shards.master import ShardedMaster
-from nnlo.storage.checkpoint.serialize import Tree
-from nnlo.storage.checkpoint.store import MASTER_FILE
+from nnlo.storage.serialize import Tree
 
 
 class CountingMaster(Master):

@@ -5,20 +5,20 @@ from __future__ import annotations
 from functools import cached_property
 
 from nnlo.algos import Pattern
+from nnlo.checkpoint.restored import RestoredCheckpoint
+from nnlo.checkpoint.saved_script import SavedScript
+from nnlo.checkpoint.schedule_changes import find_other_rate, read_position
 from nnlo.data.datasets.lengths import find_length
 from nnlo.data.scheduler import UNBOUNDED
 from nnlo.loop.data.shards import WorkerRank
 from nnlo.loop.data.source import FIRST, LoaderSource
 from nnlo.loop.objects import LoopObjects
-from nnlo.loop.resume.saved_script import SavedScript
 from nnlo.loop.state import LoopState
 from nnlo.manager.data_setup import DATASET_ORDER
 from nnlo.migrations.compiled_names import rename_modules
 from nnlo.migrations.passes import upgrade_pool
 from nnlo.migrations.schedules import infer_start, name_start
-from nnlo.resume.checkpoint import RestoredCheckpoint
-from nnlo.resume.schedule_changes import find_other_rate, read_position
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.serialize import Tree
 
 _LATER_COUNTS = ("phase", "first_epoch", "first_step", "start", "backward_passes")
 

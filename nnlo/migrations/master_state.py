@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.serialize import Tree
 from nnlo.training.score_rules import KERAS_CALLBACKS, ScoreRule, find_scored_metrics
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from nnlo.data.scheduler import find_share
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.serialize import Tree
 
 
 def upgrade_pool(state: Tree, batches: int) -> Tree:

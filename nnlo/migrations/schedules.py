@@ -9,11 +9,8 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from nnlo.logs import LOG
-from nnlo.optim.optimizer_set import OptimizerSet
-from nnlo.optim.scheduler_config import SchedulerConfig
-from nnlo.resume.checkpoint import RestoredCheckpoint
-from nnlo.resume.schedule_changes import (
+from nnlo.checkpoint.restored import RestoredCheckpoint
+from nnlo.checkpoint.schedule_changes import (
     NO_SETTINGS,
     Warn,
     compare_torch_settings,
@@ -22,8 +19,11 @@ from nnlo.resume.schedule_changes import (
     is_torchs,
     spell_state,
 )
+from nnlo.logs import LOG
+from nnlo.optim.optimizer_set import OptimizerSet
+from nnlo.optim.scheduler_config import SchedulerConfig
 from nnlo.roles.context import RankContext
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.serialize import Tree
 from nnlo.training.plan.job_plan import JobPlan
 
 

@@ -42,7 +42,7 @@ class LocalState:
     """Watches the tensors that are taken for constant or may outgrow their place in a message, and the extra state.
 
     A worker keeps its own copy of one that changes. It is part of the worker's checkpoint, and rank 0 gets it when
-    training ends. `roles/validation/worker_state.py` gives rank 0 the extra state and new buffers at sync points too.
+    training ends. `validation/worker_state.py` gives rank 0 the extra state and new buffers at sync points too.
 
     Args:
         module: the model, before training.

@@ -11,6 +11,7 @@ from itertools import count
 from pathlib import Path
 from shlex import quote
 
+from nnlo.checkpoint.store import MANIFEST_FILE
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.optimize.journal import NAME as JOURNAL_FILE
@@ -22,7 +23,6 @@ from nnlo.optimize.results import NAME as TABLE_FILE
 from nnlo.optimize.results import write_results
 from nnlo.optimize.search import Search
 from nnlo.optimize.trial import Status, Trial
-from nnlo.storage.checkpoint.store import MANIFEST_FILE
 from nnlo.storage.io.atomic import (
     WriteError,
     atomic_write,

@@ -19,13 +19,13 @@ from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any
 
+from nnlo.checkpoint.store import write_all
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import fsync_descriptor, fsync_path, read_file
 from nnlo.logs import LOG
 from nnlo.optimize.trial import BusyInterval, Status, Trial
 from nnlo.runtime.reservation import Reservation
 from nnlo.runtime.status import supervised_status
-from nnlo.storage.checkpoint.store import write_all
 from nnlo.storage.io.atomic import WriteError, catch_write_errors
 from nnlo.storage.io.history_reader import NUMBER, matches_schema
 from nnlo.storage.io.strict_json import to_json_value

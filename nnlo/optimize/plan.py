@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from nnlo.checkpoint.checkpointer import UNSAVED_FOLDERS
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.errors import (
@@ -41,7 +42,6 @@ from nnlo.optimize.training.allocation import Allocation
 from nnlo.optimize.training.block import BlockRunner, TrialTrainer
 from nnlo.optimize.trial import Status, Trial
 from nnlo.reporting.tracking.client import TrackerClient
-from nnlo.roles.coordinator.checkpointer import UNSAVED_FOLDERS
 from nnlo.runtime.status import STATUS_FILE, read_json, report_status
 from nnlo.storage.provenance import Provenance, find_changed_params, has_other_samples
 from nnlo.text.formatting import pluralize

@@ -24,11 +24,10 @@ from nnlo.data.lists import FileList, resolve_files
 from nnlo.errors import DataError, NnloError, OptionsError, describe_error
 from nnlo.logs import LOG, announce
 from nnlo.manager import MPIManager
-from nnlo.manager.evaluation.trained_model import TrainedModel
 from nnlo.manager.order.separate_files import refuse_shared_rows
+from nnlo.manager.result import TrainedModel
 from nnlo.manager.setup.held_generators import HeldStates, find_generators
 from nnlo.manager.setup.own_model import build_model
-from nnlo.manager.validation_data import plan_validation_data
 from nnlo.options import flag_of
 from nnlo.resolve.data_lists import find_test_names, find_val_names
 from nnlo.resolve.option_set import OptionSet, Values
@@ -41,6 +40,7 @@ from nnlo.training.config.scored_set import TEST_SET
 from nnlo.training.plan.findings import Files
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.signals import SignalCatcher
+from nnlo.validation.data import plan_validation_data
 
 T = TypeVar("T")
 

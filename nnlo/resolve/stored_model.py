@@ -11,6 +11,9 @@ from typing import Any
 from torch import nn
 
 from nnlo.adapter import KERAS_SUFFIXES, adapter_of
+from nnlo.checkpoint.constants import describe_constants, find_other_constants, read_constants, write_constants
+from nnlo.checkpoint.restored import RestoredCheckpoint, catch_malformed_checkpoint
+from nnlo.checkpoint.store import SavedCheckpoint, find_latest_checkpoint
 from nnlo.combinations import WHOLE_WEIGHTS, refuse
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import suppress_bad_file
@@ -22,11 +25,8 @@ from nnlo.model import ModelPytorch
 from nnlo.model.spec import ModelSpec
 from nnlo.model.weight_files import set_trained_names
 from nnlo.options import build_options
-from nnlo.resume.checkpoint import RestoredCheckpoint, catch_malformed_checkpoint
-from nnlo.resume.constants import describe_constants, find_other_constants, read_constants, write_constants
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.rng import RngState
-from nnlo.storage.checkpoint.store import SavedCheckpoint, find_latest_checkpoint
 from nnlo.storage.provenance import (
     find_changed_layer,
     find_changed_params,

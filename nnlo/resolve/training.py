@@ -12,6 +12,7 @@ from torch.utils.data import DataLoader
 
 from nnlo.adapter import adapter_of, is_keras
 from nnlo.algos import MODES, SHARED
+from nnlo.checkpoint.take_over import earlier_fingerprint
 from nnlo.combinations import FILES, TRAINING_FILES
 from nnlo.data import Data, H5Data
 from nnlo.data.base import BatchSize
@@ -33,7 +34,6 @@ from nnlo.manager import MPIManager
 from nnlo.manager.data_setup import DATASET_ORDER
 from nnlo.manager.manager import keep_warnings
 from nnlo.manager.order.separate_files import list_training_files
-from nnlo.manager.resume.take_over import earlier_fingerprint
 from nnlo.model import load_model
 from nnlo.model.spec import ModelSpec
 from nnlo.options import Options, build_options, flag_of

@@ -17,7 +17,7 @@ from torch import Tensor
 from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Transport
 from nnlo.errors import RanksLost
-from nnlo.storage.checkpoint.serialize import SerializedTree, Tree, TreeReader, save_to_bytes
+from nnlo.storage.serialize import SerializedTree, Tree, TreeReader, save_to_bytes
 from nnlo.tensors.named import view_bytes, view_memory
 from nnlo.tensors.outline import fill_outline, is_dense, make_outline
 

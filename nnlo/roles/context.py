@@ -9,6 +9,8 @@ from typing import Any, TypedDict, Unpack
 import torch
 from torch import nn
 
+from nnlo.checkpoint.rescue import RescueFolder
+from nnlo.checkpoint.restored import RestoredCheckpoint
 from nnlo.comm.base import Transport, Waitable
 from nnlo.comm.torch_group import TorchGroup
 from nnlo.comm.unasked_group import GroupAdvice
@@ -16,8 +18,6 @@ from nnlo.data.plan import TrainingDataPlan, ValidationDataPlan
 from nnlo.logs import RunWarnings
 from nnlo.model.local_state import LocalState
 from nnlo.optim.groups import OptimizedModel
-from nnlo.reporting.rescue import RescueFolder
-from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.roles.common_weights import CommonStepper, CommonWeights
 from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.replay import MessageOrder

@@ -27,11 +27,11 @@ from nnlo.roles.server.shm_worker import AsyncSharedMemoryWorker, SyncSharedMemo
 from nnlo.roles.server.worker import Worker
 from nnlo.roles.shards.master import ShardedMaster
 from nnlo.roles.shards.server import SliceServer
-from nnlo.roles.validation.assistant import ValidationAssistant
-from nnlo.roles.validation.sharing import list_assistants
-from nnlo.roles.validation.worker_state import open_giver
 from nnlo.topology import Role
 from nnlo.training.plan.job_plan import JobPlan
+from nnlo.validation.assistant import ValidationAssistant
+from nnlo.validation.sharing import list_assistants
+from nnlo.validation.worker_state import open_giver
 
 
 def make_coordinator(job: JobPlan, context: RankContext, observers: Observers) -> Coordinator:

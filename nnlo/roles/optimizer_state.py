@@ -22,7 +22,7 @@ from nnlo.logs import LOG
 from nnlo.optim.plain_state import to_plain_state_dict
 from nnlo.roles.context import RankContext
 from nnlo.storage.blob_channel import BlobChannel, Timeout
-from nnlo.storage.checkpoint.serialize import SerializedTree, Tree
+from nnlo.storage.serialize import SerializedTree, Tree
 from nnlo.training.plan.job_plan import JobPlan
 
 _FAILED = "callbacks cannot get the optimizer's state: %s"

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Awaitable
 
 from nnlo.errors import PeerLost, describe_error
-from nnlo.storage.checkpoint.serialize import SerializedTree, Tree
+from nnlo.storage.serialize import SerializedTree, Tree
 from nnlo.training.plan.job_plan import JobPlan
 
 #: A state begins with the length of its header, which is never zero.

@@ -8,10 +8,10 @@ from typing import Any
 
 import torch
 
+from nnlo.checkpoint.fingerprint import ORDER_SETTINGS, SCHEDULER_INTERVALS, check_provenance
 from nnlo.comm.base import Channel
 from nnlo.errors import OptionsError, TrainingError
 from nnlo.logs import LOG
-from nnlo.resume.fingerprint import ORDER_SETTINGS, SCHEDULER_INTERVALS, check_provenance
 from nnlo.tensors.flat import Arena
 from nnlo.text.redaction import equal_but_for_secrets
 from nnlo.training.plan.job_plan import JobPlan

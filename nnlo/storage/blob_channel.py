@@ -13,7 +13,7 @@ from nnlo.comm import tags
 from nnlo.comm.base import SendRequest, Transport, Waitable
 from nnlo.comm.messages import Header, Kind
 from nnlo.errors import PeerLost
-from nnlo.storage.checkpoint.serialize import SerializedTree, Tree, TreeReader
+from nnlo.storage.serialize import SerializedTree, Tree, TreeReader
 from nnlo.tensors.flat import HEADER_BYTES
 
 CHUNK_BYTES = 1 << 18

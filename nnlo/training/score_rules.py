@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from torch import nn
 
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.serialize import Tree
 from nnlo.training.callbacks import Callback
 from nnlo.training.metric_monitor import MetricMonitor, canonical_metric_name
 from nnlo.training.recorder import split_metrics

@@ -14,7 +14,7 @@ from nnlo.compress.packing import pack, packed_bytes, unpack
 from nnlo.optim import OptimizerSpec
 from nnlo.optim.clip import Clip
 from nnlo.optim.groups import OptimizedModel
-from nnlo.storage.checkpoint.serialize import deserialize, serialize
+from nnlo.storage.serialize import deserialize, serialize
 from nnlo.tensors.draws import draw_uniform
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.missing import mark_missing

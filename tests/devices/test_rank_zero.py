@@ -16,7 +16,7 @@ from nnlo.manager import session
 from nnlo.model import evaluate, get_loss, get_metrics
 from nnlo.model.replica import evaluate_on_device
 from nnlo.roles.server.store import MasterStore
-from nnlo.roles.validation.assistant import PieceScorer
+from nnlo.validation.assistant import PieceScorer
 from tests.support.jobs import labelled
 
 X, Y = map(torch.from_numpy, labelled(24))

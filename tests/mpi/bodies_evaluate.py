@@ -15,8 +15,8 @@ from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 import nnlo
 from nnlo.errors import OptionsError
-from nnlo.evaluation import rounds
 from nnlo.model import WholeSetMetric
+from nnlo.validation import rounds
 from tests.mpi.bodies import bodies_test
 from tests.support import worsening
 from tests.support.rank_files import shared_folder

@@ -22,8 +22,8 @@ from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoi
 from torch.utils.data import DataLoader, DistributedSampler, IterableDataset
 
 import nnlo
+from nnlo.checkpoint import store
 from nnlo.errors import DataError, OptionsError, TrainingError
-from nnlo.storage.checkpoint import store
 from tests.mpi.bodies import bodies_test
 from tests.support import loops, sharded
 from tests.support.disks import count_bytes, quota

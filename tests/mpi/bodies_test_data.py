@@ -180,6 +180,6 @@ def body_a_manager_says_why_it_evaluates_a_trained_model_alone(comm):
     options = {"val_data": (X, Y), "split_batches": True, "share_validation": True, "output": None}
     manager = nnlo.MPIManager(comm, (X, Y), nnlo.Algo("sgd"), builder, 1, None, None, **options)
     manager.train()
-    with mock.patch("nnlo.manager.evaluation.run.LOG") as log:
+    with mock.patch("nnlo.validation.evaluate.LOG") as log:
         manager.evaluate()
     assert ("nnlo.evaluate" in str(log.warning.call_args)) == (comm.rank == 0)

@@ -11,8 +11,8 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import nnlo
+from nnlo.checkpoint.store import CheckpointDraft
 from nnlo.comm.mpi.transport import MpiTransport
-from nnlo.storage.checkpoint.store import CheckpointDraft
 from tests.mpi.bodies import bodies_test
 from tests.support.rank_files import shared_folder
 from tests.support.timelines import assert_nested, by_row, spans_in

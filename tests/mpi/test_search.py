@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
+from nnlo.checkpoint.store import RECORD_FILE, find_latest_checkpoint
 from nnlo.data.prepare import prepare
 from nnlo.optimize.journal import read_trial_journal
 from nnlo.optimize.trial import Status, Trial
-from nnlo.storage.checkpoint.store import RECORD_FILE, find_latest_checkpoint
 from tests.mpi.forked import DRAWS_CURVES
 from tests.mpi.launch import Job, Result, available, launch
 from tests.support.fronts import assert_weights_are_kept, front_of

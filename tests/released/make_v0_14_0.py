@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 import torch
 
+from nnlo.checkpoint.state import MasterState
+from nnlo.checkpoint.store import find_latest_checkpoint
 from nnlo.errors import Preempted
-from nnlo.resume.state import MasterState
-from nnlo.storage.checkpoint.store import find_latest_checkpoint
 from tests.released import commands, making, v0_14_0
 
 store_runs = partial(making.store_runs, v0_14_0.FOLDER)

@@ -7,8 +7,8 @@ from pathlib import Path
 import h5py
 import pytest
 
+from nnlo.checkpoint.store import find_latest_checkpoint
 from nnlo.errors import Preempted
-from nnlo.storage.checkpoint.store import find_latest_checkpoint
 from tests.released.trainings import (
     CHECKPOINTS,
     FORMAT2,

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from nnlo.storage.checkpoint.store import SavedCheckpoint
+from nnlo.checkpoint.store import SavedCheckpoint
 from tests.released.trainings import unpack
 from tests.support import sharded
 from tests.support.versions import needs_fsdp_on_cpus

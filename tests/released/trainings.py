@@ -18,9 +18,9 @@ import numpy as np
 import pytest
 
 from nnlo import Algo, Callback, H5Data, ModelPytorch, MPIManager
+from nnlo.checkpoint.store import MASTER_FILE, find_latest_checkpoint
 from nnlo.comm.costs import Costs, Host
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.storage.checkpoint.store import MASTER_FILE, find_latest_checkpoint
 from tests.mpi.launch import available
 from tests.support.loops import warnings_of_nnlo
 

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 from unittest import mock
 
-from nnlo.storage.checkpoint import store
+from nnlo.checkpoint import store
 
 
 @contextmanager

@@ -39,14 +39,14 @@ WALKS = {"walk", "list_members", "list_settings", "ObjectState", "ModelFingerpri
 WALKERS = {
     "loop/data/contents.py",
     "loop/data/marks.py",
-    "evaluation/rounds.py",
+    "validation/rounds.py",
     "manager/setup/held_generators.py",
     "manager/setup/reachable.py",
     "optimize/training/shared_objects.py",
     "roles/attributes.py",
     "roles/coordinator/controller.py",
-    "roles/validation/shared_pass.py",
-    "resume/schedule_changes.py",
+    "validation/dispatcher.py",
+    "checkpoint/schedule_changes.py",
 }
 
 

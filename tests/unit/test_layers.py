@@ -51,7 +51,32 @@ LAYERS = (
 STRANGERS = {"comm", "data", "model"}
 """Parts of one layer that do not import one another either."""
 
+FEATURES = {
+    "checkpoint": {
+        "errors": "__init__",
+        "storage": "store history_log shards scheduler_state",
+        "resume": "state restored constants fingerprint schedule_changes fit_schedule",
+        "reporting": "rescue",
+        "roles": "checkpointer",
+        "manager": "take_over load old_scores",
+        "loop": "saved_script script_states script_schedule script_exits",
+    },
+    "validation": {
+        "errors": "__init__",
+        "evaluation": "scorer messages rounds",
+        "roles": "scheduler model ranks sharing validator collective dispatcher assistant pieces worker_state",
+        "manager": "data trained_rows stored_split calls evaluate scoring",
+    },
+}
+"""The packages that span several layers, each with the part that its modules count as."""
+
 ALIASES = {
+    **{
+        f"nnlo.{package}.{module}": part
+        for package, parts in FEATURES.items()
+        for part, names in parts.items()
+        for module in names.split()
+    },
     "nnlo.training.loggers": "reporting",
     "nnlo.migrations.__init__": "errors",
     "nnlo.migrations.search_settings": "errors",
@@ -69,21 +94,21 @@ ALIASES = {
     "nnlo.migrations.loop_state": "loop",
     "nnlo.migrations.passes": "loop",
 }
-"""What counts as another part: an import path that passes on its names, and the migrations of its files."""
+"""What counts as another part: a feature's modules, an import path that passes on names, and the migrations."""
 
 READERS = {
     "nnlo.data.base": {"file_names"},  # of a pickled `Data`
     "nnlo.loop.data.shards": {"load_state_dict"},
     "nnlo.loop.objects": {"load_late_objects"},
-    "nnlo.loop.resume.script_states": {"__init__", "load_script_state"},
-    "nnlo.manager.evaluation.trained_rows": {"keep_split", "read_split"},
-    "nnlo.manager.resume.load": {"load_checkpoint"},
-    "nnlo.manager.resume.take_over": {"follow_earlier_run"},
+    "nnlo.checkpoint.script_states": {"__init__", "load_script_state"},
+    "nnlo.validation.trained_rows": {"keep_split", "read_split"},
+    "nnlo.checkpoint.load": {"load_checkpoint"},
+    "nnlo.checkpoint.take_over": {"follow_earlier_run"},
     "nnlo.manager.setup.agree": {"_agree_on_layout"},  # the layout of the stored weights
     "nnlo.model.weight_files": {"_read_provenance", "_read_twin_provenance"},
     "nnlo.optimize.plan": {"_list_differences"},  # from the stored journal
     "nnlo.resolve.stored_model": {"_find_layout"},
-    "nnlo.resume.checkpoint": {"__init__"},
+    "nnlo.checkpoint.restored": {"__init__"},
     "nnlo.roles.coordinator.controller": {"_compare_schedule"},
     "nnlo.roles.dispatch": {"make_coordinator"},  # the master that replays a record
     "nnlo.roles.server.pipelined_worker": {"_restore_batches"},

@@ -13,10 +13,10 @@ import torch
 import nnlo
 from nnlo.algos import Easgd, EasgdOptions, Gem, GemOptions
 from nnlo.algos.base import AgreedOption
+from nnlo.checkpoint.fingerprint import _mode_fingerprint, check_fingerprint
+from nnlo.checkpoint.store import RECORD_FILE, SavedCheckpoint
 from nnlo.errors import DataError, OptionsError
 from nnlo.options import fields_of
-from nnlo.resume.fingerprint import _mode_fingerprint, check_fingerprint
-from nnlo.storage.checkpoint.store import RECORD_FILE, SavedCheckpoint
 
 ROOT = Path(__file__).parents[2]
 KEEPERS = ("nnlo/storage/", "nnlo/resume/", "nnlo/migrations/")
@@ -35,7 +35,7 @@ def test_other_packages_read_checkpoints_as_typed_state() -> None:
 
 
 def test_the_fingerprint_names_no_option_of_easgd_or_gem() -> None:
-    tree = ast.parse((ROOT / "nnlo/resume/fingerprint.py").read_text())
+    tree = ast.parse((ROOT / "nnlo/checkpoint/fingerprint.py").read_text())
     words = set(re.findall(r"\w+", ast.unparse(tree).replace("-", "_")))
     names = {field.name for options in (EasgdOptions, GemOptions) for field in fields_of(options)}
     assert not {name for name in names & words if name.startswith(("elastic", "gem", "worker"))}

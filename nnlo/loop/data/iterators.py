@@ -23,7 +23,7 @@ from nnlo.loop.data.reading import BatchMetadata
 from nnlo.loop.data.shards import Shard
 from nnlo.loop.data.source import LoaderSource, PassSeeds
 from nnlo.observer import Observer
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.serialize import Tree
 from nnlo.tensors.structure import list_arrays
 from nnlo.torch_compat import outside_compiler
 

@@ -15,7 +15,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from nnlo.loop.data.iterators import LoaderIterator
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.serialize import Tree
 
 _SAVED = ("keys", "finished", "finished_keys", "have_run_out", "are_whole", "are_cut", "ending_keys")
 

@@ -17,7 +17,7 @@ from nnlo.data.loader import mix_seed
 from nnlo.loop.data.orders import PassOrder, count_keys
 from nnlo.loop.data.reading import BatchMetadata, BatchReader
 from nnlo.migrations.passes import upgrade_node_position, upgrade_pool
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.serialize import Tree
 from nnlo.tensors.structure import count_samples
 
 #: The orders of two workers are compared by about so many batches.

@@ -42,7 +42,7 @@ from nnlo.loop.data.split import CollatedShard, CollatingShard, RowsShard, Slice
 from nnlo.loop.data.streams import SelfSharding, Sharding, StreamShard
 from nnlo.observer import Observer
 from nnlo.runtime.worker_info import WorkerInfo
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.serialize import Tree
 from nnlo.torch_compat import forget_iterator
 
 #: The key of the first loader that is prepared to train on.

@@ -29,7 +29,7 @@ from nnlo.errors import DataError
 from nnlo.loop.data.orders import PassOrder, count_keys
 from nnlo.loop.data.reading import BatchMetadata, BatchReader
 from nnlo.loop.data.shards import MapShard, Shard, WorkerRank
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.serialize import Tree
 from nnlo.tensors.structure import count_samples, list_arrays
 
 _DONE = BatchMetadata(0, 0)

@@ -21,7 +21,7 @@ from nnlo.loop.data.reading import BatchMetadata, copy_loader
 from nnlo.loop.data.shards import Shard, WorkerRank
 from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.serialize import Tree
 from nnlo.tensors.structure import count_samples
 from nnlo.torch_compat import forget_iterator
 from nnlo.training.seeds import SeedPurpose, derive_seed

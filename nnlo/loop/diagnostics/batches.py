@@ -14,7 +14,7 @@ from nnlo.loop.data.iterators import IteratorState, LoaderIterator, LossBatches
 from nnlo.loop.data.streams import Sharding
 from nnlo.loop.driver import RoleDriver
 from nnlo.loop.state import LoopState
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.serialize import Tree
 
 
 class BatchWarnings:

@@ -9,7 +9,7 @@ from nnlo.loop.data.contents import find_differences
 from nnlo.loop.data.iterators import LoaderIterator
 from nnlo.loop.diagnostics.batches import BatchWarnings
 from nnlo.loop.objects import LoopObjects, sum_tensors
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.serialize import Tree
 from nnlo.tensors.flat import is_all_finite
 from nnlo.tensors.sharded import local_part
 

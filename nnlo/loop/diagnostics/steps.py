@@ -7,6 +7,7 @@ from typing import Any
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
+from nnlo.checkpoint.restored import describe_resume
 from nnlo.errors import OptionsError
 from nnlo.logs import announce
 from nnlo.loop.data.contents import find_differences
@@ -18,7 +19,6 @@ from nnlo.loop.optimizers import read_rate
 from nnlo.loop.progress import Progress
 from nnlo.loop.roles.setup import Length
 from nnlo.reporting.tracking.client import has_open_run
-from nnlo.resume.checkpoint import describe_resume
 
 #: After this many steps in a row, the script is assumed to do the same in every step.
 _STREAK = 10

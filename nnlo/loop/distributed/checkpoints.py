@@ -5,14 +5,14 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
+from nnlo.checkpoint.shards import ShardReader, split_shards, write_shard
+from nnlo.checkpoint.store import CheckpointStore
 from nnlo.combinations import LOCAL_FOLDER, refuse
 from nnlo.comm.agreement import all_gather_object, run_and_broadcast, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.logs import warn_once
 from nnlo.loop.objects import LoopObjects
-from nnlo.storage.checkpoint.serialize import Tree
-from nnlo.storage.checkpoint.shards import ShardReader, split_shards, write_shard
-from nnlo.storage.checkpoint.store import CheckpointStore
+from nnlo.storage.serialize import Tree
 from nnlo.tensors.named import find_parameter
 from nnlo.tensors.sharded import is_sharded
 

@@ -19,7 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 from nnlo.comm.base import Transport
 from nnlo.errors import TrainingError
 from nnlo.runtime.rng import isolated_rng
-from nnlo.storage.checkpoint.serialize import save_to_bytes
+from nnlo.storage.serialize import save_to_bytes
 from nnlo.tensors.sharded import is_sharded, list_sharded_modules
 from nnlo.torch_compat import COMPILED_MODULE
 

@@ -10,6 +10,8 @@ from typing import Any
 
 import torch
 
+from nnlo.checkpoint.checkpointer import Checkpointer
+from nnlo.checkpoint.store import SHARDED_FORMAT
 from nnlo.comm.base import Transport, Waitable
 from nnlo.data.scheduler import UNBOUNDED, BatchScheduler
 from nnlo.errors import TrainingError
@@ -21,17 +23,15 @@ from nnlo.loop.roles.sync_points import Announcer, IdleSyncPoints
 from nnlo.roles.compute.stats import RoundStats
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.accounting import ReceivedUpdate, StepRecorder, UpdateFilter
-from nnlo.roles.coordinator.checkpointer import Checkpointer
 from nnlo.roles.coordinator.failures import FailureDetector
 from nnlo.roles.heartbeats import HeartbeatReceiver
 from nnlo.roles.peers.coordinator import PeerCoordinator
 from nnlo.roles.peers.gossip_coordinator import GossipCoordinator
-from nnlo.roles.validation.scheduler import ValidationScheduler
-from nnlo.storage.checkpoint.serialize import Tree
-from nnlo.storage.checkpoint.store import SHARDED_FORMAT
+from nnlo.storage.serialize import Tree
 from nnlo.tensors.named import as_real, find_parameter
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.recorder import EpochRecorder
+from nnlo.validation.scheduler import ValidationScheduler
 
 #: More sync points than any run has; a header has 32 bits for their number.
 _MOST_SYNC_POINTS = (1 << 31) - 1

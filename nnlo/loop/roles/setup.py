@@ -16,6 +16,9 @@ import torch
 from torch.nn.parameter import is_lazy
 
 from nnlo.algos import Pattern
+from nnlo.checkpoint.fingerprint import ANY
+from nnlo.checkpoint.saved_script import SavedScript
+from nnlo.checkpoint.script_states import ScriptStates, load_script_state
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.data.datasets.loader import count_epoch
@@ -29,8 +32,6 @@ from nnlo.loop.distributed.checkpoints import check_shared_folder
 from nnlo.loop.handover import OPEN_END, Handover
 from nnlo.loop.logs import LOOP_SUMS, LoggedNames
 from nnlo.loop.optimizers import OptimizerLink
-from nnlo.loop.resume.saved_script import SavedScript
-from nnlo.loop.resume.script_states import ScriptStates, load_script_state
 from nnlo.loop.roles import rank_zero
 from nnlo.loop.roles.dispatcher import BatchDispatcher, Claims
 from nnlo.loop.roles.engine import AllreduceEngine, GuidedEngine, LocalStepEngine, LoopEngine, SendingEngine
@@ -40,7 +41,6 @@ from nnlo.loop.roles.step_log import STEP_LOG_SUMS, LoopStepLog
 from nnlo.loop.roles.sync_points import Announcer, Follower, IdleSyncPoints
 from nnlo.loop.state import LoopState
 from nnlo.manager.data_probe import count_dataset
-from nnlo.resume.fingerprint import ANY
 from nnlo.roles.context import RankContext, SavedRun, Waiting
 from nnlo.roles.coordinator.accounting import UpdateFilter
 from nnlo.roles.coordinator.base import Observers

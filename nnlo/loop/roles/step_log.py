@@ -23,7 +23,7 @@ from nnlo.errors import PeerLost
 from nnlo.logs import warn_once
 from nnlo.loop.logs import LOOP_SUMS, Means, merge_logs
 from nnlo.roles.coordinator.step_log import StepLog
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.serialize import Tree
 from nnlo.tensors.flat import HEADER_BYTES
 
 #: The number of `Run.log` names for which an update's sums have room.

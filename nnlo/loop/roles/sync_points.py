@@ -22,7 +22,7 @@ from nnlo.loop.state import LoopState
 from nnlo.roles.heartbeats import HeartbeatSender
 from nnlo.roles.sync_points import NEVER, SyncPointSchedule
 from nnlo.storage.blob_channel import BlobChannel
-from nnlo.storage.checkpoint.serialize import Tree, serialize
+from nnlo.storage.serialize import Tree, serialize
 from nnlo.tensors.flat import HEADER_BYTES, Arena, Layout
 from nnlo.training.signals import SignalCatcher
 

@@ -8,11 +8,11 @@ from torch import nn
 from torch.nn.modules.lazy import LazyModuleMixin
 from torch.nn.parameter import is_lazy
 
+from nnlo.checkpoint.take_over import earlier_fingerprint
 from nnlo.data.loader import mix_seed
 from nnlo.errors import OptionsError
 from nnlo.loop.collectives import Collectives
 from nnlo.loop.objects import LoopObjects
-from nnlo.manager.resume.take_over import earlier_fingerprint
 from nnlo.model.inspect.state import has_lazy_tensors
 from nnlo.options import build_options
 from nnlo.runtime.rng import isolated_rng

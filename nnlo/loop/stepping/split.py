@@ -15,7 +15,7 @@ from nnlo.loop.state import Gradients
 from nnlo.loop.stepping.averaged import AveragedStepping
 from nnlo.model.global_batch.same_random import SameNumbers
 from nnlo.runtime.rng import RngState
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.serialize import Tree
 from nnlo.training.seeds import SeedPurpose
 
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from torch import nn
 
+from nnlo.checkpoint.take_over import earlier_fingerprint
 from nnlo.comm.agreement import run_and_broadcast
 from nnlo.comm.base import Transport
 from nnlo.data.arrays.names import DataNames, has_other_order
 from nnlo.data.sources import reorder_columns
-from nnlo.manager.resume.take_over import earlier_fingerprint
 from nnlo.model.weight_files import get_trained_names
 from nnlo.training.plan.findings import DataReaders
 from nnlo.training.plan.job_plan import JobPlan

@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import partial
 
+from nnlo.checkpoint.take_over import read_stored_fingerprint
 from nnlo.comm.agreement import run_and_broadcast
 from nnlo.comm.base import Transport
 from nnlo.data.plan import TrainingDataPlan
 from nnlo.data.share_scheduler import EPOCH_SHARES, count_share
-from nnlo.manager.resume.stored_order import read_stored_fingerprint
 from nnlo.roles.context import RankContext
 from nnlo.training.plan.job_plan import JobPlan
 

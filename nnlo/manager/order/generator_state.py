@@ -7,6 +7,8 @@ from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
+from nnlo.checkpoint.fingerprint import has_other_data
+from nnlo.checkpoint.restored import RestoredCheckpoint
 from nnlo.comm.agreement import run_and_gather, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.comm.virtual.transport import VirtualTransport
@@ -18,11 +20,9 @@ from nnlo.data.plan import TrainingDataPlan
 from nnlo.manager.data_probe import read_on_all
 from nnlo.manager.order.loader_state import LoaderState
 from nnlo.manager.setup.held_generators import find_generators
-from nnlo.resume.checkpoint import RestoredCheckpoint
-from nnlo.resume.fingerprint import has_other_data
 from nnlo.roles.context import RankContext
 from nnlo.runtime.rng import isolated_rng
-from nnlo.storage.checkpoint.serialize import deserialize, serialize
+from nnlo.storage.serialize import deserialize, serialize
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.seeds import GeneratorState, SeedPurpose, derive_seed
 

@@ -13,7 +13,7 @@ from nnlo.data.base import Data
 from nnlo.data.datasets.batches import find_batch_source
 from nnlo.io_errors import suppress_unless_io_error
 from nnlo.runtime.rng import isolated_rng
-from nnlo.storage.checkpoint.serialize import Tree, deserialize, load_object_state, serialize
+from nnlo.storage.serialize import Tree, deserialize, load_object_state, serialize
 
 _SUBJECT = "the state of the training loader"
 

@@ -8,6 +8,7 @@ from functools import partial
 
 import torch
 
+from nnlo.checkpoint.take_over import StoredOrder, read_order_entries, record_settings
 from nnlo.comm.agreement import run_and_broadcast, run_and_gather, run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport
 from nnlo.data.buffer import KEPT_WINDOWS, can_keep_all, storage_dtype
@@ -29,7 +30,6 @@ from nnlo.manager.order.read_factor import (
     describe_shared_shards,
     estimate_reads,
 )
-from nnlo.manager.resume.stored_order import StoredOrder, read_order_entries, record_settings
 from nnlo.model.sync_norm.layers import list_norms
 from nnlo.roles.context import RankContext
 from nnlo.training.plan.job_plan import JobPlan

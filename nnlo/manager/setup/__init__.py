@@ -8,7 +8,7 @@ Stored names have no parts of `torch.compile`.
 
 A script's optimizer and scheduler objects become a function that copies them (`optim/instances.py`), and get the
 trained state at the end (`manager/setup/instances.py`). That state, like a checkpoint, is loaded in place, also into
-inner optimizers (`optim/saved_state.py`) and nested schedulers (`storage/checkpoint/schedulers.py`). A Lightning
+inner optimizers (`optim/saved_state.py`) and nested schedulers (`checkpoint/scheduler_state.py`). A Lightning
 module has a `TrainerStandIn` during the run (`manager/setup/lightning.py`).
 
 A worker's probe and its trials return to one copy of the model (`SavedState` in `model/inspect/state.py`),

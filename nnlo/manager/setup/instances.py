@@ -8,14 +8,14 @@ from torch import Tensor, nn
 
 from nnlo.adapter import adapter_of
 from nnlo.algos import Pattern
+from nnlo.checkpoint.restored import RestoredCheckpoint
+from nnlo.checkpoint.scheduler_state import SchedulerState, filter_entries
 from nnlo.comm.base import Transport
 from nnlo.logs import DETAIL, LOG
 from nnlo.manager.sharing import all_gather_tensors, can_pickle
-from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.roles.broadcast import broadcast_state
 from nnlo.roles.context import RankContext
 from nnlo.runtime.memory import discard_shared_pages
-from nnlo.storage.checkpoint.schedulers import SchedulerState, filter_entries
 from nnlo.tensors.outline import is_dense
 from nnlo.tensors.structure import map_tensors
 from nnlo.training.plan.job_plan import JobPlan

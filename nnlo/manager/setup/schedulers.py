@@ -12,13 +12,14 @@ from torch import nn
 from torch.optim import Optimizer
 
 from nnlo.adapter import adapter_of
+from nnlo.checkpoint.fingerprint import SCHEDULER_INTERVALS
+from nnlo.checkpoint.take_over import earlier_fingerprint
 from nnlo.combinations import SCHEDULER
 from nnlo.comm.agreement import run_and_broadcast
 from nnlo.comm.base import Transport
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.facts import check_facts
-from nnlo.manager.resume.take_over import earlier_fingerprint
 from nnlo.manager.schedule_check import measure_run
 from nnlo.optim import OptimizerSpec
 from nnlo.optim.module_optimizer import explain_creation
@@ -27,7 +28,6 @@ from nnlo.optim.scheduler_config import SchedulerConfig, split_schedulers
 from nnlo.optim.scheduler_interval import RunLength, UnclearInterval, describe_scheduler, find_interval, starts_at_zero
 from nnlo.optim.user_function import undo_changes
 from nnlo.optim.wrappers import named_optimizers
-from nnlo.resume.fingerprint import SCHEDULER_INTERVALS
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.idle_optimizer import IdleOptimizer
 from nnlo.roles.coordinator.schedulers import build_schedulers

@@ -17,6 +17,7 @@ from typing import ParamSpec, TypeVar
 import torch
 
 from nnlo.adapter import adapter_of
+from nnlo.checkpoint.take_over import follow_earlier_run, take_over_constants
 from nnlo.comm.agreement import run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport
 from nnlo.data.h5 import H5Data
@@ -24,7 +25,6 @@ from nnlo.data.sources import find_names
 from nnlo.logs import announce_if_slow
 from nnlo.manager import preflight
 from nnlo.manager.data_cache import CachedFiles
-from nnlo.manager.evaluation.stored_split import find_training_split
 from nnlo.manager.facts import warn_of_unread_options
 from nnlo.manager.order.columns import find_earlier_order, order_columns
 from nnlo.manager.order.generator_state import start_generator, start_replay_check
@@ -37,7 +37,6 @@ from nnlo.manager.provenance import (
     fingerprint_validation_data,
     note_training,
 )
-from nnlo.manager.resume.take_over import follow_earlier_run, take_over_constants
 from nnlo.manager.schedule_check import count_epoch_steps
 from nnlo.manager.session import ReadyRank, Session, Start, TrainingResult, try_schedulers
 from nnlo.manager.setup.agree import agree
@@ -67,6 +66,7 @@ from nnlo.tensors.default_device import redirect_default_device
 from nnlo.topology import Role
 from nnlo.training.default_mode import NeedsDownpour
 from nnlo.training.plan.job_plan import JobPlan
+from nnlo.validation.stored_split import find_training_split
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -5,11 +5,11 @@ Only these modules outside `check/` and this package walk the user's objects:
 - `manager/setup/reachable.py`: to undo the probes of the loss.
 - `manager/setup/held_generators.py`: to keep nnlo's own reads from advancing the user's generators and streams.
 - `roles/attributes.py`, `roles/coordinator/controller.py`: to send what a callback changes on rank 0 to the workers.
-- `roles/validation/shared_pass.py`, `evaluation/rounds.py`: to see whether a validation changes the model, so that
+- `validation/dispatcher.py`, `validation/rounds.py`: to see whether a validation changes the model, so that
   workers cannot share it.
 - `loop/data/contents.py`: to warn of other data on each rank, or in a resumed run.
 - `loop/data/marks.py`: to see whether a loop has changed a batch before `run.accumulate`.
-- `resume/schedule_changes.py`: to tell on a resume whether a scheduler's function has changed.
+- `checkpoint/schedule_changes.py`: to tell on a resume whether a scheduler's function has changed.
 - `optimize/training/shared_objects.py`: to reset what the trials of a search share.
 
 Only these places outside `check/` look into the interpreter, or at the identity of objects:

@@ -17,6 +17,8 @@ from typing import Any, TypedDict
 
 import numpy as np
 
+from nnlo.checkpoint.state import RunRecord, load_callback_states
+from nnlo.checkpoint.store import RECORD_FILE, find_latest_checkpoint
 from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Transport
 from nnlo.data.fold import STRATIFIED_FLAG, Fold
@@ -30,11 +32,8 @@ from nnlo.optimize.training.block import DispatcherLink, TrialTrainer, WeightsSe
 from nnlo.optimize.training.callbacks import FoldProgressCallback, ParameterCounter, TimeLimit, WeightKeeper
 from nnlo.optimize.training.trainer import TrainingRunner
 from nnlo.optimize.trial import TIMED_OUT, Metrics, Status
-from nnlo.resume.callback_states import load_callback_states
-from nnlo.resume.state import RunRecord
 from nnlo.runtime.scoped import collect_now
 from nnlo.runtime.watchdog import interrupt_hangs
-from nnlo.storage.checkpoint.store import RECORD_FILE, find_latest_checkpoint
 from nnlo.topology import Topology
 from nnlo.training.callbacks import Callback
 

@@ -15,13 +15,13 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import suppress_unless_io_error
 from nnlo.manager import MPIManager
 from nnlo.manager.data_setup import plan_training_data
-from nnlo.manager.evaluation.stored_split import find_training_split
 from nnlo.manager.order.separate_files import list_training_files, refuse_shared_rows
 from nnlo.manager.provenance import check_held_out, fingerprint_training_data
 from nnlo.resolve.training import ResolvedConfig
 from nnlo.training.config.scored_set import ScoredFiles
 from nnlo.training.plan.findings import Files
 from nnlo.training.plan.job_plan import JobPlan
+from nnlo.validation.stored_split import find_training_split
 
 
 def check_validation_files(resolve: Callable[[], ResolvedConfig]) -> None:

@@ -27,7 +27,7 @@ from nnlo.roles.compute.pausing_engine import PausingEngine, T
 from nnlo.roles.compute.step_calls import CallsDiffer, NormCalls
 from nnlo.roles.context import RankContext
 from nnlo.runtime.rng import RngState
-from nnlo.storage.checkpoint.serialize import deserialize, serialize
+from nnlo.storage.serialize import deserialize, serialize
 from nnlo.tensors.flat import count_elements
 from nnlo.tensors.gather.joining import Joined
 from nnlo.tensors.structure import map_tensors

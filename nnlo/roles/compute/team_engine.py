@@ -36,7 +36,7 @@ from nnlo.roles.compute.stats import NO_FULL_REPORT, SIGNALLED, RoundStats, Stat
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import StepKind
 from nnlo.roles.team import LEADER
-from nnlo.storage.checkpoint.serialize import deserialize, serialize
+from nnlo.storage.serialize import deserialize, serialize
 from nnlo.tensors.flat import HEADER_BYTES, Arena
 from nnlo.tensors.ops import samples_per_unit
 from nnlo.tensors.staging import Staging

@@ -9,23 +9,23 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from nnlo.adapter import adapter_of
+from nnlo.checkpoint.restored import RestoredCheckpoint, catch_malformed_checkpoint, describe_resume
 from nnlo.comm.base import Transport
 from nnlo.errors import NnloError
 from nnlo.logs import LOG, announce
-from nnlo.resume.checkpoint import RestoredCheckpoint, catch_malformed_checkpoint, describe_resume
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.coordinator.parts import find_parts
 from nnlo.roles.heartbeats import HeartbeatReceiver
 from nnlo.roles.plan import StepKind
-from nnlo.roles.validation.scheduler import StopRequest
 from nnlo.runtime.memory import release_freed_memory
 from nnlo.runtime.rng import RngState
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.serialize import Tree
 from nnlo.tensors.flat import Arena
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.history import History
 from nnlo.training.plan.job_plan import JobPlan
+from nnlo.validation.scheduler import StopRequest
 
 
 class Observers(NamedTuple):

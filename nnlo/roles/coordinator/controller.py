@@ -14,20 +14,20 @@ from functools import partial
 from typing import Any
 
 from nnlo.adapter import adapter_of
+from nnlo.checkpoint import fit_schedule
+from nnlo.checkpoint.restored import RestoredCheckpoint
+from nnlo.checkpoint.schedule_changes import (
+    Change,
+    describe_changes,
+    describe_start,
+    list_scheduled_keys,
+)
 from nnlo.errors import OptionsError, TrainingError, describe_error
 from nnlo.logs import LOG
 from nnlo.migrations.schedules import upgrade_fit_schedule
 from nnlo.model.inspect.fingerprint import ModelFingerprint
 from nnlo.optim.scheduler_config import SchedulerConfig
 from nnlo.optim.schedules import Plateau
-from nnlo.resume import fit_schedule
-from nnlo.resume.checkpoint import RestoredCheckpoint
-from nnlo.resume.schedule_changes import (
-    Change,
-    describe_changes,
-    describe_start,
-    list_scheduled_keys,
-)
 from nnlo.roles.attributes import AttributeWatcher
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control
@@ -35,7 +35,7 @@ from nnlo.roles.coordinator.idle_optimizer import AbsentState, IdleOptimizer, to
 from nnlo.roles.coordinator.schedulers import build_schedulers, track_schedulers
 from nnlo.roles.model_metrics import PartialMetrics
 from nnlo.roles.plan import Backend
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.serialize import Tree
 from nnlo.torch_compat import list_step_hooks
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.kind import Groups

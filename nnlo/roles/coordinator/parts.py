@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from nnlo.checkpoint.checkpointer import Checkpointer
 from nnlo.data.scheduler import BatchScheduler
 from nnlo.reporting.loggers.progress import ProgressLogger
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.accounting import StepRecorder, UpdateFilter
-from nnlo.roles.coordinator.checkpointer import Checkpointer
 from nnlo.roles.coordinator.failures import FailureDetector
 from nnlo.roles.coordinator.step_log import StepLog
 from nnlo.roles.heartbeats import HeartbeatReceiver
-from nnlo.roles.validation.scheduler import ValidationScheduler
 from nnlo.training.recorder import EpochRecorder
+from nnlo.validation.scheduler import ValidationScheduler
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+from nnlo.checkpoint.scheduler_state import SchedulerState
 from nnlo.errors import OptionsError
 from nnlo.model.user_code import user_code
 from nnlo.optim.scheduler_config import SchedulerConfig
 from nnlo.optim.wrappers import drives_any
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.idle_optimizer import IdleOptimizer
-from nnlo.storage.checkpoint.schedulers import SchedulerState
-from nnlo.storage.checkpoint.serialize import serialize
+from nnlo.storage.serialize import serialize
 from nnlo.training.metric_monitor import MeasuredNames, known_mode
 from nnlo.training.plan.job_plan import JobPlan
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from operator import add
 from typing import Any, Protocol
 
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.serialize import Tree
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.history import History
 from nnlo.training.recorder import EpochRecorder

@@ -13,12 +13,13 @@ from typing import Any
 from torch import Tensor
 
 from nnlo.algos import UpdateInfo
+from nnlo.checkpoint.restored import RestoredCheckpoint
+from nnlo.checkpoint.store import worker_file
 from nnlo.comm import tags
 from nnlo.comm.base import Transport
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.errors import PeerLost, ProtocolError, RanksLost, TrainingError
 from nnlo.logs import announce
-from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.roles.compute.stats import SIGNALLED, RoundStats, row_size
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import ControlSender
@@ -33,8 +34,7 @@ from nnlo.roles.peers.shares import SharePolicy
 from nnlo.roles.peers.state import MODEL_PARTS, REPORT_BYTES, full_report_bytes, view_full_report
 from nnlo.roles.sync_points import RUNAWAY_MESSAGE
 from nnlo.runtime.memory import release_freed_memory
-from nnlo.storage.checkpoint.serialize import Tree
-from nnlo.storage.checkpoint.store import worker_file
+from nnlo.storage.serialize import Tree
 from nnlo.tensors.flat import Arena
 from nnlo.training.plan.job_plan import JobPlan
 

@@ -23,10 +23,10 @@ from nnlo.roles.peers.coordinator import PeerCoordinator
 from nnlo.roles.peers.node_mail import CoordinatorMail, NodeDecision, RoundReport, weights_bytes
 from nnlo.roles.peers.partition import StaticPartition
 from nnlo.roles.peers.restore import send_states
-from nnlo.roles.validation.model import SecondValidationModel, ValidationModel
 from nnlo.tensors.flat import Arena
 from nnlo.training.nodes import NodeCallback, NodeView
 from nnlo.training.plan.job_plan import JobPlan
+from nnlo.validation.model import SecondValidationModel, ValidationModel
 
 _PROGRESS_COUNTS = ("samples", "updates", "refused", "bytes_up", "bytes_down")
 

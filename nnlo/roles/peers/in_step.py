@@ -29,7 +29,7 @@ from nnlo.roles.compute.stats import RoundStats
 from nnlo.roles.compute.step_calls import MEAN, StepCalls
 from nnlo.roles.compute.step_thread import StepThread
 from nnlo.roles.peers.collective import CollectiveWorker
-from nnlo.storage.checkpoint.serialize import load_algorithm_state
+from nnlo.storage.serialize import load_algorithm_state
 from nnlo.tensors.flat import is_all_finite
 from nnlo.tensors.ops import divide_by_samples, multiply_by_samples
 from nnlo.tensors.placement import sum_dtype

@@ -19,7 +19,7 @@ from nnlo.comm.messages import Kind
 from nnlo.errors import ProtocolError
 from nnlo.roles.peers.partition import Spans
 from nnlo.storage.blob_channel import BlobChannel, Timeout
-from nnlo.storage.checkpoint.serialize import deserialize
+from nnlo.storage.serialize import deserialize
 
 #: The weights, counters and statistics that are the same on all workers that have completed as many rounds.
 ReplicaState: TypeAlias = "dict[str, Any]"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from nnlo.resume.checkpoint import RestoredCheckpoint
+from nnlo.checkpoint.restored import RestoredCheckpoint
 from nnlo.roles.peers.partition import Spans, split_evenly
 from nnlo.storage.blob_channel import BlobChannel
 

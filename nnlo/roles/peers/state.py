@@ -19,7 +19,7 @@ from nnlo.roles.compute.team_engine import choose_engine
 from nnlo.roles.context import RankContext
 from nnlo.roles.optimizer_state import has_replicated_optimizer
 from nnlo.roles.sync_points import SyncPointSchedule
-from nnlo.storage.checkpoint.serialize import algorithm_state_dict, split_replicated
+from nnlo.storage.serialize import algorithm_state_dict, split_replicated
 from nnlo.tensors.flat import Arena, Layout
 from nnlo.tensors.placement import HOST
 from nnlo.tensors.staging import Staging

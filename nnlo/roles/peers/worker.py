@@ -40,13 +40,13 @@ from nnlo.roles.peers.shares import SharePolicy
 from nnlo.roles.peers.state import MODEL_PARTS, LocalModel, RoundState
 from nnlo.roles.plan import StepKind
 from nnlo.roles.sync_points import schedule_sync_points
-from nnlo.roles.validation.collective import ValidationHelper
-from nnlo.roles.validation.sharing import list_helpers
 from nnlo.storage.blob_channel import BlobChannel
-from nnlo.storage.checkpoint.serialize import Tree, deserialize, load_algorithm_state, serialize
+from nnlo.storage.serialize import Tree, deserialize, load_algorithm_state, serialize
 from nnlo.tensors.flat import Arena
 from nnlo.training.kind import Groups
 from nnlo.training.plan.job_plan import JobPlan
+from nnlo.validation.collective import ValidationHelper
+from nnlo.validation.sharing import list_helpers
 
 
 async def run_peer(

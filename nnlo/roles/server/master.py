@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from nnlo.checkpoint.restored import RestoredCheckpoint
 from nnlo.comm.base import Transport, Waitable
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.comm.trace import Mark
@@ -14,7 +15,6 @@ from nnlo.data.scheduler import BatchSpan
 from nnlo.data.share_scheduler import ShareScheduler
 from nnlo.errors import PeerLost, ProtocolError, RanksLost, TrainingError
 from nnlo.logs import LOG
-from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import ControlSender
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
@@ -28,7 +28,7 @@ from nnlo.roles.server.replies import Reply, ReplyQueue
 from nnlo.roles.server.store import MasterStore
 from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.sync_points import NEVER, RUNAWAY_MESSAGE
-from nnlo.storage.checkpoint.serialize import Tree, split_replicated
+from nnlo.storage.serialize import Tree, split_replicated
 from nnlo.tensors.flat import Arena
 from nnlo.tensors.placement import HOST
 from nnlo.training.plan.job_plan import JobPlan

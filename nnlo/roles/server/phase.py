@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from enum import IntEnum
 
+from nnlo.checkpoint.restored import RestoredCheckpoint
 from nnlo.comm.base import Transport
 from nnlo.data.scheduler import BatchSpan
-from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.roles.context import RankContext
 from nnlo.storage.blob_channel import BlobChannel, Timeout
 

@@ -29,7 +29,7 @@ from nnlo.roles.plan import ExchangePlan, Order, ReplyContent
 from nnlo.roles.server.delta_encoder import DeltaEncoder
 from nnlo.roles.server.send_buffers import CopyOnWriteWeights, SendBuffer, SendBufferPool
 from nnlo.roles.server.wire import WireFormat
-from nnlo.storage.checkpoint.serialize import algorithm_state_dict, load_algorithm_state
+from nnlo.storage.serialize import algorithm_state_dict, load_algorithm_state
 from nnlo.tensors.flat import Arena
 from nnlo.tensors.placement import HOST
 

@@ -28,7 +28,7 @@ from nnlo.roles.server.early_parts import EarlyParts
 from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.shards.channel import ShardedChannel
 from nnlo.storage.blob_channel import BlobChannel
-from nnlo.storage.checkpoint.serialize import algorithm_state_dict, load_algorithm_state, split_replicated
+from nnlo.storage.serialize import algorithm_state_dict, load_algorithm_state, split_replicated
 from nnlo.tensors.flat import HEADER_BYTES, Arena, is_all_finite
 from nnlo.tensors.ops import flag_finite
 from nnlo.tensors.staging import Staging

@@ -21,7 +21,7 @@ from nnlo.roles.shards.orders import LineReader, OrderKind, lost_server_error, o
 from nnlo.roles.shards.partition import slice_wire
 from nnlo.roles.shards.store import SliceStore
 from nnlo.storage.blob_channel import BlobChannel, Timeout
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.serialize import Tree
 from nnlo.tensors.flat import Arena
 from nnlo.training.plan.job_plan import JobPlan
 

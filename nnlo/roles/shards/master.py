@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from nnlo.checkpoint.restored import RestoredCheckpoint
 from nnlo.comm.base import Transport, Waitable
 from nnlo.comm.messages import Header
 from nnlo.comm.trace import Mark
 from nnlo.errors import PeerLost
-from nnlo.resume.checkpoint import RestoredCheckpoint
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.server.master import Master
@@ -16,7 +16,7 @@ from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.shards.lead_store import LeadStore
 from nnlo.roles.shards.orders import OrderKind
 from nnlo.roles.shards.partition import norm_limit, sends_norm
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.serialize import Tree
 from nnlo.tensors.flat import Arena
 from nnlo.training.plan.job_plan import JobPlan
 

@@ -13,7 +13,7 @@ from nnlo.optim import FlatOptimizer, OptimizerSpec, ParameterGroup
 from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.module_optimizer import ModuleOptimizer
 from nnlo.optim.saved_state import join_slices
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.serialize import Tree
 from nnlo.tensors.slices import LayoutSlice
 
 

@@ -22,7 +22,7 @@ from nnlo.roles.shards.orders import LineReader, OrderKind, open_order_channel, 
 from nnlo.roles.shards.store import SliceStore
 from nnlo.runtime.watchdog import add_stall_advice
 from nnlo.storage.blob_channel import BlobChannel
-from nnlo.storage.checkpoint.serialize import Tree
+from nnlo.storage.serialize import Tree
 from nnlo.training.plan.job_plan import JobPlan
 
 #: The orders that wait for their workers' updates.

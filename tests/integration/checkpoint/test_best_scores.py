@@ -10,11 +10,11 @@ from torch import nn
 from torch.utils.data import DataLoader, Subset, TensorDataset
 
 import nnlo
+from nnlo.checkpoint.store import SavedCheckpoint
 from nnlo.cli.training import command
 from nnlo.drivers import OptimizationDriver
 from nnlo.errors import DataError, OptionsError, TrainingError
 from nnlo.resolve.training import build_manager
-from nnlo.storage.checkpoint.store import SavedCheckpoint
 from nnlo.tensors.module_state import encode_extra
 from nnlo.training.best_weights import restore_best
 from nnlo.training.save_best import SaveBest

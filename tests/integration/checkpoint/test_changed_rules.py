@@ -8,10 +8,10 @@ from torch import nn
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 import nnlo
+from nnlo.checkpoint.checkpointer import Checkpointer
+from nnlo.checkpoint.store import SavedCheckpoint
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.keras.backend import import_keras
-from nnlo.roles.coordinator.checkpointer import Checkpointer
-from nnlo.storage.checkpoint.store import SavedCheckpoint
 from nnlo.training.stopping import EarlyStopping
 
 X = torch.randn(40, 4, generator=torch.Generator().manual_seed(0))

@@ -7,11 +7,11 @@ from torch.optim import SGD, lr_scheduler
 from torch.optim.swa_utils import SWALR
 
 import nnlo
+from nnlo.checkpoint.store import find_latest_checkpoint
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError, Preempted
 from nnlo.loop.objects import LoopObjects
 from nnlo.roles.coordinator.controller import TrainingController
-from nnlo.storage.checkpoint.store import find_latest_checkpoint
 from tests.support import loops
 from tests.support.callbacks import Told
 from tests.support.loops import assert_close, assert_same, running, take_step

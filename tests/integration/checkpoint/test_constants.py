@@ -9,8 +9,8 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import nnlo
+from nnlo.checkpoint.constants import CONSTANTS_FILE
 from nnlo.errors import OptionsError
-from nnlo.resume.constants import CONSTANTS_FILE
 from tests.support.loops import running
 
 X = torch.linspace(-1, 1, 30)[:, None]
@@ -77,6 +77,6 @@ def test_constants_of_other_shapes_are_another_model(tmp_path):
 
 
 def test_a_file_system_without_hard_links_gets_the_file_each_time(tmp_path, monkeypatch):
-    monkeypatch.setattr("nnlo.storage.checkpoint.store.CheckpointDraft.link", lambda *_: False)
+    monkeypatch.setattr("nnlo.checkpoint.store.CheckpointDraft.link", lambda *_: False)
     fit(Features(0), 2, tmp_path)
     assert [path.stat().st_nlink for path in Path(tmp_path).glob(f"*/{CONSTANTS_FILE}")] == [1, 1]

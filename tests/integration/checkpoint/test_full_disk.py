@@ -12,12 +12,12 @@ from unittest import mock
 import pytest
 
 import nnlo
+from nnlo.checkpoint import store
+from nnlo.checkpoint.store import CheckpointStore, find_latest_checkpoint
 from nnlo.errors import PeerLost, Preempted, PreemptedWithoutCheckpoint, RanksLost
 from nnlo.optimize import journal
 from nnlo.runtime.status import StatusFile, read_status
 from nnlo.storage.blob_channel import BlobChannel
-from nnlo.storage.checkpoint import store
-from nnlo.storage.checkpoint.store import CheckpointStore, find_latest_checkpoint
 from tests.support import loops, search_calls
 from tests.support.callbacks import Told
 from tests.support.disks import count_bytes, quota, read_outcome

@@ -12,12 +12,12 @@ from torch import nn
 
 from nnlo import Algo, Callback, MPIManager
 from nnlo.callbacks import CSVLogger
+from nnlo.checkpoint.store import CheckpointDraft
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, Finished, OptionsError, Preempted, PreemptedWithoutCheckpoint, TrainingError
 from nnlo.roles.server.shm_worker import AsyncSharedMemoryWorker
 from nnlo.roles.server.worker import Worker
-from nnlo.storage.checkpoint.store import CheckpointDraft
 from tests.support.callbacks import Told
 from tests.support.disks import read_outcome
 from tests.support.jobs import Batches, Built, Rows, Run, labelled, on_one_host, same_bits, train_here

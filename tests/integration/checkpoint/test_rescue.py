@@ -14,12 +14,12 @@ from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import nnlo
+from nnlo.checkpoint import checkpointer
+from nnlo.checkpoint.checkpointer import Checkpointer
+from nnlo.checkpoint.store import SavedCheckpoint
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import Preempted, PreemptedWithoutCheckpoint
-from nnlo.roles.coordinator import checkpoint_timing
-from nnlo.roles.coordinator.checkpointer import Checkpointer
-from nnlo.storage.checkpoint.store import SavedCheckpoint
 from tests.support.callbacks import Told
 from tests.support.jobs import same_bits
 from tests.support.resuming import EXACT, algo_of, kept_in, learn
@@ -39,7 +39,7 @@ def keep_handlers() -> Iterator[None]:
 
 @pytest.fixture
 def ten_minutes_pass(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(checkpoint_timing, "DEFAULT_SECONDS", 1e-6)
+    monkeypatch.setattr(checkpointer, "DEFAULT_SECONDS", 1e-6)
 
 
 class Crashes(nnlo.Callback):

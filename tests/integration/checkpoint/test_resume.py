@@ -12,10 +12,10 @@ import pytest
 from torch import nn
 
 from nnlo import Algo
+from nnlo.checkpoint.store import SavedCheckpoint
 from nnlo.comm.costs import Costs, Fault
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
-from nnlo.storage.checkpoint.store import SavedCheckpoint
 from tests.support.counting import OneHot
 from tests.support.jobs import Rows, Run, labelled, on_one_host, same_bits, train_here
 from tests.support.resuming import BATCH, EXACT, SAMPLES, algo_of, kept_in, learn, same_figures, sgd

@@ -23,6 +23,7 @@ from torch.utils.data import DataLoader, Dataset
 
 import nnlo
 from nnlo import io_errors
+from nnlo.checkpoint import store
 from nnlo.data.datasets.keys import SampleKeys
 from nnlo.data.h5 import H5Data
 from nnlo.data.lists import read_list
@@ -30,7 +31,6 @@ from nnlo.data.sources import as_data
 from nnlo.errors import DataError, FileSystemError
 from nnlo.runtime import supervision
 from nnlo.runtime.status import StatusFile, describe_ending, read_status
-from nnlo.storage.checkpoint import store
 from tests.support import failing_io
 
 X = np.random.default_rng(0).random((16, 3), np.float32)

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from nnlo import Algo, Callback, Data
+from nnlo.checkpoint.store import SavedCheckpoint
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import TrainingError
@@ -21,7 +22,6 @@ from nnlo.roles.peers.coordinator import PeerCoordinator
 from nnlo.roles.peers.state import NOT_BEGUN
 from nnlo.roles.peers.worker import PeerWorker
 from nnlo.storage import blob_channel
-from nnlo.storage.checkpoint.store import SavedCheckpoint
 from tests.support.counting import OneHot
 from tests.support.jobs import Rows, Run, labelled, train_here
 from tests.support.resuming import EXACT, algo_of, kept_in, network

@@ -8,9 +8,9 @@ from safetensors.numpy import load_file
 
 import nnlo
 from drivers import TrainingDriver
+from nnlo.checkpoint.store import find_latest_checkpoint
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import NnloError, Preempted
-from nnlo.storage.checkpoint.store import find_latest_checkpoint
 from tests.mpi.launch import launch
 
 keras = pytest.importorskip("keras")
@@ -101,7 +101,7 @@ def test_without_shuffle_the_hooks_of_a_py_dataset_run_as_in_keras():
 
 def test_a_released_run_goes_on_in_the_order_of_its_py_dataset(monkeypatch):
     with monkeypatch.context() as patch:  # the fingerprint of a release lacks that key
-        patch.setattr("nnlo.resume.fingerprint.SEEDED_BATCHES", "unknown")
+        patch.setattr("nnlo.checkpoint.fingerprint.SEEDED_BATCHES", "unknown")
         nnlo.fit(build(), Batches(), epochs=1, checkpoint="cp", **SPLIT)
     for epochs, shuffle in ((2, None), (3, False)):
         data = Batches()

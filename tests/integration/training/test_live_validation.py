@@ -4,7 +4,7 @@ import torch
 from torch import nn
 
 import nnlo
-from nnlo.roles.validation import scheduler as validation
+from nnlo.validation import scheduler as validation
 
 
 def test_validating_the_centre_gives_the_results_of_a_copy(monkeypatch):

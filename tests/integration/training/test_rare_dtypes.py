@@ -8,8 +8,8 @@ from torch.utils.data import DataLoader, TensorDataset
 import nnlo
 from nnlo.loop.weight_files import _read_shards, save_weights
 from nnlo.model.weight_files import load_weights
-from nnlo.storage.checkpoint.serialize import read_outline, read_tree, write_tree
 from nnlo.storage.io.weights import WeightFiles, write_weights
+from nnlo.storage.serialize import read_outline, read_tree, write_tree
 from tests.support.rare_dtypes import DTYPES, Spectral, X, describe, fit, loop, make, train_plainly
 
 pytestmark = pytest.mark.filterwarnings("ignore:ComplexHalf", "ignore:Casting complex")

@@ -11,9 +11,9 @@ from torch.optim import lr_scheduler as schedulers
 from torch.utils.data import DataLoader, IterableDataset, TensorDataset
 
 import nnlo
+from nnlo.checkpoint.fingerprint import SCHEDULER_INTERVALS, fingerprint
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
-from nnlo.resume.fingerprint import SCHEDULER_INTERVALS, fingerprint
 
 # Each training has 3 epochs of 8 batches.
 X = torch.linspace(-1, 1, 160, dtype=torch.float64).view(40, 4).sin()
@@ -146,7 +146,7 @@ def test_a_run_that_has_stored_no_interval_goes_on_by_epoch(tmp_path, monkeypatc
         return stored
 
     with monkeypatch.context() as patch:
-        patch.setattr("nnlo.roles.coordinator.checkpointer.fingerprint", without_intervals)
+        patch.setattr("nnlo.checkpoint.checkpointer.fingerprint", without_intervals)
         fit(one_cycle(24), epochs=1, checkpoint=tmp_path, scheduler_interval="epoch")
     resumed = fit(one_cycle(24), checkpoint=tmp_path, restore="auto")
     torch.testing.assert_close(resumed, train_plainly(one_cycle(24), "epoch"))

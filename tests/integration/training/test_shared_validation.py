@@ -16,8 +16,8 @@ from nnlo import Algo, Callback
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, Preempted
-from nnlo.roles.validation import sharing
-from nnlo.roles.validation.assistant import PieceScorer
+from nnlo.validation import sharing
+from nnlo.validation.assistant import PieceScorer
 from tests.support.jobs import Batches, Rows, Run, cut, labelled, on_one_host, same_bits, train_here
 
 COSTS = Costs(compute=1e-3, offload=1e-3, notice=0.01)

@@ -11,7 +11,7 @@ from torch import Tensor
 from nnlo.algos.sign import Sign, SignOptions
 from nnlo.errors import OptionsError
 from nnlo.optim import OptimizerSpec
-from nnlo.storage.checkpoint.serialize import algorithm_state_dict, deserialize, load_algorithm_state, serialize
+from nnlo.storage.serialize import algorithm_state_dict, deserialize, load_algorithm_state, serialize
 from tests.support.voting import SGD, Workers, layout
 
 RATE = 2.0**-5

@@ -10,9 +10,9 @@ from typing import Any
 
 import pytest
 
+from nnlo.checkpoint.store import CheckpointDraft
 from nnlo.drivers import TrainingDriver
 from nnlo.errors import StorageError
-from nnlo.storage.checkpoint.store import CheckpointDraft
 from tests.support.disks import read_outcome
 from tests.support.driving import COMMON, prepare_folder, refusal, run_driver
 

@@ -15,12 +15,12 @@ import pytest
 import torch
 
 import nnlo
+from nnlo.checkpoint.store import CheckpointStore
 from nnlo.errors import OptionsError, Superseded
 from nnlo.reporting.tracking.outbox import Outbox
 from nnlo.runtime import reservation, supervision
 from nnlo.runtime.reservation import Reservation
 from nnlo.runtime.status import StatusFile, read_status
-from nnlo.storage.checkpoint.store import CheckpointStore
 
 
 @pytest.fixture(autouse=True)

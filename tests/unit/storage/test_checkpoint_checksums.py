@@ -6,8 +6,8 @@ from collections import Counter
 
 import pytest
 
+from nnlo.checkpoint.store import CheckpointDraft, find_latest_checkpoint
 from nnlo.errors import DataError, StorageError
-from nnlo.storage.checkpoint.store import CheckpointDraft, find_latest_checkpoint
 
 DATA = bytes(range(256)) * 20_000
 SHA256 = hashlib.sha256

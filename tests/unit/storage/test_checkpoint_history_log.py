@@ -10,17 +10,17 @@ import numpy as np
 import pytest
 
 from nnlo import Algo, Callback
-from nnlo.comm.virtual import VirtualWorld
-from nnlo.storage.checkpoint import store as store_module
-from nnlo.storage.checkpoint.history_log import HistoryLog
-from nnlo.storage.checkpoint.serialize import serialize
-from nnlo.storage.checkpoint.store import (
+from nnlo.checkpoint import store as store_module
+from nnlo.checkpoint.history_log import HistoryLog
+from nnlo.checkpoint.store import (
     HISTORY_FILE,
     RECORD_FILE,
     CheckpointStore,
     SavedCheckpoint,
     find_latest_checkpoint,
 )
+from nnlo.comm.virtual import VirtualWorld
+from nnlo.storage.serialize import serialize
 from tests.support.histories import history
 from tests.support.jobs import Rows, labelled, train_here
 from tests.support.resuming import network

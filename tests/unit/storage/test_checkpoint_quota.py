@@ -8,9 +8,9 @@ import os
 
 import pytest
 
+from nnlo.checkpoint import store as module
+from nnlo.checkpoint.store import CheckpointStore, SavedCheckpoint
 from nnlo.errors import StorageError
-from nnlo.storage.checkpoint import store as module
-from nnlo.storage.checkpoint.store import CheckpointStore, SavedCheckpoint
 from tests.support.disks import count_bytes, quota
 
 SIZE = 10_000

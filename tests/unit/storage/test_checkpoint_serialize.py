@@ -23,7 +23,7 @@ from torch import Tensor
 
 from nnlo.errors import DataError
 from nnlo.optim import OPTIMIZERS, OptimizerSpec
-from nnlo.storage.checkpoint.serialize import METADATA_KEY, SerializedTree, Tree, TreeReader, deserialize, serialize
+from nnlo.storage.serialize import METADATA_KEY, SerializedTree, Tree, TreeReader, deserialize, serialize
 
 SIGNS = ("tensor", "tuple", "numbered")
 DTYPES = (
@@ -154,7 +154,7 @@ def test_what_is_packed_stays_as_it_was_then() -> None:
 
 
 def test_large_tensors_are_neither_copied_nor_joined(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("nnlo.storage.checkpoint.serialize.PIECE_BYTES", 64)
+    monkeypatch.setattr("nnlo.storage.serialize.PIECE_BYTES", 64)
     tree = {"weights": torch.zeros(100), "flags": torch.ones(3, dtype=torch.bool)}
     _, *pieces = SerializedTree(tree)
     tree["weights"].fill_(2.0)

@@ -19,11 +19,7 @@ from typing import Any
 import pytest
 import torch
 
-from nnlo.errors import DataError, OptionsError
-from nnlo.logs import LOG
-from nnlo.runtime.status import STATUS_FILE, StatusFile
-from nnlo.storage.checkpoint.serialize import Tree, serialize
-from nnlo.storage.checkpoint.store import (
+from nnlo.checkpoint.store import (
     BEST_FILE,
     MANIFEST_FILE,
     UNFINISHED_PREFIX,
@@ -32,6 +28,10 @@ from nnlo.storage.checkpoint.store import (
     SavedCheckpoint,
     find_latest_checkpoint,
 )
+from nnlo.errors import DataError, OptionsError
+from nnlo.logs import LOG
+from nnlo.runtime.status import STATUS_FILE, StatusFile
+from nnlo.storage.serialize import Tree, serialize
 
 Files = Mapping[str, bytes]
 

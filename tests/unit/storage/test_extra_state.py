@@ -15,9 +15,9 @@ from sklearn.preprocessing import StandardScaler
 
 from nnlo.errors import DataError
 from nnlo.model.weight_files import load_weights
-from nnlo.storage.checkpoint.serialize import deserialize, serialize
 from nnlo.storage.io.packed_state import pack_state, unpack_state
 from nnlo.storage.io.weights import WeightFiles, copy_state_dict, write_weights
+from nnlo.storage.serialize import deserialize, serialize
 from nnlo.tensors.module_state import encode_extra, read_extra, write_encoded_extra
 from nnlo.tensors.pt_files import PickledEntry
 

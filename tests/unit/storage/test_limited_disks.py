@@ -13,16 +13,16 @@ import torch
 from safetensors.torch import load_file
 
 import nnlo
+from nnlo.checkpoint.store import find_latest_checkpoint
 from nnlo.errors import OptionsError
 from nnlo.io_errors import fsync_path
 from nnlo.runtime import reservation
 from nnlo.runtime.status import read_json, read_status
-from nnlo.storage.checkpoint.serialize import read_outline, read_tree, write_tree
-from nnlo.storage.checkpoint.store import find_latest_checkpoint
 from nnlo.storage.io import weights
 from nnlo.storage.io.atomic import try_overwrite
 from nnlo.storage.io.files import check_writable, write_history
 from nnlo.storage.io.temporary import temporary_path
+from nnlo.storage.serialize import read_outline, read_tree, write_tree
 
 
 @pytest.fixture(autouse=True)

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from nnlo.roles.coordinator.checkpoint_timing import CheckpointTiming
+from nnlo.checkpoint.checkpointer import CheckpointTiming
 from nnlo.training.config.checkpoint import CheckpointArguments
 
 FOLDER = {"checkpoint": Path("cp")}

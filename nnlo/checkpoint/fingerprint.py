@@ -1,0 +1,249 @@
+"""What a job must share with the run that it resumes, and which differences only give a warning."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import asdict
+from itertools import zip_longest
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+
+from nnlo.algos import Algorithm, Pattern
+from nnlo.algos.easgd import Easgd
+from nnlo.algos.gem import Gem
+from nnlo.combinations import OWN_ORDER
+from nnlo.compress import CodecSpec
+from nnlo.data.arrays.names import find_difference
+from nnlo.data.datasets.batches import PyDatasetData
+from nnlo.data.plan import TrainingDataPlan
+from nnlo.data.share_scheduler import EPOCH_SHARES
+from nnlo.errors import OptionsError
+from nnlo.logs import LOG
+from nnlo.storage.provenance import (
+    Provenance,
+    find_changed_params,
+    find_changed_secrets,
+    format_params,
+    has_other_samples,
+)
+from nnlo.tensors.flat import Layout
+from nnlo.training.plan.job_plan import JobPlan
+
+#: In the fingerprint of a job, a part that fits that of any checkpoint.
+ANY = "any"
+#: In a fingerprint, the key of the settings of the sample order (see `nnlo.checkpoint.take_over`).
+ORDER_SETTINGS = "order_settings"
+#: The key that names the order of a `PyDataset`, as "order" does for other data.
+SEEDED_BATCHES = "seeded_batches"
+#: The key of `JobPlan.scheduler_intervals`. Runs without it have stepped by epoch, unless the user has said otherwise.
+SCHEDULER_INTERVALS = "scheduler_intervals"
+#: A fingerprint has these options for every mode, also for a custom mode that declares nothing.
+OPTIONS_OF_ALL_MODES = (*Easgd.must_agree, *Gem.must_agree)
+
+#: The parts of the fingerprint, which must be the same when a job resumes, and what error messages call them.
+_FINGERPRINT_LABELS = {
+    "sharded": "fully_shard: {}",
+    "digest": "another model",
+    "split_batches": "--split-batches: {}",
+    "mode": "--mode {}",
+    "optimizer": "--optimizer {}",
+    "drop_last": "--drop-last: {}",
+    "cycle_data": "--cycle-data: {}",
+    "samples": "{} training samples",
+    "split": "{}",
+    "batch": "--batch {}",
+    "in_order": "the samples in their order (--no-shuffle): {}",
+    "grain": "another --shuffle-buffer ({} batches)",
+    "seed": "--seed {}",
+    "compress": "--compress {}",
+    "compress_down": "--compress-down {}",
+    "amp": "--amp {}",
+    "pipeline": "pipeline: {}",
+    "synchronous": "synchronous: {}",
+    "feedback": "error feedback: {}",
+    "exchange": "exchanges by way of {}",
+    "graph": "the graph {}",
+}
+
+
+def fingerprint(
+    job: JobPlan, layout: Layout, data: TrainingDataPlan, provenance: Provenance, as_earlier: bool = False
+) -> dict[str, Any]:
+    """What a checkpoint or a record stores to recognise the job that wrote it; `as_earlier`, to compare them."""
+    algorithm = job.algorithm
+    classes = job.config.data_loading.classes or "all"
+    has_own_order = job.config.facts[OWN_ORDER] or job.earlier.has_unseeded_order
+    may_gather_loss = not job.kind.own_loss and (job.divides_batches or job.data.is_full_batch)
+    return {
+        **_codec_fingerprint(algorithm.codec, "compress"),
+        **_codec_fingerprint(getattr(algorithm, "down", None), "compress_down"),
+        **_mode_fingerprint(algorithm),
+        "amp": job.amp and str(job.amp).removeprefix("torch."),
+        "pipeline": job.is_pipelined,
+        "synchronous": algorithm.synchronous,
+        "feedback": algorithm.codec is not None and algorithm.feedback,
+        "exchange": algorithm.pattern.value,
+        "graph": algorithm.pattern is Pattern.GOSSIP and job.gossip.is_tied_to_graph and str(job.gossip.graph),
+        "digest": layout.earlier_digest if as_earlier and layout.earlier_digest else layout.digest,
+        **({"sharded": True} if layout.sharded else {}),
+        **({"split_batches": True} if job.config.ranks.split_batches else {}),
+        **({"loss_gets": job.loss_rule.decision} if may_gather_loss else {}),
+        **({"division": asdict(job.division)} if job.division else {}),
+        "mode": type(job.algorithm).__name__.lower(),
+        "optimizer": job.optimizer and job.optimizer.name,
+        **({"drop_last": True} if job.config.data.drop_last else {}),
+        **({"cycle_data": True} if job.config.data.cycle_data else {}),
+        "samples": data.samples,
+        "split": f"data_split: {job.data_split or 'as the mode says'}, classes: {classes}",
+        # A stream that makes its own batches has no setting to agree with, and its first batch may vary.
+        "batch": 1 if job.data.awaits_batch_size and not job.data.is_full_batch else job.data.requested_batch,
+        **({"in_order": True} if job.config.keeps_order and not has_own_order else {}),
+        **(
+            {SEEDED_BATCHES: True} if isinstance(job.data, PyDatasetData) and not job.earlier.has_unseeded_order else {}
+        ),
+        # A full-batch step is a whole epoch, whose micro-batches may get another size.
+        "grain": ANY if job.data.is_full_batch else data.batches_per_assignment,
+        **job.seeds.recorded(),
+        "files": data.files_digest,  # a difference gives only a warning
+        **({"left_out": Path(job.files.left_out_files[0]).name} if job.files.left_out_files else {}),
+        "order": data.order,  # which a job takes over from its checkpoint
+        **({"generator": job.earlier.generator_state} if job.earlier.generator_state else {}),
+        **({"scale": job.scale.recorded()} if job.scale else {}),
+        **({EPOCH_SHARES: True} if data.locator.share else {}),
+        **({ORDER_SETTINGS: data.order_settings} if data.order_settings else {}),
+        SCHEDULER_INTERVALS: list(map(list, job.schedulers.scheduler_intervals)),
+        **job.kind.describe_for_resume(job.topology.workers),
+        "provenance": provenance,
+    }
+
+
+def _mode_fingerprint(algorithm: Algorithm) -> dict[str, Any]:
+    options = getattr(algorithm, "options", None)
+    agreed = (*OPTIONS_OF_ALL_MODES, *algorithm.must_agree)
+    values = {option: option.describe(getattr(options, option.name, None)) for option in agreed}
+    return {option.key: value for option, value in values.items() if value or option.stores_false}
+
+
+def _codec_fingerprint(codec: CodecSpec | None, key: str) -> dict[str, str]:
+    return {key: "none" if codec is None else f"{codec.name}:{codec.settings.recorded()}"}
+
+
+def check_fingerprint(
+    base: Path, saved: Mapping[str, Any], current: Mapping[str, Any], algorithm: Algorithm
+) -> list[str]:
+    """Raise OptionsError if the checkpoint in `base` is another job's; return the differences that allow a resume."""
+    saved = {**dict.fromkeys(("sharded", "split_batches", "in_order", "drop_last", "cycle_data"), False), **saved}
+    if "left_out" in current and "left_out" not in saved and _has_other_files(saved, current):
+        raise OptionsError(
+            f"--restore {base}: the saved run had other training files than this run, which leaves out "
+            f"{current['left_out']} since that is validated, tested or the source of a virtual dataset: train without "
+            "--restore, or list the saved run's files by name and score other files"
+        )
+    if _has_rebatched(saved, current) and not saved["split_batches"]:
+        current = {**current, "batch": ANY, "samples": ANY}
+    order = saved.get(ORDER_SETTINGS)
+    if isinstance(order, dict) and order.get("shuffle_buffer") == current.get("shuffle_buffer"):
+        current = {**current, "grain": ANY}  # the run takes over the stored buffer, whatever the default is now
+    mode_labels = {option.key: option.label for option in (*OPTIONS_OF_ALL_MODES, *algorithm.must_agree)}
+    for name, template in (_FINGERPRINT_LABELS | mode_labels).items():
+        if name in saved and current.get(name, False) not in (saved[name], ANY):
+            old, new = (template.format(value) for value in (saved[name], current.get(name, False)))
+            difference = (
+                f"the saved run had {old}, and this run has {new}" if old != new else f"the saved run trained {old}"
+            )
+            raise OptionsError(f"--restore {base}: {difference}: give the same settings, or train without --restore")
+    provenance = current.get("provenance", {})
+    differences = _compare_provenance(f"--restore {base}", saved.get("provenance", {}), provenance)
+    if current["files"] not in (saved.get("files", current["files"]), ANY):
+        differences.append("other training files or another order: samples of this epoch may count twice")
+    return differences
+
+
+def _has_other_files(saved: Mapping[str, Any], current: Mapping[str, Any]) -> bool:
+    return any(current[name] not in (saved.get(name, current[name]), ANY) for name in ("files", "samples"))
+
+
+def _has_rebatched(saved: Mapping[str, Any], current: Mapping[str, Any]) -> bool:
+    """Whether a custom loop has changed its batch size with its workers; `drop_last` then leaves other samples."""
+    is_resized = saved.get("loop_workers") not in (None, current.get("loop_workers"))
+    if not is_resized or ANY in (saved["batch"], current["batch"]) or saved["batch"] == current["batch"]:
+        return False
+    return bool(abs(saved["samples"] - current["samples"]) < max(saved["batch"], current["batch"]))
+
+
+def check_provenance(subject: str, saved: Provenance, current: Provenance) -> None:
+    """Warn of each difference between a stored run and the one that goes on from it.
+
+    Args:
+        subject: What messages begin with, such as the flag and the folder.
+        saved: The provenance of the stored run; empty if it has none.
+        current: That of this run.
+
+    Raises:
+        OptionsError: If the model has other parameters, or another of torch's layers.
+    """
+    for difference in _compare_provenance(subject, saved, current):
+        LOG.warning("%s: %s", subject, difference)
+
+
+def _compare_provenance(subject: str, saved: Provenance, current: Provenance) -> list[str]:
+    """As `check_provenance`, but returns the differences that may change a result, which a new secret does not."""
+    differences = []
+    for old, new, is_allowed in _list_changes(saved, current):
+        differences.append(f"the saved run had {old}, and this run has {new}")
+        if not is_allowed:
+            advice = "give the same model, or begin a new run from its weights (--weights)"
+            raise OptionsError(f"{subject}: {differences[-1]}: {advice}")
+    if saved and current and (names := find_changed_secrets(saved["model_params"], current["model_params"])):
+        LOG.warning("%s: the saved run had one value of %s, and this run has another", subject, ", ".join(names))
+    if renamed := find_difference(current.get("names", {}), saved.get("names", {}), subject, "the saved run"):
+        differences.append(renamed.message.removeprefix(f"{subject}: "))
+    return differences
+
+
+def _list_changes(saved: Provenance, current: Provenance) -> Iterator[tuple[str, str, bool]]:
+    """Each difference: what was, what is, and whether a run may go on with it."""
+    if not saved or not current:
+        return
+    old, new = saved["model_params"], current["model_params"]
+    if names := find_changed_params(old, new):
+        yield f"--model-params {format_params(old, names)}", format_params(new, names), False
+    if saved["model"] == current["model"] and (names := sorted(old.keys() ^ new.keys())):
+        yield f"--model-params {format_params(old, names)}", format_params(new, names), True
+    pairs = zip_longest(saved["layers"], current["layers"], fillvalue="none")
+    # A lazy layer that has its weights from a checkpoint changes its class only in its first forward pass.
+    layers = [(old, new) for old, new in pairs if old != new and not (old.startswith("Lazy") or new.startswith("Lazy"))]
+    replaced = []
+    if len(saved["layers"]) == len(current["layers"]):
+        replaced = [pair for pair in layers if _is_replacement(*pair)]
+    if layers:
+        old, new = (replaced or layers)[0]
+        yield f"another model, with the layer {old}", new, not replaced
+    if saved["loss"] != current["loss"]:
+        yield f"the loss {saved['loss']}", current["loss"], True
+    if has_other_data(saved, current):
+        yield "other training data", "as many samples with other values, or in another order", True
+
+
+def has_other_data(saved: Provenance, current: Provenance) -> bool:
+    """Whether the first training samples of two runs differ, and the state of a loader does not explain that."""
+    states = {saved.get("loader_state"), current.get("loader_state")}
+    if len(states - {None}) > 1:
+        return False
+    return has_other_samples(saved.get("data"), current.get("data"))
+
+
+def _is_replacement(old: str, new: str) -> bool:
+    """Whether two layers are of different classes of torch. SyncBatchNorm may come and go with the number of ranks."""
+    kinds = {layer.partition("(")[0] for layer in (old, new)} - {"SyncBatchNorm"}
+    return len(kinds & vars(nn).keys()) == 2
+
+
+def has_other_validation(saved: Provenance, current: Provenance) -> bool:
+    """Whether the number of validation samples or a few of them differ, be it only by their order."""
+    old, new = saved.get("val_data"), current.get("val_data")
+    if not (old and new):
+        return False
+    return bool(old["samples"] != new["samples"] or has_other_samples(old["data"], new["data"]))

@@ -1,0 +1,218 @@
+"""Opens the checkpoint folder, and finds and checks the checkpoint that a training resumes from."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import chain
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from nnlo.checkpoint.fingerprint import check_fingerprint, fingerprint, has_other_validation
+from nnlo.checkpoint.restored import RestoredCheckpoint, catch_malformed_checkpoint
+from nnlo.checkpoint.schedule_changes import describe_changes, find_other_settings, refuse_finished
+from nnlo.checkpoint.store import CheckpointStore, find_latest_checkpoint, list_checkpoints
+from nnlo.comm.agreement import run_on_all, run_on_rank_zero
+from nnlo.comm.base import Transport
+from nnlo.errors import DataError, OptionsError, TrainingError
+from nnlo.logs import LOG
+from nnlo.manager.outputs import ResultWriter, prepare_exports
+from nnlo.manager.rank_zero import RunState
+from nnlo.manager.result import load_result
+from nnlo.manager.setup.instances import keep_finished_state
+from nnlo.migrations.chosen_steps import upgrade_steps
+from nnlo.model.local_state import decode_tensors
+from nnlo.reporting.files import OutputFiles
+from nnlo.roles.attributes import AttributeWatcher
+from nnlo.roles.broadcast import broadcast_state
+from nnlo.roles.context import RankContext, SavedRun
+from nnlo.roles.coordinator.controller import TrainingController
+from nnlo.runtime.status import read_status
+from nnlo.storage.io.atomic import merge_write_errors
+from nnlo.tensors.loading.hooks import ENTRIES_KEY, has_load_hooks
+from nnlo.tensors.loading.pruning import list_pruned_layers
+from nnlo.tensors.module_state import keep_state, list_tensors, write_tensors
+from nnlo.topology.tree import Role
+from nnlo.training.best_weights import find_saved_best
+from nnlo.training.callbacks import Callback, CallbackList
+from nnlo.training.history import History
+from nnlo.training.plan.job_plan import JobPlan
+from nnlo.validation.model import write_weights
+
+
+def is_restart(source: Path | None, files: OutputFiles | None) -> bool:
+    """Whether the run resumes from `source`, or starts again because it died before its first checkpoint.
+
+    Such a run may replace its own output files; `load_checkpoint` makes sure that they are its own.
+    """
+    if source is None:
+        return False
+    return bool(list_checkpoints(source)) or (files is not None and read_status(source).get("output") == files.prefix)
+
+
+def open_checkpoint_folder(folder: Path, source: Path | None, overwrite: bool) -> None:
+    """Create the checkpoint folder.
+
+    Raises:
+        OptionsError: If it holds checkpoints that this run does not resume from; `overwrite` deletes those instead.
+    """
+    store = CheckpointStore(folder)
+    store.open()
+    if store.list_names() and source not in (folder, *(folder / name for name in store.list_names())):
+        if not overwrite:
+            raise OptionsError(f"--checkpoint {folder}: there are checkpoints: give --restore auto, or --overwrite")
+        store.clear()
+
+
+def load_checkpoint(
+    source: Path,
+    job: JobPlan,
+    context: RankContext,
+    files: OutputFiles | None,
+    overwrite: bool,
+    state: RunState,
+    callbacks: Sequence[Callback],
+) -> RestoredCheckpoint | None:
+    """Read the checkpoint to resume from, on rank 0.
+
+    Args:
+        source: The checkpoint, or the folder whose last one to read.
+        job: The job that resumes.
+        context: Rank 0's model and data.
+        files: The job's output files.
+        overwrite: Whether the user allows it to replace the files of another run.
+        state: The manager. With `keeps_result`, it gets a finished training's history, and the model its weights.
+        callbacks: The job's callbacks.
+
+    Returns:
+        The checkpoint; None if `--restore auto` finds none.
+
+    Raises:
+        DataError: If there is no checkpoint that can be read.
+        Finished: In `fit`, if there is nothing left to train.
+        OptionsError: If the checkpoint is that of another job, or of a finished run with other data or settings; or
+            if the output files are those of another run.
+    """
+    saved = find_latest_checkpoint(source)
+    if saved is None and job.config.checkpoints.is_auto_restore:
+        LOG.info("--restore auto: no checkpoint in %s yet, training begins", source)
+        return None
+    if saved is None:
+        raise DataError(f"--restore {source}: no checkpoint there: name another folder, or train without --restore")
+    own = fingerprint(job, context.layout, context.train_data, context.provenance, as_earlier=True)
+    own["shuffle_buffer"] = job.config.data.shuffle_buffer  # to compare with the settings of the stored order
+    with catch_malformed_checkpoint(saved.folder):
+        earlier = upgrade_steps(saved.fingerprint, job.counts_updates)
+        differences = check_fingerprint(source, earlier, own, job.algorithm)
+        restored = RestoredCheckpoint(saved, job.counts_updates or job.counts_batches)
+    state.warnings.prepend(restored.read_warnings())
+    if reason := restored.finished_reason(job):
+        if not job.config.is_trial:  # whose finished training is run again
+            for difference in chain(differences, _list_other_settings(restored, job, context, callbacks)):
+                refuse_finished(f"--restore {source}", difference)
+        lacks_best = job.config.training.restore_best_weights and not find_saved_best(restored.record.callbacks)
+        if lacks_best and not job.config.is_trial:
+            LOG.warning("--restore-best-weights has no effect, since the finished run has not kept its best weights")
+        is_own = job.config.checkpoints.checkpoint == source
+        lacks_files = files is not None and is_own and _has_missing_results(restored)
+        if lacks_files or state.keeps_result:
+            state.history = load_result(restored, context.module, context.layout)
+            keep_finished_state(job, restored)
+        if state.to_test and (changes := restored.master.attributes):
+            _restore_attributes(AttributeWatcher(job, context), changes)
+            state.to_test.is_set_by_callbacks = True
+        if files and state.history and lacks_files:
+            _write_missing_results(state.history, job, context, files)
+            reason = f"{reason}; its results, which were missing, are now in {files.folder}"
+        if is_own:
+            state.guard.report(state=restored.record.outcome, checkpoint=saved.folder.name, exit_code=0)
+        job.kind.end_finished_run(f"{saved.folder}: {reason}")
+        return restored
+    for difference in differences:
+        LOG.warning("--restore %s: %s", source, difference)
+    if files and not overwrite and restored.history.get("trial") != files.trial_name:
+        files.overwrite = False
+        files.check()
+    return restored
+
+
+def _list_other_settings(
+    restored: RestoredCheckpoint, job: JobPlan, context: RankContext, callbacks: Sequence[Callback]
+) -> Iterator[str]:
+    """The differences that a run may go on with silently, but that would have given a finished run another result."""
+    if has_other_validation(restored.provenance, context.provenance):
+        yield "the saved run had other validation data, or another order of them"
+    if job.config.training.restore_best_weights is False and find_saved_best(restored.record.callbacks):
+        yield "the saved run has ended with its best weights, and this run asks for the last ones"
+    changes = find_other_settings(restored.provenance.get("settings", {}), context.provenance["settings"])
+    if not job.kind.is_loop:  # a loop's workers compare its optimizers, in `follow_script`
+        controller = TrainingController(
+            job, context.trying(SavedRun(restored=restored)), CallbackList(callbacks), lambda: 0
+        )
+        controller.note_schedule()
+        changes += controller.list_changes(restored)
+    if changes:
+        yield describe_changes(changes)
+
+
+def _restore_attributes(watcher: AttributeWatcher, changes: dict[str, str]) -> None:
+    """Set what the callbacks of a finished training have set. No hook runs, so objects that hooks create are absent."""
+    for path, text in changes.items():
+        try:
+            watcher.restore({path: text})
+        except TrainingError:
+            LOG.warning("--test-data: cannot restore '%s', which a callback has set: create it before training", path)
+
+
+def _has_missing_results(restored: RestoredCheckpoint) -> bool:
+    """Whether the training wrote its last checkpoint, but not its output files."""
+    folder = restored.checkpoint.folder
+    return read_status(folder.parent).get("results") != folder.name and restored.is_over
+
+
+def _write_missing_results(history: History, job: JobPlan, context: RankContext, files: OutputFiles) -> None:
+    """Write the output files of the model and the history that were loaded. Raises WriteError if that fails again."""
+    writer = ResultWriter(files, job, context, context.module, prepare_exports(files, job, context))
+    if error := merge_write_errors([writer.write_weights(), *writer.write_other_files(history, [], failed=False)]):
+        raise error
+
+
+def needs_load_hooks(context: RankContext) -> bool:
+    """Whether loading does more to this rank's model than to copy its tensors. Shards are loaded elsewhere."""
+    return not context.layout.sharded and (has_load_hooks(context.module) or bool(list_pruned_layers(context.module)))
+
+
+async def run_hooks_on_all(transport: Transport, job: JobPlan, context: RankContext) -> None:
+    """Run the hooks with the weights of the checkpoint that rank 0 has read. Every rank must call this."""
+    first = await run_on_rank_zero(transport, lambda: _read_model(job, context))
+    saved = await broadcast_state(transport, first, transport.rank == 0)
+    is_guest = transport.shares_process and transport.rank > 0  # which has the model of rank 0
+    has_model = not is_guest and job.topology.nodes[transport.rank].role is not Role.SERVER
+    await run_on_all(transport, lambda: _run_hooks(context, saved) if has_model and saved["weights"] else None)
+    context.local_state.note_load_hooks(saved["changes"], saved["changes"].get(ENTRIES_KEY))
+    if context.restored:
+        context.local_state.write_adopted(context.restored.master.weights["vector"], context.optimized.layout)
+
+
+def _read_model(job: JobPlan, context: RankContext) -> dict[str, Any]:
+    """What only the first worker has saved of the model, and the weights, unless a custom loop loads these itself."""
+    restored = context.restored
+    assert restored is not None
+    with catch_malformed_checkpoint(restored.checkpoint.folder):
+        return {
+            "weights": None if job.kind.is_loop else restored.master.weights,
+            "changes": restored.read_local_state(),
+        }
+
+
+def _run_hooks(context: RankContext, saved: dict[str, Any]) -> None:
+    module = context.module
+    write_weights(module, context.optimized.layout, saved["weights"])
+    # The hooks see the first worker's unsent tensors. Each worker loads its own ones later, if it has saved any.
+    changed = decode_tensors(saved["changes"])
+    own = list_tensors(module)
+    names = [name for name in changed if name in own and own[name].layout is torch.strided]
+    with keep_state(module, names):
+        write_tensors(module, {name: changed[name] for name in names})
+        context.local_state.run_load_hooks(saved["changes"], saved["changes"].get(ENTRIES_KEY))

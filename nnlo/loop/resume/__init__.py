@@ -1,1 +1,0 @@
-"""What only the resume of a custom loop needs. `nnlo.resume` describes all steps in order."""

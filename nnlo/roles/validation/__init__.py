@@ -1,1 +1,0 @@
-"""Validation: when it is due, which weights it gets, and which workers take part."""

@@ -1,0 +1,107 @@
+"""The form in which batches and their scores travel between ranks."""
+
+from __future__ import annotations
+
+import io
+import pickle
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from nnlo.errors import describe_error
+from nnlo.model.batch_step import StepResult
+from nnlo.model.metrics import DatasetMetric, Metric
+from nnlo.model.step import BatchScore
+from nnlo.storage.serialize import Tree, save_to_bytes
+from nnlo.tensors.placement import HOST, sum_dtype
+from nnlo.tensors.structure import map_tensors
+
+
+class CannotShare(Exception):
+    """Why rank 0 has to go on alone."""
+
+
+def needs_outputs(metrics: Sequence[Metric]) -> bool:
+    """Whether a metric is computed over the whole data set, for which rank 0 needs all outputs and labels."""
+    return any(isinstance(metric.for_validation(), DatasetMetric) for metric in metrics)
+
+
+def copy_tensors(value: Any) -> Any:
+    """Copy nested tensors, since a model or a generator may reuse their memory for the next batch."""
+    return map_tensors(value, lambda tensor: tensor.detach().clone().requires_grad_(tensor.requires_grad))
+
+
+def trim_score(score: BatchScore, metrics: Sequence[Metric], copy: Callable[[Any], Any] = copy_tensors) -> BatchScore:
+    """The score with only what `Evaluation.add` reads. This does not wait for a device."""
+    result = score.result
+    output = None
+    labels = None
+    if needs_outputs(metrics):
+        output, labels = copy([result.output, result.labels])
+    return score._replace(result=StepResult(output, labels, None, result.weight, copy_tensors(dict(result.numbers))))
+
+
+def pack_score(score: BatchScore) -> Tree:
+    """A trimmed score as a tree."""
+    result = score.result
+    sums = score.sums.tolist()
+    return [result.output, result.labels, result.weight, result.numbers, score.weight, sums, score.weighted_outputs]
+
+
+def unpack_score(tree: Tree, device: torch.device = HOST) -> BatchScore:
+    """Rebuild a score from the tree that `pack_score` has made, for an evaluation on `device`."""
+    output, labels, step_weight, numbers, weight, sums, weighted_outputs = tree
+    result = StepResult(output, labels, None, step_weight, numbers)
+    sums = torch.tensor(sums, dtype=sum_dtype(device), device="cpu")
+    return BatchScore(result, weight, sums.to(device), weighted_outputs)
+
+
+def pack(value: Any, device: torch.device | None = None) -> bytes:
+    """Pickle a value. Its tensors on a GPU or on `device` will go to the receiver's device. Raises CannotShare."""
+    file = io.BytesIO()
+    pickler = _HostPickler(file, device)
+    try:
+        pickler.dump(value)
+        return pickle.dumps([file.getvalue(), pickler.tensors and save_to_bytes(pickler.tensors)])
+    except Exception as error:
+        raise CannotShare(
+            f"a batch or an output cannot be pickled ({describe_error(error)}): use plain tensors"
+        ) from error
+
+
+def unpack(message: bytes, device: torch.device = HOST) -> Any:
+    """The value that `pack` has got, for a rank that computes on `device`."""
+    outline, saved = pickle.loads(message)
+    tensors = torch.load(io.BytesIO(saved), weights_only=False) if saved else []
+    return _DeviceUnpickler(io.BytesIO(outline), tensors, device).load()
+
+
+class _HostPickler(pickle.Pickler):
+    """Puts the tensors aside as copies on the CPU. A view would be pickled with all of its base."""
+
+    def __init__(self, file: io.BytesIO, device: torch.device | None) -> None:
+        super().__init__(file)
+        self._device = device
+        self.tensors: list[Tensor] = []
+
+    def persistent_id(self, value: Any) -> tuple[int, bool, bool] | None:
+        if not isinstance(value, Tensor):
+            return None
+        self.tensors.append(value.detach().to("cpu", copy=True))
+        stays_on_cpu = value.is_cpu and self._device != HOST
+        return len(self.tensors) - 1, stays_on_cpu, value.requires_grad
+
+
+class _DeviceUnpickler(pickle.Unpickler):
+    """Puts the tensors of a `_HostPickler` back into their places."""
+
+    def __init__(self, file: io.BytesIO, tensors: Sequence[Tensor], device: torch.device) -> None:
+        super().__init__(file)
+        self._tensors = tensors
+        self._device = device
+
+    def persistent_load(self, key: tuple[int, bool, bool]) -> Tensor:
+        number, stays_on_cpu, requires_grad = key
+        return self._tensors[number].to(HOST if stays_on_cpu else self._device).requires_grad_(requires_grad)

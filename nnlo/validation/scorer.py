@@ -1,0 +1,179 @@
+"""Scores batches on one rank."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from itertools import count
+from typing import Any, TypeVar
+
+import torch
+from torch import nn
+
+from nnlo.data.loader import Batch, BatchLoader
+from nnlo.data.plan import ValidationDataPlan
+from nnlo.errors import OptionsError, describe_error
+from nnlo.logs import LOG
+from nnlo.model import Loss, Metric
+from nnlo.model.replica import move_batch
+from nnlo.model.step import BatchScore, Evaluation
+from nnlo.runtime.accelerator import use_device
+from nnlo.runtime.rng import RngState
+from nnlo.runtime.watchdog import watched_batches
+from nnlo.tensors.placement import device_of
+from nnlo.tensors.staging import Staging
+
+T = TypeVar("T")
+
+
+class Scorer:
+    """One rank's part in one pass over some data.
+
+    The caller sets eval mode and turns gradients off. With a seed, it also restores the random generators.
+
+    Args:
+        module: The model, on its device.
+        loss: The loss with its step, on the same device.
+        metrics: The metrics.
+        seed: Gives each batch its random numbers, which are then the same on whichever rank. None seeds nothing.
+
+    Attributes:
+        evaluation: Adds up the scores.
+        watch_next: A context for the next batch alone.
+    """
+
+    def __init__(self, module: nn.Module, loss: Loss, metrics: Sequence[Metric], seed: int | None) -> None:
+        self.module = module
+        self.metrics = metrics
+        self.loss = loss
+        self.tracker = loss.step.tracker
+        self.device = device_of(module)
+        self.evaluation = Evaluation(loss, metrics)
+        self.watch_next: Callable[[], AbstractContextManager[object]] = nullcontext
+        self._seed = seed
+        use_device(self.device)  # a validation may have a thread of its own
+        self._staging = Staging(self.device)
+
+    def begin_batch(self, number: int, batch: Batch) -> tuple[Any, Any]:
+        """Seed the generators for the batch with this number in the pass; returns its `x` and `y` on the device."""
+        if self._seed is not None:
+            RngState.seed(self._seed + number)
+        return move_batch(self._staging, (batch.x, batch.y))
+
+    def score(self, number: int, batch: Batch) -> Iterator[BatchScore]:
+        """Yield the score of a batch, or the scores of its micro-batches."""
+        x, y = self.begin_batch(number, batch)
+        with self.watch_next():
+            yield from self.evaluation.score_parts(self.module, x, y, batch.samples)
+        self.watch_next = nullcontext
+
+    def hand_scores(self, number: int, batch: Batch, take: Callable[[BatchScore], None]) -> None:
+        """Hand each score of a batch to `take`, and keep none, since a score may refer to the batch's memory."""
+        for score in self.score(number, batch):
+            take(score)
+
+    def finish(self, batches: Iterable[Batch], first: int = 0) -> dict[str, float]:
+        """Add all remaining batches, which begin with number `first`; returns the loss and the metrics by name."""
+        numbers = count(first)  # `enumerate` would keep a batch while the next is read
+        for batch in watched_batches(batches):
+            self.hand_scores(next(numbers), batch, self.evaluation.add)
+            del batch
+        return self.evaluation.compute()
+
+
+def find_out_of_memory(error: BaseException | None) -> BaseException | None:
+    """The error itself, or an error that it was raised from, if that says that a device has run out of memory."""
+    while error is not None and not isinstance(error, torch.OutOfMemoryError):
+        error = error.__cause__
+    return error
+
+
+class BatchFallback:
+    """The batches of the validation or test data on one rank.
+
+    Args:
+        plan: The data in their first batches.
+        dtype: The model's type.
+        rank_batch: The size to fall back on; None if the batches must stay as they are.
+        is_shared: Whether this rank reads only some of the batches.
+        subject: What the messages call a pass.
+
+    Attributes:
+        size: The size of the smaller batches; None while the first batches are in use.
+        plan: The data in the batches that are in use.
+    """
+
+    def __init__(
+        self,
+        plan: ValidationDataPlan,
+        dtype: torch.dtype,
+        rank_batch: int | None = None,
+        is_shared: bool = False,
+        subject: str = "the validation",
+    ) -> None:
+        self.plan = plan
+        self.size: int | None = None
+        self._first_plan = plan
+        self._dtype = dtype
+        self._rank_batch = rank_batch
+        self._is_shared = is_shared
+        self._subject = subject
+        self._loader: BatchLoader | None = None
+
+    def open_loader(self, size: int | None = None) -> BatchLoader:
+        """The loader of the batches that are in use, after `use_size(size)`."""
+        self.use_size(size)
+        if self._loader is None:
+            self._loader = self.plan.open_loader(self._dtype, self._is_shared)
+        return self._loader
+
+    def use_size(self, size: int | None) -> None:
+        """Go on in batches of `size`, if that is given, and the batches are larger and can be cut."""
+        if size is not None and self._can_cut_to(size):
+            assert self._first_plan.in_batches_of is not None
+            self.plan = self._first_plan.in_batches_of(size)
+            self.size = size
+            self._loader = None
+
+    @property
+    def can_shrink(self) -> bool:
+        """Whether a pass that runs out of memory will be repeated."""
+        return self._rank_batch is not None and self._can_cut_to(self._rank_batch)
+
+    def _can_cut_to(self, size: int) -> bool:
+        source = self.plan.source
+        if self._first_plan.in_batches_of is None or source is None:
+            return False
+        return size < min(source.batch, self.plan.samples or source.batch)
+
+    def run(self, work: Callable[[], T]) -> T:
+        """Call `work`, which makes a pass from its start, and again if `recover` allows that."""
+        while True:
+            try:
+                return work()
+            except Exception as error:
+                self.recover(error)
+
+    def recover(self, error: Exception) -> None:
+        """Go on in smaller batches after `error`, or else raise it, with the fix if it is for lack of memory.
+
+        Repeat the pass outside the `except` block: the traceback keeps the tensors of the failed batch alive.
+        """
+        cause = find_out_of_memory(error)
+        if cause is None:
+            raise error
+        problem = f"{self._subject} has run out of device memory"
+        if not self.can_shrink:
+            fix = "give a smaller --val-batch (val_batch)"
+            if self._first_plan.in_batches_of is None:
+                fix += ", or smaller batches if your data make their own"
+            # Callers catch the error by its class, and the ranks can agree only on nnlo's own classes.
+            kind = OptionsError if isinstance(error, OptionsError) else torch.OutOfMemoryError
+            raise kind(f"{problem}: {fix} ({describe_error(cause)})") from error
+        self.use_size(self._rank_batch)
+        LOG.warning(
+            "%s, so it is repeated in batches of %d, a rank's part of a training batch, and the run keeps that size. "
+            "This can change a loss that is no mean over samples: to choose the size, give --val-batch (val_batch)",
+            problem,
+            self.size,
+        )
