@@ -343,7 +343,7 @@ def _may_need_batch(job: JobPlan, facts: StepFacts) -> bool:
 def _can_read_one_batch(job: JobPlan) -> bool:
     """Return False only if the job has `--batch all`, and its data cannot be loaded as a single global batch."""
     has_own_samples = job.data_split is not None and job.data_split.name != "shared"
-    return not (job.data.is_full_batch and (job.data.makes_batches or has_own_samples or job.has_teams))
+    return not (job.data.is_full_batch and (job.data.makes_batches or has_own_samples))
 
 
 def _try_loss(job: JobPlan, state: SavedState, data: TrainingDataPlan, facts: StepFacts) -> LossFindings:
@@ -414,8 +414,8 @@ def _decide(
     rule = replace(rule, has_sample_sizes=job.config.sample_sizes is not None)
     if rule.calls_gather and not _can_read_one_batch(job):
         raise OptionsError(
-            "nnlo.gather() cannot join the micro-batches of --batch all from a stream, with --n-processes or with "
-            f"--data-split: {', and '.join(filter(None, [_advise_splitting(job), 'give a batch size']))}"
+            "nnlo.gather() cannot join the micro-batches of --batch all from a stream or with --data-split: "
+            f"{', and '.join(filter(None, [_advise_splitting(job), 'give a batch size']))}"
         )
     return rule
 

@@ -193,7 +193,7 @@ class JobPlan(FindingHolder):
     @property
     def splits_batches(self) -> bool:
         """Whether a batch is global, and each worker computes a part of it."""
-        return self.config.ranks.split_batches or self.needs_all_samples
+        return self.config.ranks.split_batches or (self.needs_all_samples and not self.has_teams)
 
     @property
     def divides_batches(self) -> bool:

@@ -451,7 +451,7 @@ def local_step(model, batch):
             "a sum",
         ),
         (lambda: build(Centred), {"optimizer": "lbfgs"}, "choose an optimizer that needs no closure"),
-        (lambda: build(Centred), {"split_batches": False, "n_processes": 3, "batch": "all"}, "cannot join the micro"),
+        (lambda: build(Centred), {"split_batches": False, "data_split": "even", "batch": "all"}, "cannot join the"),
     ],
 )
 def test_what_cannot_be_kept_is_refused(model, options, text):

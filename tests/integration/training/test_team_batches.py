@@ -258,6 +258,18 @@ def test_batch_norm_takes_parts_of_one_sample() -> None:
     check_against_plain_loop(DataLoader(make_samples(), 5, drop_last=True), 3, model)
 
 
+@pytest.mark.parametrize("options", [{}, {"micro_batch": 4}], ids=str)
+@pytest.mark.parametrize("gather", [lambda rows: rows, nnlo.gather], ids=["plain", "nnlo.gather"])
+def test_with_batch_all_the_loss_of_a_team_gets_all_samples(gather: Any, options: dict[str, int]) -> None:
+    x, y = default_collate(make_samples())
+    model = Running()
+    plain = copy.deepcopy(model)
+    (plain(x) - y).std().backward()
+    torch.optim.SGD(plain.parameters(), lr=LR).step()
+    fit(model, (x, y), 3, batch="all", loss=lambda output, labels: gather(output - labels).std(), **options)
+    torch.testing.assert_close(model.state_dict(), plain.state_dict(), rtol=1e-10, atol=1e-12)
+
+
 def test_a_team_is_not_advised_to_split_batches(caplog: pytest.LogCaptureFixture, capsys: Any) -> None:
     with caplog.at_level(logging.INFO, "nnlo"):
         fit(Running(), DataLoader(make_samples(), 4), 2, workers=2, synchronous=True, verbose=True)
