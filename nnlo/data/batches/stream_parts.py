@@ -18,6 +18,7 @@ from torch.utils.data import get_worker_info
 
 from nnlo.data.datasets.collate import Collate
 from nnlo.data.datasets.fingerprint import fingerprint
+from nnlo.data.datasets.kept_samples import SampleCounter
 from nnlo.data.datasets.reading import PartKeys, Reading
 from nnlo.data.loader import mix_seed
 from nnlo.runtime.rng import isolated_rng
@@ -74,6 +75,7 @@ class PartCollation:
     keeps_whole: bool = False
     keeps_samples: bool = False
     _calls: int = field(default=0, init=False)
+    _counter: SampleCounter = field(default_factory=SampleCounter, init=False)
 
     def __call__(self, collate: Collate, samples: list[Any]) -> StreamPart:
         compared = [samples[row * len(samples) // _COMPARED_SAMPLES] for row in range(_COMPARED_SAMPLES)]
@@ -103,7 +105,7 @@ class PartCollation:
         reading = replace(self.reading, has_getitems=True)  # the samples are there, and need no seeds
         keys = PartKeys(range(len(samples)), rows, reading, seed)
         with isolated_rng(seed) if reading.is_seeded else nullcontext():
-            return keys.read(None, get_samples, collate)
+            return keys.read(None, get_samples, collate, self._counter)
 
 
 def take_no_rows(samples: int) -> slice:

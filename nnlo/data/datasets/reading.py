@@ -7,16 +7,18 @@ files, and a `TensorDataset` without a `collate_fn` run no code of the user's, a
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
 from torch.utils.data import Subset
 
 from nnlo.data.arrays.rows import Rows
-from nnlo.data.base import split_batch
-from nnlo.data.cut import divide_rows, reorder
+from nnlo.data.cut import LEAST_PART, divide_rows, reorder
 from nnlo.data.datasets.collate import Collate
+from nnlo.data.datasets.kept_samples import SampleCounter, guess_samples, is_empty, list_lengths
 from nnlo.data.datasets.layout import BatchLayout, fits
 from nnlo.data.datasets.micro_batches import cut_micro_batches, has_rows, take_rows
 from nnlo.data.datasets.whole_collation import WholeCollation, differs_only_in_rows, is_joined_from
@@ -25,7 +27,7 @@ from nnlo.io_errors import raise_if_io_error, suppress_unless_io_error
 from nnlo.observer import Observer
 from nnlo.runtime.rng import RngState
 from nnlo.tensors.placement import copy_samples
-from nnlo.tensors.structure import count_samples, is_array, list_arrays
+from nnlo.tensors.structure import count_samples, list_arrays
 
 GetSamples = Callable[[Any], Any]
 
@@ -38,12 +40,24 @@ class Collations(NamedTuple):
         batches: The micro-batches that have a sample.
         rows: For each, its first row in the part, and as many rows as it has samples.
         fallback: If `batches` are rows of the whole part, the micro-batches that were collated apart.
+        kept: The number of samples in `whole`, if `collate_fn` has dropped some.
+        is_dummy: Whether it has dropped all, so that `whole` is made of other samples of the global batch.
     """
 
     whole: Any
     batches: list[Any]
     rows: list[slice]
     fallback: Sequence[Any] = ()
+    kept: int | None = None
+    is_dummy: bool = False
+
+
+class _Collator(NamedTuple):
+    """What counts the kept samples: the user's functions, whose calls `nnlo check` does not record, and a counter."""
+
+    get_samples: GetSamples
+    collate: Collate
+    counter: SampleCounter
 
 
 @dataclass(frozen=True)
@@ -109,14 +123,17 @@ class PartKeys(list[Any]):
         own = take_keys(keys, rows, sorting)
         super().__init__(own.tolist() if isinstance(own, np.ndarray) else own)
         self._drawn_rows = range(len(keys))[rows] if sorting is None else sorting[rows].tolist()
+        self._all_keys = keys if reading.has_own_collation else ()
+        self._sorting = sorting
         self.reading = reading
         self.seed = seed
         self.first_row = rows.start
         self.global_samples = len(keys)
         self._watcher = Observer.current.watch_reading(self) if Observer.current else None
 
-    def read(self, dataset: Any, get_samples: GetSamples, collate: Collate) -> Any:
+    def read(self, dataset: Any, get_samples: GetSamples, collate: Collate, counter: SampleCounter) -> Any:
         """Return the collated part, or `Collations`. This seeds the global generators, which the caller restores."""
+        self._collator = _Collator(get_samples, collate, counter)
         if self._watcher is None:
             return self._read(get_samples, collate)
         with self._watcher.watch(dataset, get_samples, collate) as functions:
@@ -129,7 +146,8 @@ class PartKeys(list[Any]):
         if not reading.has_own_collation:
             return collate(self._join(groups, get_samples))
         if len(cut) == 1 and reading.keeps_whole:
-            return self._collate(collate, groups[0], cut[0])
+            whole = self._collate_whole(collate, groups[0])
+            return whole.whole if whole.kept is None else whole
         try:
             return self._collate_micro_batches(get_samples, collate, groups, cut)
         except Exception as error:
@@ -152,10 +170,12 @@ class PartKeys(list[Any]):
         if not (reading.keeps_whole or cuts_rows):
             return self._collate_apart(collate, groups, cut)
         samples = copy_samples(self._join(groups, get_samples))  # a collate_fn may change its samples
-        whole = self._collate(collate, samples, cut[0])
-        apart = self._collate_apart(collate, groups, cut)
         if reading.keeps_whole:
-            return apart._replace(whole=whole)
+            part = self._collate_whole(collate, samples)
+            apart = self._collate_apart(collate, groups, cut)
+            return part._replace(batches=apart.batches, rows=apart.rows)
+        whole, _ = self._collate_and_count(collate, samples, slice(0, len(self)))
+        apart = self._collate_apart(collate, groups, cut)
         collation = WholeCollation(whole, apart.batches, apart.rows)
         if collation.has_rows:
             return Collations(None, collation.take_rows(), apart.rows, fallback=apart.batches)
@@ -164,20 +184,92 @@ class PartKeys(list[Any]):
     def _collate_apart(self, collate: Collate, groups: list[Any], cut: list[slice]) -> Collations:
         collations = Collations(None, [], [])
         for samples, rows in zip(groups, cut, strict=True):
-            given = rows.stop - rows.start
-            present = self._count_present(samples, rows)
-            if present or given == self.global_samples:
-                batch = self._collate(collate, samples, rows)
+            batch, kept = self._collate_and_count(collate, samples, rows)
+            if kept:
                 collations.batches.append(batch)
-                collations.rows.append(slice(rows.start, rows.start + _count_collated(batch, given, present or given)))
+                collations.rows.append(slice(rows.start, rows.start + kept))
         return collations
+
+    def _collate_whole(self, collate: Collate, samples: Any) -> Collations:
+        """Collate the part for a custom loop, which needs a batch to stay in step even if no sample is left."""
+        batch, kept = self._collate_and_count(collate, samples, slice(0, len(self)))
+        if kept:
+            return Collations(batch, [], [], kept=kept if kept < len(self) < self.global_samples else None)
+        keys = self._list_all_keys()
+        size = max(len(self), LEAST_PART)
+        for start in range(0, len(keys), size):
+            others = keys[start : start + size]
+            if (dummy := self._try_keys(others)) is not None:
+                kept = sum(self._try_keys([key]) is not None for key in others)
+                return Collations(dummy, [], [], kept=kept or len(others), is_dummy=True)
+        return Collations(self._collate(collate, samples, slice(0, len(self))), [], [])  # as one process gets it
+
+    def _collate_and_count(self, collate: Collate, samples: Any, rows: slice) -> tuple[Any, int]:
+        """Return the batch of these `rows`, and the number of samples that `collate_fn` has kept, which may be 0."""
+        given = rows.stop - rows.start
+        present = self._count_present(samples, rows)
+        if given == self.global_samples:  # which is not weighted against other parts
+            batch = self._collate(collate, samples, rows)
+            return batch, guess_samples(batch, given, present or given)
+        if not present:
+            return None, 0
+        counter = self._collator.counter
+        # The first batch shows how to count, and that must not advance a dataset. A collate_fn may change its samples.
+        spare = copy_samples(samples) if counter.is_new and self._is_list(samples, given) else None
+        try:
+            batch = self._collate(collate, samples, rows)
+        except Exception as error:
+            raise_if_io_error("collating a batch", error)
+            if self._adds_nothing(rows):
+                return None, 0
+            raise
+        if is_empty(batch):
+            return None, 0
+        collate_each = partial(self._collate_each, rows, spare)
+        return batch, counter.count(batch, given, present, collate_each, may_choose=self.reading.is_fixed)
+
+    def _collate_each(self, rows: slice, samples: list[Any] | None) -> list[Any]:
+        """Return what `collate_fn` makes of each sample alone, if anything. Without `samples`, they are read again."""
+
+        def read(row: int) -> Any:
+            if samples is None:
+                return self._read_samples(self._collator.get_samples, slice(row, row + 1))
+            return [samples[row - rows.start]]
+
+        singles = [self._try_samples(partial(read, row)) for row in range(rows.start, rows.stop)]
+        return [single for single in singles if single is not None]
+
+    def _adds_nothing(self, rows: slice) -> bool:
+        """Whether `collate_fn` has failed on these rows because it drops them all, and not for another reason."""
+        keys = self._list_all_keys()
+        whole = self._try_keys(keys)
+        if not list_arrays(whole) or self._collate_each(rows, None):
+            return False
+        others = self._try_keys(keys[: self.first_row + rows.start] + keys[self.first_row + rows.stop :])
+        return list_lengths(whole) == list_lengths(others)
+
+    def _list_all_keys(self) -> list[Any]:
+        keys = take_keys(self._all_keys, slice(0, self.global_samples), self._sorting)
+        return list(keys.tolist() if isinstance(keys, np.ndarray) else keys)
+
+    def _try_keys(self, keys: list[Any]) -> Any:
+        return self._try_samples(partial(self._collator.get_samples, keys))
+
+    def _try_samples(self, read: Callable[[], Any]) -> Any:
+        """Return the batch of the samples that `read` returns; None if `collate_fn` fails or leaves nothing."""
+        with nullcontext() if self.reading.is_seeded else RngState(), suppress_unless_io_error("collating a batch"):
+            batch = self._collator.collate(read())
+            return None if is_empty(batch) else batch
+        return None
+
+    def _is_list(self, samples: Any, given: int) -> bool:
+        """Whether the dataset has returned single samples, and not a batch of its own making."""
+        return not self.reading.takes_batches and type(samples) is list and len(samples) == given
 
     def _count_present(self, samples: Any, rows: slice) -> int:
         """The number of samples that the dataset has returned for these rows. It returns None for a missing sample."""
         given: int = rows.stop - rows.start
-        if self.reading.takes_batches or type(samples) is not list or len(samples) != given:
-            return given
-        return sum(sample is not None for sample in samples)
+        return sum(sample is not None for sample in samples) if self._is_list(samples, given) else given
 
     def _read_samples(self, get_samples: GetSamples, rows: slice) -> Any:
         if not self.reading.seeds_samples:
@@ -229,13 +321,13 @@ class TeamKeys(PartKeys):
                 get_samples(batch[: self.first_row])
             return super()._read(get_samples, collate)
         samples = get_samples(batch[:])
-        is_list = not self.reading.takes_batches and type(samples) is list and len(samples) == len(batch)
+        is_list = self._is_list(samples, len(batch))
         groups = [samples[part] if is_list else get_samples(batch[part]) for part in self._parts]
         present = list(map(self._count_present, groups, self._parts))
         shares = []
         if any(present):
             whole = collate(copy_samples(samples))  # a collate_fn may change its samples
-            shares = [(whole, _count_collated(whole, len(batch), len(batch)))]  # for the leader, if it has no parts
+            shares = [(whole, guess_samples(whole, len(batch), len(batch)))]  # for the leader, if it has no parts
             with suppress_unless_io_error("collating a batch"):  # a collate_fn may count on the size of its batch
                 shares = (all(present) and self._divide(whole, list(map(collate, groups)), present)) or shares
         own = shares[[part.start for part in self._parts].index(self.first_row) :][:1]
@@ -247,7 +339,7 @@ class TeamKeys(PartKeys):
         Returns [] if the parts do not add up to the batch.
         """
         given = [part.stop - part.start for part in self._parts]
-        sizes = list(map(_count_collated, apart, given, present))
+        sizes = list(map(guess_samples, apart, given, present))
         collation = WholeCollation(whole, apart, [slice(0, size) for size in sizes])
         if collation.has_rows:
             return list(zip(collation.take_rows(), sizes, strict=True))
@@ -257,12 +349,3 @@ class TeamKeys(PartKeys):
             sizes = [rows.stop - rows.start for rows in cut]
             return list(zip(take_rows(whole, cut, BatchLayout(warns=False)), sizes, strict=True))
         return list(zip(apart, sizes, strict=True)) if is_joined_from(whole, apart, sum(present)) else []
-
-
-def _count_collated(batch: Any, given: int, present: int) -> int:
-    """The number of samples in a batch that was collated from `given` samples, of which `present` are not None."""
-    _, y = split_batch(batch)
-    if is_array(y) and 0 < len(y) <= given and y.shape[1:2] != (given,):  # the last holds unless time comes first
-        return len(y)
-    is_refilled = present < given and {len(array) for array in list_arrays(batch) if array.ndim} == {given}
-    return given if is_refilled else present

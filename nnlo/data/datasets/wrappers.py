@@ -25,6 +25,7 @@ from nnlo.data.batches.stream_parts import PartCollation, StreamPart
 from nnlo.data.buffer import map_arrays
 from nnlo.data.datasets.collate import choose_collate, is_marking
 from nnlo.data.datasets.fingerprint import fingerprint
+from nnlo.data.datasets.kept_samples import SampleCounter
 from nnlo.data.datasets.lengths import find_length
 from nnlo.data.datasets.order_digest import to_numpy
 from nnlo.data.datasets.processes import LoaderProcesses
@@ -104,6 +105,7 @@ class _MapReader(_Reader):
                 self.subset_rows = self.subset_rows.astype(np.int64) % max(1, len(base))
         self.indexes_arrays = self.arrays is not None and self.collate_fn is default_collate
         self.collate_fn = choose_collate(self.collate_fn)
+        self._counter = SampleCounter()
 
     def set_epoch(self, epoch: int | None) -> None:
         """Raises DataError if that changes the length of the dataset, by which the batches were planned."""
@@ -140,7 +142,7 @@ class _MapReader(_Reader):
         with randomness:
             self.set_epoch(epoch)
             if isinstance(rows, PartKeys):
-                return rows.read(self.dataset, self._get_samples, self.collate_fn)
+                return rows.read(self.dataset, self._get_samples, self.collate_fn, self._counter)
             return self.collate_fn(self._get_samples(rows))
 
     def read_for(self, info: WorkerInfo | None, rows: Any, seed: int) -> Any:

@@ -13,6 +13,7 @@ from typing import Any
 from torch.utils.data import DataLoader, get_worker_info
 
 from nnlo.data.datasets.collate import Collate
+from nnlo.data.datasets.kept_samples import SampleCounter
 from nnlo.data.datasets.reading import GetSamples, PartKeys
 from nnlo.runtime.forks import EndForks
 from nnlo.runtime.rng import RNG_LOCK, RngState
@@ -27,7 +28,7 @@ class DatasetProxy:
     """
 
     def __init__(self, dataset: Any, collate: Collate) -> None:
-        vars(self).update(_wrapped=dataset, _collate=collate, _thread=threading.get_ident())
+        vars(self).update(_wrapped=dataset, _collate=collate, _counter=SampleCounter(), _thread=threading.get_ident())
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:
@@ -61,11 +62,11 @@ class DatasetProxy:
         if not isinstance(keys, PartKeys):
             return self._collate(get_samples(keys))
         if get_worker_info() or not keys.reading.is_seeded:
-            return keys.read(self._wrapped, get_samples, self._collate)
+            return keys.read(self._wrapped, get_samples, self._collate, self._counter)
         if threading.get_ident() != self._thread:  # a subclass's thread shares the generators with the training
             return self._collate(get_samples(list(keys)))
         with RNG_LOCK, RngState(), EndForks():  # the samples' seeds must not reach the training's generators
-            return keys.read(self._wrapped, get_samples, self._collate)
+            return keys.read(self._wrapped, get_samples, self._collate, self._counter)
 
 
 def install_proxy(loader: DataLoader[Any], collates: bool) -> None:

@@ -21,7 +21,7 @@ from nnlo.combinations import OWN_ITERATOR, refuse
 from nnlo.data.batches.library_loaders import has_own_iterator
 from nnlo.data.cut import ALL_ROWS, reorder
 from nnlo.data.datasets.collate import choose_collate, is_marking
-from nnlo.data.datasets.reading import PartKeys, Reading
+from nnlo.data.datasets.reading import Collations, PartKeys, Reading
 from nnlo.data.datasets.wrappers import DatasetData, set_dataset_epoch
 from nnlo.data.loader import NumpyFloats, adopt_batch, cast_numpy_floats
 from nnlo.loop.data.orders import PassOrder
@@ -76,6 +76,14 @@ class BatchMetadata(NamedTuple):
         """Return the number of samples that an unsliced dummy batch really holds; 0 if its keys do not tell."""
         keys = self.order.batches[self.number] if self.order else None
         return len(keys) if isinstance(keys, list | np.ndarray) else 0
+
+    def with_collations(self, collations: Collations) -> BatchMetadata:
+        """Return the metadata of the batch as it was read: with its micro-batches, and without dropped samples."""
+        metadata = self._replace(micro_batches=collations.batches, micro_rows=collations.rows)
+        if collations.kept is None:
+            return metadata
+        rows = self.rows and slice(self.rows.start, self.rows.start + collations.kept)
+        return metadata._replace(samples=0 if collations.is_dummy else min(self.samples, collations.kept), rows=rows)
 
     def has_same_samples(self, other: BatchMetadata) -> bool:
         return self.order is other.order and (self.number, self.rows) == (other.number, other.rows)

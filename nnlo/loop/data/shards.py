@@ -149,7 +149,7 @@ class MapShard(Shard):
         batch = self._reader.read(self._plan, self.position)
         metadata = self._plan[self.position]
         if isinstance(batch, Collations):
-            metadata = metadata._replace(micro_batches=batch.batches, micro_rows=batch.rows)
+            metadata = metadata.with_collations(batch)
             batch = batch.whole
         self.position += 1
         if metadata.samples == 1 and metadata.rows is None and self._reader.original.batch_sampler is None:

@@ -370,5 +370,5 @@ class CollatingShard(RowsShard):
         self.position += 1
         batch = part.collated
         if isinstance(batch, Collations):
-            return batch.whole, metadata._replace(micro_batches=batch.batches, micro_rows=batch.rows)
+            return batch.whole, metadata.with_collations(batch)
         return batch, metadata

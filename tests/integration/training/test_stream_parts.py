@@ -39,7 +39,8 @@ def test_the_collate_fn_gets_the_parts():
         return pack(samples)
 
     fit(load(collate), epochs=1)
-    assert sorted(sizes[-10:]) == [3] * 4 + [4] * 6
+    parts = [size for size in sizes if size > 1]  # single samples show how to count those that are kept
+    assert sorted(parts[-10:]) == [3] * 4 + [4] * 6
 
 
 @pytest.mark.slow

@@ -20,6 +20,7 @@ from nnlo.check.mode import CheckMode
 from nnlo.check.reading import PartWatcher
 from nnlo.check.record import DrawKind
 from nnlo.check.shared_log import OwnErrors, SharedLog
+from nnlo.data.datasets.kept_samples import SampleCounter
 from nnlo.data.datasets.reading import PartKeys, Reading
 from nnlo.observer import Observer
 from nnlo.runtime.rng import isolated_rng
@@ -276,7 +277,7 @@ def test_the_noise_of_a_collate_fn_is_aligned_and_the_samples_are_logged_by_row(
         monkeypatch.setattr(Observer, "current", observer)
         keys = PartKeys(np.arange(SAMPLES), rows, Reading(True, True, False, False, keeps_whole=True), seed=5)
         with CheckMode():
-            return keys.read(None, get_samples, collate), *log.read().values()
+            return keys.read(None, get_samples, collate, SampleCounter()), *log.read().values()
 
     whole, randomness = read(WHOLE)
     batches, (first, second) = zip(*(read(rows, randomness.draws) for rows in PARTS), strict=True)

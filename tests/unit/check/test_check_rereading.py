@@ -13,6 +13,7 @@ from nnlo.check.arrays import Match
 from nnlo.check.mode import CheckMode
 from nnlo.check.rereading import Rereader
 from nnlo.check.shared_log import SharedLog
+from nnlo.data.datasets.kept_samples import SampleCounter
 from nnlo.data.datasets.reading import PartKeys, Reading
 from nnlo.observer import Observer
 from nnlo.runtime.rng import RngState
@@ -26,7 +27,7 @@ def reread(monkeypatch):
         monkeypatch.setattr(Observer, "current", SimpleNamespace(watch_reading=partial(Rereader, log=log)))
         keys = PartKeys(np.arange(6), slice(0, 6), Reading(True, False, False, False), seed=5)
         with RngState(), CheckMode():
-            keys.read(dataset, lambda some: [dataset[key] for key in some], collate)
+            keys.read(dataset, lambda some: [dataset[key] for key in some], collate, SampleCounter())
         (found,) = log.read().values()
         return found
 

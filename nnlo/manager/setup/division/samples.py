@@ -22,9 +22,11 @@ from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.data.datasets.layout import BatchLayout
 from nnlo.data.datasets.micro_batches import has_rows
 from nnlo.data.datasets.reading import PartKeys, Reading, has_getitems
+from nnlo.data.datasets.whole_collation import is_joined_from
 from nnlo.data.datasets.wrappers import DatasetData, IterableData
 from nnlo.data.loader import Batch, join_sides, make_batch, take_samples
 from nnlo.data.plan import ProbeBatch, TrainingDataPlan
+from nnlo.io_errors import suppress_unless_io_error
 from nnlo.manager.setup.division.replay import UntestableError
 from nnlo.manager.setup.probe import repeat_samples
 from nnlo.runtime.rng import isolated_rng
@@ -98,6 +100,8 @@ class TrialSamples:
         if size < 2:
             raise UntestableError("the batch has a single sample")
         cut = self._choose_cut(size)
+        if self.collates_parts and not self.can_cut(whole):
+            cut = _find_telling_cut(whole, read, cut, size)
         return whole, lambda: [read(slice(0, cut)), read(slice(cut, size))]
 
     @cached_property
@@ -191,6 +195,19 @@ class TrialSamples:
         batch = (repeat_samples(sample, self._module, size) or sample).to_batch(self._dtype)
         is_too_long = batch.samples > size and self.can_cut(batch)
         return take_samples(batch, slice(size), self._make_layout()) if is_too_long else batch
+
+
+def _find_telling_cut(whole: Batch, read: _Reader, usual: int, size: int) -> int:
+    """Return a cut near the `usual` one whose parts do not add up to the batch's shapes, or else the usual one.
+
+    A `collate_fn` that chooses among its samples, as by keeping the better half, may choose alike in equal parts.
+    """
+    for cut in range(usual, max(LEAST_PART, usual - 2) - 1, -1):
+        with suppress_unless_io_error("--train-data"):
+            batch, *parts = ((one.x, one.y) for one in (whole, read(slice(0, cut)), read(slice(cut, size))))
+            if not is_joined_from(batch, parts, 1):
+                return cut
+    return usual
 
 
 def _count_elements(sample: Any) -> int:
