@@ -36,10 +36,9 @@ from nnlo.algos.base import (
 from nnlo.algos.mean_gradient import MeanGradient
 from nnlo.compress.levels import IntegerLevels, LevelSettings, PackedLevels, smallest_int_type
 from nnlo.options import option
-from nnlo.tensors.draws import draw_uniform
 from nnlo.tensors.flat import Layout, is_all_finite
 from nnlo.tensors.fused import pointer_array, run_fused
-from nnlo.tensors.ops import flag_finite, iter_blocks
+from nnlo.tensors.ops import draw_uniform, flag_finite, iter_blocks
 
 EXCHANGES = (Pattern.SERVER.value, Pattern.COLLECTIVE.value)
 #: What a zero may become.

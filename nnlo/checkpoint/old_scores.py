@@ -18,7 +18,7 @@ from nnlo.io_errors import suppress_bad_file
 from nnlo.logs import LOG
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Coordinator
-from nnlo.storage.io.earlier_best import keep_earlier_best
+from nnlo.training.best_weights import keep_earlier_best
 from nnlo.training.callbacks import Callback
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.score_rules import BestWeights, FreshStart, ScoreKeeper, ScoreRule, find_scored_metrics

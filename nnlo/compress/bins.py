@@ -17,9 +17,8 @@ from torch import Tensor
 
 from nnlo.compress.base import Scope, State
 from nnlo.compress.fitted import WIDTHS, FittedBins
-from nnlo.compress.norms import as_divisor, max_abs, mean_abs
 from nnlo.compress.packing import pack
-from nnlo.compress.scaled import ScaledLevels, store_codes
+from nnlo.compress.scaled import ScaledLevels, as_divisor, max_abs, mean_abs, store_codes
 from nnlo.options import Options, option
 from nnlo.tensors.flat import Layout
 

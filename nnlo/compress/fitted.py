@@ -16,9 +16,8 @@ import torch
 from torch import Tensor
 
 from nnlo.compress.base import Scope, State
-from nnlo.compress.norms import as_divisor, max_abs
 from nnlo.compress.packing import pack
-from nnlo.compress.scaled import ScaledLevels, store_codes
+from nnlo.compress.scaled import ScaledLevels, as_divisor, max_abs, store_codes
 from nnlo.options import Options
 from nnlo.tensors.flat import Layout
 

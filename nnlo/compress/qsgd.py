@@ -21,13 +21,11 @@ from torch import Tensor
 
 from nnlo.compress.base import State
 from nnlo.compress.bins import Bins, BinsOptions
-from nnlo.compress.norms import as_divisor, l2_norm
 from nnlo.compress.packing import pack
-from nnlo.compress.scaled import ScaledLevels, store_codes
+from nnlo.compress.scaled import ScaledLevels, as_divisor, l2_norm, store_codes
 from nnlo.options import Options, option
-from nnlo.tensors.draws import draw_uniform
 from nnlo.tensors.flat import Layout
-from nnlo.tensors.ops import iter_blocks
+from nnlo.tensors.ops import draw_uniform, iter_blocks
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -13,9 +13,8 @@ from torch import Tensor
 
 from nnlo.compress.base import Scope, State
 from nnlo.compress.fitted import FittedBins
-from nnlo.compress.norms import mean_abs
 from nnlo.compress.packing import pack
-from nnlo.compress.scaled import ScaledLevels
+from nnlo.compress.scaled import ScaledLevels, mean_abs
 from nnlo.options import Options
 from nnlo.tensors.flat import Layout
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import math
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from itertools import chain, islice, starmap
 from numbers import Number
 from pathlib import Path
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal, TypeAlias, TypeVar
 
 import numpy as np
 import torch
@@ -18,13 +20,13 @@ from nnlo.data.arrays.masks import fill_masked
 from nnlo.data.arrays.named_inputs import list_inputs, name_inputs, require_same_keys
 from nnlo.data.cache import CacheSettings
 from nnlo.data.datasets.keys import SampleKeys
-from nnlo.data.load_lock import iterate_alone, loading_alone
 from nnlo.data.sample_weights import SampleWeights
 from nnlo.data.schema import FileLayout, Schema, guard_file
 from nnlo.errors import DataError, OptionsError, name_loaded_file
 from nnlo.io_errors import report_io_error
 from nnlo.logs import LOG
 from nnlo.migrations.pickled_data import list_pickled_names
+from nnlo.runtime.forks import EndForks, reset_in_children
 from nnlo.tensors.structure import Inputs, count_samples, list_arrays
 
 Array: TypeAlias = "np.ndarray[Any, Any]"
@@ -37,6 +39,10 @@ _COUNT_WARNING_SECONDS = 10.0
 BatchSize: TypeAlias = int | Literal["all"]
 #: The samples of the full batch that are computed at once.
 DEFAULT_MICRO_BATCH = 256
+_Batch = TypeVar("_Batch")
+
+_LOAD_LOCK = threading.RLock()
+reset_in_children(_LOAD_LOCK._at_fork_reinit)  # type: ignore[attr-defined]
 
 
 def count_at_once(batch: BatchSize, micro_batch: int | None = None) -> int:
@@ -220,7 +226,7 @@ class Data:
         """One epoch of `generate_data`, as `split_batch` gives it. Raises DataError for an invalid batch."""
         batches = _generate_checked(self)
         has_load_data = type(self).load_data is not Data.load_data  # which any step of the generator may call
-        return iterate_alone(batches) if has_load_data else batches
+        return _iterate_alone(batches) if has_load_data else batches
 
     def adopt_schema(self, schema: Schema | None) -> None:
         """Have the validation files, which this object reads, compared with the `schema` of the training files."""
@@ -335,7 +341,7 @@ def list_input_keys(data: Data) -> Sequence[str]:
 
 def _load_file_alone(data: Data, file: str) -> tuple[Arrays, Arrays]:
     """As `_load_file`, while no other thread loads a file."""
-    with loading_alone():
+    with _loading_alone():
         return _load_file(data, file)
 
 
@@ -517,3 +523,27 @@ def check_pair(source: str, batch: Any) -> tuple[Arrays, Arrays]:
     if len(lengths) > 1:
         raise DataError(f"{source}: features and labels have different lengths: {', '.join(map(str, sorted(lengths)))}")
     return x, y
+
+
+@contextmanager
+def _loading_alone() -> Iterator[None]:
+    """A context for code that may call `load_data`. It waits until no other thread is in such a context.
+
+    Readers such as netCDF4 crash if two threads use them at once, and the training reads ahead in one thread while a
+    validation reads in another. All `Data` objects of a process share the lock, as they share these libraries.
+
+    nnlo holds the lock where it asks a `Data` for a file or a batch. `load_data` and `generate_data` do not take it
+    themselves, so a subclass may call these methods of its base class or of another object, also in its own threads.
+    """
+    with _LOAD_LOCK, EndForks():
+        yield
+
+
+def _iterate_alone(batches: Iterator[_Batch]) -> Iterator[_Batch]:
+    """Take each batch within `_loading_alone`. Other threads may load between two batches."""
+    while True:
+        with _loading_alone():
+            taken = list(islice(batches, 1))
+        if not taken:
+            return
+        yield taken.pop()

@@ -38,15 +38,16 @@ from nnlo.data.base import (
     slice_rows,
 )
 from nnlo.data.hdf5.arrays import Decoding, StoredArray, read_arrays
-from nnlo.data.hdf5.missing import OTHER_LAYOUTS, MissingDatasetError
 from nnlo.data.hdf5.open_files import OpenFiles
 from nnlo.data.hdf5.selection import (
     FEATURES_FLAG,
     LABELS_FLAG,
+    OTHER_LAYOUTS,
     WEIGHTS_FLAG,
     ArraySelection,
     ArraySpec,
     DatasetName,
+    MissingDatasetError,
     describe_contents,
     describe_layout,
     rename_datasets,

@@ -17,13 +17,12 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.keras import trials
 from nnlo.keras.backend import import_keras
 from nnlo.keras.callbacks import join_callbacks
-from nnlo.keras.files import as_local_path, load_keras_weights, read_model
+from nnlo.keras.files import as_local_path, find_changed_layer, load_keras_weights, read_model
 from nnlo.keras.job import adapt_to_keras, find_compiled_optimizer, make_keras_step, uses_compiled_loss
 from nnlo.keras.module import KerasModule
 from nnlo.keras.norms import PooledMoments, list_moving_statistics
 from nnlo.keras.optimizer import CompiledOptimizer, list_parts, read_numbers, write_settings
 from nnlo.keras.process_group import GROUP_ATTRIBUTES, ignore_process_group
-from nnlo.keras.stored_layers import find_changed_layer
 from nnlo.model.inspect.walker import is_users
 from nnlo.optim.scheduler_length import SchedulerLength
 from nnlo.roles.broadcast import broadcast_state

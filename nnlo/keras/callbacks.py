@@ -1,27 +1,38 @@
-"""Runs objects of `keras.callbacks` on rank 0."""
+"""Runs objects of `keras.callbacks` on rank 0, and keeps their state in checkpoints.
+
+A Keras callback has no `state_dict`, so a checkpoint keeps the numbers in its attributes. Lists, dicts and strings are
+not restored, with a warning if their length had changed. State in closures, Keras variables and other objects is lost
+without a warning. If a run resumes in the middle of an epoch, nnlo calls `on_epoch_begin` for that epoch again, and
+then restores the callback's numbers. So a counter in that hook does not count the epoch twice.
+"""
 
 from __future__ import annotations
 
 import copy
+import json
 import math
+import os
 import warnings
-from collections.abc import Collection, Sequence
-from contextlib import nullcontext, suppress
-from numbers import Real
+from collections import deque
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from numbers import Integral, Real
 from pathlib import Path
 from typing import Any
 
-from torch import Tensor
+import numpy as np
+import torch
+from torch import Tensor, nn
 
-from nnlo.adapter import is_keras, restores_weights
-from nnlo.errors import OptionsError
+from nnlo.adapter import KERAS_SUFFIXES, is_keras, restores_weights
+from nnlo.errors import OptionsError, describe_error
 from nnlo.keras.backend import import_keras, swap_values
-from nnlo.keras.callback_state import CallbackState
-from nnlo.keras.checkpoint_names import CheckpointNames
 from nnlo.keras.module import KerasModule
 from nnlo.keras.optimizer import list_parts, read_settings, write_settings
-from nnlo.logs import LOG
+from nnlo.logs import LOG, warn_once
+from nnlo.model.weight_files import get_trained_names, read_provenance
 from nnlo.runtime.trial_scope import note_trial_file
+from nnlo.storage.io.weights import add_provenance
 from nnlo.tensors.named import compute_checksum, named_tensors
 from nnlo.torch_compat import tensor_version
 from nnlo.training.best_weights import BestWeightsRestorer
@@ -47,6 +58,12 @@ _SAVING = ("ModelCheckpoint", "BackupAndRestore", "OrbaxCheckpoint", "LambdaCall
 _SAVING_HOOKS = ("on_test_end", "on_epoch_end", "on_train_end")
 #: Keras' further names of metrics.
 _ALIASES = {"acc": ("accuracy",), "binary_acc": ("binary_accuracy",)}
+#: What Keras' classes work out anew in each training. They would turn the sign of a restored `min_delta` once more.
+_DERIVED = {"EarlyStopping": "min_delta", "ReduceLROnPlateau": "min_delta", "CSVLogger": "append_header"}
+#: The attributes by which Keras' `EarlyStopping` decides when to stop.
+_PATIENCE = ("best", "wait", "stopped_epoch")
+#: The key of the lengths of lists and the like. No attribute has such a name.
+_LENGTHS = "lengths of collections"
 
 
 class _ModelView(ModelView):
@@ -88,9 +105,9 @@ class KerasCallbacks(ScoreKeeper):
         self._callbacks = callbacks
         self._names = {"loss"}
         self._aliases: set[str] = set()
-        self._states: list[CallbackState] = []
+        self._states: list[_CallbackState] = []
         self._fresh_starts: list[FreshStart] = []
-        self._checkpoint_names = CheckpointNames()
+        self._checkpoint_names = _CheckpointNames()
         self._epoch: int | None = None
         self._first_batch: int | None = None
         self.may_save_optimizer = any(map(_may_save_optimizer, callbacks))
@@ -150,7 +167,7 @@ class KerasCallbacks(ScoreKeeper):
             if self.manager.restored and is_keras(callback, "CSVLogger"):
                 callback.append = True
         self._epoch = None
-        self._states = list(map(CallbackState, self._callbacks))
+        self._states = list(map(_CallbackState, self._callbacks))
         _, self._fresh_starts = match_rules(self._describe_rules(), [])  # unless a saved state is loaded
         self._call("on_train_begin", {})
         for state in self._states:
@@ -397,3 +414,116 @@ def join_callbacks(callbacks: Sequence[Any]) -> KerasCallbacks:
         for hook in ("on_train_batch_end", "on_batch_end")
     )
     return KerasBatchCallbacks(callbacks) if sees_batches else KerasCallbacks(callbacks)
+
+
+class _CallbackState:
+    """Saves and restores the numbers that a callback's hooks have set in its attributes.
+
+    Numbers that no hook has changed, such as a patience, are settings: a resumed run may change them.
+    Create this object before the callback's `on_train_begin`, and call `note_start` after that hook.
+    """
+
+    def __init__(self, callback: Any) -> None:
+        self.name = type(callback).__name__
+        self._callback = callback
+        self._settings = self._read_numbers()
+        self._first_lengths: dict[str, int] = {}
+        self._held: dict[str, Any] | None = None
+
+    def note_start(self) -> None:
+        """Count the numbers that `on_train_begin` has set as state."""
+        self._settings = dict(self._settings.items() & self._read_numbers().items())
+        self._first_lengths = self._read_lengths()
+
+    def hold_patience(self) -> None:
+        """Let later checkpoints have the patience of an `EarlyStopping` as it is now, whatever its hooks do next."""
+        self._held = {name: value for name, value in self.save().items() if name in _PATIENCE}
+
+    def save(self) -> dict[str, Any]:
+        """The changed numbers by name, the `best_weights` of early stopping, and the lengths of what is not kept."""
+        numbers = self._read_numbers()
+        state: dict[str, Any] = {name: value for name, value in numbers.items() if value != self._settings.get(name)}
+        if self._held is not None:
+            state = {name: value for name, value in state.items() if name not in _PATIENCE} | self._held
+        if weights := getattr(self._callback, "best_weights", None):
+            state["best_weights"] = [torch.as_tensor(array, device="cpu") for array in weights]
+        if lengths := sorted(self._read_lengths().items() - self._first_lengths.items()):
+            state[_LENGTHS] = dict(lengths)
+        return state
+
+    def load(self, state: dict[str, Any]) -> None:
+        """Restore a result of `save`, and warn of lists and the like that have lost their contents."""
+        self.load_numbers(state)
+        if "best_weights" in state:
+            self._callback.best_weights = [tensor.numpy() for tensor in state["best_weights"]]
+        lengths = self._read_lengths()
+        if lost := [name for name, length in state.get(_LENGTHS, {}).items() if lengths.get(name) != length]:
+            LOG.warning(
+                "callback %s resumes without its earlier %s, as checkpoints keep only its plain numbers: if the "
+                "training depends on that, keep it in attributes that are numbers",
+                self.name,
+                " and ".join(lost),
+            )
+
+    def load_numbers(self, state: dict[str, Any]) -> None:
+        """Restore only the numbers in a result of `save`."""
+        for name, value in state.items():
+            if isinstance(value, Real):
+                vars(self._callback)[name] = value
+                self._settings.pop(name, None)
+
+    def _read_numbers(self) -> dict[str, float]:
+        derived = [name for kind, name in _DERIVED.items() if is_keras(self._callback, kind)]
+        numbers = {name: _as_number(value) for name, value in vars(self._callback).items() if name not in derived}
+        return {name: number for name, number in numbers.items() if number is not None}
+
+    def _read_lengths(self) -> dict[str, int]:
+        if type(self._callback).__module__.startswith("keras."):
+            return {}
+        attributes = {name: value for name, value in vars(self._callback).items() if name != "best_weights"}
+        kinds = (list, tuple, dict, set, deque, str)
+        return {name: len(value) for name, value in attributes.items() if isinstance(value, kinds)}
+
+
+def _as_number(value: object) -> float | None:
+    """A number of any library as Python's bool, int or float; None for other values."""
+    if isinstance(value, np.generic | np.ndarray | torch.Tensor) and value.ndim == 0:
+        value = value.item()
+    if isinstance(value, Integral):
+        return value if isinstance(value, bool) else int(value)
+    return float(value) if isinstance(value, Real) else None
+
+
+class _CheckpointNames:
+    """Adds the names of the training's columns to the files of Keras' `ModelCheckpoint`, for later predictions."""
+
+    def __init__(self) -> None:
+        self._written: set[Path] = set()  # a file system's clock may be too coarse to show a second write
+
+    @contextmanager
+    def add_to(self, path: Path, module: nn.Module) -> Iterator[None]:
+        """A context in which Keras may write `path`. A file that Keras does not write stays as it is."""
+        names = get_trained_names(module)
+        if not names or path.suffix not in KERAS_SUFFIXES:
+            yield
+            return
+        before = _find_change_time(path)
+        yield
+        after = _find_change_time(path)
+        if after is None:
+            return
+        if after != before:
+            self._written.add(path)
+        if path in self._written and not read_provenance(path):
+            try:
+                add_provenance(path, json.dumps({"names": names}))
+            except OSError as error:
+                warn_once(
+                    f"the order of the columns cannot be stored in '{path}' ({describe_error(error)}): to predict "
+                    "from this file, give the columns in the order of the training"
+                )
+
+
+def _find_change_time(path: Path) -> int | None:
+    """When the file was last written; None if there is no such local file."""
+    return path.stat().st_mtime_ns if os.path.isfile(path) else None

@@ -17,7 +17,6 @@ from nnlo.keras.backend import import_keras
 from nnlo.keras.metrics import KerasMetrics
 from nnlo.keras.module import KerasModule, name_outputs
 from nnlo.keras.optimizer import CompiledOptimizer, ConstrainedSpec
-from nnlo.keras.same_loss import has_compiled_loss, is_compiled_loss
 from nnlo.keras.step import KerasStep, find_ignored_class
 from nnlo.logs import LOG
 from nnlo.model import LOSSES, METRICS, Loss, Metric, get_metrics
@@ -26,6 +25,7 @@ from nnlo.model.checks import run_step, with_input_names
 from nnlo.model.global_batch.reductions import LossReduction, combine_reductions, find_reduction
 from nnlo.model.inspect.state import preserve_state
 from nnlo.model.label_weights import BALANCED, Weighting
+from nnlo.model.losses import find_keras_loss
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.metrics import ClassificationMetric, CustomMetric, ObjectMetric
 from nnlo.model.replica import batch_on_device
@@ -275,9 +275,9 @@ def _choose_optimizers(job: JobPlan, model: Any) -> Method:
 
 
 def _warn_of_other_loss(loss: Loss, model: Any, step: KerasStep) -> None:
-    if step.is_compiled or not has_compiled_loss(model):
+    if step.is_compiled or not _has_compiled_loss(model):
         return
-    if step.training or not is_compiled_loss(loss, model):
+    if step.training or not _is_compiled_loss(loss, model):
         used = "the step's" if step.training else loss.name
         LOG.warning("the loss of the model's compile() is not used, but %s: choose with --loss", used)
 
@@ -294,3 +294,54 @@ def _warn_of_unused(job: JobPlan, model: Any, step: KerasStep) -> None:
         LOG.warning("the optimizer of the model's compile() is not used, %s", advice)
     if model._compile_metrics is not None and step.tracker is None:
         LOG.warning("the metrics of the model's compile() are not recorded beside --metrics, a step or such weights")
+
+
+def _has_compiled_loss(model: Any) -> bool:
+    """Whether `compile()` was given a loss. `model.loss` does not tell, since a subclass may assign to it."""
+    return _read_compile_arguments(model).get("loss") is not None
+
+
+def _is_compiled_loss(loss: Loss, model: Any) -> bool:
+    """Whether `compile()` has `loss` for each output, as a name, a function or an object, and no weights for them."""
+    arguments = _read_compile_arguments(model)
+    if arguments.get("loss_weights") is not None:
+        return False
+    try:
+        return all(_is_same(loss, compiled) for compiled in import_keras().tree.flatten(arguments.get("loss")))
+    except Exception:  # Keras checks a loss only at its first use, so an unused loss may be anything
+        return False
+
+
+def _read_compile_arguments(model: Any) -> dict[str, Any]:
+    """The arguments of Keras' own `compile()`; empty if that method has not run."""
+    stored = getattr(model, "_compile_config", None)
+    return {} if stored is None else dict(stored.config)
+
+
+def _is_same(loss: Loss, compiled: Any) -> bool:
+    if compiled is None or compiled in ("crossentropy", "ce"):  # an output without a loss, or Keras' own choice
+        return False
+    compiled = import_keras().losses.get(compiled)
+    if given := find_keras_loss(loss):
+        return given is compiled or _describe(given) == _describe(compiled)
+    if loss.name not in LOSSES or loss.function is not LOSSES[loss.name].function:
+        return loss.function is compiled
+    # A loss by name takes logits or probabilities, whichever the model gives.
+    return _describe(compiled, ignored="from_logits") == (loss.name.replace("_", ""), {})
+
+
+def _describe(loss: Any, ignored: str = "") -> tuple[Any, dict[str, Any]]:
+    """A name that the function and the class of a loss of Keras share, and its settings that are not the defaults.
+
+    A loss of the user's stands for itself.
+    """
+    losses = import_keras().losses
+    name = getattr(loss, "__name__", "")
+    if name and getattr(losses, name, None) is loss:
+        return name.replace("_", ""), {}
+    if getattr(losses, type(loss).__name__, None) is not type(loss):
+        return loss, {}
+    defaults = type(loss)().get_config()
+    settings = {key: value for key, value in loss.get_config().items() if key not in ("name", ignored)}
+    changed = {key: repr(value) for key, value in settings.items() if repr(value) != repr(defaults.get(key))}
+    return type(loss).__name__.lower(), changed

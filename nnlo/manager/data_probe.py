@@ -31,7 +31,7 @@ from nnlo.data.datasets.samplers import digest_batches
 from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.h5 import H5Data
 from nnlo.data.hdf5.limits import OPEN_FILES
-from nnlo.data.hdf5.missing import OTHER_LAYOUTS, SCATTERED_SAMPLES, MissingDatasetError, common_missing_error
+from nnlo.data.hdf5.selection import OTHER_LAYOUTS, SCATTERED_SAMPLES, MissingDatasetError, common_missing_error
 from nnlo.data.hdf5.unwritten import UNWRITTEN_FIX
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import Batch, adopt_batch, join_sides, take_samples

@@ -58,9 +58,8 @@ from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import SPLIT_MODE, OutputArguments, ScheduleArguments, TrainingArguments
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
-from nnlo.training.config.fit_keywords import explain_fit_keywords
-from nnlo.training.config.legacy_manager import LegacyAttributes
-from nnlo.training.config.manager_keywords import name_manager_keywords
+from nnlo.training.config.legacy import LegacyAttributes
+from nnlo.training.config.manager_keywords import explain_fit_keywords, name_manager_keywords
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.run_config import RunConfig
 from nnlo.training.config.tracking import TrackingArguments

@@ -51,9 +51,9 @@ from nnlo.model.local_state import LocalState
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.sync_norm import SyncNorms, list_norms
 from nnlo.optim import OptimizerSpec, groups_of
+from nnlo.optim.flat_optimizer import can_share_state, state_bytes
 from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.module_optimizer import ModuleOptimizer, NeedsClosure
-from nnlo.optim.shared_state import can_share_state, state_bytes
 from nnlo.roles.common_weights import CommonStepper, CommonWeights
 from nnlo.roles.context import Centre, RankContext, RankModel
 from nnlo.roles.plan import Backend, ExchangePlan

@@ -11,8 +11,7 @@ from nnlo.algos import Pattern
 from nnlo.data.plan import TrainingDataPlan
 from nnlo.data.scheduler import UNBOUNDED
 from nnlo.logs import LOG
-from nnlo.optim.scheduler_interval import RunLength
-from nnlo.optim.scheduler_length import SchedulerLength
+from nnlo.optim.scheduler_length import RunLength, SchedulerLength
 from nnlo.text.formatting import pluralize
 from nnlo.training.plan.job_plan import JobPlan
 

@@ -39,7 +39,6 @@ from nnlo.tensors.named import (
     parse_encoded_name,
     saved_name,
 )
-from nnlo.tensors.nested_states import list_state_dicts, without_ddp_prefix
 from nnlo.tensors.pt_files import read_pt, read_with_placeholders
 from nnlo.torch_compat import COMPILED_MODULE, get_metadata, set_metadata
 
@@ -57,6 +56,8 @@ _SAVE_ADVICE = "write it with torch.save(model.state_dict(), ...)"
 #: For each model of the user's, the entry "names" of the provenance of its weights.
 _TRAINED_NAMES: WeakKeyDictionary[object, dict[str, Any]] = WeakKeyDictionary()
 _TRAINED_LOSSES: WeakKeyDictionary[object, TrainedLoss] = WeakKeyDictionary()
+_DDP_PREFIX = "module."
+_DEPTH = 3
 
 
 def get_trained_names(module: nn.Module) -> dict[str, Any]:
@@ -145,14 +146,14 @@ def _adopt_provenance(model: nn.Module, provenance: Mapping[str, Any]) -> None:
 def _choose_entry(model: nn.Module, saved: Mapping[str, Any], path: Path) -> Mapping[str, Any]:
     """The part of a file that has the model's weights. Raises DataError if several entries fit the model, or none."""
     model_state = read_state_dict(model)
-    entries = list_state_dicts(saved)
+    entries = _list_state_dicts(saved)
     if entries.keys() <= {""} or model_state.keys() & set(map(saved_name, saved)):
         entries = {"": saved}
     buffers = {saved_name(name) for name, _ in model.named_buffers(remove_duplicate=False)}
     faults = {}
     for place, entry in entries.items():
         if not model_state.keys() & set(map(saved_name, entry)):
-            entries[place] = without_ddp_prefix(entry)
+            entries[place] = _without_ddp_prefix(entry)
         state = {saved_name(name): value for name, value in entries[place].items()}
         faults[place] = _list_mismatches(model_state, state | _missing_tied_tensors(model_state, state), buffers)
     if entries.keys() == {""}:
@@ -295,7 +296,7 @@ def _read_checkpoint(path: Path) -> Any:
     except pickle.UnpicklingError:
         with suppress(ValueError):  # the file is no archive
             saved = read_with_placeholders(path)
-            entries = [state for place, state in list_state_dicts(saved).items() if place]
+            entries = [state for place, state in _list_state_dicts(saved).items() if place]
             if any(all(isinstance(value, Tensor) for value in state.values()) for state in entries):
                 return saved
         raise
@@ -357,3 +358,26 @@ def _has_fixed_shape(name: str, value: Any) -> bool:
 def _format_shape(value: Any) -> str:
     """The shape of a tensor, the type of another value."""
     return str(tuple(value.shape)) if isinstance(value, Tensor) else type(value).__name__
+
+
+def _list_state_dicts(saved: Any, depth: int = _DEPTH) -> dict[str, Mapping[str, Any]]:
+    """Find the `state_dict`s in a checkpoint that a script has written with `torch.save`.
+
+    The keys are their places, such as "['model']". The place of `saved` itself is an empty string.
+    """
+    if not isinstance(saved, Mapping) or not all(isinstance(name, str) for name in saved):
+        return {}
+    found = {"": saved} if any(isinstance(value, Tensor) for value in saved.values()) else {}
+    for name, value in saved.items() if depth else ():
+        found |= {f"[{name!r}]{place}": state for place, state in _list_state_dicts(value, depth - 1).items()}
+    return found
+
+
+def _without_ddp_prefix(state: Mapping[str, Any]) -> Mapping[str, Any]:
+    """The state of the model within `DistributedDataParallel` or `DataParallel`, if all names have their prefix."""
+    if not all(saved_name(name).startswith(_DDP_PREFIX) for name in state):
+        return state
+    inner = OrderedDict((saved_name(name).removeprefix(_DDP_PREFIX), value) for name, value in state.items())
+    versions = get_metadata(state).items()
+    set_metadata(inner, {f"{saved_name(path)}.".removeprefix(_DDP_PREFIX)[:-1]: entry for path, entry in versions})
+    return inner

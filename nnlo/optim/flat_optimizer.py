@@ -7,6 +7,8 @@ step on a small example.
 
 A parameter without a gradient is left alone. torch keeps one step count for a whole slice of the vector, so the steps
 that each parameter has skipped are counted beside it. Once there are any, slices are stepped in pieces.
+
+`share_state` puts an optimizer's state into shared memory, so that several processes can take its steps.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ from torch import Tensor
 from nnlo.errors import OptionsError
 from nnlo.optim.clip import NO_CLIP, Clip
 from nnlo.optim.groups import ParameterGroup
-from nnlo.tensors.flat import TensorSlot
+from nnlo.tensors.flat import TensorSlot, align_up
 from nnlo.tensors.fused import run_fused
 from nnlo.tensors.missing import MissingFinder, MissingLog, is_missing, mark_missing
 from nnlo.torch_compat import fused_adam, fused_adamw, fused_sgd, skip_compiler_import
@@ -426,3 +428,28 @@ def _copy_rate(group: Mapping[str, Any]) -> float | None:
     """A group's learning rate, which may be a tensor, as a number; None if it has none."""
     rate: float | Tensor | None = group.get("lr")
     return rate.item() if isinstance(rate, Tensor) else rate
+
+
+def can_share_state(optimizer: FlatOptimizer) -> bool:
+    """Whether the state can exist before the first step, as it must if several processes are to share it."""
+    return optimizer.has_known_state and not any(group.get("dampening") for group in optimizer.optimizer.param_groups)
+
+
+def state_bytes(optimizer: FlatOptimizer) -> int:
+    """The memory that `share_state` needs, in bytes. The optimizer's state must exist, or its outline."""
+    return sum(align_up(value.nbytes) for _, _, value in optimizer.state_tensors())
+
+
+def share_state(optimizer: FlatOptimizer, memory: Tensor, keeps: bool) -> None:
+    """Move the optimizer's state into shared memory.
+
+    Args:
+        optimizer: an optimizer whose state exists, or its outline.
+        memory: uint8, of `state_bytes` bytes.
+        keeps: whether to copy this optimizer's values there; otherwise it adopts those in `memory`.
+    """
+    start = 0
+    for state, name, value in optimizer.state_tensors():
+        view = memory[start : start + value.nbytes].view(value.dtype).view(value.shape)
+        state[name] = view.copy_(value) if keeps else view
+        start += align_up(value.nbytes)

@@ -1,4 +1,8 @@
-"""Any torch optimizer, on the parameters of a model, which become views of the flat vector for each step."""
+"""Any torch optimizer, on the parameters of a model, which become views of the flat vector for each step.
+
+A user's function that makes the optimizer gets the model itself, and must leave it as it is. `ClosureOptimizer` is for
+optimizers that evaluate the loss and its gradient several times in a step, such as L-BFGS and SAM.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +12,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
 from nnlo.adapter import adapter_of
 from nnlo.errors import NnloError, OptionsError, TrainingError, describe_with_location
@@ -16,7 +21,7 @@ from nnlo.optim.flat_optimizer import FlatOptimizer
 from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.muon import Muon
 from nnlo.optim.saved_state import list_attributes, load_optimizer, place_state, save_optimizer
-from nnlo.optim.user_function import call_with_model
+from nnlo.tensors.hooks import list_hook_tables
 from nnlo.tensors.missing import MissingFinder
 from nnlo.tensors.named import (
     as_bytes,
@@ -93,7 +98,7 @@ class ModuleOptimizer(FlatOptimizer):
         with explain_creation(self._name):
             if self._model.gives_module:
                 self._module = self._model.module
-                optimizer, self._frozen_names = call_with_model(self._name, self._create, self._module)
+                optimizer, self._frozen_names = _call_with_model(self._name, self._create, self._module)
             else:
                 self._module = self._choose_module()
                 optimizer = self._create(self._module)
@@ -326,3 +331,115 @@ def _find_changed(values: Mapping[str, Any], given: Mapping[str, Any]) -> dict[s
         for key, value in values.items()
         if key not in given or value is not given[key] or isinstance(value, Tensor)
     }
+
+
+@contextmanager
+def undo_changes(module: nn.Module) -> Iterator[None]:
+    """Afterwards, the same parameters are frozen as before, and the module has no new hooks."""
+    was_trainable = {parameter: parameter.requires_grad for parameter in module.parameters()}
+    old_hooks = _list_hook_ids(module)
+    try:
+        yield
+    finally:
+        for parameter, is_trainable in was_trainable.items():
+            if parameter.requires_grad != is_trainable:
+                parameter.requires_grad = is_trainable
+        for table in list_hook_tables(module):
+            for hook_id in table.keys() - old_hooks:
+                del table[hook_id]
+
+
+def _list_hook_ids(module: nn.Module) -> set[int]:
+    return {key for table in list_hook_tables(module) for key in table}
+
+
+def _call_with_model(name: str, create: Callable[[nn.Module], Any], module: nn.Module) -> tuple[Optimizer, set[str]]:
+    """Create an optimizer for the model itself.
+
+    Args:
+        name: What messages call the optimizer.
+        create: The function.
+        module: The model, whose hooks and frozen parameters are the same afterwards.
+
+    Returns:
+        The optimizer, and the names of the parameters that the function has frozen.
+
+    Raises:
+        OptionsError: If the function unfreezes a parameter, adds a hook, or returns the same optimizer each time.
+    """
+    parameters = dict(module.named_parameters())
+    was_trainable = {key: parameter.requires_grad for key, parameter in parameters.items()}
+    old_hooks = _list_hook_ids(module)
+    with undo_changes(module):
+        optimizer = create(module)
+        is_reused = create(module) is optimizer
+        changed = {key for key, parameter in parameters.items() if parameter.requires_grad != was_trainable[key]}
+        new_hooks = _list_hook_ids(module) - old_hooks
+    if is_reused:
+        raise OptionsError(
+            f"optimizer '{name}' returns the same object each time: create a new optimizer in that function"
+        )
+    if unfrozen := [key for key in changed if not was_trainable[key]]:
+        raise OptionsError(f"optimizer '{name}' unfreezes '{min(unfrozen)}': do that when the model is built")
+    if new_hooks:
+        raise OptionsError(
+            f"optimizer '{name}' adds hooks to the model, and is created several times: add them when the model is "
+            "built, or give a step(model, batch, optimizers)"
+        )
+    return optimizer, changed
+
+
+class ClosureOptimizer(ModuleOptimizer):
+    """An optimizer whose `step` is given a closure."""
+
+    def minimize(self, vector: Tensor, gradient: Tensor, loss: float, evaluate: Callable[[], float]) -> None:
+        """Take a step.
+
+        Some optimizers expect a gradient before they call the closure, and others call it first. So the first
+        evaluation is done in advance, and answers the first call unless the weights have moved by then.
+
+        Args:
+            vector: the weights, shape (n,), which are changed in place.
+            gradient: their gradient, shape (n,).
+            loss: their loss.
+            evaluate: writes the gradient at `vector` to `gradient`, and returns the loss.
+        """
+        start: Tensor | None = vector.clone()
+
+        def closure() -> Tensor:
+            nonlocal start, loss
+            own = vector.clone()  # the optimizer may have put this memory aside, and given the parameters another
+            self._write_back(vector)
+            if start is None or not torch.equal(start, vector):
+                self._swap_borrowed()
+                try:
+                    loss = evaluate()
+                finally:
+                    self._swap_borrowed()
+                self.evaluations += 1
+            start = None
+            vector.copy_(own)
+            self._set_gradients(gradient.clone())
+            return torch.tensor(loss, dtype=vector.dtype, device="cpu")
+
+        self.evaluations += 1
+        self._step_with(lambda: self.optimizer.step(closure), vector, gradient.clone())  # type: ignore[arg-type]
+
+    def step(self, vector: Tensor, gradient: Tensor) -> None:
+        """Does nothing: `minimize` has changed the weights already."""
+
+    def check_step(self) -> None:
+        """Take a trial step on half the squared norm of the weights. Raises OptionsError if it fails."""
+        vector = self._copy_weights()
+        gradient = torch.empty_like(vector)
+
+        def evaluate() -> float:
+            return float(gradient.copy_(vector).square().sum()) / 2
+
+        try:
+            self.minimize(vector, gradient, evaluate(), evaluate)
+        except Exception as error:
+            raise OptionsError(
+                f"optimizer '{self._name}' cannot step ({describe_with_location(error)}): correct its settings, or "
+                "choose one whose step() takes dense gradients"
+            ) from error

@@ -15,10 +15,9 @@ from torch import Tensor, nn
 
 from nnlo.errors import OptionsError
 from nnlo.optim.clip import NO_CLIP, Clip
-from nnlo.optim.closure import ClosureOptimizer
 from nnlo.optim.flat_optimizer import KERNELS, FlatOptimizer, Kernel, ParameterSlice
 from nnlo.optim.groups import GROUPS_SOURCE, OptimizedModel, ParameterGroup
-from nnlo.optim.module_optimizer import ModuleOptimizer
+from nnlo.optim.module_optimizer import ClosureOptimizer, ModuleOptimizer
 from nnlo.optim.muon import Muon, create_muon
 from nnlo.optim.optimizer_set import as_list
 from nnlo.optim.scheduler_config import drop_schedulers

@@ -21,11 +21,11 @@ from nnlo.storage.io.atomic import (
     atomic_write,
     earlier_path,
     remove_if_possible,
+    remove_stale_files,
     set_aside,
 )
 from nnlo.storage.io.export import FORMATS
 from nnlo.storage.io.files import check_writable, file_stem, time_stamp, write_history
-from nnlo.storage.io.temporary import remove_stale_files
 from nnlo.storage.io.weights import WeightFiles, write_keras, write_weights
 from nnlo.tensors.sharded import has_shards
 

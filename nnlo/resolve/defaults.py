@@ -2,22 +2,29 @@
 
 from __future__ import annotations
 
+import json
+from collections.abc import Mapping
 from typing import Any
 
 from nnlo.algos import MODES
+from nnlo.algos.gem import GemOptions
+from nnlo.algos.local_scaling import imitate_in_gem
+from nnlo.algos.worker_optimizer import WorkerOptimizerOptions
 from nnlo.errors import OptionsError
 from nnlo.model.manual.trial import takes_optimizers
 from nnlo.model.spec import ModelSpec
-from nnlo.optim.spec import MODEL_OPTIMIZER, SETTING_ALIASES, optimizer_name
+from nnlo.optim import OPTIMIZERS
+from nnlo.optim.spec import MODEL_OPTIMIZER, SETTING_ALIASES, OptimizerSpec, optimizer_name
 from nnlo.options import build_options, flag_of
-from nnlo.resolve.compiled import optimizes_on_workers
+from nnlo.resolve.compiled import OPTIMIZER_OPTIONS, optimizes_on_workers
 from nnlo.resolve.option_set import OptionSet, Values
 from nnlo.resolve.readers import VAL_NAME_OPTIONS
-from nnlo.training.algo import brings_rate
+from nnlo.training.algo import Algo, brings_rate
 from nnlo.training.config.applicable import drop_conflicting_defaults, drop_inapplicable
 from nnlo.training.config.core import OptimizerArguments, find_mode, model_option_names, optimizer_settings
 from nnlo.training.config.legacy import DUMMY_LOSS
 from nnlo.training.default_mode import with_implied_mode
+from nnlo.training.scale import format_option, has_rate
 
 #: Default options that hold only for the optimizer that they come with.
 _OPTIMIZER_SETTINGS = ("lr", "momentum", "optimizer_params")
@@ -120,3 +127,61 @@ def mode_defaults(mode: str, user_options: Values) -> Values:
         for name in ("optimizer", *_OPTIMIZER_SETTINGS):
             defaults.pop(name, None)
     return defaults
+
+
+def describe_unused_defaults(algo: Algo, source: ModelSpec, defaults: Values, options: Values) -> str:
+    """Word the warning for a model file whose optimizer or learning rate a mode such as easgd or gem does not use.
+
+    The warning names the flags that train as the file's `defaults` say. It is empty if the run's `options` replace
+    these defaults on purpose, and for a ready-made model, which is meant to be tried in all modes.
+    """
+    if MODES[algo.mode].needs_optimizer or source.is_ready_made or source.get_optimizer:
+        return ""
+    if not ("optimizer" in defaults or has_rate(defaults)) or defaults.get("optimizer") == MODEL_OPTIMIZER:
+        return ""
+    wanted = _read_optimizer(defaults)
+    if isinstance(algo.mode_options, WorkerOptimizerOptions):
+        flags = _advise_workers(algo.mode_options.worker_spec, wanted, options)
+    elif isinstance(algo.mode_options, GemOptions) and "gem_lr" not in options:
+        flags = _advise_gem(algo.mode_options, wanted)
+    else:
+        return ""
+    if not flags:
+        return ""
+    given = ", ".join([wanted.name, *(f"{name}={value}" for name, value in wanted.settings.items())])
+    return f"--mode {algo.mode} does not use the optimizer settings of get_model.defaults ({given}): {flags}"
+
+
+def _read_optimizer(defaults: Values) -> OptimizerSpec:
+    """The optimizer with which Downpour would train. It is not checked, since this run does not use it."""
+    in_downpour = {"optimizer": OptimizerArguments.optimizer, **defaults, "mode": "downpour"}
+    arguments = build_options(OptimizerArguments, drop_inapplicable(in_downpour, {}, ()))
+    settings = {SETTING_ALIASES.get(name, name): value for name, value in optimizer_settings(arguments).items()}
+    name = OPTIMIZERS.canonical(str(arguments.optimizer).lower())
+    return OptimizerSpec(name, {**OPTIMIZERS[name].defaults, **settings})
+
+
+def _advise_workers(used: OptimizerSpec, wanted: OptimizerSpec, options: Values) -> str:
+    settings = wanted.settings
+    if used.name != wanted.name:
+        if options.keys() & OPTIMIZER_OPTIONS:
+            return ""
+    elif has_rate(options) or "elastic_momentum" in options or settings.items() <= used.settings.items():
+        return ""
+    flags = f"--worker-optimizer {wanted.name}"
+    if settings:
+        flags += f" {_format_settings(settings)}"
+    return f"to use them, give {flags}"
+
+
+def _format_settings(settings: Mapping[str, Any]) -> str:
+    if any(isinstance(value, list | tuple) for value in settings.values()):  # commas would separate settings
+        return f"--worker-optimizer-params '{json.dumps(settings, default=str)}'"
+    return format_option("worker_optimizer_params", settings)
+
+
+def _advise_gem(used: GemOptions, wanted: OptimizerSpec) -> str:
+    similar = imitate_in_gem(used, wanted)
+    if all(getattr(used, name) == value for name, value in similar.items()):
+        return ""
+    return f"for similar steps, give {' '.join(format_option(name, value) for name, value in similar.items())}"

@@ -48,7 +48,7 @@ from nnlo.resolve.data_lists import (
     scores_only_test_data,
     with_test_files,
 )
-from nnlo.resolve.defaults import model_defaults, resolve_layers
+from nnlo.resolve.defaults import describe_unused_defaults, model_defaults, resolve_layers
 from nnlo.resolve.foreign_flags import ForeignArguments
 from nnlo.resolve.model_params import read_model_params
 from nnlo.resolve.option_set import OptionSet, Values
@@ -61,7 +61,6 @@ from nnlo.resolve.readers import (
     name_files,
 )
 from nnlo.resolve.stored_model import make_builder
-from nnlo.resolve.unused_optimizer import describe_unused_defaults
 from nnlo.runtime.launcher import launched_rank
 from nnlo.training.algo import Algo
 from nnlo.training.callbacks import Callback

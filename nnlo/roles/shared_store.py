@@ -33,7 +33,7 @@ from torch import Tensor
 from nnlo.algos.base import State
 from nnlo.comm.messages import Header
 from nnlo.comm.shm.mutex import MUTEX_BYTES
-from nnlo.optim.shared_state import share_state
+from nnlo.optim.flat_optimizer import share_state
 from nnlo.tensors.flat import ALIGNMENT, HEADER_BYTES, align_up
 
 #: Seconds between two reads of the journal.

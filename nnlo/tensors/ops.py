@@ -1,4 +1,4 @@
-"""Operations on long vectors: iteration in cache-sized blocks, and means weighted by numbers of samples.
+"""Operations on long vectors: iteration in cache-sized blocks, weighted means, and random numbers from a key.
 
 In blocks, a chain of operations is one pass over memory, and its temporary tensors are small.
 
@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -19,6 +20,9 @@ from nnlo.tensors.missing import mark_missing
 #: Elements per block: 256 KiB of float32.
 BLOCK = 1 << 16
 _FLOAT16_UNIT = 256
+#: The odd multiplier and the shift of each round; the multipliers are xxHash's primes, as int32.
+_ROUNDS = ((-1640531535, 15), (-2048144777, 13), (-1028477379, 16))
+_BITS = 24
 
 
 def iter_blocks(*vectors: Tensor) -> Iterator[tuple[Tensor, ...]]:
@@ -79,3 +83,17 @@ def write_weighted_mean(vectors: Sequence[Tensor], samples: Sequence[float], out
 def samples_per_unit(vector: Tensor) -> int:
     """The number of samples whose weight is 1."""
     return _FLOAT16_UNIT if vector.dtype is torch.float16 else 1
+
+
+def draw_uniform(key: Sequence[int], like: Tensor, first: int = 0) -> Tensor:
+    """Uniform numbers in [0, 1) from position `first` on, as float32 with the shape (n,) and the device of `like`.
+
+    Each number is a hash of the key and of its own position. No generator is involved, so there is no state to save,
+    dropout is not disturbed, and all accelerators draw alike.
+    """
+    words = torch.arange(first, first + len(like), device=like.device).to(torch.int32)
+    round_keys = np.random.SeedSequence(key).generate_state(len(_ROUNDS)).view(np.int32).tolist()
+    for round_key, (multiplier, shift) in zip(round_keys, _ROUNDS, strict=True):
+        words.bitwise_xor_(torch.tensor(round_key, device="cpu")).mul_(multiplier)
+        words.bitwise_xor_(keep_low_bits(words >> shift, 32 - shift))
+    return keep_low_bits(words, _BITS).float().div_(1 << _BITS)

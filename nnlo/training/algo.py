@@ -13,14 +13,15 @@ from nnlo.algos import MODES, Algorithm, Mode, Pattern, ServerAlgorithm
 from nnlo.algos.worker_optimizer import WorkerOptimizerOptions
 from nnlo.combinations import Facts, check_rules, describe_option
 from nnlo.errors import OptionsError
-from nnlo.logs import RunWarnings
+from nnlo.logs import LOG, RunWarnings
 from nnlo.model import ModelBuilder, get_amp, get_loss, get_metrics
 from nnlo.model.batch_step import StepFunction
 from nnlo.model.label_weights import Weighting
 from nnlo.model.losses import DEFAULT_LOSS
 from nnlo.optim import OPTIMIZERS, Clip, OptimizerSpec
 from nnlo.optim.spec import MODEL_OPTIMIZER, GivenOptimizer, check_optimizer, optimizer_name
-from nnlo.options import Options, fields_of, flag_of
+from nnlo.options import Options, fields_of, flag_of, parse_params
+from nnlo.runtime.launcher import launched_rank
 from nnlo.training.config.core import (
     DOWNPOUR,
     SPLIT_MODE,
@@ -31,9 +32,12 @@ from nnlo.training.config.core import (
     check_mode_options,
     find_downpour_setting,
 )
-from nnlo.training.config.legacy_algo import read_legacy_arguments
 from nnlo.training.metric_monitor import custom_modes
 from nnlo.training.scale import AutoScale, has_rate
+
+_GEM_SETTINGS = {"learning_rate": "gem_lr", "momentum": "gem_momentum", "kappa": "gem_kappa"}
+#: NNLO's defaults, which its scripts pass on with any optimizer.
+_ELASTIC_DEFAULTS = {"elastic_lr": 1.0, "elastic_momentum": 0}
 
 
 class _UnchosenName(str):
@@ -125,7 +129,7 @@ class Algo:
                 self.downpour_reason = self.downpour_reason or "mode_options"
         self.mode = str(MODES.canonical(mode or (DOWNPOUR if self.downpour_reason else SPLIT_MODE)))
         with RunWarnings() as self.warnings:
-            optimizer, options = read_legacy_arguments(optimizer, self.mode if mode else DOWNPOUR, options)
+            optimizer, options = _read_legacy_arguments(optimizer, self.mode if mode else DOWNPOUR, options)
         self._scale = ScheduleArguments(scale=scale).scale
 
         #: The settings that the user has chosen, by name, as opposed to the defaults of a mode or a model.
@@ -428,3 +432,32 @@ def _optimizer_defaults(mode: Mode, optimizer: GivenOptimizer, settings: Mapping
 def _join_flags(names: Sequence[str]) -> str:
     """Return the flags of the options with these names, for a message."""
     return ", ".join(flag_of(name) for name in sorted(names)) or "none"
+
+
+def _read_legacy_arguments(optimizer: Any, mode: str, options: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
+    """Translate the optimizer and the further keywords that a script for NNLO gives to `Algo`. Raises OptionsError."""
+    options = dict(options)
+    if isinstance(options.get("worker_optimizer_params"), str):
+        options["worker_optimizer_params"] = parse_params(options["worker_optimizer_params"])
+    if mode == "gem" and optimizer == "gem":
+        optimizer = None
+        for old, new in _GEM_SETTINGS.items():
+            if old in options and new not in options:
+                options[new] = options.pop(old)
+    if mode in ("downpour", "gem"):
+        name = options.pop("worker_optimizer", "sgd")
+        if options.pop("worker_optimizer_params", None) or name != "sgd":
+            message = f"worker_optimizer {name} is not used: in mode {mode}, workers take no steps of an optimizer"
+            if mode == "gem" and name != "sgd" and not options.get("gem_adaptive"):
+                message += "; for steps like Adam's, give gem_adaptive=True (--gem-adaptive) and a far lower rate"
+            _warn(message)
+    if mode == "easgd" and options.get("worker_optimizer", "sgd") != "sgd":
+        for name, default in _ELASTIC_DEFAULTS.items():
+            if options.get(name) == default and options.pop(name):
+                _warn(f"{name} is for worker_optimizer sgd, and is not used: give worker_optimizer_params")
+    return optimizer, options
+
+
+def _warn(message: str) -> None:
+    if launched_rank() == 0:
+        LOG.warning("%s", message)

@@ -5,16 +5,19 @@ They replace the model's weights only after the last checkpoint, so a finished r
 
 from __future__ import annotations
 
+import filecmp
 import math
-from collections.abc import Collection, Mapping, Sequence
+import shutil
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import Any
 
 from torch import nn
 
 from nnlo.logs import LOG, warn_once
-from nnlo.storage.io.earlier_best import keep_earlier_best
+from nnlo.storage.io.atomic import atomic_write, catch_write_errors
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.loading.hooks import ENTRIES_KEY, describe_entries, run_load_hooks
 from nnlo.tensors.module_state import encode_extra, list_tensors, read_extra, write_changed_tensors, write_encoded_extra
@@ -188,3 +191,30 @@ def _write_weights(state: Mapping[str, Any], model: nn.Module, kept: Collection[
         )
     write_changed_tensors(model, saved)
     run_load_hooks(model, state.get(ENTRIES_KEY), kept)
+
+
+def keep_earlier_best(paths: Iterable[Path]) -> list[str]:
+    """Keep copies of the best files and checkpoints of a run whose scores start anew.
+
+    The copy of best.pt is earlier1_best.pt, or has the next number if that name is taken by other contents.
+
+    Returns a remark for a warning if any of `paths` exist. Raises WriteError.
+    """
+    copies = [str(_copy_to_free_name(path)) for path in paths if path.exists()]
+    return [f"the earlier best files are kept as {', '.join(copies)}"] if copies else []
+
+
+def _copy_to_free_name(path: Path) -> Path:
+    parts = [file.relative_to(path) for file in (path, *path.rglob("*")) if file.is_file()]
+
+    def is_free(copy: Path) -> bool:
+        present = [part for part in parts if (copy / part).exists()]
+        return all(filecmp.cmp(path / part, copy / part, shallow=False) for part in present)
+
+    copy = next(filter(is_free, (path.with_name(f"earlier{number}_{path.name}") for number in count(1))))
+    for part in parts:
+        with catch_write_errors(copy):
+            (copy / part).parent.mkdir(parents=True, exist_ok=True)
+        with atomic_write(copy / part) as scratch:
+            shutil.copyfile(path / part, scratch)
+    return copy

@@ -6,8 +6,8 @@ import copy
 import difflib
 import inspect
 import weakref
-from collections.abc import Callable, Collection, Iterable, Mapping
-from contextlib import AbstractContextManager, ExitStack, nullcontext
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
@@ -18,7 +18,8 @@ from torch import nn
 from nnlo.comm import inside_job
 from nnlo.errors import LauncherLost, NnloError, OptionsError, PeerLost, StrandedError, TrainingError
 from nnlo.logs import LOG
-from nnlo.model.inspect.hook_modes import HookModes
+from nnlo.model.inspect.uses import record_assignments, record_calls
+from nnlo.model.step import eval_mode
 from nnlo.model.user_code import user_code
 from nnlo.runtime.forks import EndForks
 from nnlo.runtime.status import supervised_status
@@ -211,7 +212,7 @@ class CallbackList:
     def __init__(self, callbacks: Iterable[Callback] = ()) -> None:
         self.callbacks = list(callbacks)
         check_callbacks(self.callbacks)
-        self._modes = HookModes()
+        self._modes = _HookModes()
         #: None if the callbacks' model follows each update.
         self.older_weights: OlderWeights | None = None
         self.on_train_begin: Callable[[Logs], None] = self._chain("on_train_begin")
@@ -247,7 +248,7 @@ class CallbackList:
         return call_step_hooks if name in _STEP_HOOKS else call_hooks
 
     def lend(self, model: nn.Module, trains_on: bool = True) -> AbstractContextManager[None]:
-        """A context in which the user's hooks find `model` in eval mode; see `HookModes.lend`."""
+        """A context in which the user's hooks find `model` in eval mode; see `_HookModes.lend`."""
         return self._modes.lend(model, trains_on) if any(map(_is_users, self.callbacks)) else nullcontext()
 
     @property
@@ -379,4 +380,53 @@ def check_callbacks(callbacks: Iterable[object]) -> None:
                 raise OptionsError(
                     f"callback {type(callback).__name__}: {name} would never be called: rename it, perhaps to "
                     f"{closest}; the hooks are {', '.join(_HOOKS)}"
+                )
+
+
+class _HookModes:
+    """Gives the hooks between epochs the model in eval mode, whatever the hook before has done."""
+
+    def __init__(self) -> None:
+        self._model: nn.Module | None = None
+        self._trained: dict[str, nn.Module] = {}  # the layers that will go on in training mode
+
+    @contextmanager
+    def lend(self, model: nn.Module, trains_on: bool = True) -> Iterator[None]:
+        """Put the model in eval mode, and then restore each layer's mode. Without `trains_on`, hooks may set modes."""
+        self._model = model
+        self._trained = {name: layer for name, layer in model.named_modules() if trains_on and layer.training}
+        try:
+            with eval_mode(model):
+                yield
+        finally:
+            self._model = None
+
+    @contextmanager
+    def follow_hook(self, may_change_training: bool) -> Iterator[None]:
+        """The context of one hook. Raises TrainingError if the hook wants a layer to train in eval mode."""
+        model = self._model
+        if model is None:
+            yield
+            return
+        if may_change_training and self._trained:  # watching takes a global hook, with which torch.export fails
+            with self._refuse_single_layers(model):
+                yield
+        else:
+            yield
+        if any(layer.training for layer in model.modules()):
+            model.eval()
+
+    @contextmanager
+    def _refuse_single_layers(self, model: nn.Module) -> Iterator[None]:
+        with record_calls() as called, record_assignments() as assigned:
+            yield
+        switched = {layer for layer in model.modules() if (id(layer), "training") in assigned}
+        is_whole = model in switched or switched == set(model.modules()) - {model}  # the root may be a wrapper
+        if not model.training and (is_whole or called):  # as for a prediction
+            return
+        for name, layer in self._trained.items():
+            if not layer.training and layer in switched:
+                raise TrainingError(
+                    f"a callback has changed '{name}.training' of manager.model, which does not reach the workers: to "
+                    "train with a layer in eval mode, override the model's train(), or set the mode in its forward"
                 )

@@ -15,10 +15,9 @@ from nnlo.optim import OptimizerSpec
 from nnlo.optim.clip import Clip
 from nnlo.optim.groups import OptimizedModel
 from nnlo.storage.serialize import deserialize, serialize
-from nnlo.tensors.draws import draw_uniform
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.missing import mark_missing
-from nnlo.tensors.ops import flag_finite
+from nnlo.tensors.ops import draw_uniform, flag_finite
 from tests.support.codecs import codec_of
 
 CPU = torch.device("cpu")

@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 import nnlo
-from nnlo.data.batches.memory import BatchMemory
+from nnlo.data.batches.indexed import BatchMemory
 from nnlo.roles.compute.prefetch import DEPTH
 from nnlo.tensors.staging import HostBlock, Staging
 from tests.support.hdf5 import copy_file

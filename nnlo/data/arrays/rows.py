@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from nnlo.data.arrays.names import ArrayNames, find_order
-from nnlo.data.hdf5.dimensions import read_dimensions
+from nnlo.data.hdf5.netcdf import read_dimensions
 from nnlo.data.hdf5.unwritten import UNWRITTEN_FIX, describe_unwritten, ends_unwritten
 from nnlo.data.hdf5.virtual import VirtualDataset
 from nnlo.errors import DataError, OptionsError

@@ -6,9 +6,9 @@ half as much processor time again, and ranks have time for them while they wait 
 
 The thread `reading` fills the `ShuffleBuffer` (`data/buffer.py`). It reads the next window while the worker trains on
 the current one, also across the end of an epoch. An asynchronous worker reads ahead only as far as it has been assigned
-batches. The thread `assembling` copies each sample of a large batch once, into a block of `BatchMemory`
-(`data/batches/memory.py`). The training thread then takes the batch from the `Prefetcher`, and itself copies the
-batches of a window that could not be read whole.
+batches. The thread `assembling` copies each sample of a large batch once, into a block of `BatchMemory`.
+The training thread then takes the batch from the `Prefetcher`, and itself copies the batches of a window that could
+not be read whole.
 
 For a device with streams, the blocks are pinned. `Staging` uploads straight from a block and notes an event on it, and
 the block is not reused before that event. Validation fills such blocks on its own thread (`sequential.py`).
@@ -16,9 +16,12 @@ the block is not reused before that event. Validation fills such blocks on its o
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+import weakref
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import lru_cache, partial
-from itertools import chain
+from itertools import chain, islice
+from math import prod
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -37,13 +40,13 @@ from nnlo.data.batches.base import (
     labels_dtype,
     pair_batch,
 )
-from nnlo.data.batches.memory import BatchMemory
-from nnlo.data.batches.windows_ahead import WindowsAhead
 from nnlo.data.buffer import PendingWindow, ShuffleBuffer, Tensors, map_arrays
 from nnlo.data.cut import ALL_ROWS
 from nnlo.data.index import SampleIndex, SpanTable
 from nnlo.data.order.shuffle import SampleOrder, WindowSlice, pick_rows
 from nnlo.data.scheduler import BatchSpan
+from nnlo.tensors.placement import HOST
+from nnlo.tensors.staging import HostBlock
 
 #: From this size on, a worker's batch is large: it is assembled in the background, into memory that is reused.
 LARGE_BYTES = 2 << 20
@@ -52,6 +55,10 @@ MOST_BYTES_AHEAD = 256 << 20
 
 #: The epoch and the number of a batch.
 _Place: TypeAlias = tuple[int, int]
+#: Smaller tensors, such as labels, get memory from torch.
+_LEAST_BYTES = 256 << 10
+#: The most blocks for one kind of sample that wait for reuse, as after a step has dropped many batches that it kept.
+_MOST_SPARES = 8
 
 
 class _Assembly:
@@ -77,7 +84,7 @@ class IndexedLoader(BatchLoader):
         self._order = order
         self._dtype = dtype
         self._buffer = ShuffleBuffer(data, index, order, dtype, rows_per_read)
-        self._windows_ahead = WindowsAhead(self._buffer, order, 1 + data.preloading)
+        self._windows_ahead = _WindowsAhead(self._buffer, order, 1 + data.preloading)
         self._memory = BatchMemory()
         self._preloads = data.preloading > 0
         self._input_keys = list_input_keys(data)
@@ -262,3 +269,112 @@ def _count_samples(pieces: Sequence[WindowSlice]) -> int:
 
 def _list_tensors(*sides: Tensors) -> list[Tensor]:
     return [tensor for side in sides for tensor in (side if isinstance(side, list) else [side])]
+
+
+class _WindowsAhead:
+    """Keeps the reading thread busy: starts to read the next windows, as far as the shuffle buffer has room.
+
+    A window is expected from the start of its read until a batch asks for it. Expected windows give way only to the
+    very next batch, since they would have to be read twice.
+
+    Args:
+        buffer: Reads in the background.
+        order: Says which windows a batch needs.
+        depth: The number of windows to expect for each stream.
+    """
+
+    def __init__(self, buffer: ShuffleBuffer, order: SampleOrder, depth: int) -> None:
+        self._buffer = buffer
+        self._order = order
+        self._depth = depth
+        self._expected: set[int] = set()
+        self._last_request: object = None
+
+    def start_batch(self, windows: Sequence[int], keep: set[int], is_next: bool) -> list[PendingWindow] | None:
+        """Start to read a batch's windows, which `keep` must include. Returns None if there is no room for them."""
+        protected = keep | self._expected
+        reads = []
+        for window in windows:
+            read = self._buffer.start_reading(window, protected)
+            if read is None and is_next:
+                read = self._buffer.start_reading(window, keep)
+                self.forget()  # some expected window is gone
+            if read is None:
+                return None
+            reads.append(read)
+        self._expected.difference_update(windows)
+        return reads
+
+    def start_following(self, upcoming: Sequence[BatchSpan], rows: slice, keep: Collection[int]) -> None:
+        """Start to read the next windows for `rows` of the `upcoming` batches. The windows in `keep` stay."""
+        request = keep, [(span.epoch, span.stop) for span in upcoming]
+        if request == self._last_request:  # as for most batches, which use the windows of the batch before
+            return
+        self._last_request = request
+        most = self._depth * self._order.count_streams(rows)
+        windows = (window for span in upcoming for window in self._order.windows_of(span, rows))
+        # The streams change windows at different batches, so an expected window may come later than the first `most`.
+        following = list(islice((window for window in windows if window not in keep), 3 * most))
+        self._expected.intersection_update(following)
+        for window in following:
+            if len(self._expected) >= most or self._buffer.start_reading(window, {*keep, *self._expected}) is None:
+                return
+            self._expected.add(window)
+
+    def forget(self) -> None:
+        """Stop expecting windows. Windows that have been read stay in the buffer until their room is needed."""
+        self._expected = set()
+        self._last_request = None
+
+
+class BatchMemory:
+    """Reuses the memory of large batches, since copying into fresh pages takes up to five times as long.
+
+    A tensor borrows a block through a NumPy array that only the tensor's storage refers to. The block returns when the
+    array dies, and so only after the last view, `detach()`, `numpy()` or saved tensor of autograd. Any thread may
+    allocate tensors, and any thread may drop them.
+
+    Attributes:
+        device: Where the batches go. Blocks are pinned if that device has streams.
+    """
+
+    def __init__(self) -> None:
+        self.device = HOST
+        # By the bytes of a sample. A block may return during a garbage collection, where a lock could deadlock.
+        self._spares: dict[int, deque[HostBlock]] = {}
+
+    def allocate(self, shape: tuple[int, ...], dtype: torch.dtype) -> Tensor:
+        """Like `torch.empty` on the CPU, with the samples along axis 0; the storage may not be resizable."""
+        sample_bytes = prod(shape[1:]) * dtype.itemsize
+        nbytes = shape[0] * sample_bytes
+        if nbytes < _LEAST_BYTES:
+            return torch.empty(shape, dtype=dtype, device=HOST)
+        spares = self._spares.setdefault(sample_bytes, deque(maxlen=_MOST_SPARES))
+        block = _take_block(spares, nbytes) or HostBlock(nbytes, self.device)
+        loan = block.memory.numpy()[:nbytes]
+        weakref.finalize(loan, _return_block, weakref.ref(spares), block)
+        view = torch.from_numpy(loan).view(dtype).view(shape)
+        return view.new_empty(0).set_(view.untyped_storage(), 0, shape, view.stride())  # a view refuses `detach_()`
+
+    def clear(self) -> None:
+        """Free the spare blocks now, and those on loan when they return."""
+        self._spares = {}
+
+
+def _take_block(spares: deque[HostBlock], nbytes: int) -> HostBlock | None:
+    """A spare block that no upload reads. Blocks that are too small are freed."""
+    for _ in range(len(spares)):
+        try:
+            block = spares.popleft()
+        except IndexError:  # another thread has taken the last block
+            break
+        if block.is_being_uploaded():
+            spares.append(block)
+        elif block.memory.nbytes >= nbytes:
+            return block
+    return None
+
+
+def _return_block(home: weakref.ref[deque[HostBlock]], block: HostBlock) -> None:
+    if (spares := home()) is not None:
+        spares.append(block)

@@ -1,7 +1,7 @@
 """Loader processes, for a DataLoader's `num_workers`.
 
 On Linux, they are forks of their rank, and so share its memory. Where the loader or `multiprocessing` has been set to
-another start method, or the dataset needs a GPU, they are new interpreters, which get a pickle (see `pickling`). From
+another start method, or the dataset needs a GPU, they are new interpreters, which get a pickle (see `transfer`). From
 Python 3.14 on, the first use of `multiprocessing` sets it to forkserver.
 They never use MPI, and each ends as soon as its rank does, however that ends.
 
@@ -36,7 +36,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset
 
 from nnlo.data.datasets import transfer
-from nnlo.data.datasets.pickling import ProcessPickle, load_in_process, pickle_for_process
+from nnlo.data.datasets.transfer import ProcessPickle, load_in_process, pickle_for_process
 from nnlo.errors import DataError, LoaderKilled
 from nnlo.io_errors import raise_if_io_error
 from nnlo.logs import LOG

@@ -1,4 +1,12 @@
-"""Sends batches from a loader process to its rank: large tensors and arrays in shared memory, the rest by the pipe."""
+"""Pickles what passes between a rank and its loader processes: the dataset one way, and batches the other way.
+
+A batch's large tensors and arrays travel in shared memory, and the rest goes through the pipe.
+
+The dataset is pickled only for a loader process that is a new interpreter. Classes and functions of the user's script
+are pickled by value, so that the script does not run again. What processes share stays shared, as under
+`multiprocessing`'s spawn: its values, locks, queues and pipes, and tensors in shared memory. Other tensors are copied;
+torch would move them to /dev/shm, which is small in containers.
+"""
 
 from __future__ import annotations
 
@@ -6,20 +14,31 @@ import io
 import os
 import pickle
 import sys
+from contextlib import suppress
+from dataclasses import dataclass, field
+from multiprocessing import current_process, resource_tracker
 from multiprocessing.connection import Connection
-from multiprocessing.reduction import recv_handle, send_handle
+from multiprocessing.context import set_spawning_popen
+from multiprocessing.reduction import ForkingPickler, recv_handle, send_handle
+from multiprocessing.synchronize import SemLock
 from operator import attrgetter
 from types import FunctionType
 from typing import Any, NamedTuple
 
 import cloudpickle
 import torch
-from torch import Tensor
+from torch import Tensor, UntypedStorage
 
 from nnlo.runtime.memory_file import create_memory_file
 
 #: Below so many bytes, copying through the pipe is cheaper than mapping a file.
 _LEAST_SHARED_BYTES = 256 << 10
+#: Modules that were loaded from a user's files have such names, by which no other process can import them.
+_USER_MODULE_PREFIX = "_nnlo_"
+#: The modules that tell `multiprocessing` how to pickle pipes and shared values.
+_SHARING_MODULES = ("multiprocessing.connection", "multiprocessing.heap", "multiprocessing.sharedctypes")
+#: `multiprocessing` has no public way to join the resource tracker of a parent.
+_TRACKER: Any = resource_tracker._resource_tracker
 
 
 class PackedValue(NamedTuple):
@@ -113,3 +132,120 @@ def receive(connection: Connection) -> Any:
         finally:
             os.close(descriptor)
     return pickle.loads(connection.recv_bytes(), buffers=buffers)
+
+
+@dataclass
+class _InheritedDescriptor:
+    """A file descriptor that has the same number in the new interpreter."""
+
+    number: int
+
+    def detach(self) -> int:
+        return self.number
+
+
+@dataclass
+class ProcessPickle:
+    """A pickle for a new interpreter. To `multiprocessing`, it stands for the process that is being spawned.
+
+    Attributes:
+        data: The bytes for `load_in_process`.
+        descriptors: The files that the interpreter must inherit.
+        is_reusable: Whether several processes may load it. torch may count one reader of a shared tensor per pickle.
+    """
+
+    data: bytes = b""
+    descriptors: list[int] = field(default_factory=list)
+    is_reusable: bool = True
+
+    DupFd = _InheritedDescriptor
+
+    def duplicate_for_child(self, descriptor: int) -> int:
+        """Have the interpreter inherit a file. Raises OSError if it is not open."""
+        os.fstat(descriptor)
+        self.descriptors.append(descriptor)
+        return descriptor
+
+
+def pickle_for_process(value: Any) -> ProcessPickle:
+    """Pickle `value`, which must live until the interpreter has loaded it. Raises whatever pickling it raises."""
+    for name, module in list(sys.modules.items()):
+        if name.startswith(_USER_MODULE_PREFIX):
+            cloudpickle.register_pickle_by_value(module)
+    pickled = ProcessPickle()
+    tracker = pickled.duplicate_for_child(_TRACKER.getfd())  # starts the tracker if none runs, as spawn does
+    file = io.BytesIO()
+    pickle.dump((bytes(current_process().authkey), tracker), file)
+    set_spawning_popen(pickled)  # type: ignore[arg-type]
+    try:
+        _SharingPickler(file, pickled).dump(value)
+    finally:
+        set_spawning_popen(None)
+    pickled.data = file.getvalue()
+    return pickled
+
+
+def load_in_process(data: bytes) -> Any:
+    """Load the value in the new interpreter, which takes over its parent's key and resource tracker.
+
+    Queues of tensors need the key. A tracker of its own would delete the user's `SharedMemory` when this process ends.
+    """
+    file = io.BytesIO(data)
+    key, tracker = pickle.load(file)
+    current_process().authkey = key
+    _TRACKER._fd = tracker
+    return pickle.load(file)
+
+
+class _SharingPickler(cloudpickle.Pickler):  # type: ignore[misc]
+    """cloudpickle, with the rules of `multiprocessing` and torch for what is shared."""
+
+    def __init__(self, file: io.BytesIO, pickled: ProcessPickle) -> None:
+        super().__init__(file)
+        self._pickled = pickled
+        self._reducers = ForkingPickler(io.BytesIO()).dispatch_table
+        self._storages: dict[UntypedStorage, Any] = {}
+
+    def reducer_override(self, value: Any) -> Any:
+        kind = type(value)
+        if kind is Tensor and self._share_storage(value):
+            view = (value.storage_offset(), value.shape, value.stride())
+            return _view_storage, (value.untyped_storage(), value.dtype, *view, vars(value))
+        if kind is UntypedStorage and value in self._storages:
+            return self._storages[value]
+        if issubclass(kind, SemLock) and value.__getstate__()[-1] is None:  # it has no name; 3.11.4 would crash
+            raise pickle.PicklingError("a lock of the start method fork works only in forks")
+        if kind in self._reducers and self._reducers[kind].__module__ in _SHARING_MODULES:
+            return self._reducers[kind](value)
+        return super().reducer_override(value)
+
+    def _share_storage(self, tensor: Tensor) -> bool:
+        """Have the interpreter map the tensor's memory; returns False if the tensor is to be copied."""
+        if not _is_plain(tensor) or not tensor.is_shared():  # type: ignore[no-untyped-call]
+            return False
+        storage = tensor.untyped_storage()
+        if storage not in self._storages:
+            with suppress(OSError):  # a memory-mapped file counts as shared, but torch has closed it
+                self._storages[storage] = self._reducers[UntypedStorage](storage)
+                self._pickled.is_reusable = False
+        return storage in self._storages
+
+
+def _is_plain(tensor: Tensor) -> bool:
+    """Whether a tensor is no more than a view of memory on the CPU."""
+    if not tensor.is_cpu or tensor.layout is not torch.strided or tensor.requires_grad:
+        return False
+    return not (tensor.is_nested or tensor.is_quantized or tensor.is_conj() or tensor.is_neg())
+
+
+def _view_storage(
+    storage: UntypedStorage,
+    dtype: torch.dtype,
+    offset: int,
+    shape: torch.Size,
+    strides: tuple[int, ...],
+    attributes: dict[str, Any],
+) -> Tensor:
+    tensor = torch.empty(0, dtype=dtype, device="cpu").set_(storage, offset, shape, strides)
+    vars(tensor).update(attributes)
+    return tensor

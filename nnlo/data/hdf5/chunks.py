@@ -8,29 +8,43 @@ h5py's automatic chunks. In place of HDF5's chunk cache, a decoder keeps the las
 
 One thread is too slow to feed a GPU. HDF5 is still left with types that it has to convert, such as integers with 12
 bits, and tables with texts of variable length or with PyTables' booleans.
+
+The filters gzip, shuffle and fletcher32 are undone here, without holding the GIL for long. Gzip is decoded by
+libdeflate, from the package `deflate`, which pip installs on x86-64 and ARM64, or else by Python's slower zlib.
 """
 
 from __future__ import annotations
 
 import itertools
 import math
+import os
+import threading
+import zlib
 from collections import OrderedDict, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import cached_property, partial
+from queue import Empty, SimpleQueue
 from typing import Any, NamedTuple, TypeAlias
 
 import h5py
 import numpy as np
 from h5py import h5f, h5i, h5t, h5z
+from h5py._objects import phil
+from numpy.typing import NDArray
 
 from nnlo.data.base import Array, Span
 from nnlo.data.hdf5.files import Filter, list_filters
-from nnlo.data.hdf5.filters import UndecodableChunk, can_undo, undo_filters
 from nnlo.data.hdf5.limits import DATASET_CACHE_BYTES
-from nnlo.data.hdf5.lock import HDF5_LOCK
-from nnlo.data.hdf5.parallel import WAITING_TASKS, Task, run_tasks
 from nnlo.io_errors import find_io_error
-from nnlo.runtime.threads import count_read_threads
+from nnlo.runtime.threads import count_read_threads, unpin_thread
+
+try:
+    import deflate
+except ImportError:  # it has no wheel for this platform
+    HAS_LIBDEFLATE = False
+else:
+    HAS_LIBDEFLATE = True
 
 #: HDF5 decodes smaller chunks than this, since Python would take longer for each than it saves.
 LEAST_CHUNK_BYTES = 8 << 10
@@ -48,6 +62,23 @@ _COPIES_IN_WORK = 3
 _FEW_RUNS = 4
 
 Rows: TypeAlias = "slice | Array"
+Bytes: TypeAlias = NDArray[np.uint8]
+Task = Callable[[], None]
+
+#: Keeps all threads but one out of HDF5, which is not thread-safe. It is h5py's own lock, since the user's calls of
+#: h5py take no other. h5py holds it by itself in all calls that nnlo makes, except in `read_direct_chunk` before 3.16.
+HDF5_LOCK = phil
+# A fork waits for the lock. Otherwise, the child could inherit HDF5 in the middle of a call, and a lock that no thread
+# will release. h5py does the same from 3.14 on, which does no harm, since a thread may take the lock twice.
+os.register_at_fork(before=HDF5_LOCK.acquire, after_in_parent=HDF5_LOCK.release, after_in_child=HDF5_LOCK.release)
+
+THREAD_NAME = "nnlo-decode"
+#: The tasks that may wait for each helper. With fewer, a helper would idle while the caller runs a task.
+WAITING_TASKS = 2
+_CHECKSUM_BYTES = 4
+_CHECKSUM_MODULUS = 65535
+#: The checksum's words are summed as a matrix with rows of this length.
+_WORDS_IN_ROW = 1024
 
 
 class _Run(NamedTuple):
@@ -88,7 +119,7 @@ _Chunk: TypeAlias = tuple[_Destination, _Tile]
 def make_decoder(dataset: h5py.Dataset, order: Sequence[int], threads: int | None) -> ChunkDecoder | None:
     """A decoder for a dataset; None if the dataset is left to HDF5. The arguments are those of `ChunkDecoder`."""
     filters = list_filters(dataset)
-    if not can_undo(filters) or _weigh_chunk(dataset, filters) < 1 or not _is_stored_as_in_numpy(dataset):
+    if not _can_undo(filters) or _weigh_chunk(dataset, filters) < 1 or not _is_stored_as_in_numpy(dataset):
         return None
     if h5i.get_file_id(dataset.id).get_intent() != h5f.ACC_RDONLY:  # only HDF5's cache sees what the script writes
         return None
@@ -296,3 +327,181 @@ def _convert_floats(values: Array, dtype: np.dtype[Any]) -> Array:
     np.ndarray(values.shape, values.dtype, memory)[...] = values
     h5t.convert(h5t.py_create(values.dtype), h5t.py_create(dtype), values.size, memory)
     return np.ndarray(values.shape, dtype, memory)
+
+
+def run_tasks(tasks: Iterable[Task], threads: int) -> None:
+    """Run tasks on at most `threads` threads, including the calling thread.
+
+    Only the calling thread iterates over `tasks`, and it stays only a few tasks ahead of the others.
+
+    The other threads end with the call, so that a fork or an exit finds no idle thread.
+
+    Raises:
+        Exception: The first error of the iteration or of a task, once all threads have ended.
+    """
+    helpers = _Helpers(threads - 1)
+    try:
+        for task in tasks:
+            helpers.offer(task)
+            if helpers.errors:
+                break
+        while not helpers.errors and (waiting := helpers.take_back()):
+            waiting()
+    finally:
+        helpers.end()
+    if helpers.errors:
+        raise helpers.errors[0]
+
+
+class _Helpers:
+    """Up to `most` threads, each of which is started only when the others do not keep up."""
+
+    def __init__(self, most: int) -> None:
+        self.errors: list[BaseException] = []
+        self._most = most
+        self._threads: list[threading.Thread] = []
+        self._waiting: SimpleQueue[Task | None] = SimpleQueue()
+
+    def offer(self, task: Task) -> None:
+        """Leave a task to the helpers, or run it if they have enough to do."""
+        if len(self._threads) < self._most and not self._waiting.empty():
+            self._start_thread()
+        if self._waiting.qsize() < WAITING_TASKS * self._most:
+            self._waiting.put(task)
+        else:
+            task()
+
+    def take_back(self) -> Task | None:
+        """A task that no helper has begun; None if there is none."""
+        with suppress(Empty):
+            return self._waiting.get_nowait()
+        return None
+
+    def end(self) -> None:
+        """Drop the waiting tasks, and wait for those that have begun."""
+        while self.take_back():
+            pass
+        self._waiting.put(None)
+        for thread in self._threads:
+            thread.join()
+
+    def _start_thread(self) -> None:
+        thread = threading.Thread(target=self._work, name=THREAD_NAME, daemon=True)
+        try:
+            thread.start()
+        except RuntimeError:  # the system allows no further thread
+            self._most = len(self._threads)
+        else:
+            self._threads.append(thread)
+
+    def _work(self) -> None:
+        try:
+            unpin_thread()
+            while task := self._waiting.get():
+                task()
+        except BaseException as error:
+            self.errors.append(error)
+        else:
+            self._waiting.put(None)  # for the next helper
+
+
+class UndecodableChunk(Exception):
+    """The bytes of a chunk are not what its filters produce. HDF5 then reads the chunk, or says what is wrong."""
+
+
+def _can_undo(filters: Sequence[Filter]) -> bool:
+    """Whether the filters are gzip and at most a shuffle and a checksum, in any order."""
+    codes = [code for code, _, _, _ in filters]
+    if h5z.FILTER_DEFLATE not in codes or len(set(codes)) < len(codes):
+        return False
+    if any(code == h5z.FILTER_SHUFFLE and len(settings) != 1 for code, _, settings, _ in filters):
+        return False
+    return set(codes) <= {h5z.FILTER_DEFLATE, h5z.FILTER_SHUFFLE, h5z.FILTER_FLETCHER32}
+
+
+def undo_filters(stored: bytes, filters: Sequence[Filter], skipped: int, nbytes: int) -> Bytes:
+    """Decode a chunk.
+
+    Args:
+        stored: The chunk as it is in the file.
+        filters: The dataset's filters, for which `_can_undo` holds.
+        skipped: The chunk's filter mask, with a bit for each filter that was not applied to this chunk.
+        nbytes: The size of a decoded chunk.
+
+    Raises:
+        UndecodableChunk: If the chunk is damaged, or has another size.
+    """
+    data = np.frombuffer(stored, np.uint8)
+    for position in reversed(range(len(filters))):
+        code, _, settings, _ = filters[position]
+        if skipped >> position & 1:
+            continue
+        if code == h5z.FILTER_DEFLATE:
+            data = _inflate(data, nbytes + _CHECKSUM_BYTES)  # netCDF4 compresses the checksum too
+        elif code == h5z.FILTER_SHUFFLE:
+            data = _unshuffle(data, settings[0])
+        else:
+            data = _strip_checksum(data)
+    if len(data) != nbytes:
+        raise UndecodableChunk
+    return data
+
+
+def _inflate(data: Bytes, most_bytes: int) -> Bytes:
+    if HAS_LIBDEFLATE:
+        try:
+            return np.frombuffer(deflate.zlib_decompress(data.data, most_bytes), np.uint8)
+        except deflate.DeflateError:
+            raise UndecodableChunk from None
+    stream = zlib.decompressobj()  # unlike `zlib.decompress`, it limits the size of the result
+    try:
+        inflated = stream.decompress(data.data, most_bytes + 1)
+    except zlib.error:
+        raise UndecodableChunk from None
+    if not stream.eof:
+        raise UndecodableChunk
+    return np.frombuffer(inflated, np.uint8)
+
+
+def _unshuffle(data: Bytes, item_bytes: int) -> Bytes:
+    """The filter stores the first bytes of all elements, then the second, and so on. Left-over bytes come last."""
+    if item_bytes <= 1:
+        return data
+    items = len(data) // item_bytes
+    end = items * item_bytes
+    planes = data[:end].reshape(item_bytes, items)
+    result = np.empty_like(data)
+    for position, plane in enumerate(planes):  # several times as fast as copying the transposed matrix
+        result[position:end:item_bytes] = plane
+    result[end:] = data[end:]
+    return result
+
+
+def _strip_checksum(data: Bytes) -> Bytes:
+    content = data[:-_CHECKSUM_BYTES]
+    if not len(content) or _fletcher32(content) != int.from_bytes(data[-_CHECKSUM_BYTES:].tobytes(), "little"):
+        raise UndecodableChunk
+    return content
+
+
+def _fletcher32(data: Bytes) -> int:
+    """HDF5's checksum: the sum of the n big-endian 16-bit words, and their sum with the weights n, n - 1, ..., 1."""
+    count = (len(data) + 1) // 2
+    rows = -(-count // _WORDS_IN_ROW)
+    words = np.zeros((rows, _WORDS_IN_ROW), "<u2")
+    words.reshape(-1).view(np.uint8)[: len(data)] = data
+    row_sums = words.sum(axis=1, dtype=np.uint32).astype(np.int64)
+    column_sums = words.sum(axis=0, dtype=np.int64)
+    plain = int(row_sums.sum())
+    if not plain:
+        return 0
+    # The weight of a word is `count` less its place, and its place follows from its row and its column.
+    by_row = int(row_sums % _CHECKSUM_MODULUS @ np.arange(rows))
+    by_column = int(column_sums @ np.arange(_WORDS_IN_ROW))
+    weighted = count * plain - _WORDS_IN_ROW * by_row - by_column
+    return _reduce_sum(weighted) << 16 | _reduce_sum(plain)
+
+
+def _reduce_sum(little_endian_sum: int) -> int:
+    """A positive sum as HDF5 stores it, from 1 to 65535. Modulo 65535, swapping a word's bytes multiplies by 256."""
+    return (256 * little_endian_sum - 1) % _CHECKSUM_MODULUS + 1

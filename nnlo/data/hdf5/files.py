@@ -24,9 +24,8 @@ from nnlo.data.hdf5.netcdf import (
     is_netcdf3,
     read_packing,
 )
-from nnlo.data.hdf5.readers import READERS
+from nnlo.data.hdf5.readers import READERS, FileVersion, read_version
 from nnlo.data.hdf5.regions import find_unlimited_axis
-from nnlo.data.hdf5.versions import FileVersion, read_version
 from nnlo.errors import DataError
 from nnlo.io_errors import find_io_error, is_file, raise_if_io_error, stat_file
 

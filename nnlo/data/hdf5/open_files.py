@@ -20,9 +20,8 @@ from nnlo.data.hdf5.limits import (
     is_metadata_too_large,
     list_file_ids,
 )
-from nnlo.data.hdf5.readers import READERS
+from nnlo.data.hdf5.readers import READERS, FileIdentity, FileVersion
 from nnlo.data.hdf5.selection import ArraySelection
-from nnlo.data.hdf5.versions import FileIdentity, FileVersion
 from nnlo.data.schema import Schema, guard_file
 from nnlo.errors import DataError
 

@@ -16,8 +16,6 @@ from numpy.lib.recfunctions import repack_fields
 from nnlo.data.arrays.names import ArrayNames, DataNames, find_order, find_trained_order
 from nnlo.data.base import Array, Arrays, Span
 from nnlo.data.hdf5.arrays import StoredArray
-from nnlo.data.hdf5.categories import read_categories
-from nnlo.data.hdf5.dimensions import read_dimensions
 from nnlo.data.hdf5.files import (
     check_filters,
     check_shape,
@@ -29,9 +27,8 @@ from nnlo.data.hdf5.files import (
     list_names,
     open_member,
 )
-from nnlo.data.hdf5.missing import OTHER_LAYOUTS, MissingDatasetError
-from nnlo.data.hdf5.netcdf import read_packing
-from nnlo.data.hdf5.tables import block_columns, is_data_frame, is_series, open_series, open_table
+from nnlo.data.hdf5.netcdf import read_dimensions, read_packing
+from nnlo.data.hdf5.tables import block_columns, is_data_frame, is_series, open_series, open_table, read_categories
 from nnlo.data.hdf5.unwritten import describe_unwritten, ends_unwritten
 from nnlo.data.hdf5.virtual import VirtualDataset
 from nnlo.data.schema import FileLayout, Schema
@@ -50,6 +47,11 @@ SIZES_FLAG = "--sample-sizes"
 _DEFAULT_NAMES = {FEATURES_FLAG: "features", LABELS_FLAG: "labels"}
 _COLUMNS_FLAGS = {FEATURES_FLAG: "--feature-columns", LABELS_FLAG: "--label-columns"}
 _COLUMNS_FLAGS |= {WEIGHTS_FLAG: WEIGHTS_FLAG, SIZES_FLAG: SIZES_FLAG}
+_RECIPES = "the manual's 'Other layouts of HDF5 files'"
+#: The way to read files whose samples are not the rows of their datasets.
+OTHER_LAYOUTS = f"write a Dataset or a load_data(), as in {_RECIPES}"
+#: The layouts in which a dataset is missing although its name is right.
+SCATTERED_SAMPLES = f"for a group for each sample, or labels in a second file, see {_RECIPES}"
 
 
 @dataclass(frozen=True)
@@ -517,3 +519,45 @@ def _hint(selection: ArraySelection) -> str:
             f"to stack some of them as columns, use {_COLUMNS_FLAGS[spec.flag]}"
         )
     return ""
+
+
+class MissingDatasetError(DataError):
+    """A file lacks the dataset `name`, or that column of `table`.
+
+    Attributes:
+        what: What is missing, as text.
+        there: What the file or table has instead, as text.
+        flag: The flag that gave the name.
+    """
+
+    def __init__(self, file: str, name: str, there: str, flag: str, table: str | None = None) -> None:
+        self.what = f"dataset '{name}'" if table is None else f"column '{name}' of '{table}'"
+        self.there = there
+        self.flag = flag
+        super().__init__(f"{file}: has no {self.what}: it has {there} ({flag})")
+
+
+def common_missing_error(files: Sequence[str], absent: Sequence[Sequence[str]], flag: str) -> DataError | None:
+    """Make one error for a dataset name that no file of the list has, in place of an error for each file.
+
+    Args:
+        files: The list.
+        absent: For each file, the `what`, `contents` and `flag` of its `MissingDatasetError`; empty if it has none.
+        flag: The flag that gave the list.
+
+    Returns:
+        None unless all files lack the same dataset.
+    """
+    if not all(absent) or len({(name, name_flag) for name, _, name_flag in absent}) != 1:
+        return None
+    name, contents, name_flag = absent[0]
+    rest = len(files) - 1
+    more = ""
+    subject = "it has"
+    if rest:
+        noun = "files" if rest > 1 else "file"
+        more = f" and {rest} more {noun}"
+        are_alike = len({other for _, other, _ in absent}) == 1
+        subject = "they have" if are_alike else "the first has"
+    fix = f"correct {name_flag}, or the list ({flag}); {SCATTERED_SAMPLES}"
+    return DataError(f"no {name} in {files[0]}{more}: {subject} {contents}: {fix}")

@@ -1,7 +1,11 @@
-"""Tables in HDF5 files: compound datasets, groups of datasets, and pandas stores, which are never unpickled."""
+"""Tables in HDF5 files: compound datasets, groups of datasets, and pandas stores, which are never unpickled.
+
+A categorical column, as AnnData stores it, holds integer codes that index a dataset of categories.
+"""
 
 from __future__ import annotations
 
+import posixpath
 from collections.abc import Iterator, Mapping
 
 import h5py
@@ -9,8 +13,17 @@ import numpy as np
 
 from nnlo.data.hdf5.arrays import StoredArray
 from nnlo.data.hdf5.booleans import read_flag
-from nnlo.data.hdf5.files import check_filters, find_member, guard_shared_buffer, list_names, open_member
+from nnlo.data.hdf5.files import (
+    check_filters,
+    find_member,
+    find_sources,
+    guard_shared_buffer,
+    list_names,
+    open_file,
+    open_member,
+)
 from nnlo.data.hdf5.netcdf import read_text
+from nnlo.data.schema import describe_conflict
 from nnlo.errors import DataError
 
 
@@ -127,3 +140,40 @@ def _check_format(file: str, group: h5py.Group, fixed_type: str) -> None:
 def _is_placeholder(values: h5py.Dataset) -> bool:
     """Whether a dataset of one element stands for an empty array, which PyTables cannot store."""
     return "shape" in values.attrs
+
+
+def read_categories(file: str, dataset: h5py.Dataset) -> dict[str, int]:
+    """The code of each category; empty unless the dataset holds codes.
+
+    Raises:
+        DataError: If the dataset is virtual, and its sources number the categories differently.
+    """
+    if dataset.dtype.kind not in "iu":
+        return {}
+    codes = {name: code for code, name in enumerate(_read_names(file, dataset))}
+    for path, name in dict.fromkeys((path, name) for _, path, name in find_sources(dataset) if path):
+        with open_file(path) as handle:
+            of_source = read_categories(path, handle[name])
+        if conflict := describe_conflict(of_source, codes):
+            raise DataError(
+                f"{file}: the list of categories of '{name}' in its source {path} has {conflict} in the rest of "
+                f"'{dataset.name.lstrip('/')}'"
+            )
+        codes |= of_source
+    return codes
+
+
+def _read_names(file: str, dataset: h5py.Dataset) -> list[str]:
+    categories = None
+    if posixpath.basename(dataset.name) == "codes":
+        categories = find_member(dataset.parent, "categories")
+    elif "categories" in dataset.attrs and isinstance(dataset.attrs["categories"], h5py.Reference):  # AnnData 0.7
+        categories = dataset.file[dataset.attrs["categories"]]
+    if isinstance(categories, h5py.Group):  # a nullable array
+        categories = find_member(categories, "values")
+    if not isinstance(categories, h5py.Dataset) or categories.ndim != 1:
+        return []
+    check_filters(file, categories)
+    with guard_shared_buffer(categories):
+        names = categories[()].tolist()
+    return [name.decode(errors="replace") if isinstance(name, bytes) else str(name) for name in names]

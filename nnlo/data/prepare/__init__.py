@@ -12,8 +12,9 @@ from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
-from nnlo.data.prepare import cifar10, cifar100, digits, fashion_mnist, imagenet, mnist, showers
+from nnlo.data.prepare import digits, fashion_mnist, imagenet, mnist, showers
 from nnlo.data.prepare.base import Prepared, Preparer
+from nnlo.data.prepare.cifar import CIFAR10, CIFAR100
 from nnlo.data.prepare.home import data_home, listed_files, make_spare_home, prepared
 from nnlo.data.prepare.writer import Images, Samples, Split, write_data_set
 from nnlo.errors import DataError, OptionsError
@@ -36,11 +37,9 @@ __all__ = [
 preparers: Registry[Preparer] = Registry("data set")
 preparers.register("digits", Preparer(digits.load, pieces=(4, 1), suits={"batch": 50, "epochs": 20}, at_hand=True))
 preparers.register("mnist", Preparer(mnist.load, pieces=(24, 4), suits={"batch": 100, "epochs": 3}))
-preparers.register(
-    "cifar10", Preparer(cifar10.load, pieces=(25, 5), suits={"batch": 100, "epochs": 20}, model="cifar10")
-)
+preparers.register("cifar10", Preparer(CIFAR10.load, (25, 5), {"batch": 100, "epochs": 20}, "cifar10"))
 preparers.register("fashion-mnist", Preparer(fashion_mnist.load, (24, 4), {"batch": 100, "epochs": 10}, "lenet"))
-preparers.register("cifar100", Preparer(cifar100.load, (25, 5), {"batch": 100, "epochs": 20}, "lenet"))
+preparers.register("cifar100", Preparer(CIFAR100.load, (25, 5), {"batch": 100, "epochs": 20}, "lenet"))
 preparers.register("imagenet32", Preparer(partial(imagenet.load, 32), (10, 1), {"batch": 64, "epochs": 15}, "lenet"))
 preparers.register("imagenet64", Preparer(partial(imagenet.load, 64), (10, 1), {"batch": 64, "epochs": 15}, "lenet"))
 preparers.register(

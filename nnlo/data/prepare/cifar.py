@@ -1,5 +1,7 @@
 """Reads CIFAR-10 and CIFAR-100, 32x32 images in colour, from their binary version or their pickles for Python.
 
+Each has 50,000 training and 10,000 test images. The labels of CIFAR-100 are its 100 fine classes.
+
 A binary file holds records: the bytes of the class, then 3,072 bytes with the red, the green and the blue plane, each
 row by row. A pickle has the same name without ".bin", and holds a dict with such rows and their classes.
 """
@@ -14,13 +16,13 @@ import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import IO
+from typing import IO, Any
 
 import numpy as np
+from numpy.typing import NDArray
 
 from nnlo.data.prepare.base import import_pooch
 from nnlo.data.prepare.pickles import read_pickled_arrays
-from nnlo.data.prepare.planes import unpack_planes
 from nnlo.data.prepare.writer import ConcatenatedSamples, Images, Split
 from nnlo.errors import DataError
 
@@ -57,7 +59,7 @@ class Cifar:
     def __str__(self) -> str:
         return f"CIFAR-{self.classes}"
 
-    def load(self, source: Path | None) -> Split:
+    def load(self, source: Path | None = None) -> Split:
         """The training and test samples, each of shape (32, 32, 3).
 
         `source` is an archive, or a folder with an archive or its files; None downloads it.
@@ -150,3 +152,57 @@ class Cifar:
 def _find_version(folder: Path, name: str) -> Path | None:
     """The binary file `name` in `folder`, else its pickle; None if both are missing."""
     return next((path for path in (folder / name, folder / Path(name).stem) if path.is_file()), None)
+
+
+CIFAR10 = Cifar(
+    classes=10,
+    archives=("cifar-10-binary.tar.gz", "cifar-10-python.tar.gz"),
+    folders=("cifar-10-batches-bin", "cifar-10-batches-py"),
+    files=(*(f"data_batch_{i}.bin" for i in range(1, 6)), "test_batch.bin"),
+    records=10_000,
+    label_bytes=1,
+    labels_key="labels",
+    url="https://www.cs.toronto.edu/~kriz/cifar-10-binary.tar.gz",
+    md5="c32a1d4ab5d03f1284b67883e8d87530",
+)
+CIFAR100 = Cifar(
+    classes=100,
+    archives=("cifar-100-binary.tar.gz", "cifar-100-python.tar.gz"),
+    folders=("cifar-100-binary", "cifar-100-python"),
+    files=("train.bin", "test.bin"),
+    records=None,
+    label_bytes=2,
+    labels_key="fine_labels",
+    url="https://www.cs.toronto.edu/~kriz/cifar-100-binary.tar.gz",
+    md5="03b5dce01913d631647c71ecec9e9cb8",
+)
+
+
+def unpack_planes(rows: Any, labels: Any, side: int, classes: range, name: str) -> tuple[NDArray[Any], NDArray[Any]]:
+    """Check the images of a file, and return the pixels as a view (N, side, side, 3) and the classes from 0.
+
+    CIFAR and the downsampled ImageNet store each image as a row of its red, green and blue plane.
+
+    Args:
+        rows: The images, uint8 (N, 3 * side * side).
+        labels: A list or an array of their classes.
+        side: The width and the height of an image.
+        classes: The numbers by which the file knows its classes.
+        name: What messages call the file.
+
+    Raises:
+        DataError: If the images or the labels have another form.
+    """
+    width = 3 * side * side
+    if not isinstance(rows, np.ndarray) or rows.dtype != np.uint8 or rows.shape[1:] != (width,):
+        found = f"{rows.dtype} {rows.shape}" if isinstance(rows, np.ndarray) else "no array"
+        raise DataError(
+            f"{name}: its data are {found}, not uint8 (N, {width}) for {side}x{side} pixels: check --source"
+        )
+    labels = labels.tolist() if isinstance(labels, np.ndarray) else labels
+    if not isinstance(labels, list) or len(labels) != len(rows) or not labels:
+        raise DataError(f"{name}: it does not have one label for each of its {len(rows)} images: download it again")
+    for label in labels:
+        if not isinstance(label, int) or label not in classes:
+            raise DataError(f"{name}: class {label!r:.20} is not from {classes[0]} to {classes[-1]}: check --source")
+    return rows.reshape(-1, 3, side, side).transpose(0, 2, 3, 1), np.array(labels, np.int64) - classes[0]

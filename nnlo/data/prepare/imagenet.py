@@ -14,8 +14,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from nnlo.data.prepare.cifar import unpack_planes
 from nnlo.data.prepare.pickles import read_pickled_arrays
-from nnlo.data.prepare.planes import unpack_planes
 from nnlo.data.prepare.writer import ConcatenatedSamples, Split
 from nnlo.errors import DataError, OptionsError, describe_error
 from nnlo.logs import LOG

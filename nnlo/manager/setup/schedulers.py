@@ -22,11 +22,10 @@ from nnlo.logs import LOG
 from nnlo.manager.facts import check_facts
 from nnlo.manager.schedule_check import measure_run
 from nnlo.optim import OptimizerSpec
-from nnlo.optim.module_optimizer import explain_creation
+from nnlo.optim.module_optimizer import explain_creation, undo_changes
 from nnlo.optim.optimizer_set import as_list
 from nnlo.optim.scheduler_config import SchedulerConfig, split_schedulers
-from nnlo.optim.scheduler_interval import RunLength, UnclearInterval, describe_scheduler, find_interval, starts_at_zero
-from nnlo.optim.user_function import undo_changes
+from nnlo.optim.scheduler_length import RunLength, UnclearInterval, describe_scheduler, find_interval, starts_at_zero
 from nnlo.optim.wrappers import named_optimizers
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.idle_optimizer import IdleOptimizer

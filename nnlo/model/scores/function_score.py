@@ -14,18 +14,21 @@ that turns out to be no mean after the outputs were dropped is refused.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from itertools import chain
 from typing import Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
+from torch import Tensor
 
 from nnlo.errors import OptionsError, describe_with_location
-from nnlo.model.labels import Tensors
-from nnlo.model.scores.batch_rows import BatchRows, join_rows
+from nnlo.model.labels import Tensors, first_tensor
+from nnlo.model.scores.whole_set import join_padded
 from nnlo.tensors.placement import HOST
-from nnlo.tensors.structure import list_arrays
+from nnlo.tensors.structure import list_arrays, map_leaves
 
 #: The bytes of outputs and labels that are kept of a function that looks like a mean, and of any other function.
 _TRIAL_BYTES = 32 << 20
@@ -63,8 +66,8 @@ class FunctionScore:
         self._device = device
         self._ignored_label = ignored_label
         self._preference = [1, 2, 0] if counts_tokens else [0, 1, 2]
-        self._reference: BatchRows | None = None
-        self._kept: list[BatchRows] | None = []
+        self._reference: _BatchRows | None = None
+        self._kept: list[_BatchRows] | None = []
         self._bytes = 0
         self._is_mean = np.ones(3, dtype=bool)
         self._totals = np.zeros(3)
@@ -75,7 +78,7 @@ class FunctionScore:
 
     def update(self, output: Any, labels: Tensors) -> None:
         """Add a batch. Raises OptionsError if the function needs all outputs, and they are too large to keep."""
-        batch = BatchRows.of(output, labels, self._reference)
+        batch = _BatchRows.of(output, labels, self._reference)
         if not len(batch):
             return
         if list_arrays(batch.form) or (self._reference and self._reference.axes != batch.axes):
@@ -125,7 +128,7 @@ class FunctionScore:
     def _has_evidence(self) -> bool:
         return self._evidence >= _LEAST_EVIDENCE
 
-    def _add_to_means(self, batch: BatchRows, reference: BatchRows) -> None:
+    def _add_to_means(self, batch: _BatchRows, reference: _BatchRows) -> None:
         """Add the batch's value, and strike out each kind of mean whose total changes if the samples are regrouped."""
         value = self._try_function(batch)
         self._totals += self._compute_total(batch, value)
@@ -147,7 +150,7 @@ class FunctionScore:
             self._is_mean &= abs(total - regrouped) <= tolerance * self._largest
             self._evidence += max(seen, default=0) - min(seen, default=0) > _TOLERANCE * self._largest
 
-    def _agrees_when_mixed(self, whole: BatchRows, kind: int) -> bool:
+    def _agrees_when_mixed(self, whole: _BatchRows, kind: int) -> bool:
         """Whether batches that take every n-th sample of the pass add up to the same total."""
         assert self._kept
         count = math.ceil(len(whole) / max(len(self._kept[0]), _LEAST_MIXED))
@@ -155,19 +158,19 @@ class FunctionScore:
         total = sum(self._compute_total(group, self._try_function(group))[kind] for group in groups)
         return bool(abs(total - self._totals[kind]) <= _TOLERANCE * self._largest * self._weights[kind])
 
-    def _compute_total(self, rows: BatchRows, value: float) -> NDArray[np.float64]:
+    def _compute_total(self, rows: _BatchRows, value: float) -> NDArray[np.float64]:
         """A value times the weight of its samples. Without weight, the value does not count, even if it is NaN."""
         weights = self._weigh(rows)
         return np.where(weights > 0, weights * (value if math.isfinite(value) else math.nan), 0.0)
 
-    def _weigh(self, rows: BatchRows) -> NDArray[np.float64]:
+    def _weigh(self, rows: _BatchRows) -> NDArray[np.float64]:
         labels = rows.labels
         counted = (labels if labels.is_signed() else labels.long()).reshape(len(rows), -1) != self._ignored_label
         count = int(counted.count_nonzero())
         later = count - int(counted[:, 0].count_nonzero()) if counted.shape[1] > 1 else count
         return np.array([len(rows), count, later], dtype=np.float64)
 
-    def _try_function(self, rows: BatchRows) -> float:
+    def _try_function(self, rows: _BatchRows) -> float:
         """The value for some samples; NaN if there is none, as for an AUC of one class."""
         try:
             return float(self._function(*rows.copy_to(self._device).as_arguments()))
@@ -177,7 +180,7 @@ class FunctionScore:
             self._failure = f"fails on some samples ({describe_with_location(error)})"
             return math.nan
 
-    def _join(self, batches: list[BatchRows]) -> BatchRows | None:
+    def _join(self, batches: list[_BatchRows]) -> _BatchRows | None:
         """All samples; None if they differ in length, and padding changes the value of a batch."""
         if all(batch.shapes == batches[0].shapes for batch in batches):
             return join_rows(batches)
@@ -192,3 +195,128 @@ class FunctionScore:
 
     def _make_error(self, fault: str, fix: str) -> OptionsError:
         return OptionsError(f"metric '{self._name}' {fault}: {fix}")
+
+
+@dataclass(frozen=True)
+class _BatchRows:
+    """The outputs and labels of some samples, in a form in which they can be regrouped into other batches.
+
+    Attributes:
+        form: The pair of output and labels, with a number in place of each leaf.
+        leaves: Tensors with the samples on axis 0, lists with an item for each sample, and single numbers as tensors.
+            None stands for any other tensor, since it would be wrong for other samples.
+        axes: For each leaf, the axis on which the model has the samples; None if there is no such axis.
+        first_label: The position in `leaves` at which the labels begin.
+    """
+
+    form: Any
+    leaves: list[Any]
+    axes: list[int | None]
+    first_label: int
+
+    @classmethod
+    def of(cls, output: Any, labels: Tensors, earlier: _BatchRows | None = None) -> _BatchRows:
+        """Views of a batch. An `earlier` batch tells the axes, since another axis may happen to be as long."""
+        samples = len(first_tensor(labels))
+        found: list[Any] = []
+
+        def is_leaf(part: Any) -> bool:
+            is_plain_list = type(part) in (list, tuple) and len(part) == samples and not list_arrays(part)
+            return is_plain_list or isinstance(part, Tensor)
+
+        def number(leaf: Any) -> _Place:
+            found.append(leaf)
+            return _Place(len(found) - 1)
+
+        if isinstance(output, Tensor) and not output.dim() and samples == 1:  # a model may squeeze a batch of one
+            output = output[None]
+        output_form = map_leaves(output, is_leaf, number)
+        first_label = len(found)
+        form = output_form, map_leaves(labels, is_leaf, number)
+        is_alike = earlier is not None and len(earlier.axes) == len(found)
+        axes = earlier.axes if earlier and is_alike else [_find_axis(leaf, samples) for leaf in found]
+        return cls(form, [_as_rows(*pair, samples) for pair in zip(found, axes, strict=True)], axes, first_label)
+
+    def __len__(self) -> int:
+        return len(self.labels)
+
+    @property
+    def labels(self) -> Tensor:
+        """The first tensor of labels."""
+        return first_tensor(self.leaves[self.first_label :])
+
+    @property
+    def tensors(self) -> list[Tensor]:
+        return [leaf for leaf in self.leaves if isinstance(leaf, Tensor)]
+
+    @property
+    def shapes(self) -> list[torch.Size]:
+        """The shape of a sample in each tensor."""
+        return [tensor.shape[1:] for tensor in self.tensors]
+
+    def take(self, rows: slice) -> _BatchRows:
+        """Views of some samples."""
+        pairs = zip(self.leaves, self.axes, strict=True)
+        return replace(self, leaves=[leaf if leaf is None or axis is None else leaf[rows] for leaf, axis in pairs])
+
+    def copy_to(self, device: torch.device) -> _BatchRows:
+        """A copy, since a model may reuse the memory of its output, and a function may write to its arguments."""
+        leaves = [leaf.to(device, copy=True) if isinstance(leaf, Tensor) else leaf for leaf in self.leaves]
+        return replace(self, leaves=leaves)
+
+    def crop_to(self, other: _BatchRows) -> _BatchRows:
+        """Views in which no sample is longer than the samples of `other`."""
+        leaves = [
+            leaf[(slice(None), *map(slice, limit.shape[1:]))] if _has_rows(leaf) and _has_rows(limit) else leaf
+            for leaf, limit in zip(self.leaves, other.leaves, strict=True)
+        ]
+        return replace(self, leaves=leaves)
+
+    def as_arguments(self) -> tuple[Any, Any]:
+        """The output and the labels, in the form that the model and the data give them."""
+
+        def fill(place: _Place) -> Any:
+            leaf = self.leaves[place]
+            axis = self.axes[place]
+            return leaf.movedim(0, axis).contiguous() if axis is not None and isinstance(leaf, Tensor) else leaf
+
+        output, labels = map_leaves(self.form, lambda part: isinstance(part, _Place), fill)
+        return output, labels
+
+
+class _Place(int):
+    """The position of a leaf."""
+
+
+def join_rows(batches: Sequence[_BatchRows], label_padding: int = 0) -> _BatchRows:
+    """A copy of the samples of all batches. Shorter outputs are padded with 0, and single numbers are averaged."""
+    first = batches[0]
+    samples = list(map(len, batches))
+    leaves: list[Any] = []
+    for place, parts in enumerate(zip(*(batch.leaves for batch in batches), strict=True)):
+        if any(part is None for part in parts):
+            leaves.append(None)
+        elif first.axes[place] is None:
+            leaves.append(sum(part * (count / sum(samples)) for part, count in zip(parts, samples, strict=True)))
+        elif isinstance(parts[0], Tensor):
+            leaves.append(join_padded(list(parts), label_padding if place >= first.first_label else 0))
+        else:
+            leaves.append(list(chain.from_iterable(parts)))
+    return replace(first, leaves=leaves)
+
+
+def _has_rows(leaf: Any) -> bool:
+    return isinstance(leaf, Tensor) and leaf.dim() > 0
+
+
+def _find_axis(leaf: Any, samples: int) -> int | None:
+    shape = tuple(leaf.shape) if isinstance(leaf, Tensor) else (samples,)
+    return shape.index(samples) if samples in shape else None
+
+
+def _as_rows(leaf: Any, axis: int | None, samples: int) -> Any:
+    if not isinstance(leaf, Tensor):
+        return leaf
+    if axis is None:
+        return leaf.detach() if leaf.numel() == 1 else None
+    return leaf.detach().movedim(axis, 0) if leaf.shape[axis : axis + 1] == (samples,) else None

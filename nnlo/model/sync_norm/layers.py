@@ -13,7 +13,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 import torch.nn.functional as F
-from torch import nn
+from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
 from nnlo.adapter import adapter_of
@@ -225,3 +225,23 @@ class _Ungrouped(nn.SyncBatchNorm):
 def _derive_ungrouped(kind: type) -> type:
     bases = (_Ungrouped,) if kind is nn.SyncBatchNorm else (kind, _Ungrouped)
     return type(kind.__name__, bases, {"__module__": kind.__module__})
+
+
+class BatchCounts:
+    """Reads and writes the `num_batches_tracked` of synchronised layers.
+
+    With `momentum=None`, a layer needs this count to be the number of global batches.
+    """
+
+    def __init__(self, layers: Sequence[Any]) -> None:
+        self._layers = [layer for layer in layers if getattr(layer, "num_batches_tracked", None) is not None]
+
+    def read(self) -> Tensor:
+        """A copy of the counts, on the model's device."""
+        counts = [layer.num_batches_tracked for layer in self._layers]
+        return torch.stack(counts) if counts else torch.zeros(0, dtype=torch.int64, device="cpu")
+
+    def write(self, counts: Tensor) -> None:
+        """Give the layers a result of `read`."""
+        for layer, count in zip(self._layers, counts, strict=True):
+            layer.num_batches_tracked.copy_(count)

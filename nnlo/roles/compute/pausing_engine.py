@@ -22,7 +22,7 @@ from nnlo.model.global_batch.backflow import Backflow, join_with_gradients, stop
 from nnlo.model.global_batch.step_group import list_warnings, read_part
 from nnlo.model.manual.step import ManualStep
 from nnlo.model.sync_norm import SyncNorms, list_norms
-from nnlo.model.sync_norm.counts import BatchCounts
+from nnlo.model.sync_norm.layers import BatchCounts
 from nnlo.roles.compute.engine import BatchHook, GradientEngine
 from nnlo.roles.compute.loss_joiner import describe_unequal_parts
 from nnlo.roles.compute.step_calls import LOSS_SCALE, WEIGHTS, NormCalls, StepCalls

@@ -17,8 +17,8 @@ from torch import Tensor
 from nnlo.comm.base import CollectiveTransport
 from nnlo.errors import TrainingError
 from nnlo.observer import Observer
-from nnlo.optim.closure import ClosureOptimizer
 from nnlo.optim.gradient_watch import GradientChanges
+from nnlo.optim.module_optimizer import ClosureOptimizer
 from nnlo.optim.optimizer_set import MeanRequest, OptimizerSet
 from nnlo.roles.compute.engine import ComputeResult
 from nnlo.roles.compute.pausing_engine import PausingEngine

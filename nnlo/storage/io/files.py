@@ -13,10 +13,11 @@ from nnlo.storage.io.atomic import (
     WriteError,
     atomic_write,
     remove_if_possible,
+    remove_stale_files,
+    temporary_path,
     unwritable_folder_error,
 )
 from nnlo.storage.io.strict_json import dumps
-from nnlo.storage.io.temporary import remove_stale_files, temporary_path
 
 
 def time_stamp(seconds: float | None = None) -> str:

@@ -22,8 +22,13 @@ from pathlib import Path
 from nnlo.errors import OptionsError
 from nnlo.runtime.clock import running_time
 from nnlo.runtime.reservation import LOCK_SECONDS, Reservation, describe_holder, remove_abandoned
-from nnlo.storage.io.atomic import atomic_write, remove_if_possible, unwritable_folder_error
-from nnlo.storage.io.temporary import TEMPORARY_PREFIX, remove_stale_files
+from nnlo.storage.io.atomic import (
+    TEMPORARY_PREFIX,
+    atomic_write,
+    remove_if_possible,
+    remove_stale_files,
+    unwritable_folder_error,
+)
 
 #: Not `TEMPORARY_PREFIX`, since such files are removed after a day, and a job may take longer.
 _LIST_PREFIX = ".nnlo.names-"

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import codecs
 import errno
+import io
 import json
 import os
+import pickle
 import shutil
+import warnings
 import zipfile
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from copy import deepcopy
+from copy import copy, deepcopy
 from functools import cache, partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 from weakref import WeakKeyDictionary
 
 import h5py
@@ -30,21 +34,24 @@ from nnlo.errors import describe_error
 from nnlo.io_errors import find_io_error
 from nnlo.logs import LOG, warn_once
 from nnlo.model.weight_files import KERAS_METADATA, PROVENANCE_KEY, unwrap_model
+from nnlo.runtime.rng import isolated_rng
 from nnlo.storage.io.atomic import atomic_write, is_disk_full, merge_write_errors, try_side_by_side, try_write
-from nnlo.storage.io.pickled_entries import pickle_needed_entries, unpickle_entries
 from nnlo.tensors.extra_state import EXTRA_KEY, Decoder, Encoder, is_plain, store_nodes
 from nnlo.tensors.loading.new_buffers import NEW_BUFFERS_KEY, list_new_buffers
-from nnlo.tensors.module_state import read_state_dict
+from nnlo.tensors.module_state import load_state_dict, read_state_dict
 from nnlo.tensors.named import (
     OMITTED_KEY,
     compute_checksum,
     encode_unknown_dtypes,
     memory_key,
+    named_tensors,
     split_for_safetensors,
     view_bytes,
+    with_data,
 )
+from nnlo.tensors.pt_files import PickledEntry, read_with_placeholders
 from nnlo.tensors.sharded import has_shards, is_sharded
-from nnlo.tensors.structure import map_tensors
+from nnlo.tensors.structure import map_tensors, to_device
 from nnlo.torch_compat import get_metadata, set_metadata
 
 #: Smaller tensors are always copied before they are saved.
@@ -156,7 +163,7 @@ def write_state_dict(paths: WeightFiles, state: Mapping[str, Any]) -> None:
 def write_pt(path: Path, state: Mapping[str, Any]) -> None:
     """Write a result of `copy_state_dict` for `torch.load`. Raises WriteError."""
     with atomic_write(path) as temporary, open(temporary, "wb") as file, _catch_disk_errors():
-        torch.save(unpickle_entries(state), file)
+        torch.save(_unpickle_entries(state), file)
 
 
 def save_safetensors(state: Mapping[str, Any], path: Path) -> None:
@@ -280,7 +287,7 @@ def copy_state_dict(module: nn.Module, borrows: bool = False, keeps_shards: bool
     if extra := _encode_extra_state(state):
         metadata[EXTRA_KEY] = extra
     if converted := extra.get("converted"):
-        state.update(pickle_needed_entries(module, {name: state[name] for name in converted}))
+        state.update(_pickle_needed_entries(module, {name: state[name] for name in converted}))
     if provenance := _PROVENANCE.get(unwrap_model(module)):
         if new_buffers := list_new_buffers(module):
             provenance = json.dumps(json.loads(provenance) | {NEW_BUFFERS_KEY: new_buffers})
@@ -336,3 +343,78 @@ def drop_tied_tensors(state: Mapping[str, Any], is_alphabetical: bool = True) ->
             names.setdefault(id(state[name]), name)
     tensors = {key: part for name in names.values() for key, part in split_for_safetensors(name, state[name]).items()}
     return {**tensors, **get_metadata(state).get(EXTRA_KEY, {}).get("tensors", {})}
+
+
+class _TypedEncoder(Encoder):
+    """Encodes values for a comparison in which a named tuple, for example, differs from a plain tuple."""
+
+    def encode(self, value: Any, parents: tuple[int, ...] = ()) -> Any:
+        return [type(value).__name__, super().encode(value, parents)]
+
+
+class _EmptyBytes:
+    """Stands for b"" in a pickle. pickle itself would write a call that `weights_only=True` refuses."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return codecs.encode, ("", "latin1")
+
+
+def _pickle_needed_entries(module: nn.Module, plain: Mapping[str, Any]) -> dict[str, PickledEntry]:
+    """Pickle the entries of the `state_dict` that `load_state_dict` does not restore from their `plain` forms.
+
+    An entry is left out if it cannot be pickled, or if no other program could load its pickle.
+    """
+    state = read_state_dict(module)
+    loaded = _load_into_copy(module, plain)
+    entries = {}
+    for name in plain:
+        if loaded.get(name) != _TypedEncoder().encode(state[name]):
+            with suppress(pickle.PicklingError, AttributeError, TypeError):  # a lambda, or a local class
+                content = pickle.dumps(to_device(state[name], "cpu"))
+                if b"_nnlo_" not in content:  # no other program can import the classes of a model file by this name
+                    entries[name] = PickledEntry(content, is_trusted=True)
+    return entries
+
+
+def _unpickle_entries(state: Mapping[str, Any]) -> Mapping[str, Any]:
+    """The state for a .pt file: with the objects themselves, so that a user can allow their classes in `torch.load`.
+
+    An entry stays pickled if `weights_only=True` refuses it whatever is allowed, since nnlo could not read the file.
+    """
+    result: Any = copy(state)
+    for name, entry in state.items():
+        if isinstance(entry, PickledEntry) and entry.is_trusted:
+            with suppress(Exception), isolated_rng(0):
+                value = pickle.loads(entry.content)
+                file = io.BytesIO()
+                torch.save(value, file)
+                read_with_placeholders(file)
+                result[name] = value
+        else:
+            result[name] = _replace_empty_bytes(entry)
+    return cast(Mapping[str, Any], result)
+
+
+def _replace_empty_bytes(value: Any) -> Any:
+    """A plain value with an `_EmptyBytes` for each b"" in it."""
+    if type(value) in (dict, OrderedDict, Counter):
+        replaced = type(value)(dict(map(_replace_empty_bytes, value.items())))
+        if type(value) is OrderedDict:
+            vars(replaced).update(vars(value))  # a nested state_dict has its versions there
+        return replaced
+    if type(value) in (list, tuple, set):
+        return type(value)(map(_replace_empty_bytes, value))
+    return _EmptyBytes() if type(value) is bytes and not value else value
+
+
+def _load_into_copy(module: nn.Module, entries: Mapping[str, Any]) -> Mapping[str, Any]:
+    """The encoded entries that a copy without weights has after it has loaded `entries`; empty if that fails."""
+    with suppress(Exception), warnings.catch_warnings(action="ignore"), isolated_rng(0):
+        tensors = named_tensors(module).values()
+        trial = deepcopy(module, {id(tensor): with_data(tensor, tensor.detach().to("meta")) for tensor in tensors})
+        state = read_state_dict(trial)
+        state.update(deepcopy(entries))
+        load_state_dict(trial, state)
+        loaded = read_state_dict(trial)
+        return {name: _TypedEncoder().encode(loaded[name]) for name in entries if name in loaded}
+    return {}

@@ -18,8 +18,7 @@ from torch import Tensor, nn
 from nnlo.errors import describe_error
 from nnlo.logs import LOG
 from nnlo.tensors.loading.pruning import refresh_pruned_weights
-from nnlo.tensors.loading.snapshot import ModelSnapshot
-from nnlo.tensors.module_state import copy_entry, list_tensors, load_state_dict, read_state_dict
+from nnlo.tensors.module_state import ModelSnapshot, copy_entry, list_tensors, load_state_dict, read_state_dict
 from nnlo.tensors.named import are_identical, saved_name
 from nnlo.tensors.sharded import is_sharded
 from nnlo.torch_compat import list_load_functions

@@ -9,7 +9,7 @@ import pytest
 import nnlo
 from nnlo.drivers.TrainingDriver import train
 from nnlo.errors import OptionsError
-from nnlo.keras.stored_layers import find_changed_layer
+from nnlo.keras.files import find_changed_layer
 from nnlo.model.weight_files import read_provenance
 
 keras = pytest.importorskip("keras")

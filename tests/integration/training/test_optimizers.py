@@ -11,7 +11,7 @@ from torch.nn import functional
 from nnlo import Algo, MPIManager
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
-from nnlo.optim.shared_state import share_state
+from nnlo.optim.flat_optimizer import share_state
 from tests.support.driving import prepare_folder, run_driver
 from tests.support.jobs import Batches, Built, cut, labelled, on_one_host, same_bits, train_here
 from tests.support.versions import TORCH_MUON, needs_muon

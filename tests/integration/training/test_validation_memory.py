@@ -12,7 +12,7 @@ import torch
 from torch import nn
 
 import nnlo
-from nnlo.data.batches import memory
+from nnlo.data.batches import indexed
 from nnlo.manager import data_setup
 
 WIDTH = 1 << 19  # a sample has 2 MiB
@@ -61,7 +61,7 @@ class Meter:
             tracemalloc.stop()
 
 
-class CountedBlock(memory.HostBlock):
+class CountedBlock(indexed.HostBlock):
     def __init__(self, nbytes, device):
         super().__init__(nbytes, device)
         Meter.blocks.add(self)
@@ -92,7 +92,7 @@ def most_bytes(storage):
 
 @pytest.fixture
 def data(storage, tmp_path, monkeypatch):
-    monkeypatch.setattr(memory, "HostBlock", CountedBlock)
+    monkeypatch.setattr(indexed, "HostBlock", CountedBlock)
     monkeypatch.setattr(data_setup, "BUFFER_BYTES", BATCH_BYTES // 2)  # as if a batch had 64 MiB
     if storage == "load_data":
         reader = Volumes(BATCH)

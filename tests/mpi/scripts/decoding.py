@@ -14,7 +14,7 @@ from mpi4py import MPI
 import nnlo
 from nnlo import io_errors
 from nnlo.data.h5 import H5Data
-from nnlo.data.hdf5 import chunks, parallel
+from nnlo.data.hdf5 import chunks
 
 FILE, EVENT = sys.argv[1:]
 COMM = MPI.COMM_WORLD
@@ -25,7 +25,7 @@ events = []
 
 
 def count_decoding_threads():
-    return sum(thread.name == parallel.THREAD_NAME for thread in threading.enumerate())
+    return sum(thread.name == chunks.THREAD_NAME for thread in threading.enumerate())
 
 
 def spoil_descriptors():

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from nnlo.compress.norms import l2_norm
+from nnlo.compress.scaled import l2_norm
 from tests.support.codecs import codec_of, layout_of, random_vector, tensors, through
 
 each_type = pytest.mark.parametrize("dtype", [torch.float32, torch.float64], ids=str)

@@ -12,7 +12,7 @@ import torch
 
 import nnlo
 from nnlo import H5Data
-from nnlo.data.hdf5.versions import read_version
+from nnlo.data.hdf5.readers import read_version
 
 OLD = np.arange(16, dtype="f4").reshape(8, 2)
 LONGER = np.arange(100, 124, dtype="f4").reshape(12, 2)

@@ -17,8 +17,9 @@ from h5py import h5d, h5p, h5s, h5t
 
 import nnlo
 from nnlo.data.h5 import H5Data
-from nnlo.data.hdf5 import chunks, filters, parallel
+from nnlo.data.hdf5 import chunks
 from nnlo.data.hdf5.arrays import StoredArray, read_arrays
+from nnlo.data.hdf5.chunks import undo_filters
 from nnlo.errors import DataError, OptionsError
 from tests.support.hdf5 import import_netcdf
 
@@ -37,7 +38,7 @@ IMAGES = np.random.default_rng(0).integers(16, size=(24, 3, 100, 110), dtype=np.
 def in_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     yield
-    assert not [thread for thread in threading.enumerate() if thread.name == parallel.THREAD_NAME]
+    assert not [thread for thread in threading.enumerate() if thread.name == chunks.THREAD_NAME]
 
 
 @pytest.fixture
@@ -52,12 +53,12 @@ def decoded(monkeypatch):
     """The thread in which each chunk was decoded outside HDF5."""
     threads = []
 
-    def undo_filters(*arguments):
-        data = filters.undo_filters(*arguments)
+    def watch_decoding(*arguments):
+        data = undo_filters(*arguments)
         threads.append(threading.current_thread().name)
         return data
 
-    monkeypatch.setattr(chunks, "undo_filters", undo_filters)
+    monkeypatch.setattr(chunks, "undo_filters", watch_decoding)
     return threads
 
 
@@ -99,11 +100,11 @@ def draw_spans(rng, length):
     return [(int(start), int(min(length, start + rng.integers(rng.choice([3, 2 * length]))))) for start in starts]
 
 
-@pytest.mark.parametrize("has_libdeflate", [filters.HAS_LIBDEFLATE, False], ids=["installed", "zlib"])
+@pytest.mark.parametrize("has_libdeflate", [chunks.HAS_LIBDEFLATE, False], ids=["installed", "zlib"])
 def test_random_datasets_have_the_values_of_h5py(small_chunks, monkeypatch, has_libdeflate):
-    monkeypatch.setattr(filters, "HAS_LIBDEFLATE", has_libdeflate)
+    monkeypatch.setattr(chunks, "HAS_LIBDEFLATE", has_libdeflate)
     refused = []
-    monkeypatch.setattr(filters.UndecodableChunk, "__init__", lambda error: refused.append(error))
+    monkeypatch.setattr(chunks.UndecodableChunk, "__init__", lambda error: refused.append(error))
     for seed in range(90):
         rng = np.random.default_rng([seed, has_libdeflate])
         monkeypatch.setattr(chunks, "DATASET_CACHE_BYTES", int(rng.choice([0, 300, 1 << 20])))
@@ -154,7 +155,7 @@ def test_the_checksum_is_that_of_hdf5(byte, length):
     values = np.random.default_rng(0).integers(256, size=length, dtype="u1") if byte is None else np.full(length, byte)
     with h5py.File("a.h5", "w") as file:
         _, stored = create(file, values.astype("u1"), (length,), ["fletcher32"]).id.read_direct_chunk((0,))
-    assert filters._fletcher32(values.astype("u1")) == int.from_bytes(stored[-4:], "little")
+    assert chunks._fletcher32(values.astype("u1")) == int.from_bytes(stored[-4:], "little")
 
 
 def test_a_chunk_may_have_skipped_filters_or_be_missing(small_chunks, decoded):
@@ -200,10 +201,10 @@ def test_integers_with_padding_bits_are_left_to_hdf5(small_chunks):
         assert_same_bits(read_arrays([StoredArray.of(file["x"], False)], [(0, 100)])[0], values)
 
 
-@pytest.mark.parametrize("has_libdeflate", [filters.HAS_LIBDEFLATE, False], ids=["installed", "zlib"])
+@pytest.mark.parametrize("has_libdeflate", [chunks.HAS_LIBDEFLATE, False], ids=["installed", "zlib"])
 @pytest.mark.parametrize("damage", ["bit", "cut", "checksum"])
 def test_a_damaged_chunk_has_the_error_of_hdf5(monkeypatch, damage, has_libdeflate):
-    monkeypatch.setattr(filters, "HAS_LIBDEFLATE", has_libdeflate)
+    monkeypatch.setattr(chunks, "HAS_LIBDEFLATE", has_libdeflate)
     with h5py.File(write_images(fletcher32=damage == "checksum"), "r+") as file:
         stored = bytearray(file["features"].id.read_direct_chunk((9, 0, 0, 0))[1])
         stored[-1 if damage == "checksum" else 500] ^= damage != "cut"
@@ -253,13 +254,13 @@ def test_the_threads_decode_at_the_same_time(monkeypatch):
     arrived = set()
     barrier = threading.Barrier(3, timeout=60)
 
-    def undo_filters(*arguments):
+    def watch_decoding(*arguments):
         if threading.get_ident() not in arrived:
             arrived.add(threading.get_ident())
             barrier.wait()
-        return filters.undo_filters(*arguments)
+        return undo_filters(*arguments)
 
-    monkeypatch.setattr(chunks, "undo_filters", undo_filters)
+    monkeypatch.setattr(chunks, "undo_filters", watch_decoding)
     monkeypatch.setattr(chunks, "TASK_BYTES", 1)
     assert_same_bits(H5Data(4, read_threads=3).load_data(write_images())[0], IMAGES)
     assert len(arrived) == 3
@@ -293,7 +294,7 @@ def test_an_error_ends_all_threads(failing):
         yield from [lambda: None] * 20
 
     with pytest.raises(MemoryError):
-        parallel.run_tasks(make_tasks(), 4)
+        chunks.run_tasks(make_tasks(), 4)
 
 
 def test_the_caller_decodes_alone_if_no_thread_can_start(monkeypatch):

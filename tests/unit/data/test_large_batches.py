@@ -14,9 +14,8 @@ import nnlo
 from nnlo.comm.virtual.local import LocalWorld
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data import Data
-from nnlo.data.batches import indexed, memory
-from nnlo.data.batches.indexed import IndexedLoader
-from nnlo.data.batches.memory import BatchMemory
+from nnlo.data.batches import indexed
+from nnlo.data.batches.indexed import BatchMemory, IndexedLoader
 from nnlo.data.buffer import ShuffleBuffer
 from nnlo.data.index import SampleIndex
 from nnlo.data.order.shuffle import SequentialOrder, StreamedShuffle, WindowShuffle
@@ -78,7 +77,7 @@ def streamed(samples, batch, window, streams):
 @pytest.fixture
 def all_large(monkeypatch):
     monkeypatch.setattr(indexed, "LARGE_BYTES", 1)
-    monkeypatch.setattr(memory, "_LEAST_BYTES", 1)
+    monkeypatch.setattr(indexed, "_LEAST_BYTES", 1)
 
 
 @pytest.fixture(autouse=True)

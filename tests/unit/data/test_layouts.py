@@ -12,7 +12,7 @@ import torch
 
 from nnlo import Algo, H5Data
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.data.hdf5.versions import FileVersion
+from nnlo.data.hdf5.readers import FileVersion
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import IndexedLoader
 from nnlo.data.order.shuffle import WindowShuffle

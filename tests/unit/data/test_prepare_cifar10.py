@@ -16,7 +16,8 @@ import h5py
 import numpy as np
 import pytest
 
-from nnlo.data.prepare import Images, cifar10, prepare, prepared, preparers, ready
+from nnlo.data.prepare import Images, prepare, prepared, preparers, ready
+from nnlo.data.prepare.cifar import CIFAR10
 from nnlo.data.prepare.home import listed_files
 from nnlo.data.prepare.writer import ConcatenatedSamples
 from nnlo.drivers import GetData, TrainingDriver
@@ -31,7 +32,7 @@ Contents = dict[str, bytes]
 @pytest.fixture(autouse=True)
 def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Where data are kept; CIFAR-10's files have 6 records here."""
-    monkeypatch.setattr(cifar10, "RECORDS", RECORDS)
+    monkeypatch.setitem(vars(CIFAR10), "records", RECORDS)
     monkeypatch.setenv("NNLO_DATA", str(tmp_path / "home"))
     for name in RANK_VARIABLES:
         monkeypatch.delenv(name, raising=False)
@@ -42,19 +43,19 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def contents() -> Contents:
     """Files in CIFAR-10's form by name: random pictures of classes 0 to 9."""
     random = np.random.default_rng(0)
-    records = random.integers(0, 256, (len(cifar10.FILES), RECORDS, 3073), np.uint8)
+    records = random.integers(0, 256, (len(CIFAR10.files), RECORDS, 3073), np.uint8)
     records[:, :, 0] %= 10
-    return {name: part.tobytes() for name, part in zip(cifar10.FILES, records, strict=True)}
+    return {name: part.tobytes() for name, part in zip(CIFAR10.files, records, strict=True)}
 
 
 def archive(folder: Path, contents: Contents) -> Path:
     """The archive, its files in an order of their own, with others among them."""
     folder.mkdir(exist_ok=True)
-    path = folder / cifar10.ARCHIVE
+    path = folder / CIFAR10.archives[0]
     names = [*sorted(contents, reverse=True), "batches.meta.txt"]
     with tarfile.open(path, "w:gz") as tar:
         for name in names:
-            add(tar, f"{cifar10.FOLDER}/{name}", contents.get(name, b"airplane\n"))
+            add(tar, f"{CIFAR10.folders[0]}/{name}", contents.get(name, b"airplane\n"))
     return path
 
 
@@ -83,7 +84,7 @@ def read(path: Path) -> tuple[np.ndarray, np.ndarray]:
 
 def check(contents: Contents, done) -> None:
     """Every pixel of every record is where it belongs."""
-    for path, names in ((done.train_list, cifar10.TRAIN), (done.test_list, [cifar10.TEST])):
+    for path, names in ((done.train_list, CIFAR10.files[:-1]), (done.test_list, [CIFAR10.files[-1]])):
         features, labels = read(path)
         raw = np.frombuffer(b"".join(contents[name] for name in names), np.uint8).reshape(-1, 3073)
         assert features.shape == (len(raw), 32, 32, 3) and features.dtype == labels.dtype == np.float32
@@ -102,7 +103,7 @@ def test_each_form_of_the_source(form: str, contents: Contents, tmp_path: Path) 
         path = archive(source, contents)
         source = source if form.startswith("folder") else path
     else:
-        inner = unpacked(source / cifar10.FOLDER, contents)
+        inner = unpacked(source / CIFAR10.folders[0], contents)
         source = source if form == "folder with folder" else inner
     done = prepare("cifar10", source=source, train_pieces=4, test_pieces=2)
     assert (done.pieces, done.samples) == ((4, 2), (30, 6))
@@ -116,11 +117,11 @@ def test_nothing_of_an_archive_is_unpacked(contents: Contents, tmp_path: Path) -
     with tarfile.open(path, "w:gz") as tar:
         add(tar, "../escaped.bin", b"x" * 10)
         add(tar, "data_batch_1.bin", b"x" * 10)
-        link = tarfile.TarInfo(f"{cifar10.FOLDER}/{cifar10.TEST}")
+        link = tarfile.TarInfo(f"{CIFAR10.folders[0]}/{CIFAR10.files[-1]}")
         link.type, link.linkname = tarfile.SYMTYPE, "/etc/passwd"
         tar.addfile(link)
-        for name in cifar10.FILES:
-            add(tar, f"{cifar10.FOLDER}/{name}", contents[name])
+        for name in CIFAR10.files:
+            add(tar, f"{CIFAR10.folders[0]}/{name}", contents[name])
     check(contents, prepare("cifar10", source=path, train_pieces=1, test_pieces=1))
     assert not list(tmp_path.rglob("escaped.bin")) and not list(tmp_path.rglob("*.bin"))
 
@@ -203,14 +204,14 @@ def server(contents: Contents, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) 
     quiet = type("Quiet", (http.server.SimpleHTTPRequestHandler,), {"log_message": lambda *words: None})
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), partial(quiet, directory=str(path.parent))) as web:
         threading.Thread(target=web.serve_forever, args=(0.01,), daemon=True).start()
-        monkeypatch.setattr(cifar10, "URL", f"http://127.0.0.1:{web.server_port}/{path.name}")
+        monkeypatch.setitem(vars(CIFAR10), "url", f"http://127.0.0.1:{web.server_port}/{path.name}")
         yield path
         web.shutdown()
 
 
 @pytest.mark.slow
 def test_it_is_fetched(server: Path, contents: Contents, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cifar10, "MD5", hashlib.md5(server.read_bytes()).hexdigest())
+    monkeypatch.setitem(vars(CIFAR10), "md5", hashlib.md5(server.read_bytes()).hexdigest())
     check(contents, prepare("cifar10", train_pieces=1, test_pieces=1))
 
 

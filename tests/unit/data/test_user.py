@@ -13,7 +13,7 @@ from nnlo.comm.costs import Fault, FaultKind
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data import base
 from nnlo.data.base import count_rows, slice_rows
-from nnlo.data.hdf5.missing import SCATTERED_SAMPLES
+from nnlo.data.hdf5.selection import SCATTERED_SAMPLES
 from nnlo.errors import DataError, OptionsError, TrainingError
 from tests.support.jobs import Built
 

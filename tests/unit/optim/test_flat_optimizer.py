@@ -11,8 +11,7 @@ from torch import nn
 
 from nnlo.errors import OptionsError
 from nnlo.optim import OPTIMIZERS, Clip, OptimizerSpec, ParameterGroup, groups_of
-from nnlo.optim.flat_optimizer import KERNELS, FlatOptimizer
-from nnlo.optim.shared_state import can_share_state, share_state, state_bytes
+from nnlo.optim.flat_optimizer import KERNELS, FlatOptimizer, can_share_state, share_state, state_bytes
 from nnlo.tensors.flat import Layout
 
 NAMES = ("adadelta", "adagrad", "adam", "adamw", "momentum", "nesterov", "rmsprop", "sgd")

@@ -6,9 +6,9 @@ from torch import nn
 
 from nnlo.loop.optimizers import LoopOptimizer
 from nnlo.optim import NO_CLIP, ParameterGroup
+from nnlo.optim.flat_optimizer import can_share_state
 from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.optimizer_set import OptimizerSet
-from nnlo.optim.shared_state import can_share_state
 from nnlo.tensors.flat import Layout
 
 

@@ -18,8 +18,8 @@ from nnlo import Algo, Data, MPIManager
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, OptionsError
 from nnlo.reporting.files import OutputFiles, OutputSelection
+from nnlo.storage.io.atomic import remove_stale_files
 from nnlo.storage.io.export import FORMATS, ModelExporter, resolve_export_formats
-from nnlo.storage.io.temporary import remove_stale_files
 from nnlo.tensors.flat import FlatModel, Layout
 from tests.support.disks import small_files
 from tests.support.jobs import Batches, Built, Rows, cut, labelled

@@ -19,9 +19,8 @@ from nnlo.io_errors import fsync_path
 from nnlo.runtime import reservation
 from nnlo.runtime.status import read_json, read_status
 from nnlo.storage.io import weights
-from nnlo.storage.io.atomic import try_overwrite
+from nnlo.storage.io.atomic import temporary_path, try_overwrite
 from nnlo.storage.io.files import check_writable, write_history
-from nnlo.storage.io.temporary import temporary_path
 from nnlo.storage.serialize import read_outline, read_tree, write_tree
 
 
