@@ -26,7 +26,7 @@ from nnlo.optimize.launch import (
 )
 from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import space_from_json
-from nnlo.optimize.training.first_model import list_probe_points
+from nnlo.optimize.training.space_checks import list_probe_points
 from nnlo.resolve.data_lists import with_test_files
 from nnlo.resolve.early_device import take_device_early
 from nnlo.resolve.foreign_flags import ForeignArguments

@@ -9,9 +9,9 @@ from nnlo.combinations import TRIAL_SEARCH, refuse
 from nnlo.comm import choose_comm
 from nnlo.logs import SearchWarnings, keep_logging
 from nnlo.loop.run import separate_runs
-from nnlo.optimize.function.run import run_function_search
+from nnlo.optimize.function.config import run_function_search
 from nnlo.optimize.python.config import search_options
-from nnlo.optimize.python.run import SearchResult, run_python_search
+from nnlo.optimize.python.result import SearchResult, run_python_search
 from nnlo.resolve.keywords import name_keywords
 from nnlo.runtime.alarm import alarm_scope
 from nnlo.runtime.rng import RngState

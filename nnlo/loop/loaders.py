@@ -25,9 +25,9 @@ from nnlo.data.datasets.sharded import ShardedLoader
 from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
 from nnlo.loop.calls.status import LoopStatus
+from nnlo.loop.data.contents import mark_batch
 from nnlo.loop.data.iterators import IteratorState, LoaderIterator, LossBatches, Padding, Use
 from nnlo.loop.data.joined import join_shards
-from nnlo.loop.data.marks import mark_batch
 from nnlo.loop.data.orders import find_rows
 from nnlo.loop.data.reading import BatchMetadata, is_plain
 from nnlo.loop.data.shards import RoundRobinShard

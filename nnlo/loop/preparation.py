@@ -1,4 +1,7 @@
-"""What `Run.prepare` does with each kind of object."""
+"""What `Run.prepare` does with each kind of object.
+
+Lazy layers get their shapes later: from the script's first forward pass, or from a checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -9,11 +12,14 @@ from functools import partial
 from typing import Any
 
 from torch import Tensor, nn
+from torch.nn.modules.lazy import LazyModuleMixin
+from torch.nn.parameter import is_lazy
 from torch.optim import Optimizer
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SequentialSampler
 
 from nnlo import combinations as terms
 from nnlo.adapter import is_keras
+from nnlo.checkpoint.take_over import earlier_fingerprint
 from nnlo.combinations import check_rules, refuse
 from nnlo.data.cut import SampleSizes
 from nnlo.data.datasets.lengths import find_length
@@ -25,17 +31,21 @@ from nnlo.loop.distributed.models import unwrap
 from nnlo.loop.gather.norms import synchronize_norms
 from nnlo.loop.handover import Stage
 from nnlo.loop.loaders import PreparedLoader
+from nnlo.loop.objects import LoopObjects
 from nnlo.loop.optimizer_state import OptimizerState
 from nnlo.loop.rendezvous import PREPARE, START
 from nnlo.loop.stepping.base import Stepping
-from nnlo.loop.stepping.lazy import awaits_first_loss, check_shapes, seed_lazy_layers
 from nnlo.manager.sharing import broadcast_model
+from nnlo.model.inspect.state import has_lazy_tensors
 from nnlo.model.replica import place_model
 from nnlo.observer import Feature, Observer
 from nnlo.optim.saved_state import list_tables
 from nnlo.optim.use import note_final_rates, note_training, read_use
 from nnlo.optim.wrappers import is_plain, list_states, named_optimizers
 from nnlo.options import build_options
+from nnlo.runtime.rng import isolated_rng
+from nnlo.tensors.named import list_places
+from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.seeds import GeneratorState
 
@@ -53,7 +63,7 @@ class Preparation:
         self._objects = collectives.state.objects
         self._fetcher = collectives.fetcher
         self._adoption = Adoption(self._driver, self._objects, collectives, collectives.options)
-        self._progress.before_start += [partial(check_shapes, self._objects), self._adoption.check_at_start]
+        self._progress.before_start += [partial(_check_shapes, self._objects), self._adoption.check_at_start]
         self._progress.awaits_first_loss = partial(awaits_first_loss, collectives)
         self._fetcher.on_part = self._follow_late_part
         self._moved: dict[Tensor, Tensor] = {}
@@ -150,7 +160,7 @@ class Preparation:
         if len(group.peers) > 1:
             seeding.agree(self._collectives.exchange("prepares a model", seeding.seeds.base)[0].value)
             self._driver.ask(partial(broadcast_model, group.transport, model))
-        seed_lazy_layers(model, mix_seed(seeding.seeds.training, len(self._objects.modules)))
+        _seed_lazy_layers(model, mix_seed(seeding.seeds.training, len(self._objects.modules)))
         if not self._progress.is_finished:
             self._progress.at_finish.enter_context(synchronize_norms(self._collectives, model))
 
@@ -172,3 +182,57 @@ class Preparation:
         if may_lie_elsewhere:
             state = OptimizerState(optimizer)
             state.load(state.read(), keeps_dtypes=False)  # this moves the state to the device
+
+
+def _seed_lazy_layers(model: nn.Module, seed: int) -> None:
+    """Have the model's lazy layers draw their weights from `seed`, so that all workers' first gradients fit them."""
+    for number, layer in enumerate(model.modules()):
+        if isinstance(layer, LazyModuleMixin) and has_lazy_tensors(layer, recurse=False):
+            _SeededStart(layer, mix_seed(seed, number))
+
+
+class _SeededStart:
+    """Seeds a lazy layer's initialisation, by a hook before and a hook after torch's own. Both run once."""
+
+    def __init__(self, layer: nn.Module, seed: int) -> None:
+        self._seed = seed
+        self._stack = ExitStack()
+        self._first = layer.register_forward_pre_hook(self._begin, prepend=True)
+        self._last = layer.register_forward_pre_hook(self._end)
+
+    def _begin(self, *_: object) -> None:
+        self._first.remove()
+        self._stack.enter_context(isolated_rng(self._seed))
+
+    def _end(self, *_: object) -> None:
+        self._last.remove()
+        self._stack.close()
+
+
+def awaits_first_loss(collectives: Collectives) -> bool:
+    """Return whether the training cannot be set up before a forward pass. All workers call this.
+
+    In a run that resumes, the lazy tensors get the checkpoint's shapes instead.
+    """
+    objects = collectives.state.objects
+    owners = [owner for (owner, _), tensor in list_places(nn.ModuleList(objects.list_trained())) if is_lazy(tensor)]
+    if collectives.driver.group is None or not owners:
+        return False
+    source = build_options(CheckpointArguments, collectives.options).source
+    earlier = earlier_fingerprint(source, None) if collectives.driver.worker.rank == 0 else None
+    shapes = collectives.exchange("starts with lazy layers", earlier and earlier.get("lazy_shapes", []))[0].value
+    for tensor, shape in zip(objects.lazy_tensors, shapes or (), strict=False):
+        if is_lazy(tensor) and shape is not None:
+            tensor.materialize(shape)
+            tensor.detach().zero_()
+    return shapes is None and all(isinstance(owner, LazyModuleMixin) for owner in owners)
+
+
+def _check_shapes(objects: LoopObjects) -> None:
+    """Raise OptionsError if a trained model still has a lazy tensor."""
+    for (owner, name), tensor in list_places(nn.ModuleList(objects.list_trained())):
+        if is_lazy(tensor):
+            raise OptionsError(
+                f"'{name}' of the model's {type(owner).__name__} is lazy, and has no shape when the training starts: "
+                "run one batch through that layer before run.prepare()"
+            )

@@ -24,8 +24,7 @@ from nnlo.comm.virtual.local import LocalWorld, has_virtual_clock
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.logs import configure_logging, keep_logging
-from nnlo.loop.calls.late_logs import LateLogs
-from nnlo.loop.calls.run_log import log_value
+from nnlo.loop.calls.run_log import LateLogs, log_value
 from nnlo.loop.calls.splitting import DrawnBatches
 from nnlo.loop.collectives import Collectives
 from nnlo.loop.diagnostics.batches import BatchWarnings

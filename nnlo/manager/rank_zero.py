@@ -28,17 +28,15 @@ from nnlo.manager.setup.instances import keep_trained_state, log_separate_states
 from nnlo.manager.setup.lightning import list_stand_ins
 from nnlo.manager.setup.own_model import collect_local_state
 from nnlo.model.local_state import LocalState
-from nnlo.reporting.advice import announce_server_wait
-from nnlo.reporting.data_advice import advise_on_reading
+from nnlo.reporting.advice import advise_on_reading, announce_server_wait
 from nnlo.reporting.files import OutputFiles
 from nnlo.reporting.loggers.run_log import RunLogger
 from nnlo.reporting.profiling.session import ProfilingSession
 from nnlo.reporting.profiling.time_spent import describe_time, is_reading_long, is_validation_long
 from nnlo.reporting.tracking.callback import TrackingCallback
 from nnlo.roles.context import RankContext
-from nnlo.roles.coordinator.base import Coordinator, Observers
+from nnlo.roles.coordinator.base import Coordinator, Observers, find_parts
 from nnlo.roles.coordinator.controller import TrainingController
-from nnlo.roles.coordinator.parts import find_parts
 from nnlo.roles.dispatch import make_coordinator
 from nnlo.roles.plan import Backend
 from nnlo.runtime.status import describe_ending

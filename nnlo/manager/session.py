@@ -56,7 +56,7 @@ from nnlo.roles.dispatch import run_role
 from nnlo.roles.local_metrics import keep_metrics_local, list_given_objects
 from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.replay import MessageOrder, open_message_order
-from nnlo.roles.shards.server_hosts import warn_of_crowded_servers
+from nnlo.roles.shards.sizing import warn_of_crowded_servers
 from nnlo.roles.team import form_exchange_group, form_team
 from nnlo.runtime.threads import (
     Placement,

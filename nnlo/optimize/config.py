@@ -40,15 +40,12 @@ from nnlo.optimize.training.allocation import Allocation, BlockRoles
 from nnlo.optimize.training.binding import FunctionArguments
 from nnlo.optimize.training.command import build_trial_command, choose_final_weights
 from nnlo.optimize.training.costs import CostFunction, CostMeter, is_taken
-from nnlo.optimize.training.cross_validation import fold_groups
-from nnlo.optimize.training.first_model import list_probe_points
-from nnlo.optimize.training.fold_data import check_fold_data, choose_fold_data
-from nnlo.optimize.training.held_out_rows import check_split_of_weights, check_validation_files
+from nnlo.optimize.training.cross_validation import check_fold_data, choose_fold_data, fold_groups
 from nnlo.optimize.training.length import TrialLengths
 from nnlo.optimize.training.names import SearchedNames
 from nnlo.optimize.training.options import SELECTOR_OPTIONS, TrialOptions
 from nnlo.optimize.training.shared_objects import SharedObjects
-from nnlo.optimize.training.space_checks import SpaceChecks
+from nnlo.optimize.training.space_checks import SpaceChecks, list_probe_points
 from nnlo.optimize.training.stored import (
     JOB_OPTIONS,
     PRUNER_EPOCHS,
@@ -57,7 +54,7 @@ from nnlo.optimize.training.stored import (
     describe_provenance,
     summarize_data_files,
 )
-from nnlo.optimize.training.trial_checks import TrialChecks, build_algo
+from nnlo.optimize.training.trial_checks import TrialChecks, build_algo, check_split_of_weights, check_validation_files
 from nnlo.optimize.training.varied_loss import LOSSES, check_objectives, describe_compiled_loss
 from nnlo.optimize.trial import Parameters, Trial
 from nnlo.options import build_options, flag_of, to_plain_value

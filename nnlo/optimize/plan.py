@@ -1,11 +1,15 @@
-"""Runs a whole search on all ranks of a communicator: rank 0 coordinates, the others train trials in blocks."""
+"""Runs a whole search on all ranks of a communicator: rank 0 coordinates, the others train trials in blocks.
+
+In one process, a `_SerialDispatcher` trains the trials one after another, without messages.
+"""
 
 from __future__ import annotations
 
 import math
 import os
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import closing
+import threading
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import KW_ONLY, dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -31,17 +35,17 @@ from nnlo.optimize.dispatcher import SearchObserver, TrialDispatcher
 from nnlo.optimize.files import SearchFiles, holds_work, trial_folder
 from nnlo.optimize.journal import FORMAT, JournalContents, TrialJournal, read_trial_journal
 from nnlo.optimize.objective import BEST, LAST, FigureOfMerit
-from nnlo.optimize.protocol import EpochDecision
+from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment
 from nnlo.optimize.pruners import Pruner
 from nnlo.optimize.reporting.reporter import SearchReporter
 from nnlo.optimize.reporting.tracking import SearchTracker
 from nnlo.optimize.search import OVERDUE, Limits, Search
 from nnlo.optimize.searchers import Searcher
-from nnlo.optimize.serial import SerialDispatcher
 from nnlo.optimize.training.allocation import Allocation
-from nnlo.optimize.training.block import BlockRunner, TrialTrainer
-from nnlo.optimize.trial import Status, Trial
+from nnlo.optimize.training.block import BlockRunner, DispatcherLink, TrialTrainer
+from nnlo.optimize.trial import Metrics, Status, Trial
 from nnlo.reporting.tracking.client import TrackerClient
+from nnlo.runtime.clock import wait_running
 from nnlo.runtime.status import STATUS_FILE, read_json, report_status
 from nnlo.storage.provenance import Provenance, find_changed_params, has_other_samples
 from nnlo.text.formatting import pluralize
@@ -54,6 +58,7 @@ from nnlo.version import __version__
 VERSION = "nnlo"
 
 SearchFactory = Callable[[Callable[[], float]], tuple[Search, SearchObserver]]
+BLOCK = 1
 
 
 async def run_search(
@@ -86,9 +91,9 @@ async def run_search(
         await _gather_unsaved(transport)
         await raise_on_all(transport, None)
         return None
-    dispatcher: TrialDispatcher | SerialDispatcher
+    dispatcher: TrialDispatcher | _SerialDispatcher
     if blocks is None:
-        dispatcher = SerialDispatcher(transport, trainer, *created, signals)
+        dispatcher = _SerialDispatcher(transport, trainer, *created, signals)
     else:
         dispatcher = TrialDispatcher(transport, blocks, *created, signals)
     search, observer = created
@@ -109,7 +114,7 @@ async def _gather_unsaved(transport: Transport) -> list[str]:
     return [text for texts in await all_gather_object(transport, own) for text in texts]
 
 
-def _final_error(dispatcher: TrialDispatcher | SerialDispatcher, unsaved: Sequence[str]) -> NnloError | None:
+def _final_error(dispatcher: TrialDispatcher | _SerialDispatcher, unsaved: Sequence[str]) -> NnloError | None:
     """The error with which the job ends, given the result of `_gather_unsaved`; None if the search succeeded."""
     search = dispatcher.search
     if search.gave_up is not None:
@@ -362,3 +367,102 @@ def _describe_changes(current: Mapping[str, Any], previous: Mapping[str, Any]) -
         elif not equal_but_for_secrets(new, old):
             differences.append(f"{name} is {new} (was {redact(old, name)})")
     return differences
+
+
+@dataclass(eq=False)
+class _SerialDispatcher(DispatcherLink):
+    """The main loop of a process that searches alone, and also the link by which its trials report.
+
+    Attributes:
+        halt_decision: INTERRUPT if the search is to be resumed; None otherwise.
+        signal_name: The signal that ends the job.
+        lacks_blocks: Whether work is left, and the device of this process is broken.
+    """
+
+    transport: Transport
+    trainer: TrialTrainer
+    search: Search
+    observer: SearchObserver
+    signals: SignalCatcher
+
+    def __post_init__(self) -> None:
+        self._lock = threading.Lock()  # for `search`, which a timer's thread uses too while a trial runs
+        self.halt_decision: EpochDecision | None = None
+        self.signal_name: str | None = None
+        self.lacks_blocks = False
+
+    async def run(self) -> None:
+        """Search until there is nothing left to do."""
+        search = self.search
+        while not (search.halts or self.signals.caught or self.signal_name or search.devices.retired):
+            if assignment := search.next_work(BLOCK):
+                with self.trainer.free_afterwards():
+                    await self._run_trial(assignment)
+            elif search.wanted is not None:
+                number, ended, running = search.question()
+                search.propose(number, len(ended), search.searcher.choose(number, ended, running))
+            else:
+                break
+        self.signal_name = self.signals.caught or self.signal_name
+        self.lacks_blocks = bool(search.devices.retired) and not self.signal_name and search.has_work_left
+        if self.signal_name or search.gave_up or self.lacks_blocks:
+            self.halt_decision = EpochDecision.INTERRUPT
+        else:
+            search.finish()
+        self.observer.on_search_end()
+
+    async def _run_trial(self, assignment: TrialAssignment) -> None:
+        self._number = assignment.number
+        self.begin_trial(assignment.until)
+        self.observer.on_progress()
+        with self._mark_if_overdue(assignment.seconds):
+            outcome, weights = await self.trainer.run_trial(self.transport, assignment, self)
+        assert outcome is not None
+        if outcome.is_interrupted:
+            self.signal_name = outcome.reason
+            self.search.left(assignment.number, outcome.reason)
+            return
+        with self.search.delay_journal():
+            trial = self.search.end(assignment.number, outcome)
+            if weights and self.observer.needs_weights and self.search.leads(trial):
+                self.observer.on_weights(trial, weights())
+        self.observer.on_trial_end(trial)
+
+    @contextmanager
+    def _mark_if_overdue(self, seconds: float) -> Iterator[None]:
+        """If the body takes longer, the journal says so before the process can be ended for hanging."""
+        has_ended = threading.Event()
+
+        def mark() -> None:
+            if not wait_running(has_ended.wait, seconds):
+                with self._lock:
+                    self.search.mark_overdue()
+
+        if seconds == math.inf:
+            yield
+            return
+        timer = threading.Thread(target=mark)
+        timer.start()
+        try:
+            yield
+        finally:
+            has_ended.set()
+            timer.join()
+
+    async def report_epoch(
+        self, epoch: int, value: float, metrics: Metrics | None = None, is_ending: bool = False
+    ) -> EpochVerdict:
+        if self.verdict.decision is EpochDecision.CONTINUE:
+            with self._lock:
+                self.verdict = self.search.epoch(self._number, epoch, self.verdict.until, value, metrics, is_ending)
+                self.observer.on_progress()
+        return self.verdict
+
+    async def report_fold_epoch(self) -> None:
+        with self._lock:
+            self.search.advances(self._number)
+
+    async def poll_verdict(self) -> EpochVerdict:
+        if self.verdict.decision is EpochDecision.CONTINUE and self.signals.caught:
+            self.verdict = EpochVerdict(EpochDecision.INTERRUPT, reason=self.signals.caught)
+        return self.verdict

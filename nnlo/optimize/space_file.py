@@ -7,11 +7,13 @@ momentum: {low: 0, high: 0.9, step: 0.1, when: {optimizer: sgd}}
 epochs: 20                                    # a constant, short for [20]
 
 In a dict, a range may also be a tuple: (2, 7), (1e-4, 0.1, "log"), or (0, 0.9, 0.1) with a step.
+Dimensions of scikit-optimize are converted, in a list or as the entries of a dict.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence, Set, ValuesView
+import sys
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set, ValuesView
 from contextlib import suppress
 from dataclasses import MISSING, fields
 from pathlib import Path
@@ -21,7 +23,6 @@ import numpy as np
 
 from nnlo.errors import OptionsError
 from nnlo.optimize.space import Categorical, Dimension, Integer, Real, Space
-from nnlo.optimize.space_skopt import convert_skopt_dimension, is_skopt_dimension, space_from_skopt
 from nnlo.options import to_python_number
 from nnlo.text.decoding import TextError
 from nnlo.text.yaml_reader import Unquoted, convert_untyped, read_yaml
@@ -74,8 +75,8 @@ def space_from_json(recorded: Sequence[Mapping[str, Any]]) -> Space:
 
 def parse_dimension(name: str, description: Any) -> Dimension:
     """A dimension from a mapping of settings, a list of choices, a Python range or a constant. Raises OptionsError."""
-    if is_skopt_dimension(description):
-        return convert_skopt_dimension(name, description)
+    if _is_skopt_dimension(description):
+        return _convert_skopt_dimension(name, description)
     description = _as_settings(name, description)
     description |= OTHER_TYPES.get(str(description.get("type")).lower(), {})
     settings = {str(key): value for key, value in description.items() if key != "type"}
@@ -163,3 +164,40 @@ def _read_descriptions(path: Path) -> dict[str, Any]:
                     settings[bound] = Unquoted(int(settings[bound]))
                 settings[bound] = Unquoted(settings[bound])
     return {str(name): convert_untyped(description) for name, description in content.items()}
+
+
+def space_from_skopt(dimensions: Iterable[Any], owner: str) -> Space:
+    """The search space of scikit-optimize dimensions. Raises OptionsError, whose message names the model as `owner`."""
+    try:
+        return Space([_convert_named(dimension) for dimension in dimensions])
+    except OptionsError as error:
+        raise OptionsError(f"{owner}: get_model.parameter_range: {error}") from None
+
+
+def _convert_named(dimension: Any) -> Dimension:
+    if not _is_skopt_dimension(dimension):
+        raise OptionsError(
+            f"{dimension!r} is not a dimension: write skopt.space.Real(low, high, name='...') or the like"
+        )
+    if dimension.name is None:
+        raise OptionsError(f"{dimension} has no name: add name='...'")
+    return _convert_skopt_dimension(dimension.name, dimension)
+
+
+def _is_skopt_dimension(value: object) -> bool:
+    """Whether a value is a dimension of scikit-optimize. The library is not imported, which takes seconds."""
+    skopt = sys.modules.get("skopt.space")
+    return skopt is not None and isinstance(value, (skopt.Real, skopt.Integer, skopt.Categorical))
+
+
+def _convert_skopt_dimension(name: str, dimension: Any) -> Dimension:
+    """Convert a dimension of scikit-optimize, and give it `name` instead of its own name. Raises OptionsError."""
+    from skopt import space as skopt
+
+    if isinstance(dimension, skopt.Categorical):
+        if dimension.prior is not None:
+            raise OptionsError(f"{name}: all choices are equally likely here: drop prior=...")
+        return Categorical(name, tuple(map(to_python_number, dimension.categories)))
+    kind = Integer if isinstance(dimension, skopt.Integer) else Real
+    low, high = map(to_python_number, (dimension.low, dimension.high))
+    return kind(name, low, high, dimension.prior == "log-uniform")

@@ -21,7 +21,7 @@ KNOWN = {
     "comm/shutdown.py": {"_flush_files"},
     "comm/torch_address.py": {"_read_sources"},
     "loop/data/queue.py": {"release_unused"},
-    "loop/diagnostics/schedules.py": {"find_plateau_schedulers"},
+    "loop/diagnostics/steps.py": {"find_plateau_schedulers"},
     "loop/distributed/adoption.py": {"check_at_start"},
     "model/inspect/settings.py": {
         "_list_methods",
@@ -38,7 +38,6 @@ KNOWN = {
 WALKS = {"walk", "list_members", "list_settings", "ObjectState", "ModelFingerprint", "describe_state"}
 WALKERS = {
     "loop/data/contents.py",
-    "loop/data/marks.py",
     "validation/rounds.py",
     "manager/setup/held_generators.py",
     "manager/setup/reachable.py",

@@ -1,14 +1,21 @@
-"""`Run.log`: which batch a number belongs to, and so which weight it has in the mean."""
+"""`Run.log`: finds the batch that a logged number belongs to, and so the number's weight in the mean.
+
+What a script logs after its training, such as a test score, is added to the history and the report.
+"""
 
 from __future__ import annotations
 
 from torch import Tensor
 
 from nnlo.errors import OptionsError
-from nnlo.loop.calls.late_logs import add_to_last_epoch
+from nnlo.logs import announce
 from nnlo.loop.collectives import Collectives
+from nnlo.loop.driver import RoleDriver
 from nnlo.loop.handover import Stage
 from nnlo.loop.logs import VALIDATION_PREFIX, merge_logs
+from nnlo.loop.progress import Progress
+from nnlo.loop.rendezvous import FOLLOW
+from nnlo.reporting.loggers.progress import metric_parts
 from nnlo.training.recorder import NON_METRIC_KEYS
 
 
@@ -54,4 +61,42 @@ def log_value(collectives: Collectives, name: str, value: float | Tensor) -> Non
         state.recent_logs.add(name, number, weight)
     if is_late:
         state.has_late_logs = True
-        add_to_last_epoch(collectives.driver, merge_logs([state.logs.read()]))
+        _add_to_last_epoch(collectives.driver, merge_logs([state.logs.read()]))
+
+
+def _add_to_last_epoch(driver: RoleDriver, values: dict[str, float]) -> None:
+    history = driver.history
+    if history and history["epochs"]:
+        history["epochs"][-1].update(values)
+
+
+class LateLogs:
+    """Publishes the late values of a run once. `is_tracked` says whether the run has had a tracker."""
+
+    def __init__(self, progress: Progress, is_tracked: bool) -> None:
+        self._progress = progress
+        self._is_tracked = is_tracked
+        self._published: dict[str, float] = {}
+
+    def publish(self, verbose: bool) -> None:
+        """Average the values logged after training over the workers, print them, and add them to the history."""
+        progress = self._progress
+        driver = progress.driver
+        if progress.state.has_late_logs and (driver.is_open or driver.worker.world_size == 1):
+            progress.state.has_late_logs = False
+            progress.rendezvous.meet(FOLLOW)
+        values = progress.rendezvous.late_logs
+        _add_to_last_epoch(driver, values)
+        if repr(values) == repr(self._published) or driver.worker.rank:
+            return
+        self._published = values
+        announce("  ".join(metric_parts(values)), verbose)
+        if self._is_tracked:
+            progress.warnings.warn(
+                f"the tracker's record has ended with the training, and lacks {', '.join(values)}: log within the "
+                "last epoch, or to a run that your script has opened"
+            )
+        if driver.history and driver.files and driver.files.history.exists():
+            driver.files.write_history(driver.history)
+            if driver.files.report.exists():
+                driver.files.write_report(driver.history)

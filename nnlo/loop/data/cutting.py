@@ -38,8 +38,8 @@ from nnlo.data.datasets.layout import BatchLayout, describe_batch, fits, list_en
 from nnlo.data.datasets.micro_batches import CollatedMicroBatches, cut_micro_batches, has_rows, take_rows
 from nnlo.data.datasets.whole_collation import WholeCollation
 from nnlo.errors import OptionsError
+from nnlo.loop.data.contents import mark_batch
 from nnlo.loop.data.iterators import Iterators, LoaderIterator
-from nnlo.loop.data.marks import mark_batch
 from nnlo.loop.data.queue import FetchedBatch
 from nnlo.model.micro_batches.passes import MicroBatch
 from nnlo.tensors.structure import count_samples, list_arrays

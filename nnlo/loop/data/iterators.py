@@ -8,16 +8,19 @@ from __future__ import annotations
 
 import weakref
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from enum import Enum, IntEnum, auto
 from typing import Any, NamedTuple
 
+import torch
+from torch import Tensor
+from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
 from nnlo.errors import OptionsError
 from nnlo.loop.data.contents import Contents, describe_contents, find_differences
-from nnlo.loop.data.padding import PaddingTracker
 from nnlo.loop.data.queue import ANY_DEPTH, WATCHED_BATCHES, BatchQueue, FetchedBatch
 from nnlo.loop.data.reading import BatchMetadata
 from nnlo.loop.data.shards import Shard
@@ -25,7 +28,7 @@ from nnlo.loop.data.source import LoaderSource, PassSeeds
 from nnlo.observer import Observer
 from nnlo.storage.serialize import Tree
 from nnlo.tensors.structure import list_arrays
-from nnlo.torch_compat import outside_compiler
+from nnlo.torch_compat import is_compiler_imported, outside_compiler
 
 
 class IteratorState(Enum):
@@ -555,3 +558,48 @@ class Iterators:
             same = [other for other in all_passes if all(other[key] == saved[key] for key in ("loader", "number"))]
             position = {**saved, "all": same, "own": saved if is_own else None}
             self.resumed.setdefault(saved["loader"], []).append(position)
+
+
+class PaddingTracker(TorchFunctionMode):
+    """Tells which tensors derive from a padding (dummy) batch, while a worker holds both a dummy and a real batch.
+
+    The tracker passes a mark from a batch's tensors to every tensor computed from them. Marking slows torch down, so
+    it is used only in those rare steps. The tracker is active from its creation until `running` is closed.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._marks: Any = WeakIdKeyDictionary()
+        self.running = ExitStack()
+        self.running.enter_context(self)
+        if is_compiler_imported():  # compiled code would pass on no marks
+            self.running.enter_context(torch.compiler.set_stance("force_eager"))
+
+    def add(self, tensors: Iterable[tuple[Any, bool]]) -> None:
+        """Mark each tensor, given as a pair of the tensor and whether it belongs to a padding (dummy) batch."""
+        for tensor, is_padding in tensors:
+            self._marks[tensor] = {is_padding}
+
+    def read(self, value: Any) -> set[bool]:
+        """Return the marks of the tensors in `value`: True if derived from a dummy batch, False if from a real one."""
+        return set().union(*(self._marks.get(tensor, ()) for tensor in _list_tensors(value)))
+
+    def forget(self, tensors: Iterable[Tensor]) -> None:
+        """Remove the marks of tensors that are the same on all workers, such as the results of a gather."""
+        for tensor in tensors:
+            self._marks.pop(tensor, None)
+
+    def __torch_function__(
+        self, function: Any, types: Any, arguments: Sequence[Any] = (), keywords: Mapping[str, Any] | None = None
+    ) -> Any:
+        result = function(*arguments, **keywords or {})
+        if marks := self.read([arguments, list((keywords or {}).values())]):
+            for tensor in _list_tensors(result):
+                self._marks[tensor] = marks
+        return result
+
+
+def _list_tensors(value: Any) -> list[Tensor]:
+    if isinstance(value, list | tuple):
+        return [tensor for item in value for tensor in _list_tensors(item)]
+    return [value] if isinstance(value, Tensor) else []

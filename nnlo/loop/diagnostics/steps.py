@@ -1,7 +1,10 @@
-"""Warns of steps, collective calls and logs that may not do what the script means."""
+"""Warns of steps, collective calls, logs and schedulers that may not do what the script means."""
 
 from __future__ import annotations
 
+import gc
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from torch.optim import Optimizer
@@ -9,16 +12,20 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from nnlo.checkpoint.restored import describe_resume
 from nnlo.errors import OptionsError
-from nnlo.logs import announce
+from nnlo.logs import LOG, announce
 from nnlo.loop.data.contents import find_differences
-from nnlo.loop.diagnostics.schedules import check_schedulers, find_plateau_schedulers, has_unprepared_scheduler
 from nnlo.loop.epochs import PlainLoop
-from nnlo.loop.handover import Stage
+from nnlo.loop.handover import OPEN_END, Stage
 from nnlo.loop.logs import VALIDATION_PREFIX
+from nnlo.loop.objects import LoopObjects
 from nnlo.loop.optimizers import read_rate
 from nnlo.loop.progress import Progress
 from nnlo.loop.roles.setup import Length
+from nnlo.loop.state import LoopState
+from nnlo.optim.scheduler_length import SchedulerLength, find_length
+from nnlo.optim.wrappers import drives_any
 from nnlo.reporting.tracking.client import has_open_run
+from nnlo.torch_compat import has_scheduler
 
 #: After this many steps in a row, the script is assumed to do the same in every step.
 _STREAK = 10
@@ -60,7 +67,7 @@ class StepWarnings:
                 self._warn(f"restore: the saved run had other training data, or another order of them ({name} differs)")
         elif rank == 0:
             sharers = 1 if self._options.get("split_batches") else workers
-            check = check_schedulers(self._state, length, roles.epoch_steps, sharers, roles.claims is None)
+            check = _check_schedulers(self._state, length, roles.epoch_steps, sharers, roles.claims is None)
             driver.last_checks.enter_context(check)
         for tracker in self._options.get("track", ()):
             if driver.has_remote_server and has_open_run(tracker):
@@ -106,7 +113,7 @@ class StepWarnings:
             )
         if (plateaus := self._plateaus) is not None:
             self._plateaus = None
-            if has_unprepared_scheduler(objects, plateaus):
+            if _has_unprepared_scheduler(objects, plateaus):
                 raise OptionsError(
                     "a scheduler is not prepared, so no checkpoint holds it, and a resumed run would start its "
                     "schedule over: pass it to run.prepare() too"
@@ -158,3 +165,64 @@ class StepWarnings:
                     "each, write `for step in run.steps(n)` instead of range(n)"
                 )
             self._micro_steps_at_validation = self._progress.micro_steps
+
+
+def find_plateau_schedulers(objects: LoopObjects) -> list[ReduceLROnPlateau]:
+    """Return the plateau schedulers of the prepared optimizers. Call this before the training freezes the heap.
+
+    Unlike torch's other schedulers, they leave no mark on their optimizer, so only the garbage collector knows them.
+    """
+    plateaus = [item for item in gc.get_objects() if issubclass(type(item), ReduceLROnPlateau)]
+    return [plateau for plateau in plateaus if drives_any(plateau, objects.optimizers)]
+
+
+def _has_unprepared_scheduler(objects: LoopObjects, plateaus: Iterable[ReduceLROnPlateau]) -> bool:
+    """Whether checkpoints would miss a scheduler of a prepared optimizer, such as one of the `plateaus`."""
+    for optimizer in filter(has_scheduler, objects.optimizers):
+        if not any(drives_any(part, [optimizer]) for part in objects.parts):
+            return True
+    return any(all(part is not plateau for part in objects.parts) for plateau in plateaus)
+
+
+@contextmanager
+def _check_schedulers(state: LoopState, length: Length, batches: int, workers: int, is_paced: bool) -> Iterator[None]:
+    """Warn, on entry and on exit, of schedulers whose length does not fit the training that runs in this context.
+
+    The loop may step a scheduler for each batch, for several batches or for each epoch. So on entry, only a schedule
+    with more steps than there are batches is known to be wrong. Other schedules are judged by the steps they took.
+
+    Args:
+        state: Holds the prepared schedulers.
+        length: The length of the training.
+        batches: A worker's batches in a pass over the first loader; 0 if they are not known.
+        workers: The number of workers that take the batches in turn.
+        is_paced: False if the steps of a worker depend on its speed.
+    """
+    most = batches * length.epochs
+    undecided = []
+    for scheduler in state.objects.others:
+        stated = find_length(scheduler)
+        if stated is None:
+            continue
+        if 0 < most < stated.remaining and not stated.fits(most):
+            fault = f"a worker gets {most} batches, {batches} an epoch"
+            LOG.warning("%s, and %s: to step it for each batch, %s", stated, fault, stated.advise(most))
+        else:
+            undecided.append((scheduler, stated))
+    yield
+    for scheduler, stated in undecided if is_paced else ():
+        steps = (find_length(scheduler) or stated).taken - stated.taken
+        if steps and _has_missed_end(state, length, workers, stated, steps):
+            LOG.warning("%s, and the loop has taken %d: %s", stated, steps, stated.advise(steps))
+
+
+def _has_missed_end(state: LoopState, length: Length, workers: int, stated: SchedulerLength, steps: int) -> bool:
+    """Return whether the `steps` that a scheduler took miss its stated length, other than through an early stop."""
+    if length.steps is not None:
+        return state.step >= length.steps and not stated.fits(steps)
+    if stated.fits(steps, rounding=state.epoch if steps > state.epoch else 0):
+        return False
+    if length.epochs != OPEN_END:
+        return state.epoch >= length.epochs
+    is_for_one_process = (steps - state.epoch) * workers < stated.remaining <= steps * workers
+    return steps > state.epoch and is_for_one_process

@@ -12,7 +12,6 @@ from torch import Tensor
 from nnlo.combinations import MEETING_IN_STEP, refuse
 from nnlo.errors import DataError, OptionsError, TrainingError
 from nnlo.loop.collectives import Collectives
-from nnlo.loop.gather.device_rows import RowTable
 from nnlo.loop.gather.held_part import HeldPart
 from nnlo.loop.group import GATHER, Answer
 from nnlo.model.global_batch.backflow import Backflow, join_with_gradients
@@ -21,10 +20,29 @@ from nnlo.tensors.gather.joining import Joined, Joining, join_alone
 from nnlo.tensors.gather.messages import Message, pack_parts, read_message, write_part
 from nnlo.tensors.gather.parts import Part
 from nnlo.tensors.gather.rows import TensorParts, interleave_samples
+from nnlo.tensors.rows import Form, count_bytes, view_tensors
 from nnlo.torch_compat import is_in_autograd_function, is_in_backward_pass, is_in_func_transform
 
 _BACKWARD = "differentiates the result of a gather"
 _FOR_ITEMS = "nnlo.gather() joins a list of any length and shapes if it is an nnlo.PerSample"
+#: A collective needs something to send, also if no worker has a row.
+_LEAST_BYTES = 16
+
+
+class _RowTable:
+    """A device buffer for an all-gather, with one row of bytes per worker that holds all of that worker's tensors.
+
+    The tensors may have any dtypes and lengths, and stay on the GPUs.
+
+    Attributes:
+        table: The memory, uint8 of shape (workers, n).
+        tensors: Views of each worker's tensors.
+    """
+
+    def __init__(self, forms: Sequence[Sequence[Form]], device: torch.device) -> None:
+        width = max(_LEAST_BYTES, *map(count_bytes, forms))
+        self.table = torch.empty(len(forms), width, dtype=torch.uint8, device=device)
+        self.tensors = [view_tensors(row, own) for row, own in zip(self.table, forms, strict=True)]
 
 
 class Exchanged(NamedTuple):
@@ -136,7 +154,7 @@ class BatchGatherer:
             return answers, messages
         if driver.allreduce and not driver.allreduce.rendezvous.are_buckets_level:  # as a checkpoint is recomputed
             return self._send_by_host(part, counts, leaves_on_device=False)
-        rows = RowTable(forms, driver.device)
+        rows = _RowTable(forms, driver.device)
         on_device = [tensor.detach() for tensor in part.tensors if not tensor.is_cpu]
         for target, tensor in zip(rows.tensors[driver.worker.rank], on_device, strict=True):
             target.copy_(tensor)

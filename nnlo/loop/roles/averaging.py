@@ -17,7 +17,7 @@ from nnlo.comm.base import CollectiveTransport, Waitable
 from nnlo.errors import PeerLost
 from nnlo.loop.roles.step_rendezvous import RECORD, UNWEIGHED, WEIGHT, Call, StepRendezvous
 from nnlo.model.backward.gradient_tracker import GradientTracker, split_into_runs
-from nnlo.roles.compute.bucket_queue import BucketQueue
+from nnlo.roles.compute.buckets import BucketQueue
 from nnlo.roles.compute.device_link import DeviceLink, DirectLink
 from nnlo.roles.compute.reducers import Exchange, Reducer
 from nnlo.roles.peers.encoded.cast_buckets import BucketedCast

@@ -1,7 +1,12 @@
-"""The coordinator (rank 0) for a custom loop, whose scripts decide where epochs end and checkpoints can be saved."""
+"""The coordinator (rank 0) for a custom loop, whose scripts decide where epochs end and checkpoints can be saved.
+
+Rank 0 also shows the progress line, and in asynchronous modes balances the load: workers ask it for their next batches
+of a pass.
+"""
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
@@ -12,14 +17,16 @@ import torch
 
 from nnlo.checkpoint.checkpointer import Checkpointer
 from nnlo.checkpoint.store import SHARDED_FORMAT
+from nnlo.comm import tags
 from nnlo.comm.base import Transport, Waitable
+from nnlo.comm.messages import Header, Kind
 from nnlo.data.scheduler import UNBOUNDED, BatchScheduler
-from nnlo.errors import TrainingError
+from nnlo.errors import PeerLost, TrainingError
 from nnlo.logs import LOG
-from nnlo.loop.handover import CheckpointStatus
+from nnlo.loop.handover import OPEN_END, CheckpointStatus
 from nnlo.loop.logs import LOOP_SUMS, VALIDATION_PREFIX, merge_logs
-from nnlo.loop.roles.dispatcher import BatchDispatcher
 from nnlo.loop.roles.sync_points import Announcer, IdleSyncPoints
+from nnlo.reporting.loggers.progress import ProgressLogger
 from nnlo.roles.compute.stats import RoundStats
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.accounting import ReceivedUpdate, StepRecorder, UpdateFilter
@@ -28,13 +35,17 @@ from nnlo.roles.heartbeats import HeartbeatReceiver
 from nnlo.roles.peers.coordinator import PeerCoordinator
 from nnlo.roles.peers.gossip_coordinator import GossipCoordinator
 from nnlo.storage.serialize import Tree
+from nnlo.tensors.flat import HEADER_BYTES
 from nnlo.tensors.named import as_real, find_parameter
+from nnlo.text.formatting import format_duration_short
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.recorder import EpochRecorder
 from nnlo.validation.scheduler import ValidationScheduler
 
 #: More sync points than any run has; a header has 32 bits for their number.
 _MOST_SYNC_POINTS = (1 << 31) - 1
+#: A request gets 1 / (this number * workers) of the remaining batches, so that fast workers hardly wait for slow ones.
+_SPANS_PER_WORKER = 8
 
 
 @dataclass(eq=False)
@@ -399,3 +410,98 @@ class AllreduceCoordinator(LoopPeerCoordinator):
 
 class LoopGossipCoordinator(LoopPeerCoordinator, GossipCoordinator):
     """The coordinator of a custom loop in a gossip mode. A round in which no worker has a batch is a sync point."""
+
+
+class LoopProgress(ProgressLogger):
+    """Shows a custom loop's progress in epochs, or in steps from `count_steps` if a total of `steps` is given.
+
+    The epochs need not have a known length or number.
+    """
+
+    def __init__(
+        self, clock: EpochClock, steps: int | None, count_steps: Callable[[], int], *arguments: Any, **keywords: Any
+    ) -> None:
+        super().__init__(*arguments, **keywords)
+        self._epoch_clock = clock
+        self._steps = steps
+        self._count_steps = count_steps
+        self._done_at_start = self._share_done(clock.start)
+
+    def _locate(self, samples: int) -> tuple[int, float]:
+        clock = self._epoch_clock
+        if self._steps is not None:
+            return clock.closed + 1, self._share_done(samples)
+        return clock.closed + 1, clock.locate(samples) - clock.closed if clock.length else math.nan
+
+    def _share_done(self, samples: int) -> float:
+        if self._steps is None:
+            return math.nan if self.epochs == OPEN_END else self._epoch_clock.locate(samples) / self.epochs
+        return math.nan if self._steps == OPEN_END else self._count_steps() / self._steps
+
+    def _fill_bar(self, samples: int) -> int:
+        done = self._share_done(samples)
+        return 0 if math.isnan(done) else round(done * self.epochs * self.samples_per_epoch)
+
+    def _count_samples(self, epochs: int) -> int:
+        return self._epoch_clock.start
+
+    def _eta(self, samples: int, rate: float) -> str:
+        done = self._share_done(samples)
+        if not self._done_at_start < done < 1:
+            return ""
+        seconds = (self._clock() - self._start_time) * (1 - done) / (done - self._done_at_start)
+        return f"ETA {format_duration_short(seconds):>5}"
+
+    def _epoch_label(self, epoch: int) -> str:
+        unit, number, total = ("epoch", epoch, self.epochs)
+        if self._steps is not None:
+            unit, number, total = ("step", self._count_steps(), self._steps)
+        return f"{unit} {number}" if total == OPEN_END else f"{unit} {number:>{len(str(total))}}/{total}"
+
+
+class BatchDispatcher:
+    """On rank 0, hands out batch indices to the workers as they ask; `workers` are peer ids in `transport`."""
+
+    def __init__(self, transport: Transport, workers: Sequence[int]) -> None:
+        self._channels = [transport.channel(peer, tags.BATCH_CLAIMS, HEADER_BYTES) for peer in workers]
+        for channel in self._channels:
+            channel.post_recv()
+        self._passes: dict[tuple[int, int], tuple[int, int]] = {}  # the batches assigned in turn, and the next one
+
+    def sources(self) -> list[Waitable]:
+        return list(self._channels)
+
+    def answer(self) -> None:
+        """Answer each request that has arrived with the next range of unassigned batches. Does not block."""
+        for channel in [channel for channel in self._channels if channel.ready]:
+            try:
+                request = channel.recv_header()
+            except PeerLost:  # the master finds that out on its own channels
+                self._channels.remove(channel)
+                continue
+            key = (request.version, request.epoch)
+            in_turn, first = self._passes.get(key, (request.first, request.first))
+            count = max(0, -(-(request.count - first) // (_SPANS_PER_WORKER * len(self._channels))))
+            self._passes[key] = (in_turn, first + count)
+            channel.post_recv()
+            channel.send_header(Header(Kind.REPLY, samples=in_turn, first=first, count=count))
+
+
+class Claims:
+    """On a worker, asks rank 0's `BatchDispatcher` for the next batches to train on."""
+
+    def __init__(self, transport: Transport) -> None:
+        self._transport = transport
+        self._channel = transport.channel(transport.peers[tags.MASTER], tags.BATCH_CLAIMS, HEADER_BYTES)
+
+    async def claim(self, loader: int, number: int, in_turn: int, batches: int) -> tuple[int, range]:
+        """Ask rank 0 for further batches of pass `number` of a loader, which has `batches` in all.
+
+        Return how many batches are assigned round-robin, which is the `in_turn` of the first worker to ask, and the
+        positions of the granted batches.
+        """
+        self._channel.post_recv()
+        self._channel.send_header(Header(Kind.IDLE, version=loader, epoch=number, first=in_turn, count=batches))
+        await self._transport.wait([self._channel])
+        reply = self._channel.recv_header()
+        return reply.samples, range(reply.first, reply.first + reply.count)

@@ -33,18 +33,16 @@ from nnlo.loop.handover import OPEN_END, Handover
 from nnlo.loop.logs import LOOP_SUMS, LoggedNames
 from nnlo.loop.optimizers import OptimizerLink
 from nnlo.loop.roles import rank_zero
-from nnlo.loop.roles.dispatcher import BatchDispatcher, Claims
 from nnlo.loop.roles.engine import AllreduceEngine, GuidedEngine, LocalStepEngine, LoopEngine, SendingEngine
 from nnlo.loop.roles.peers import AllreduceWorker, EncodingWorker, LoopCollectiveWorker, LoopNode
-from nnlo.loop.roles.progress_line import LoopProgress
+from nnlo.loop.roles.rank_zero import BatchDispatcher, Claims, LoopProgress
 from nnlo.loop.roles.step_log import STEP_LOG_SUMS, LoopStepLog
 from nnlo.loop.roles.sync_points import Announcer, Follower, IdleSyncPoints
 from nnlo.loop.state import LoopState
 from nnlo.manager.data_probe import count_dataset
 from nnlo.roles.context import RankContext, SavedRun, Waiting
 from nnlo.roles.coordinator.accounting import UpdateFilter
-from nnlo.roles.coordinator.base import Observers
-from nnlo.roles.coordinator.parts import CoordinatorParts
+from nnlo.roles.coordinator.base import CoordinatorParts, Observers
 from nnlo.roles.heartbeats import HeartbeatReceiver, HeartbeatSender
 from nnlo.roles.peers.coordinator import PeerCoordinator
 from nnlo.roles.peers.worker import PeerWorker

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing, nullcontext
+from enum import IntEnum
 from functools import partial
+from numbers import Integral, Real
 from typing import Any, NamedTuple
 
 import torch
@@ -18,12 +20,12 @@ from nnlo.loop.data.cutting import BatchCutter, CutBatch
 from nnlo.loop.gather.held_part import HeldPart
 from nnlo.loop.group import GATHER
 from nnlo.loop.stepping.base import Stepping
-from nnlo.loop.stepping.meters import Entries, Gathered, has_rows, merge_entries, read_entries
 from nnlo.model.batch_step import StepResult, read_result
 from nnlo.model.global_batch.divisors import Divisor, read_divisor
 from nnlo.model.global_batch.step_group import GatherContext, find_gather
 from nnlo.model.micro_batches.accumulation import Accumulation, average
 from nnlo.model.micro_batches.attempts import run_uncut
+from nnlo.model.micro_batches.merged import join_rows
 from nnlo.model.micro_batches.passes import MicroBatch, MicroBatchPass, Recut, is_checked
 from nnlo.model.micro_batches.state import ModelState, list_buffer_names
 from nnlo.observer import Observer
@@ -35,6 +37,76 @@ from nnlo.tensors.structure import count_samples, list_arrays, map_tensors
 #: If the functions of so many batches have all gathered, or none, the next is expected to do the same. A loop may have
 #: several functions.
 _TRUSTED_BATCHES = 8
+
+
+class Gathered(IntEnum):
+    """What the function of `Run.accumulate` has passed to `nnlo.gather`; the highest kind counts."""
+
+    NOTHING = 0
+    CONSTANTS = 1  # tensors without a gradient, such as labels
+    OUTPUTS = 2  # then the loss is that of the global batch
+
+
+class Entries(NamedTuple):
+    """The dict that the function of `Run.accumulate` returns, for a micro-batch, a worker or the global batch.
+
+    Attributes:
+        values: The entries, without gradients.
+        samples: The number of samples; 0 for a padding batch.
+        weight: The divisor of the mean loss.
+        counted: The divisor of the other means, which have no class weights.
+    """
+
+    values: dict[str, Any]
+    samples: int
+    weight: float
+    counted: float
+
+
+def _read_entries(returned: Any) -> dict[str, Any]:
+    """The entries of the function's result, without gradients. Raises OptionsError unless all can be merged."""
+    values: dict[str, Any] = {}
+    for name, value in (returned if isinstance(returned, Mapping) else {"loss": returned}).items():
+        if not isinstance(value, Tensor | Real):
+            raise OptionsError(
+                f"the function of run.accumulate() returns a {type(value).__name__} as '{name}': with return_dict, "
+                "return only tensors and numbers"
+            )
+        if isinstance(value, Tensor):
+            values[name] = value.detach().reshape(()) if name in ("loss", "samples") else value.detach()
+        else:
+            values[name] = int(value) if isinstance(value, Integral) else float(value)
+    return values
+
+
+def has_rows(value: Any) -> bool:
+    return isinstance(value, Tensor) and value.dim() > 0
+
+
+def _merge_entries(parts: Sequence[Entries], gathered: Gathered) -> Entries:
+    """Merge the entries of consecutive parts: rows are joined, whole numbers added, and other numbers averaged."""
+    counted = [part for part in parts if part.samples] or parts[-1:]
+    names = dict.fromkeys(name for part in counted for name in part.values)
+    values = {name: _merge(name, [part for part in counted if name in part.values], gathered) for name in names}
+    samples = sum(part.samples for part in parts)
+    return Entries(values, samples, sum(part.weight for part in parts), sum(part.counted for part in parts))
+
+
+def _merge(name: str, parts: Sequence[Entries], gathered: Gathered) -> Any:
+    values = [part.values[name] for part in parts]
+    last = values[-1]
+    if has_rows(last):
+        return join_rows(values, [part.samples for part in parts], bool(gathered))
+    if name == "samples":
+        return last if gathered is Gathered.OUTPUTS else sum(values)
+    if isinstance(last, float) or (isinstance(last, Tensor) and last.is_floating_point()):
+        return average(values, [part.weight if name == "loss" else part.counted for part in parts])
+    if gathered:
+        raise OptionsError(
+            f"the function of run.accumulate() gathers, so nnlo cannot tell whether to add up the count '{name}': "
+            "return a float, which is averaged, or a tensor with a row for each sample"
+        )
+    return sum(values)
 
 
 class _Score(NamedTuple):
@@ -115,7 +187,7 @@ class Accumulator:
         with within as logged, GatherContext(note_gather):
             returned = function(batch)
         self._settle_cut(gathers=False)
-        entries = read_entries(returned) if return_dict else {}
+        entries = _read_entries(returned) if return_dict else {}
         if any(map(has_rows, entries.values())):
             returned = {name: value for name, value in returned.items() if not has_rows(entries[name])}
         result = read_result(returned, "the function of run.accumulate()")
@@ -240,12 +312,12 @@ class Accumulator:
 
     def _merge(self, scores: list[_Score]) -> dict[str, Any]:
         """The function's dict for the global batch. Only in `allreduce` do the workers have one."""
-        own = merge_entries([score.entries for score in scores], self._gathered)
+        own = _merge_entries([score.entries for score in scores], self._gathered)
         if not self._stepping.is_lockstep or self._collectives.driver.worker.world_size == 1:
             return own.values
         sent = [map_tensors(own.values, Tensor.cpu), own.samples, own.weight, own.counted]
         answers = self._collectives.join("calls run.accumulate() with return_dict", sent)
-        values = merge_entries([Entries(*answer.value) for answer in answers], self._gathered).values
+        values = _merge_entries([Entries(*answer.value) for answer in answers], self._gathered).values
         for name, value in own.values.items():
             if isinstance(value, Tensor) and name in values:
                 values[name] = torch.as_tensor(values[name], device=value.device)

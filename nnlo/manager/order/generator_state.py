@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 from contextlib import nullcontext
 from functools import partial
+from itertools import islice
 from typing import Any
 
 from nnlo.checkpoint.fingerprint import has_other_data
@@ -13,18 +14,20 @@ from nnlo.comm.agreement import run_and_gather, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.data.base import Data
-from nnlo.data.datasets.batches import PyDatasetData
+from nnlo.data.datasets.batches import PyDatasetData, find_batch_source
 from nnlo.data.datasets.wrappers import IterableData
 from nnlo.data.order.epoch_starts import EpochStarts
 from nnlo.data.plan import TrainingDataPlan
+from nnlo.io_errors import suppress_unless_io_error
 from nnlo.manager.data_probe import read_on_all
-from nnlo.manager.order.loader_state import LoaderState
 from nnlo.manager.setup.held_generators import find_generators
 from nnlo.roles.context import RankContext
 from nnlo.runtime.rng import isolated_rng
-from nnlo.storage.serialize import deserialize, serialize
+from nnlo.storage.serialize import Tree, deserialize, load_object_state, serialize
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.seeds import GeneratorState, SeedPurpose, derive_seed
+
+_SUBJECT = "the state of the training loader"
 
 
 def has_own_generator(data: Data) -> bool:
@@ -129,3 +132,54 @@ def _read_epoch_starts(job: JobPlan, restored: RestoredCheckpoint) -> dict[int, 
         if job.splits_batches or not saved:  # the others have the same, or nothing either
             break
     return saved
+
+
+class LoaderState:
+    """Saves and restores a loader that has `state_dict` and `load_state_dict`, such as torchdata's.
+
+    The state is taken between two passes, and a resumed run skips the finished batches of its epoch. A state from
+    within a pass would include the batches that were read ahead, and could not begin the epoch anew for another number
+    of workers.
+
+    A loader whose state cannot be saved or loaded still trains. `ReplayCheck` warns if its order then differs.
+
+    Attributes:
+        first: The state when this object was created; None if no checkpoint can hold that state.
+    """
+
+    def __init__(self, loader: Any) -> None:
+        self._loader = loader
+        self.first = self.save()
+
+    @classmethod
+    def find(cls, data: Data) -> LoaderState | None:
+        """The state of the loader that `data` iterates over; None if there is no loader with both methods."""
+        loader = find_batch_source(data)
+        return cls(loader) if hasattr(loader, "state_dict") and hasattr(loader, "load_state_dict") else None
+
+    def save(self) -> Tree:
+        """A copy of the present state; None if no checkpoint can hold the state."""
+        with suppress_unless_io_error(_SUBJECT), isolated_rng(0):
+            return deserialize(serialize(self._loader.state_dict()), _SUBJECT)
+        return None
+
+    def restore(self, saved: Tree) -> None:
+        """Give the loader a state from the end of a pass, so that it goes on with the following pass."""
+        # Some datasets begin every later pass at a loaded position, so a state is not loaded without need.
+        if serialize(saved) == serialize(self.first):
+            return
+        with isolated_rng(0):
+            with suppress_unless_io_error(_SUBJECT):
+                self._load(saved)
+                return
+            if self.first is not None:  # the saved state does not fit, as with another `num_workers`
+                self._load(self.first)
+
+    def _load(self, state: Tree) -> None:
+        """Load a state from the end of a pass. Some loaders then begin a new pass; others first end the old pass."""
+        load_object_state(self._loader, state)
+        begins_new_pass = bool(list(islice(self._loader, 1)))
+        if begins_new_pass:
+            load_object_state(self._loader, state)
+            # torchdata applies a state at its next use, which would undo the restoring of its generator.
+            self._loader.state_dict()

@@ -1,27 +1,48 @@
-"""Chooses how training samples from files are shuffled: with the least reading that still mixes the labels well."""
+"""Chooses how training samples from files are shuffled: with the least reading that still mixes the labels well.
+
+Files that are sorted by class still give mixed batches. Before training, nnlo reads some labels to see how well the
+buffer mixes them. If they mix badly, nnlo takes a larger buffer, and then shorter stretches. It may then read each
+chunk up to 16 times as often, and logs the factor, so store sorted data in small chunks. Rereading is more likely for a
+model with buffers, such as BatchNorm's, since each worker's own samples then have to be mixed.
+
+Split batches get longer stretches, so that reads are long and a long list of files needs few opens. A global batch
+joins the windows of all streams. If each of these small windows had as many stretches as the large window of a run
+without streams, the batch would come from many more files than it needs, in tiny reads. So a window gets fewer
+stretches. Where a worker needs samples of many files, as for a model with buffers, the window keeps its stretches and
+grows instead. Large samples need both remedies. The buffer grows less for short lists of files, and stretches stay
+short if the files differ in their shares of the classes.
+"""
 
 from __future__ import annotations
 
+import math
+from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
+from math import ceil
+from typing import Any
 
+import numpy as np
 import torch
+from numpy.typing import NDArray
 
-from nnlo.checkpoint.take_over import StoredOrder, read_order_entries, record_settings
+from nnlo.checkpoint.take_over import StoredOrder, read_order_entries, read_stored_fingerprint, record_settings
 from nnlo.comm.agreement import run_and_broadcast, run_and_gather, run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport
 from nnlo.data.buffer import KEPT_WINDOWS, can_keep_all, storage_dtype
+from nnlo.data.index import SampleIndex, SpanTable
 from nnlo.data.loader import IndexedLoader
-from nnlo.data.order.balance import HARMFUL_SKEW, has_simple_labels
-from nnlo.data.order.shuffle import FileOrder, WindowShuffle
+from nnlo.data.order.aligned_shuffle import AlignedShuffle
+from nnlo.data.order.balance import HARMFUL_SKEW, has_simple_labels, label_skew, read_label_groups
+from nnlo.data.order.shuffle import FileOrder, WindowShuffle, divide_streams
 from nnlo.data.order.stretches import USUAL_STRETCHES
 from nnlo.data.plan import FileSource, TrainingDataPlan
+from nnlo.data.share_scheduler import EPOCH_SHARES, count_share
+from nnlo.errors import DataError
+from nnlo.io_errors import raise_if_io_error
 from nnlo.logs import LOG
 from nnlo.manager.data_setup import DATASET_ORDER, count_least_window, is_classification
-from nnlo.manager.order.epoch_shares import plan_shares
-from nnlo.manager.order.label_probe import probe_skew
-from nnlo.manager.order.long_stretches import enlarge_windows, lengthen_stretches
 from nnlo.manager.order.order_choices import OrderChoice, OrderChoices
 from nnlo.manager.order.read_factor import (
     describe_large_shards,
@@ -40,6 +61,25 @@ _WHOLE = "whole"
 _READ_ONCE = "each worker reads its files once, and keeps the samples in memory"
 #: Assigned spans do not end where aligned windows do. With this many in a span, few are read by two workers.
 _ASSIGNED_WINDOWS = 8
+#: To judge the mixing, the labels of enough shuffle buffers are read to reach both of these numbers.
+_PROBED_BUFFERS = 8
+_PROBED_SAMPLES = 1024
+#: An aligned window may be a single file, so it takes more of them to meet the files of a rare class.
+_PROBED_ALIGNED_WINDOWS = 64
+#: The numbers of stretches in a window that are tried before the usual one.
+_FEWER_STRETCHES = (1, 2, 4, 8)
+#: With so many, sorted samples are still mixed as well as in an unsplit batch.
+_LEAST_UNJUDGED = 4
+#: The files are counted in so many batches.
+_COUNTED_BATCHES = 64
+#: A window grows until its stretches have so many samples. The threads that decode them then all have work.
+_STRETCH_SAMPLES = 16
+#: The usual stretches also grow to this size. Copying them then takes about as long as the rest of a read.
+_STRETCH_BYTES = 1 << 20
+#: Several workers read some windows. A larger window may add this share to the reading of an epoch.
+_MOST_REREAD = 0.25
+#: With this many windows in a stream, that share is never exceeded.
+_ENOUGH_WINDOWS = 8
 
 
 async def choose_order(
@@ -77,7 +117,7 @@ async def choose_order(
         LOG.warning("--restore: the training files have other chunks: samples of this epoch may count twice")
     if job.config.data.shuffle_shards and plan.reading == _READ_ONCE and transport.rank == 0:
         LOG.warning("--shuffle-shards has no effect, since each worker keeps all samples in memory: drop it")
-    return await plan_shares(transport, job, context, plan)
+    return await _plan_shares(transport, job, context, plan)
 
 
 def _make_ordered_loader(source: FileSource, window: int, dtype: torch.dtype, stride: int) -> IndexedLoader:
@@ -201,7 +241,7 @@ def _list_longer_stretches(
     fewer = None
     # With fewer stretches, BatchNorm would see very few files, whose features may differ though their labels are alike.
     if not _has_batch_statistics(context):
-        fewer = lengthen_stretches(choices, usual, has_simple_labels(choices.source.sample.y))
+        fewer = _lengthen_stretches(choices, usual, has_simple_labels(choices.source.sample.y))
     ways = [fewer]
     if job.config.data.shuffle_buffer is None:
         ways = [fewer and enlarge_windows(choices, fewer), fewer, enlarge_windows(choices, usual)]
@@ -254,7 +294,7 @@ async def _measure_skew(
     # A batch joins the windows of all streams, but the statistics of BatchNorm may come from a single window.
     # Long stretches are judged by single windows too, so that sorted files keep the usual ones.
     joins_streams = stretches >= USUAL_STRETCHES and not _has_batch_statistics(context)
-    probe = partial(probe_skew, source, order or source.order, is_classification(job), joins_streams, stretches)
+    probe = partial(_probe_skew, source, order or source.order, is_classification(job), joins_streams, stretches)
     skews: list[float] = await run_and_gather(transport, probe if probes else lambda: 0.0)
     return max(skews)
 
@@ -264,3 +304,161 @@ def _warn(transport: Transport, job: JobPlan, fix: str) -> None:
         LOG.warning(
             "--train-data: batches are far from the overall shares of the classes, which harms training: %s", fix
         )
+
+
+async def _plan_shares(
+    transport: Transport, job: JobPlan, context: RankContext, plan: TrainingDataPlan
+) -> TrainingDataPlan:
+    """Return `plan` with shares if asynchronous workers read the same buffered files. Every rank must call this.
+
+    The workers then reserve shares of each epoch, as `nnlo.data.share_scheduler` describes.
+    """
+    if not plan.window_batches or len(plan.epoch_batches) > 1 or job.algorithm.synchronous:
+        return plan
+    if not await run_and_broadcast(transport, partial(_allows_shares, job, context)):
+        return replace(plan, reading="")  # the estimate holds only with shares
+    share = count_share(plan.epoch_batches[0], job.topology.workers, context.plan.sync_every)
+    return replace(plan, locator=replace(plan.locator, share=share))
+
+
+def _allows_shares(job: JobPlan, context: RankContext) -> bool:
+    """A run that began without shares, as all did up to version 0.9.0, resumes and replays without them."""
+    stored = read_stored_fingerprint(job, context)
+    return stored is None or EPOCH_SHARES in stored
+
+
+def _probe_skew(
+    source: FileSource, order: WindowShuffle, classifies: bool, joins_streams: bool, stretches: int
+) -> float:
+    """Measure how badly `order` mixes the labels: return the `label_skew` of its windows.
+
+    With `joins_streams`, the windows that a batch draws on are judged together.
+    If a window has fewer `stretches` than usual, more windows are read, so as to meet the files of a rare class.
+    """
+    if order.num_windows == 1 or not has_simple_labels(source.sample.y):
+        return 0.0
+    windows = _PROBED_BUFFERS * max(1, USUAL_STRETCHES // stretches)
+    count = min(order.num_windows, max(windows, _PROBED_SAMPLES // order.buffer))
+    try:
+        if isinstance(order, AlignedShuffle):
+            count = max(count, min(2 * order.num_windows, _PROBED_ALIGNED_WINDOWS) // order.streams)
+            groups = _read_labels_in_use(source, order, count, classifies, joins_streams)
+            return label_skew(groups, classifies) if groups else 0.0
+        labels = _read_labels(source, order, _spread(count, order.num_windows), classifies)
+        skew = label_skew(list(labels.values()), classifies) if labels else 0.0
+        return skew / order.streams if joins_streams else skew  # these streams are independent
+    except (DataError, OSError) as error:
+        raise_if_io_error("--train-data", error)
+        return 0.0  # the worker that reads these samples reports it, as --on-bad-file says
+
+
+def _read_labels_in_use(
+    source: FileSource, order: WindowShuffle, count: int, classifies: bool, joins_streams: bool
+) -> list[NDArray[Any]]:
+    """Return the labels of the windows that are in use at `count` times of an epoch: of each time, or each window."""
+    times = [order.batch_pieces(0, k) for k in _spread(count, max(1, order.batches - 1))]  # the last batch is short
+    labels = _read_labels(source, order, sorted({piece.window for pieces in times for piece in pieces}), classifies)
+    if not (joins_streams and labels):
+        return list(labels.values())
+    # A window counts by its rows in the batch, whatever its size.
+    labels_per_row = np.median([len(values) for values in labels.values()]) * order.streams / order.batch
+    rng = np.random.default_rng(0)
+    groups = []
+    # The same windows at a second time would double what chance has done to them.
+    distinct_times = {tuple(piece.window for piece in pieces): pieces for pieces in times}
+    for pieces in distinct_times.values():
+        known = [piece for piece in pieces if piece.window in labels]
+        parts = [rng.permutation(labels[piece.window])[: ceil(labels_per_row * len(piece.rows))] for piece in known]
+        if parts:
+            groups.append(np.concatenate(parts))
+    return groups
+
+
+def _read_labels(
+    source: FileSource, order: WindowShuffle, windows: Sequence[int], classifies: bool
+) -> dict[int, NDArray[Any]]:
+    """Return a sample of the labels in each of these windows. Windows without labels are left out."""
+    spans = [order.spans(window) for window in windows]
+    if source.labels:
+        groups = [source.labels.select(source.index, window_spans) for window_spans in spans]
+    else:
+        groups = read_label_groups(source.data, source.index, spans, classifies)
+    return {window: values for window, values in zip(windows, groups, strict=True) if len(values)}
+
+
+def _spread(count: int, stop: int) -> list[int]:
+    """Return `count` evenly spaced numbers below `stop`, or all of them."""
+    return [int(number) for number in np.linspace(0, stop - 1, min(count, stop))]
+
+
+def _lengthen_stretches(choices: OrderChoices, usual: OrderChoice, is_judged: bool) -> OrderChoice | None:
+    """Return `usual` with the fewest stretches at which its batches come from as many files as unsplit batches do.
+
+    An aligned order gives None, since its stretches are large chunks or whole files already.
+    `is_judged` says whether the labels will show if the samples are sorted.
+    """
+    if usual.streams == 1 or usual.is_aligned:
+        return None
+    index = choices.source.index
+    unsplit = replace(usual, window=choices.source.buffer, streams=1)
+    least_files = _count_files(index, choices.build(unsplit))
+    for stretches in _FEWER_STRETCHES:
+        if not is_judged and stretches < _LEAST_UNJUDGED:
+            continue
+        choice = replace(usual, level=replace(usual.level, stretches=stretches))
+        if _count_files(index, choices.build(choice)) >= least_files:
+            return choice
+    return None
+
+
+def enlarge_windows(choices: OrderChoices, choice: OrderChoice) -> OrderChoice | None:
+    """Return `choice` with windows that hold as many stretches, but long ones; None if they cannot get longer.
+
+    The windows of all streams together stay within the default limit of memory, since one rank may hold them all.
+    """
+    if choice.streams == 1 or choice.is_aligned:
+        return None
+    index = choices.index
+    file_samples = math.ceil(index.samples / len(choices.units))
+    stretch = _STRETCH_SAMPLES
+    if choice.level.stretches not in _FEWER_STRETCHES:
+        stretch = max(stretch, math.ceil(_STRETCH_BYTES / max(1, choices.sample_bytes)))
+    stretch = min(stretch, file_samples)
+    if stretch == 1 or stretch * choice.level.stretches <= choice.window:
+        return None
+    limit = choices.default_limit // choice.streams
+    wanted = min(stretch * choice.level.stretches, limit)
+
+    # Short streams need smaller windows, or windows that end where the streams do.
+    batch = choices.source.data.batch_size
+    stream_samples = index.samples // batch * math.ceil(batch / choice.streams)
+    windows = [wanted, *(stream_samples // count for count in range(1, _ENOUGH_WINDOWS + 1))]
+    least = max(choice.window, choice.level.stretches)
+    windows = [window for window in windows if least < window <= min(2 * wanted, limit)]
+    windows = [window for window in windows if _estimate_rereading(choices, window, choice.streams) <= _MOST_REREAD]
+    if not windows:
+        return None
+    return replace(choice, window=min((window for window in windows if window >= wanted), default=max(windows)))
+
+
+def _estimate_rereading(choices: OrderChoices, window: int, streams: int) -> float:
+    """Return the share of the samples that an epoch reads again, if each stream has a worker of its own."""
+    batch = choices.source.data.batch_size
+    full_batches, rest = divmod(choices.index.samples, batch)
+    later_streams = divide_streams(batch, streams)[1:]
+    # Two streams share the window at their border, and all workers need the window of a short last batch.
+    windows: int = sum(rows.start * full_batches % window > 0 for rows in later_streams)
+    if rest and not choices.source.order.drop_last:
+        windows += len(later_streams)
+    return windows * window / choices.index.samples
+
+
+def _count_files(index: SampleIndex, order: WindowShuffle) -> float:
+    """Return the mean number of files that a batch of the first epoch has samples of."""
+    ends = np.array(index.ends)
+    counts = []
+    for k in range(0, order.batches, -(-order.batches // _COUNTED_BATCHES)):
+        pieces = order.batch_pieces(0, k)
+        samples = np.concatenate([SpanTable(order.spans(piece.window)).rows_at(piece.rows) for piece in pieces])
+        counts.append(len(np.unique(ends.searchsorted(samples, side="right"))))
+    return float(np.mean(counts))

@@ -28,8 +28,8 @@ from nnlo.optim.scheduler_config import SchedulerConfig, split_schedulers
 from nnlo.optim.scheduler_length import RunLength, UnclearInterval, describe_scheduler, find_interval, starts_at_zero
 from nnlo.optim.wrappers import named_optimizers
 from nnlo.roles.context import RankContext
+from nnlo.roles.coordinator.controller import build_schedulers
 from nnlo.roles.coordinator.idle_optimizer import IdleOptimizer
-from nnlo.roles.coordinator.schedulers import build_schedulers
 from nnlo.runtime.rng import isolated_rng
 from nnlo.text.formatting import pluralize
 from nnlo.torch_compat import mark_stepped

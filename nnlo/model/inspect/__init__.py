@@ -7,8 +7,8 @@ Only these modules outside `check/` and this package walk the user's objects:
 - `roles/attributes.py`, `roles/coordinator/controller.py`: to send what a callback changes on rank 0 to the workers.
 - `validation/dispatcher.py`, `validation/rounds.py`: to see whether a validation changes the model, so that
   workers cannot share it.
-- `loop/data/contents.py`: to warn of other data on each rank, or in a resumed run.
-- `loop/data/marks.py`: to see whether a loop has changed a batch before `run.accumulate`.
+- `loop/data/contents.py`: to warn of other data on each rank, or in a resumed run, and to see whether a loop has
+  changed a batch before `run.accumulate`.
 - `checkpoint/schedule_changes.py`: to tell on a resume whether a scheduler's function has changed.
 - `optimize/training/shared_objects.py`: to reset what the trials of a search share.
 
@@ -27,7 +27,7 @@ Only these places outside `check/` look into the interpreter, or at the identity
   memory is shared. An old view of a weight would silently keep its first values. It only warns.
 - `loop/distributed/adoption.py` reads all modules, by `gc`, if there is a process group. A DDP wrapper that is made
   after `prepare` would silently average too, and a model does not know its wrapper.
-- `loop/diagnostics/schedules.py` reads all plateau schedulers, by `gc`, once in a loop with checkpoints. One that is
+- `loop/diagnostics/steps.py` reads all plateau schedulers, by `gc`, once in a loop with checkpoints. One that is
   not prepared would silently start over on a resume, and it leaves no mark on its optimizer.
 - `runtime/forks.py` reads whether `__main__` still has `__file__`. Python does not tell exit handlers whether the
   script has caught its `sys.exit`.

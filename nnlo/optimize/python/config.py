@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -33,14 +34,16 @@ from nnlo.model.weight_files import (
 from nnlo.optimize.arguments import SearchArguments
 from nnlo.optimize.config import YIELDING_OPTIONS, SearchConfig
 from nnlo.optimize.files import SearchFiles, read_search_to_resume
-from nnlo.optimize.python.keywords import check_costs, check_space, translate_keywords
+from nnlo.optimize.objective import UNNAMED, attach_modes
+from nnlo.optimize.pruners import PRUNERS
+from nnlo.optimize.searchers.optuna import GivenSampler
 from nnlo.optimize.space import Space
-from nnlo.optimize.space_file import ALIASES
+from nnlo.optimize.space_file import ALIASES, as_space
 from nnlo.optimize.training.costs import CostFunction, refuse_taken_names
-from nnlo.optimize.training.first_model import list_probe_points
 from nnlo.optimize.training.names import SearchedNames
 from nnlo.optimize.training.options import TrialOptions
 from nnlo.optimize.training.shared_objects import ModelParts, SharedObjects, separate_model
+from nnlo.optimize.training.space_checks import list_probe_points
 from nnlo.optimize.training.stored import SEED_OF_BUILD
 from nnlo.optimize.trial import Parameters
 from nnlo.options import build_options, to_plain_value
@@ -74,6 +77,7 @@ FILE_OPTIONS = (
 )
 #: What the workers' optimizer takes over, in modes that have no other.
 _WORKER_SETTINGS = ("optimizer", "lr", "momentum", "weight_decay", "optimizer_params")
+_DIRECTIONS = {"minimize": "min", "maximize": "max", "min": "min", "max": "max"}
 
 
 def search_options() -> OptionSet:
@@ -135,7 +139,7 @@ class PythonSearchConfig(SearchConfig):
         self._build = partial(build, **fixed)
         taken = {*fixed, *(name for name in self._fallbacks if name in named or not is_option[name])}
         keywords = {name: value for name, value in keywords.items() if name not in taken}
-        self._given_costs = check_costs(keywords.pop("costs", None))
+        self._given_costs = _check_costs(keywords.pop("costs", None))
         vars(self._build)["costs"] = self._given_costs or getattr(build, "costs", None)
         source = self._make_source(keywords)
         self._shared = SharedObjects([self._build, *map(keywords.get, ("step", "validation_step", "loss"))])
@@ -461,3 +465,77 @@ def _describe(value: Any) -> Any:
         arguments = value.get_config() | {"name": None}
     plain = (f"{name}={_describe(item)}" for name, item in arguments.items() if isinstance(item, int | float | Tensor))
     return f"{type(value).__name__}({', '.join(plain)})"
+
+
+def check_space(space: Any) -> Space:
+    """The argument `space` as a Space. Raises OptionsError."""
+    if not isinstance(space, Mapping | Sequence | Space) or isinstance(space, str):
+        raise OptionsError(f"space must be a dict such as {{'lr': (1e-4, 0.1, 'log')}}, not {space!r:.60}")
+    return as_space(space)
+
+
+def _check_costs(costs: Any) -> dict[str, Any]:
+    """The keyword `costs` as a dict of functions by their names. Raises OptionsError."""
+    if costs is None:
+        return {}
+    if not isinstance(costs, Mapping) or not all(isinstance(name, str) and callable(costs[name]) for name in costs):
+        raise OptionsError(f"costs must be a dict of functions, such as {{'flops': count_flops}}, not {costs!r:.60}")
+    return dict(costs)
+
+
+def translate_keywords(keywords: Mapping[str, Any], trials: int | None, default_figure: str) -> dict[str, Any]:
+    """Translate the keywords of `nnlo.search` that OptimizationDriver has in another form.
+
+    `trials` becomes num_iterations, `direction` goes into the objectives, and seconds become text.
+
+    Raises:
+        OptionsError: For keywords that contradict each other.
+    """
+    options = dict(keywords)
+    for name in ("search_space", "model"):
+        if name in options:
+            raise OptionsError(f"search() has no option {name}: give `build` and `space` as its first arguments")
+    for name in ("timeout", "trial_timeout"):
+        if isinstance(options.get(name), int | float):
+            options[name] = f"{options[name]:f}s"
+    if not isinstance(options.get("pruner"), str | None):
+        raise OptionsError(f"pruner takes a name, not an object: give one of {', '.join(PRUNERS)}")
+    if not isinstance(options.get("optuna_sampler"), str | None):
+        options["optuna_sampler"] = GivenSampler(options["optuna_sampler"])
+        options["hyper_opt"] = options.get("hyper_opt") or "optuna"
+    for name in ("direction", "directions"):  # Optuna has both
+        if (direction := options.pop(name, None)) is not None:
+            options |= _add_directions(options, direction, default_figure)
+    if trials is None:
+        return options
+    if "num_iterations" in options:
+        raise OptionsError("trials and num_iterations both give the length of the search: drop one")
+    options["num_iterations"] = trials
+    if options.get("hyper_opt") == "genetic":  # which counts generations
+        sizes = build_options(SearchArguments, options)
+        options["num_iterations"] = math.ceil(trials / sizes.ga_populations)
+    return options
+
+
+def _add_directions(options: Mapping[str, Any], direction: object, default_figure: str) -> dict[str, Any]:
+    """The option that names the objectives, with one direction, or each of a list, written into it."""
+    directions = list(direction) if isinstance(direction, list | tuple) else [direction]
+    texts = attach_modes(SearchArguments(objectives=options.get("objectives") or ()).objectives)
+    figure = str(options.get("figure_of_merit") or default_figure)
+    if not texts and len(directions) == 1:
+        return {"figure_of_merit": _add_direction("figure_of_merit", figure, directions[0])}
+    if not texts and figure == UNNAMED:
+        texts = [f"{UNNAMED}_{index}" for index in range(len(directions))]
+    if not texts or len(texts) != len(directions):
+        raise OptionsError(f"direction={direction!r} does not match objectives={texts}: give as many of each")
+    return {"objectives": [_add_direction("objectives", *pair) for pair in zip(texts, directions, strict=True)]}
+
+
+def _add_direction(option: str, figure: str, direction: object) -> str:
+    mode = _DIRECTIONS.get(str(direction))
+    if mode is None:
+        raise OptionsError(f"direction must be 'minimize' or 'maximize', not {direction!r}")
+    name, _, own_mode = map(str.strip, figure.partition(","))
+    if own_mode not in ("", mode):
+        raise OptionsError(f"direction={direction!r} contradicts {option}={figure!r}: drop one")
+    return f"{name},{mode}"

@@ -1,22 +1,35 @@
-"""The result of `nnlo.search`, which every rank gets, also from a search that ends early."""
+"""Runs the search of `nnlo.search`, and gives every rank the result, also of a search that ends early."""
 
 from __future__ import annotations
 
 import math
+import socket
+import tempfile
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from nnlo.comm.agreement import run_everywhere, run_on_all, run_on_rank_zero
+from nnlo.comm import excepthook
+from nnlo.comm.agreement import all_gather_object, run_and_broadcast, run_everywhere, run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport, World
 from nnlo.errors import DataError, NnloError, OptionsError, describe_error
 from nnlo.logs import LOG
 from nnlo.manager.sharing import all_gather_tensors
 from nnlo.optimize.files import function_folder
+from nnlo.optimize.launch import (
+    announce_device_alone,
+    announce_devices,
+    assign_device,
+    launch_search,
+    report_to_supervisor,
+    search_world,
+)
 from nnlo.optimize.plan import SearchPlan
 from nnlo.optimize.protocol import read_packed_state
+from nnlo.optimize.python.config import PythonSearchConfig
 from nnlo.optimize.python.spellings import add_spellings
 from nnlo.optimize.reporting.weights import FrontWeights
 from nnlo.optimize.results import find_front, list_metrics, name_columns, objective_cells
@@ -24,8 +37,11 @@ from nnlo.optimize.space import Space
 from nnlo.optimize.trial import Parameters, Status, Trial
 from nnlo.roles.broadcast import broadcast_state
 from nnlo.runtime.rng import RngState
+from nnlo.runtime.status import report_success
 from nnlo.storage.io.atomic import merge_write_errors
 from nnlo.storage.io.packed_state import pack_state, unpack_state
+from nnlo.training.config.faults import FaultToleranceArguments
+from nnlo.training.seeds import read_script_seed
 
 #: Returns the model of a trial, with the weights in the content of a .pt file.
 ModelFactory = Callable[[Parameters, dict[str, Any]], Any]
@@ -254,3 +270,66 @@ def _make_row(
     parameters = spell({name: trial.parameters.get(name) for name in space.names})
     values = [*fixed.values(), *parameters.values(), *map(trial.metrics.get, metrics)]
     return dict(zip(name_columns(fixed, parameters, metrics), values, strict=True))
+
+
+def run_python_search(
+    build: Callable[..., Any],
+    space: Any,
+    data: tuple[Any, Any],
+    trials: int | None,
+    verbose: bool,
+    comm: Any,
+    options: Mapping[str, Any],
+) -> SearchResult:
+    """Do what `nnlo.search` describes; all ranks of `comm` call this."""
+    world = search_world(comm)
+    script_seed = read_script_seed()
+
+    async def prepare(transport: Transport) -> tuple[PythonSearchConfig, SearchPlan]:
+        config = await run_on_all(transport, partial(PythonSearchConfig, build, space, data, trials, comm, options))
+        seed = await run_and_broadcast(transport, partial(config.choose_seed, script_seed))
+        if seed is not None:
+            config.set_seed(seed)
+        return config, await run_on_all(transport, lambda: config.build_plan(config.load_space(), verbose))
+
+    config, plan = run_everywhere(world, prepare)
+    config.follow_rank_zero(comm)
+    if config.blocks is not None:
+        config.device_options, assignment = assign_device(comm, config.blocks, config.devices, config.roles)
+        if config.rank == 0:
+            announce_devices(config.devices, assignment, config.blocks, verbose)
+    else:
+        announce_device_alone(config.devices, verbose)
+    launch = partial(_launch, world, comm, config, plan, options)
+    result = run_to_result(world, plan, launch, config.build_best_model, config.spell_as_given)
+    if config.rank == 0:
+        report_success()
+    return result
+
+
+def _launch(world: World, comm: Any, config: PythonSearchConfig, plan: SearchPlan, options: Mapping[str, Any]) -> None:
+    """Train the trials, and leave the user's objects as they were given."""
+    has_folder = config.folder is not None
+    if has_folder:
+        excepthook.install()
+    with ExitStack() as stack:
+        stack.callback(config.restore_objects)
+        if plan.pauses_trials and not has_folder:
+            checkpoints: Path | None = run_everywhere(world, partial(_make_scratch_folder, stack))
+        else:
+            checkpoints = plan.checkpoint_folder(config.checkpoints.checkpoint is not None)
+        stall_timeout = options.get("stall_timeout", FaultToleranceArguments.stall_timeout)
+        with report_to_supervisor(config.rank, stall_timeout):
+            launch_search(comm, config.blocks, plan, config.build_manager, checkpoints, has_folder)
+
+
+async def _make_scratch_folder(stack: ExitStack, transport: Transport) -> Path:
+    """A folder for paused trials, which closing `stack` removes. Raises OptionsError if there are several hosts."""
+    hosts = set(await all_gather_object(transport, socket.gethostname()))
+
+    def make() -> str:
+        if len(hosts) > 1:
+            raise OptionsError("this pruner pauses trials: give checkpoint= a folder that all hosts share")
+        return stack.enter_context(tempfile.TemporaryDirectory(prefix="nnlo-search-", ignore_cleanup_errors=True))
+
+    return Path(await run_and_broadcast(transport, make))

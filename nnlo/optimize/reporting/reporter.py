@@ -3,21 +3,27 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from nnlo.logs import EACH_TIME, LOG
+from nnlo.optimize.dimensions import Integer, NumericRange, position_of
 from nnlo.optimize.dispatcher import SearchObserver
 from nnlo.optimize.files import SearchFiles
 from nnlo.optimize.objective import LAST
 from nnlo.optimize.protocol import PackedWeights
-from nnlo.optimize.reporting.progress import SearchProgress, TrialCounts, describe_result, format_duration
-from nnlo.optimize.reporting.range_ends import describe_range_ends
+from nnlo.optimize.reporting.progress import SearchProgress, TrialCounts, describe_result, format_duration, format_value
 from nnlo.optimize.reporting.tracking import SearchTracker
 from nnlo.optimize.results import rank_trials
 from nnlo.optimize.search import Search
 from nnlo.optimize.trial import TIMED_OUT, Status, Trial
 from nnlo.text.formatting import pluralize
+
+#: The share of a range that counts as its end. Most searchers never draw the very last value.
+MARGIN = 0.01
+
+#: Among so few values of a parameter, the best one is often at an end by chance.
+FEW_VALUES = 4
 
 
 @dataclass(eq=False)
@@ -105,7 +111,7 @@ class SearchReporter(SearchObserver):
             size = self.search.searcher.space.size
             if size is not None and len(self.search.ended) >= size:
                 self._progress.print(f"the space is exhausted: it has {pluralize(size, 'point')}")
-            for remark in describe_range_ends(self.search):
+            for remark in _describe_range_ends(self.search):
                 self._progress.print(remark)
         if self._restored and len(self.search.trials) == len(self._restored):
             _warn_of_used_timeout(self.search)
@@ -165,3 +171,45 @@ def _warn_of_better_trial(search: Search) -> None:
     result = describe_result(trial, objective.names)
     epochs = pluralize(trial.epochs, "epoch")
     LOG.warning("trial %d was cut short after %s with %s, %s: %s", trial.number, epochs, result, comparison, advice)
+
+
+def _describe_range_ends(search: Search) -> Iterator[str]:
+    """Yield a line for each range at whose end the best trial lies, since a better value may lie beyond.
+
+    Nothing is said if the search has met its target, or has several objectives, whose front usually spans a range.
+    """
+    best = search.best
+    if best is None or best.status is not Status.DONE or search.halts or search.figure.others:
+        return
+    trials = search.trials.values()
+    winners = [trial for trial in trials if trial.status is Status.DONE and trial.figure == best.figure]
+    for name, value in best.parameters.items():
+        dimension = search.searcher.space.by_name[name]
+        if not isinstance(dimension, NumericRange) or name == "seed":  # the order of seeds means nothing
+            continue
+        tried = {trial.parameters[name] for trial in trials if name in trial.parameters}
+        end = _find_open_end(dimension, value)
+        if end is None or len(tried) <= FEW_VALUES:
+            continue
+        # If another value is just as good, the end is not what makes the trial win.
+        if all(_find_open_end(dimension, trial.parameters.get(name, value)) == end for trial in winners):
+            yield (
+                f"the best {name}, {format_value(value)}, lies at the {end} end of its range, "
+                f"{format_value(dimension.low)} to {format_value(dimension.high)}: "
+                "a new search with a wider range may find a better one"
+            )
+
+
+def _find_open_end(dimension: NumericRange, value: float) -> str | None:
+    """The end at which the value lies, "lower" or "upper"; None if it is inside, or at a natural limit.
+
+    Natural limits are 0, a count of 1, and the 1 that ends the linear range of a fraction.
+    """
+    position = position_of(value, dimension.low, dimension.high, dimension.log)
+    if position <= MARGIN:
+        is_natural = dimension.low == 0 or (dimension.low == 1 and isinstance(dimension, Integer))
+        return None if is_natural else "lower"
+    if position >= 1 - MARGIN:
+        is_natural = dimension.high == 0 or (dimension.high == 1 and dimension.low >= 0 and not dimension.log)
+        return None if is_natural else "upper"
+    return None

@@ -1,26 +1,34 @@
-"""The interface of searchers, which choose the next point of a search space from the results so far."""
+"""The interface of searchers, which choose the next point of a search space from the results so far.
+
+Searchers share the random draws: a stream for each trial, and points that no other trial has tried.
+"""
 
 from __future__ import annotations
 
+import itertools
 import json
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from enum import IntEnum
 from functools import cached_property
 from pathlib import Path
 from typing import Any, ClassVar
 
 import numpy as np
+from numpy.typing import NDArray
 
 from nnlo.errors import OptionsError
-from nnlo.optimize.space import Space
+from nnlo.optimize.space import Categorical, Space
 from nnlo.optimize.trial import Parameters, Trial
 from nnlo.registry import Registry
 
 #: An unfinished trial counts as worse than this share of the complete ones. The median would still attract a search,
 #: since it comes close to the best cost as the search converges.
 UNFINISHED_QUANTILE = 0.75
+#: Two points with the same choices count as the same if no number differs by more than this share of its range.
+SAME = 0.001
 
 
 def point_key(point: Parameters) -> str:
@@ -193,3 +201,46 @@ def create_searcher(name: str, space: Space, seed: int, iterations: int | None, 
     searcher = SEARCHERS[name](space, seed, DEFAULT_ITERATIONS if iterations is None else iterations, **settings)
     searcher.is_length_given = iterations is not None
     return searcher
+
+
+class RandomStream(IntEnum):
+    """Numbers of the random streams derived from one seed; those below 16 belong to `nnlo.training.seeds`."""
+
+    RANDOM = 16
+    GENETIC = 17
+    BAYESIAN = 18
+    DESIGN = 19
+    OPTUNA = 20
+    KERNEL = 21
+
+
+def trial_rng(seed: int, purpose: RandomStream, number: int) -> np.random.Generator:
+    """The random stream of trial `number`, independent of all earlier draws."""
+    return np.random.default_rng(np.random.SeedSequence([seed, purpose, number]))
+
+
+def measure_distances(space: Space, units: NDArray[np.float64], others: NDArray[np.float64]) -> NDArray[np.float64]:
+    """For each pair of points of the unit cube, the largest difference in a dimension. Shape: (units, others).
+
+    Different choices are at least 1 apart, however many there are.
+    """
+    distances = np.zeros((len(units), len(others)))
+    for column, dimension in enumerate(space.dimensions):
+        scale = dimension.size if isinstance(dimension, Categorical) else 1
+        differences = np.subtract.outer(units[:, column] * scale, others[:, column] * scale)
+        np.maximum(distances, np.abs(differences), out=distances)
+    return distances
+
+
+def first_untried(
+    space: Space, rng: np.random.Generator, trials: Sequence[Candidate], proposals: Iterable[Parameters] = ()
+) -> Parameters:
+    """The first of `proposals` that none of the `trials` has tried, or else a random untried point.
+
+    If all points of the space have been tried, points may repeat.
+    """
+    points = itertools.chain(proposals, iter(lambda: space.sample(rng), None))
+    tried_keys = {trial.key for trial in trials}
+    if space.size is not None and len(tried_keys) >= space.size:
+        tried_keys.clear()
+    return next(point for point in points if point_key(point) not in tried_keys)

@@ -21,7 +21,7 @@ The initial points, which are chosen without the process, come from a Sobol sequ
 from __future__ import annotations
 
 import warnings
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from operator import attrgetter
 from typing import Any
@@ -30,9 +30,17 @@ import numpy as np
 
 from nnlo.errors import OptionsError
 from nnlo.optimize.pareto import pareto_front
-from nnlo.optimize.searchers.acquisition import PARENTS, defer_repeats, rank_candidates
-from nnlo.optimize.searchers.base import Candidate, Observation, Searcher, has_succeeded
-from nnlo.optimize.searchers.draws import RandomStream, first_untried, trial_rng
+from nnlo.optimize.searchers.base import (
+    SAME,
+    Candidate,
+    Observation,
+    RandomStream,
+    Searcher,
+    first_untried,
+    has_succeeded,
+    measure_distances,
+    trial_rng,
+)
 from nnlo.optimize.searchers.surrogate import Array, Surrogate, draw_weights, fit_kernel, scalarize
 from nnlo.optimize.space import Space, UnitPoint
 from nnlo.optimize.trial import Parameters
@@ -56,6 +64,17 @@ REFIT_BITS = 4
 #: The most results, and the most running trials, that the process is conditioned on.
 MAX_RESULTS = 300
 MAX_RUNNING = 300
+_RANDOM_CANDIDATES = 1000
+
+#: In each generation, the best candidates so far are the parents.
+_PARENTS = 10
+_CHILDREN = 120
+
+#: For each generation, the standard deviation of a mutation.
+_SPREADS = np.geomspace(0.4, 0.004, 12)
+
+#: Two points with the same choices are neighbours if no number differs by more than this share of its range.
+_NEAR = 0.02
 
 
 class BayesianSearcher(Searcher):
@@ -107,8 +126,8 @@ class BayesianSearcher(Searcher):
         units = self._to_units([ended[index] for index in chosen])
         pending = self._to_units(running[-MAX_RUNNING:])
         surrogate = Surrogate(self.space, self._fit_kernels(ended), units, costs[:, chosen], pending, weights)
-        candidates = rank_candidates(self.space, surrogate.expected_improvement, units[:PARENTS], rng)
-        return defer_repeats(self.space, surrogate, np.asarray(candidates), np.array([*units, *pending]))
+        candidates = rank_candidates(self.space, surrogate.expected_improvement, units[:_PARENTS], rng)
+        return _defer_repeats(self.space, surrogate, np.asarray(candidates), np.array([*units, *pending]))
 
     def _fit_kernels(self, ended: Sequence[Observation]) -> list[Any]:
         """The kernel of each objective, which is kept for as long as the sample that it is fitted to stays the same."""
@@ -186,3 +205,64 @@ def _scale(costs: Array) -> Array:
     spans = np.ptp(costs, axis=1, keepdims=True)
     scaled: Array = (costs - costs.min(axis=1, keepdims=True)) / np.where(spans > 0, spans, 1.0)
     return scaled
+
+
+def rank_candidates(space: Space, score: Callable[[Array], Array], starts: Array, rng: np.random.Generator) -> Array:
+    """Maximise the acquisition function `score`, and return points of the unit cube, the best point first.
+
+    An evolution strategy runs twice: from random points, and from `starts`. It scores only real points of the space.
+    A gradient method would find improvement between two whole numbers, or in a parameter that the point does not use.
+    """
+    anywhere = rng.random((_RANDOM_CANDIDATES, len(space.names)))
+    units, scores = zip(*(_evolve(space, score, first, rng) for first in (anywhere, starts)), strict=True)
+    return np.vstack(units)[np.argsort(-np.hstack(scores), kind="stable")]
+
+
+def _defer_repeats(space: Space, surrogate: Surrogate, candidates: Array, tried: Array) -> Array:
+    """Move the candidates that nearly repeat a tried point to the end, the closest candidate last.
+
+    With noisy costs, the expected improvement can stay highest at the best point, above all at the end of a range.
+    A neighbour of tried points is worth a trial only if its predicted cost is below theirs, as near a minimum.
+    """
+    points = snap(space, candidates)
+    distances = measure_distances(space, points, tried)
+    nearest = distances.min(axis=1)
+    costs, _ = surrogate.predict(np.vstack([points, tried]))
+    costs_to_beat = np.where(distances <= _NEAR, costs[len(points) :], np.inf).min(axis=1)
+    is_new = (nearest > SAME) & (costs[: len(points)] < costs_to_beat)
+    return candidates[np.argsort(np.where(is_new, -np.inf, -nearest), kind="stable")]
+
+
+def _evolve(
+    space: Space, score: Callable[[Array], Array], units: Array, rng: np.random.Generator
+) -> tuple[Array, Array]:
+    """The points `units` and all their descendants, and their scores."""
+    scores = score(snap(space, units))
+    for spread in _SPREADS:
+        _, distinct = np.unique(-scores, return_index=True)
+        mothers, fathers = rng.choice(units[distinct[:_PARENTS]], (2, _CHILDREN))
+        children = np.where(_choose_genes(rng, mothers), fathers, mothers)
+        children += _choose_genes(rng, children) * rng.normal(0.0, spread, children.shape)
+        children = np.clip(children, 0.0, 1.0)
+        units = np.vstack([units, children])
+        scores = np.hstack([scores, score(snap(space, children))])
+    return units, scores
+
+
+def _choose_genes(rng: np.random.Generator, units: Array) -> Array:
+    """1 for a random share of each point's coordinates, and 0 for the others."""
+    return (rng.random(units.shape) < rng.random((len(units), 1))).astype(np.float64)
+
+
+def snap(space: Space, units: Array) -> Array:
+    """`space.to_unit(space.from_unit(unit))` for each row, without the work for continuous dimensions."""
+    snapped = units.copy()
+    values = {}
+    for column, dimension in enumerate(space.dimensions):
+        if dimension.size is not None:
+            values[dimension.name] = [dimension.from_unit(position) for position in units[:, column].tolist()]
+            snapped[:, column] = [dimension.to_unit(value) for value in values[dimension.name]]
+    for column, name in enumerate(space.names):
+        for parent, allowed in space.conditions[name].items():
+            snapped[[value not in allowed for value in values[parent]], column] = 0.5
+    return snapped

@@ -17,8 +17,17 @@ from numpy.typing import NDArray
 
 from nnlo.errors import OptionsError
 from nnlo.optimize.pareto import pareto_order
-from nnlo.optimize.searchers.base import Candidate, Observation, Searcher, has_succeeded
-from nnlo.optimize.searchers.draws import SAME, RandomStream, first_untried, measure_distances, trial_rng
+from nnlo.optimize.searchers.base import (
+    SAME,
+    Candidate,
+    Observation,
+    RandomStream,
+    Searcher,
+    first_untried,
+    has_succeeded,
+    measure_distances,
+    trial_rng,
+)
 from nnlo.optimize.space import Categorical, Space, UnitPoint
 from nnlo.optimize.trial import Parameters
 

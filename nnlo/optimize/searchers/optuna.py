@@ -24,8 +24,16 @@ from typing import Any, ClassVar
 import numpy as np
 
 from nnlo.errors import OptionsError
-from nnlo.optimize.searchers.base import Candidate, Observation, Searcher, has_succeeded, limit_unfinished
-from nnlo.optimize.searchers.draws import RandomStream, first_untried, trial_rng
+from nnlo.optimize.searchers.base import (
+    Candidate,
+    Observation,
+    RandomStream,
+    Searcher,
+    first_untried,
+    has_succeeded,
+    limit_unfinished,
+    trial_rng,
+)
 from nnlo.optimize.space import Categorical, Dimension, Integer, NumericRange, Space, Value
 from nnlo.optimize.trial import Parameters, Status, Trial
 

@@ -7,8 +7,15 @@ from itertools import chain, islice
 from typing import ClassVar
 
 from nnlo.errors import OptionsError
-from nnlo.optimize.searchers.base import Candidate, Observation, Searcher, point_key
-from nnlo.optimize.searchers.draws import RandomStream, first_untried, trial_rng
+from nnlo.optimize.searchers.base import (
+    Candidate,
+    Observation,
+    RandomStream,
+    Searcher,
+    first_untried,
+    point_key,
+    trial_rng,
+)
 from nnlo.optimize.space import Space
 from nnlo.optimize.trial import Parameters
 

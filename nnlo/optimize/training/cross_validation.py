@@ -21,10 +21,13 @@ from nnlo.checkpoint.state import RunRecord, load_callback_states
 from nnlo.checkpoint.store import RECORD_FILE, find_latest_checkpoint
 from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Transport
-from nnlo.data.fold import STRATIFIED_FLAG, Fold
+from nnlo.data.cut import SampleSizes
+from nnlo.data.fold import STRATIFIED_FLAG, Fold, StratifiedFold
 from nnlo.data.lists import FileList, resolve_files
 from nnlo.data.scheduler import even_share
 from nnlo.errors import Finished, NnloError, OptionsError, PeerLost, Preempted
+from nnlo.manager.checks import check_split
+from nnlo.optimize.arguments import SearchArguments
 from nnlo.optimize.files import trial_folder
 from nnlo.optimize.objective import PARAMETERS, FigureOfMerit, Values
 from nnlo.optimize.protocol import PackedWeights, TrialAssignment, TrialOutcome, pack_weights
@@ -32,10 +35,13 @@ from nnlo.optimize.training.block import DispatcherLink, TrialTrainer, WeightsSe
 from nnlo.optimize.training.callbacks import FoldProgressCallback, ParameterCounter, TimeLimit, WeightKeeper
 from nnlo.optimize.training.trainer import TrainingRunner
 from nnlo.optimize.trial import TIMED_OUT, Metrics, Status
+from nnlo.options import build_options
+from nnlo.resolve.training import ResolvedConfig
 from nnlo.runtime.scoped import collect_now
 from nnlo.runtime.watchdog import interrupt_hangs
 from nnlo.topology import Topology
 from nnlo.training.callbacks import Callback
+from nnlo.training.config.reading import DataLoadingArguments
 
 
 @dataclass(frozen=True)
@@ -268,3 +274,41 @@ def _describe_missing_values(folds: Sequence[Sequence[Metrics]], objective: Figu
 
 def _average(by_fold: Sequence[Values]) -> Values:
     return tuple(mean_and_spread(values)[0] for values in zip(*by_fold, strict=True))
+
+
+def check_fold_data(search: SearchArguments, resolved: ResolvedConfig, options: Mapping[str, Any]) -> None:
+    """Raises OptionsError if the data cannot be split as the options ask."""
+    train_split = build_options(DataLoadingArguments, options).train_split
+    if search.n_fold > 1 and train_split is not None:
+        raise OptionsError("--n-fold splits the data by itself: drop --train-split")
+    check_split(train_split, resolved.val_list, resolved.val_set)
+    if search.fold_by == "files" and resolved.train_list is None:
+        raise OptionsError("--fold-by files: get_datasets() returns no files: give --fold-by samples")
+    if search.fold_by == "files":
+        _split_files(search, resolved)
+
+
+def choose_fold_data(search: SearchArguments, resolved: ResolvedConfig, fold: Fold, sizes: Any) -> dict[str, Any]:
+    """The training and validation data of a fold, as arguments of its manager. `sizes` is the option sample_sizes."""
+    if search.fold_by == "files":
+        files = _split_files(search, resolved)[fold.number]
+        chosen = {"train_list": list(files.train_files), "val_list": list(files.val_files), "train_split": None}
+        if isinstance(sizes, str | None):
+            return chosen
+        trains_on = dict.fromkeys(_pool_files(resolved), True) | dict.fromkeys(files.val_files, False)
+        return {**chosen, "sample_sizes": replace(SampleSizes.of(sizes), files=trains_on)}
+    if search.fold_by == "stratified":
+        fold = StratifiedFold(fold.number, fold.count)
+    if resolved.train_list is None:
+        return {"val_list": None, "train_split": fold}
+    return {"train_list": _pool_files(resolved), "val_list": None, "train_split": fold}
+
+
+def _pool_files(resolved: ResolvedConfig) -> list[str]:
+    """The files that the folds divide."""
+    return pool_files(resolved.list_training_files(), None if resolved.has_separate_validation else resolved.val_list)
+
+
+def _split_files(search: SearchArguments, resolved: ResolvedConfig) -> list[FileFold]:
+    """The folds, made of whole files. Raises OptionsError if there are fewer files than folds."""
+    return file_folds(_pool_files(resolved), search.n_fold, resolved.training.seed)

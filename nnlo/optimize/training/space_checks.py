@@ -7,6 +7,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from itertools import product
 
+import numpy as np
+
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG, warn_once
 from nnlo.optim.spec import MODEL_OPTIMIZER, takes_setting
@@ -23,6 +25,8 @@ from nnlo.training.config.core import OptimizerArguments, model_option_names
 
 #: Options that the model's function cannot give effect to, unless the model or a function brings the optimizer.
 _OPTIMIZER_SETTINGS = ("optimizer", "lr", "learning_rate", "weight_decay")
+#: Where on the diagonal of the space a first model is built; the next is tried if that fails.
+_POSITIONS = (0.0, 0.5, 1.0)
 
 
 class SpaceChecks:
@@ -185,3 +189,8 @@ class SpaceChecks:
                 LOG.warning(
                     "%s goes to the %s: for the optimizer's, write optimizer_params.%s", name, min(takers), name
                 )
+
+
+def list_probe_points(space: Space) -> list[Parameters]:
+    """The points with which to build a model before the trials, in order to learn whether Keras has compiled it."""
+    return [space.from_unit(np.full(len(space.names), position)) for position in _POSITIONS]

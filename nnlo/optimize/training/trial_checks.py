@@ -2,6 +2,9 @@
 
 The checks are those of a training that need no sample. They need a model only to look for an unknown metric in it.
 They try all choices of the searched options and both ends of their ranges, until one point passes.
+
+A search is also refused if its trials would score rows that are trained on. Other faults of the data are left to the
+trials, which report them.
 """
 
 from __future__ import annotations
@@ -20,12 +23,18 @@ from typing import Any
 
 from nnlo.adapter import is_keras
 from nnlo.combinations import FILES, TRAINING_FILES, Facts, check_rules
-from nnlo.comm.base import World
+from nnlo.comm.base import Transport, World
+from nnlo.comm.virtual import VirtualWorld
 from nnlo.data import H5Data
 from nnlo.data.sources import DEFAULT_BATCH_SIZE, has_own_batches, open_data, yields_batches
 from nnlo.errors import DataError, OptionsError
+from nnlo.io_errors import suppress_unless_io_error
+from nnlo.manager import MPIManager
 from nnlo.manager.checks import make_topology
+from nnlo.manager.data_setup import plan_training_data
 from nnlo.manager.facts import describe_data, describe_options, describe_world
+from nnlo.manager.order.separate_files import list_training_files, refuse_shared_rows
+from nnlo.manager.provenance import check_held_out, fingerprint_training_data
 from nnlo.optimize.dimensions import Dimension, Real
 from nnlo.optimize.training.allocation import BlockRoles
 from nnlo.optimize.training.options import TrialOptions
@@ -36,9 +45,13 @@ from nnlo.topology import Blocks
 from nnlo.training.algo import Algo
 from nnlo.training.callbacks import check_callbacks
 from nnlo.training.config.run_config import RunConfig
+from nnlo.training.config.scored_set import ScoredFiles
 from nnlo.training.default_mode import settle_mode
 from nnlo.training.metric_monitor import find_metric_name
+from nnlo.training.plan.findings import Files
+from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.stopping import EarlyStopping, TargetMetric
+from nnlo.validation.stored_split import find_training_split
 
 #: A space with more combinations of options is left to its trials: a sample might miss the points that work.
 MAX_POINTS = 1024
@@ -206,3 +219,41 @@ class TrialChecks:
                 of_data = describe_data(open_data(source, shared.sample_keys(warns=False)))
                 facts |= {term: value for term, value in of_data.items() if not term.startswith("--")}
         return facts
+
+
+def check_validation_files(resolve: Callable[[], ResolvedConfig]) -> None:
+    """Raises DataError if the validation files of the trial that `resolve` describes have rows of its training."""
+    train_files = []
+    with suppress(OptionsError, DataError):
+        resolved = resolve()
+        if resolved.val_list is not None and resolved.training.validate_every != 0:
+            train_files = resolved.list_training_files()
+    if train_files:
+        data, val_data = resolved.make_readers()
+        refuse_shared_rows(train_files, data, ScoredFiles(resolved.scored_set, resolved.val_list, val_data))
+
+
+def check_split_of_weights(build: Callable[[], MPIManager]) -> None:
+    """Raises OptionsError if the trial that `build` makes holds out rows that its initial weights were trained on."""
+    check = None
+    with suppress_unless_io_error("--train-data"):
+        manager = build()
+        manager.close()
+        with manager.after_trial, manager.job.release_on_exit():
+            check = VirtualWorld(1).run(partial(_prepare_check, manager=manager))
+    if check:
+        with manager.job.release_on_exit():
+            check()
+
+
+async def _prepare_check(transport: Transport, manager: MPIManager) -> Callable[[], object] | None:
+    """Split the data as the training would. Return a function that compares the split with the weights' own, if any."""
+    job = JobPlan.of(manager.job)
+    job = job.add(earlier_split=await find_training_split(transport, job))
+    if not job.earlier_split:
+        return None
+    train_list = manager.train_list
+    files = [] if train_list is None else list_training_files(train_list, job.data, manager.job.scored_files)
+    job = job.add(files=Files(files))
+    plan = await plan_training_data(transport, job)
+    return partial(check_held_out, job, plan, fingerprint_training_data(transport, job, plan))

@@ -8,7 +8,7 @@ from typing import Any
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from nnlo.reporting.plots.series import History
-from nnlo.reporting.report import charts, configuration, content, load, tables
+from nnlo.reporting.report import charts, configuration, content, tables
 from nnlo.storage.io.atomic import atomic_write
 
 
@@ -37,7 +37,7 @@ def _template_variables(history: History) -> dict[str, Any]:
         "learning": charts.learning_charts(history),
         "staleness": charts.staleness_charts(history),
         "speed": charts.speed_chart(history),
-        "load": load.load_charts(history),
+        "load": charts.load_charts(history),
         "workers": tables.worker_table(history),
         "shares": tables.worker_metrics_table(history),
         "traffic": tables.traffic_table(history),

@@ -26,7 +26,6 @@ from nnlo.model.manual.step import ManualStep
 from nnlo.model.metric_sums import update_weight
 from nnlo.model.replica import place_objective
 from nnlo.observer import Observer
-from nnlo.roles.compute.closure_progress import ClosureProgress
 from nnlo.roles.compute.compiled import CompiledGradient
 from nnlo.roles.compute.loss_joiner import LossJoiner
 from nnlo.roles.compute.norm_tracker import NormTracker
@@ -47,6 +46,11 @@ from nnlo.training.plan.job_plan import JobPlan
 
 if TYPE_CHECKING:
     from nnlo.model.micro_batches.step import AccumulationPlan
+import threading
+import weakref
+
+from nnlo.roles.heartbeats import HeartbeatSender
+from nnlo.runtime.watchdog import Watchdog
 
 T = TypeVar("T")
 
@@ -60,6 +64,38 @@ _WEIGHTLESS = (
     "a batch has only labels with the weight 0, so what label smoothing adds for them is left out of the gradient: "
     "give each class of the loss a weight above 0"
 )
+
+
+class _ClosureProgress:
+    """Counts each evaluation of a closure as progress, so that a long step of L-BFGS is no stall.
+
+    The worker's watchdog and rank 0 are told. Create this object on the thread of the worker's role.
+    """
+
+    def __init__(self, transport: Transport, watchdog: Watchdog, stall_timeout: float) -> None:
+        self._watchdog = watchdog
+        self._heartbeats = HeartbeatSender(transport, stall_timeout)
+        self._role_thread = threading.current_thread()
+
+    def begin_update(self) -> None:
+        """Rank 0 has just heard of this worker, so a short update needs no heartbeat."""
+        self._heartbeats.postpone()
+
+    def note(self) -> None:
+        """Call this after each evaluation. A `StepThread` sends nothing: its role does, whenever the step waits."""
+        self._watchdog.restart_timers()
+        if threading.current_thread() is self._role_thread:
+            self._heartbeats.send_if_due()
+
+    def make_hook(self) -> Callable[[], None]:
+        """Return a weak `note` for optimizers, which may outlive the training and must not keep its shared memory."""
+        reference = weakref.ref(self)
+
+        def hook() -> None:
+            if progress := reference():
+                progress.note()
+
+        return hook
 
 
 @dataclass(slots=True)
@@ -148,7 +184,7 @@ class GradientEngine:
         self._staging = None if context.device == HOST else Staging(context.device)
         self._staged: tuple[Batch, StagedBatch] | None = None
         self._watchdog = context.watchdog
-        self._progress: ClosureProgress | None = None
+        self._progress: _ClosureProgress | None = None
         self._delay = job.config.delay
         self._skips_bad_batches = job.config.fault_tolerance.on_bad_file == "skip"
         self.waited_seconds = 0.0
@@ -189,7 +225,7 @@ class GradientEngine:
     def _prepare_step(self, job: JobPlan, context: RankContext) -> BatchGradient | ManualStep:
         """Return what runs the forward and backward passes of a batch, and ready the engine for that."""
         if context.plan.step is not StepKind.GRADIENT:
-            self._progress = ClosureProgress(self._transport, self._watchdog, job.config.fault_tolerance.stall_timeout)
+            self._progress = _ClosureProgress(self._transport, self._watchdog, job.config.fault_tolerance.stall_timeout)
         self.flat.allow_resizing_in_passes()
         self._accumulation = _plan_accumulation(job, context, self._lists)
         loss, metrics = job.loss, job.metrics

@@ -5,17 +5,24 @@ from __future__ import annotations
 import math
 import weakref
 from abc import ABC, abstractmethod
+from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from nnlo.adapter import adapter_of
+from nnlo.checkpoint.checkpointer import Checkpointer
 from nnlo.checkpoint.restored import RestoredCheckpoint, catch_malformed_checkpoint, describe_resume
 from nnlo.comm.base import Transport
+from nnlo.data.scheduler import BatchScheduler
 from nnlo.errors import NnloError
 from nnlo.logs import LOG, announce
+from nnlo.reporting.loggers.progress import ProgressLogger
 from nnlo.roles.context import RankContext
+from nnlo.roles.coordinator.accounting import StepRecorder, UpdateFilter
 from nnlo.roles.coordinator.controller import TrainingController
-from nnlo.roles.coordinator.parts import find_parts
+from nnlo.roles.coordinator.failures import FailureDetector
+from nnlo.roles.coordinator.step_log import StepLog
 from nnlo.roles.heartbeats import HeartbeatReceiver
 from nnlo.roles.plan import StepKind
 from nnlo.runtime.memory import release_freed_memory
@@ -25,7 +32,30 @@ from nnlo.tensors.flat import Arena
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.history import History
 from nnlo.training.plan.job_plan import JobPlan
-from nnlo.validation.scheduler import StopRequest
+from nnlo.training.recorder import EpochRecorder
+from nnlo.validation.scheduler import StopRequest, ValidationScheduler
+
+
+@dataclass(frozen=True, kw_only=True)
+class CoordinatorParts:
+    """The builders of rank 0's parts. A custom loop gives its own builders, which take the same arguments."""
+
+    recorder: Callable[..., EpochRecorder] = EpochRecorder
+    step_recorder: Callable[..., StepRecorder] = StepRecorder
+    update_filter: Callable[..., UpdateFilter] = UpdateFilter
+    step_log: Callable[..., StepLog] = StepLog
+    failure_detector: Callable[..., FailureDetector] = FailureDetector
+    validation: Callable[..., ValidationScheduler] = ValidationScheduler
+    checkpointer: Callable[..., Checkpointer] = Checkpointer
+    batch_scheduler: Callable[..., BatchScheduler] = BatchScheduler
+    progress: Callable[..., ProgressLogger] = ProgressLogger
+    #: A custom loop's, which its `validation` reads.
+    script_heartbeats: HeartbeatReceiver | None = None
+
+
+def find_parts(context: RankContext) -> CoordinatorParts:
+    """Return the parts of the custom loop that `context` belongs to, or else the defaults."""
+    return context.loop_parts or CoordinatorParts()
 
 
 class Observers(NamedTuple):

@@ -22,23 +22,26 @@ from nnlo.checkpoint.schedule_changes import (
     describe_start,
     list_scheduled_keys,
 )
+from nnlo.checkpoint.scheduler_state import SchedulerState
 from nnlo.errors import OptionsError, TrainingError, describe_error
 from nnlo.logs import LOG
 from nnlo.migrations.schedules import upgrade_fit_schedule
 from nnlo.model.inspect.fingerprint import ModelFingerprint
+from nnlo.model.user_code import user_code
 from nnlo.optim.scheduler_config import SchedulerConfig
 from nnlo.optim.schedules import Plateau
+from nnlo.optim.wrappers import drives_any
 from nnlo.roles.attributes import AttributeWatcher
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control
 from nnlo.roles.coordinator.idle_optimizer import AbsentState, IdleOptimizer, to_plain_setting
-from nnlo.roles.coordinator.schedulers import build_schedulers, track_schedulers
 from nnlo.roles.model_metrics import PartialMetrics
 from nnlo.roles.plan import Backend
-from nnlo.storage.serialize import Tree
+from nnlo.storage.serialize import Tree, serialize
 from nnlo.torch_compat import list_step_hooks
 from nnlo.training.callbacks import CallbackList
 from nnlo.training.kind import Groups
+from nnlo.training.metric_monitor import MeasuredNames, known_mode
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.recorder import repeats_training_scores
 from nnlo.training.stopping import StoppingRule
@@ -90,7 +93,7 @@ class TrainingController:
         if self._saved_start:
             self.idle.start_from(self._saved_start)  # before a scheduler copies the rates
         self.schedulers = build_schedulers(job, context, self.idle)
-        self._scheduler_states = track_schedulers(job, self.schedulers)
+        self._scheduler_states = _track_schedulers(job, self.schedulers)
         self._schedule: Tree | None = None  # as it is before the training
         self.is_stepwise = (
             any(config.interval == "step" for config in self.schedulers)
@@ -502,3 +505,54 @@ def _is_valid(setting: object) -> bool:
 
 def _describe_setting(name: str, value: object, fault: str) -> str:
     return f"a scheduler or a callback has set the optimizer's {name} to {value!r}: {fault}"
+
+
+def build_schedulers(job: JobPlan, context: RankContext, idle: IdleOptimizer) -> list[SchedulerConfig]:
+    """The job's schedulers, built for the idle optimizer. Raises OptionsError if one cannot work."""
+    if job.scheduler is None:
+        return []
+    with user_code("scheduler"):
+        built = job.scheduler(idle.optimizer)
+    if isinstance(built, list) and built and isinstance(built[0], SchedulerConfig):
+        configs = built
+    elif drives_any(built, [idle.optimizer]) and hasattr(built, "step"):
+        configs = [SchedulerConfig(built, job.scheduler_interval)]
+    else:
+        raise OptionsError("scheduler: the function must return an lr_scheduler for the optimizer that it is given")
+    for config, (_, _, interval) in zip(configs, job.schedulers.scheduler_intervals, strict=False):
+        config.interval = interval
+    for config in configs:
+        config.monitor = _find_monitor(job, context, config) if config.is_plateau else None
+    return configs
+
+
+def _track_schedulers(job: JobPlan, schedulers: list[SchedulerConfig]) -> list[SchedulerState]:
+    """Return the objects that save and load the schedulers. A state that no checkpoint can hold fails here, early."""
+    with user_code("scheduler, state_dict"):
+        states = [SchedulerState(config.scheduler) for config in schedulers]
+        if job.config.checkpoints.checkpoint:
+            serialize([state.state_dict() for state in states])
+    return states
+
+
+def _find_monitor(job: JobPlan, context: RankContext, config: SchedulerConfig) -> str:
+    """The metric that a plateau scheduler follows: by default the loss or, in mode "max", the first score."""
+    if config.interval == "step":
+        raise OptionsError("a plateau scheduler is stepped by epoch: drop the scheduler interval 'step'")
+    if config.monitor is not None:
+        known = list(job.metric_names)
+        if context.val_data:
+            known += [f"val_{name}" for name in job.validation_names]
+        if config.monitor not in known:
+            raise OptionsError(f"the scheduler's monitor is '{config.monitor}': choose one of {', '.join(known)}")
+        return config.monitor
+    maximizes = getattr(config.scheduler, "mode", None) == "max"
+    measured = MeasuredNames(job.metrics, False, job.loss.step)
+    names = job.validation_names if context.val_data else job.metric_names
+    scores = [name for name in names if known_mode(name, measured) != "min"]
+    if maximizes and not scores:
+        raise OptionsError(
+            "scheduler: ReduceLROnPlateau(mode='max') has no metric to follow: give a metric such as acc"
+        )
+    name = scores[0] if maximizes else "loss"
+    return f"val_{name}" if context.val_data else name

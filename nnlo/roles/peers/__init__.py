@@ -1,6 +1,6 @@
 """The collective and gossip patterns: workers exchange among themselves, and rank 0 coordinates.
 
-A `BucketQueue` (`roles/compute/bucket_queue.py`) starts buckets of the gradient during the backward pass, dense or as
+A `BucketQueue` (`roles/compute/buckets.py`) starts buckets of the gradient during the backward pass, dense or as
 16 bits, for `fit` and custom loops alike. Buckets use the first of the workers' `duplicates`, so they need no order
 against the step's gathers and BatchNorm's sums. The means of 16-bit buckets use the second (`EarlyMeans`). Meanwhile a
 `ProgressThread` (`comm/mpi/progress_thread.py`) polls MPI. It is paused whenever the pass uses the transport, and runs

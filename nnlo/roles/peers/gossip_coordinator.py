@@ -19,10 +19,9 @@ from nnlo.data.scheduler import UNBOUNDED
 from nnlo.errors import PeerLost
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Observers
-from nnlo.roles.peers.coordinator import PeerCoordinator
+from nnlo.roles.peers.coordinator import PeerCoordinator, send_states
 from nnlo.roles.peers.node_mail import CoordinatorMail, NodeDecision, RoundReport, weights_bytes
 from nnlo.roles.peers.partition import StaticPartition
-from nnlo.roles.peers.restore import send_states
 from nnlo.tensors.flat import Arena
 from nnlo.training.nodes import NodeCallback, NodeView
 from nnlo.training.plan.job_plan import JobPlan

@@ -13,7 +13,7 @@ from nnlo.comm.unasked_group import TEAMS_ADVICE, WORKERS_ADVICE
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.logs import warn_once
-from nnlo.roles.compute.bucket_queue import find_bucket_obstacle
+from nnlo.roles.compute.buckets import find_bucket_obstacle
 from nnlo.roles.context import RankContext, Route
 from nnlo.roles.plan import ExchangePlan
 from nnlo.runtime.accelerator import has_streams

@@ -17,7 +17,7 @@ from nnlo.comm import tags
 from nnlo.comm.base import BackgroundProgress, Channel, Segmenting, SendRequest
 from nnlo.model.backward.flat_grad import FlatGradients
 from nnlo.model.backward.gradient_tracker import split_into_runs
-from nnlo.roles.compute.bucket_queue import BucketQueue, find_bucket_obstacle
+from nnlo.roles.compute.buckets import BucketQueue, find_bucket_obstacle
 from nnlo.roles.compute.gradient_download import GradientDownload
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import Order

@@ -18,8 +18,7 @@ from nnlo.logs import LOG
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import ControlSender
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
-from nnlo.roles.coordinator.base import Coordinator, Observers
-from nnlo.roles.coordinator.parts import find_parts
+from nnlo.roles.coordinator.base import Coordinator, Observers, find_parts
 from nnlo.roles.plan import ExchangePlan
 from nnlo.roles.server.device_store import DeviceStore
 from nnlo.roles.server.links import WorkerLink, open_links

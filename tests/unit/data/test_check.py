@@ -16,7 +16,7 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.data import check
 from nnlo.data.check import CheckReport, check_file, check_generator
 from nnlo.errors import DataError, OptionsError
-from nnlo.manager.setup.file_consistency import check_same_files, check_same_sizes
+from nnlo.manager.data_probe import check_same_files, check_same_sizes
 from tests.support.hdf5 import copy_file
 from tests.support.jobs import Batches, Built, Rows, cut, labelled
 

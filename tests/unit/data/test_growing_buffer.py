@@ -9,7 +9,7 @@ from torch import nn
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data.buffer import ShuffleBuffer
-from nnlo.manager.order import long_stretches, sample_order
+from nnlo.manager.order import sample_order
 from tests.support.large_files import CLASSES, SAMPLE_BYTES, write_files
 
 pytestmark = pytest.mark.slow
@@ -25,8 +25,8 @@ GROWN = 16 * STRETCH
 def small_limits(monkeypatch):
     monkeypatch.setattr("nnlo.data.buffer.KEPT_BYTES", 0)
     monkeypatch.setattr("nnlo.manager.data_setup.BUFFER_BYTES", BATCH * SAMPLE_BYTES)
-    monkeypatch.setattr(long_stretches, "_STRETCH_BYTES", STRETCH * SAMPLE_BYTES)
-    monkeypatch.setattr(long_stretches, "_STRETCH_SAMPLES", STRETCH)
+    monkeypatch.setattr(sample_order, "_STRETCH_BYTES", STRETCH * SAMPLE_BYTES)
+    monkeypatch.setattr(sample_order, "_STRETCH_SAMPLES", STRETCH)
 
 
 @pytest.fixture
@@ -65,7 +65,7 @@ def test_stretches_get_long_and_a_window_keeps_its_number_of_files(tmp_path, win
 
 
 def test_without_batchnorm_a_window_has_fewer_stretches_and_grows_too(tmp_path, windows, monkeypatch):
-    monkeypatch.setattr(long_stretches, "_STRETCH_SAMPLES", 16)
+    monkeypatch.setattr(sample_order, "_STRETCH_SAMPLES", 16)
     train(write_files(tmp_path, [128] * 32), model=get_model()[:1])
     assert {tuple(window) for window in windows} <= {(16, 16), (32,)}
 
@@ -104,7 +104,7 @@ def test_the_order_does_not_depend_on_the_ranks(tmp_path):
 @pytest.mark.parametrize("grew", [False, True])
 def test_a_run_resumes_with_the_buffer_that_it_began_with(grew, tmp_path, monkeypatch):
     files = write_files(tmp_path, [64] * 16)
-    enlarge = {False: lambda *arguments: None, True: long_stretches.enlarge_windows}
+    enlarge = {False: lambda *arguments: None, True: sample_order.enlarge_windows}
     monkeypatch.setattr(sample_order, "enlarge_windows", enlarge[grew])
     unbroken = train(files, epochs=2)
     train(files, checkpoint=tmp_path / "checkpoint")

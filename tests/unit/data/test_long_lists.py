@@ -13,7 +13,7 @@ import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data.hdf5 import files as hdf5_files
 from nnlo.data.loader import IndexedLoader
-from nnlo.manager.order import long_stretches
+from nnlo.manager.order import sample_order
 from tests.support.large_files import CLASSES, SAMPLE_BYTES, write_files
 
 pytestmark = pytest.mark.slow
@@ -121,7 +121,7 @@ def test_files_of_one_class_are_mixed_as_well_as_with_short_stretches(
         return np.abs(shares - 1 / CLASSES).sum(1).mean() / 2
 
     distance = measure_distance()
-    monkeypatch.setattr(long_stretches, "_FEWER_STRETCHES", ())
+    monkeypatch.setattr(sample_order, "_FEWER_STRETCHES", ())
     assert distance <= measure_distance()
 
 
@@ -146,7 +146,7 @@ def test_batchnorm_keeps_all_stretches_since_files_may_differ_in_their_features(
 def test_a_run_with_short_stretches_resumes_in_its_own_order(tmp_path, monkeypatch):
     files = write_files(tmp_path, [WINDOW] * 60)
     with monkeypatch.context() as earlier:
-        earlier.setattr(long_stretches, "_FEWER_STRETCHES", ())
+        earlier.setattr(sample_order, "_FEWER_STRETCHES", ())
         unbroken = train(files, epochs=2)
         train(files, checkpoint=tmp_path / "checkpoint")
     resumed = train(files, epochs=2, restore=tmp_path / "checkpoint")

@@ -4,7 +4,7 @@ import pytest
 
 from nnlo.comm.base import Waitable
 from nnlo.comm.virtual.world import Costs, VirtualWorld
-from nnlo.loop.roles.deadlock import DeadlockWatch
+from nnlo.loop.roles.step_rendezvous import DeadlockWatch
 from nnlo.runtime.watchdog import Hung, Watchdog
 
 LIMIT = 100.0

@@ -14,8 +14,7 @@ from threadpoolctl import threadpool_info, threadpool_limits
 
 from nnlo.errors import OptionsError
 from nnlo.optimize.searchers import Candidate, Observation
-from nnlo.optimize.searchers.acquisition import rank_candidates, snap
-from nnlo.optimize.searchers.bayesian import BayesianSearcher, clipped_costs
+from nnlo.optimize.searchers.bayesian import BayesianSearcher, clipped_costs, rank_candidates, snap
 from nnlo.optimize.searchers.surrogate import Surrogate, fit_kernel
 from nnlo.optimize.space import Categorical, Integer, Real, Space
 from nnlo.optimize.trial import Parameters

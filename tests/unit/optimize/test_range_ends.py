@@ -5,7 +5,7 @@ import pytest
 
 import nnlo
 from nnlo.optimize.searchers import BayesianSearcher, GeneticSearcher
-from nnlo.optimize.searchers.draws import measure_distances
+from nnlo.optimize.searchers.base import measure_distances
 from nnlo.optimize.space import Categorical, Integer, Real, Space
 from tests.support.searching import points, search
 

@@ -13,8 +13,7 @@ from skopt import space as skopt
 from nnlo.errors import OptionsError
 from nnlo.model.source import load_model
 from nnlo.optimize.space import Categorical, Dimension, Integer, Real
-from nnlo.optimize.space_file import as_space, read_space
-from nnlo.optimize.space_skopt import space_from_skopt
+from nnlo.optimize.space_file import as_space, read_space, space_from_skopt
 
 YAML = """
 kernel_size: {type: integer, low: 2, high: 7}

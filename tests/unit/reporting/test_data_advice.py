@@ -11,7 +11,7 @@ from torch.utils.data import DataLoader
 
 import nnlo
 from nnlo.manager import rank_zero
-from nnlo.reporting import data_advice
+from nnlo.reporting import advice
 from nnlo.reporting.profiling.time_spent import PARTS, is_reading_long
 
 FEATURES = 4096
@@ -72,7 +72,7 @@ def test_a_file_that_has_gone_does_not_fail_the_job(long_wait, capsys, tmp_path,
     def advise_late(job, plan):
         plan.source.data.close_files()
         path.unlink()
-        return data_advice.advise_on_reading(job, plan)
+        return advice.advise_on_reading(job, plan)
 
     monkeypatch.setattr(rank_zero, "advise_on_reading", advise_late)
     assert "to wait less" not in read_line_of_times(capsys, path, batch=8)

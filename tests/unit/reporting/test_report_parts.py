@@ -12,8 +12,8 @@ import pytest
 from nnlo.algos import MODES
 from nnlo.drivers import TrainingDriver
 from nnlo.options import to_plain_value
+from nnlo.reporting.report.charts import load_charts
 from nnlo.reporting.report.configuration import default_options, environment_list, option_lists
-from nnlo.reporting.report.load import load_charts
 from nnlo.reporting.report.page import render_page
 from tests.support.reports import EVIL, full, read, rows
 

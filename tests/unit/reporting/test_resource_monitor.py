@@ -17,7 +17,6 @@ from nnlo import Algo, Callback, MPIManager
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
-from nnlo.reporting.profiling import gpus
 from nnlo.reporting.profiling import resources as monitor
 from nnlo.reporting.profiling.resources import ResourceMonitor, SampleSeries
 from tests.support.jobs import Built, Rows, labelled, train_here
@@ -65,7 +64,7 @@ class FakeNvml:
 def device(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A machine with a GPU, and nothing said of which to use."""
     (tmp_path / "nvidia0").touch()
-    monkeypatch.setattr(gpus, "DEVICE_FOLDER", tmp_path)
+    monkeypatch.setattr(monitor, "DEVICE_FOLDER", tmp_path)
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
 
 
@@ -159,7 +158,7 @@ def test_gpus_that_this_process_may_use(visible: str | None, names: list[str], m
     monkeypatch.delenv("CUDA_VISIBLE_DEVICES", raising=False)
     if visible is not None:
         monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)
-    assert list(gpus.visible_handles(FakeNvml())) == names
+    assert list(monitor.visible_handles(FakeNvml())) == names
 
 
 def test_a_missing_package_is_reported_where_there_is_a_gpu(
@@ -181,11 +180,11 @@ def test_a_library_that_does_not_answer_is_reported(
     library = FakeNvml()
     monkeypatch.setattr(library, "nvmlInit", broken)
     monkeypatch.setitem(sys.modules, "pynvml", library)
-    assert gpus.find_gpus() is None
+    assert monitor.find_gpus() is None
     assert "Driver Not Loaded" in lines[0]
 
 
 def test_without_a_gpu_nothing_is_logged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lines: list[str]) -> None:
-    monkeypatch.setattr(gpus, "DEVICE_FOLDER", tmp_path)
+    monkeypatch.setattr(monitor, "DEVICE_FOLDER", tmp_path)
     monkeypatch.setitem(sys.modules, "pynvml", None)
-    assert gpus.find_gpus() is None and lines == []
+    assert monitor.find_gpus() is None and lines == []

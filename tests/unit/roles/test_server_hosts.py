@@ -6,7 +6,7 @@ import os
 
 import pytest
 
-from nnlo.roles.shards import server_hosts
+from nnlo.roles.shards import sizing
 from nnlo.topology import Topology
 
 
@@ -16,8 +16,8 @@ def warnings_for(hosts: str, servers: int, team: int = 1, first_rank: int = 0, *
     topology = Topology.of(len(hosts), processes=team, servers=servers)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(os, "environ", variables)
-        patch.setattr(server_hosts, "warn_once", warnings.append)
-        server_hosts.warn_of_crowded_servers(topology, list(hosts), range(first_rank, first_rank + len(hosts)))
+        patch.setattr(sizing, "warn_once", warnings.append)
+        sizing.warn_of_crowded_servers(topology, list(hosts), range(first_rank, first_rank + len(hosts)))
     return warnings
 
 

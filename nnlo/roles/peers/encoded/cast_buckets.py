@@ -22,8 +22,7 @@ from torch import Tensor
 from nnlo.comm.base import CollectiveTransport, Condition, Waitable
 from nnlo.compress import Codec
 from nnlo.model.backward.gradient_tracker import split_into_runs
-from nnlo.roles.compute.bucket_queue import BucketQueue
-from nnlo.roles.compute.buckets import BucketSource
+from nnlo.roles.compute.buckets import BucketQueue, BucketSource
 from nnlo.roles.compute.device_link import DeviceLink, DirectLink, HostFlag
 from nnlo.roles.compute.device_reducers import BufferSum, flag_summable
 from nnlo.roles.compute.reducers import Reducer
