@@ -16,9 +16,9 @@ import numpy as np
 from torch.utils.data import Subset
 
 from nnlo.data.arrays.rows import Rows
+from nnlo.data.batches.kept_samples import SampleCounter, guess_samples, is_empty, list_lengths
 from nnlo.data.cut import LEAST_PART, divide_rows, reorder
 from nnlo.data.datasets.collate import Collate
-from nnlo.data.datasets.kept_samples import SampleCounter, guess_samples, is_empty, list_lengths
 from nnlo.data.datasets.layout import BatchLayout, fits
 from nnlo.data.datasets.micro_batches import cut_micro_batches, has_rows, take_rows
 from nnlo.data.datasets.whole_collation import WholeCollation, differs_only_in_rows, is_joined_from

@@ -21,11 +21,11 @@ from nnlo.data.arrays.dataset import ArrayDataset, list_leaves
 from nnlo.data.arrays.masks import fill_masked_batch
 from nnlo.data.arrays.rows import Rows, is_column, take_rows
 from nnlo.data.base import Arrays, Data, Span, concatenate, is_pair, name_generator, split_batch
+from nnlo.data.batches.kept_samples import SampleCounter
 from nnlo.data.batches.stream_parts import PartCollation, StreamPart
 from nnlo.data.buffer import map_arrays
 from nnlo.data.datasets.collate import choose_collate, is_marking
 from nnlo.data.datasets.fingerprint import fingerprint
-from nnlo.data.datasets.kept_samples import SampleCounter
 from nnlo.data.datasets.lengths import find_length
 from nnlo.data.datasets.order_digest import to_numpy
 from nnlo.data.datasets.processes import LoaderProcesses

@@ -12,8 +12,8 @@ from typing import Any
 
 from torch.utils.data import DataLoader, get_worker_info
 
+from nnlo.data.batches.kept_samples import SampleCounter
 from nnlo.data.datasets.collate import Collate
-from nnlo.data.datasets.kept_samples import SampleCounter
 from nnlo.data.datasets.reading import GetSamples, PartKeys
 from nnlo.runtime.forks import EndForks
 from nnlo.runtime.rng import RNG_LOCK, RngState

@@ -11,7 +11,6 @@ from torch.utils.data import DataLoader, default_collate
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
-from tests.integration.training import test_team_batches as teams
 from tests.support.dropping import BATCH, FORMS, Filter, build_model, compute_loss, load, make_samples
 
 
@@ -25,14 +24,6 @@ def check_against_plain_loop(loader: Any, workers: int, **options: Any) -> None:
     options |= {"optimizer": "sgd", "lr": 0.1, "epochs": 1, "verbose": False, "split_batches": True}
     nnlo.fit(model, loader, step=compute_loss, comm=VirtualWorld(1 + workers), **options)
     torch.testing.assert_close(model.state_dict(), plain.state_dict(), rtol=1e-10, atol=1e-12)
-
-
-@pytest.mark.parametrize("workers", [2, 3])
-@pytest.mark.parametrize("kind", teams.COLLATIONS)
-def test_split_batches_train_on_all_that_a_collate_fn_returns(kind: str, workers: int) -> None:
-    collate, lengths = teams.COLLATIONS[kind]
-    loader = DataLoader(teams.make_samples(lengths), BATCH, collate_fn=collate)
-    teams.check_against_plain_loop(loader, 1, workers=workers, split_batches=True)
 
 
 @pytest.mark.parametrize("workers", [2, 3])

@@ -156,6 +156,14 @@ def test_a_team_trains_on_the_half_that_a_collate_fn_keeps_in_a_dict() -> None:
     check_against_plain_loop(loader, 2, step=step_on_dict, loss=None)
 
 
+@pytest.mark.parametrize("workers", [2, 3])
+@pytest.mark.parametrize("kind", COLLATIONS)
+def test_split_batches_train_on_all_that_a_collate_fn_returns(kind: str, workers: int) -> None:
+    collate, lengths = COLLATIONS[kind]
+    loader = DataLoader(make_samples(lengths), BATCH, collate_fn=collate)
+    check_against_plain_loop(loader, 1, workers=workers, split_batches=True)
+
+
 def test_unequal_parts_of_split_batches_with_the_time_first_count_by_their_samples_too() -> None:
     collate, lengths = COLLATIONS["time first"]
     loader = DataLoader(make_samples(lengths), BATCH, collate_fn=collate)

@@ -20,7 +20,7 @@ from nnlo.check.mode import CheckMode
 from nnlo.check.reading import PartWatcher
 from nnlo.check.record import DrawKind
 from nnlo.check.shared_log import OwnErrors, SharedLog
-from nnlo.data.datasets.kept_samples import SampleCounter
+from nnlo.data.batches.kept_samples import SampleCounter
 from nnlo.data.datasets.reading import PartKeys, Reading
 from nnlo.observer import Observer
 from nnlo.runtime.rng import isolated_rng

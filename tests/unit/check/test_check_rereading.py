@@ -13,7 +13,7 @@ from nnlo.check.arrays import Match
 from nnlo.check.mode import CheckMode
 from nnlo.check.rereading import Rereader
 from nnlo.check.shared_log import SharedLog
-from nnlo.data.datasets.kept_samples import SampleCounter
+from nnlo.data.batches.kept_samples import SampleCounter
 from nnlo.data.datasets.reading import PartKeys, Reading
 from nnlo.observer import Observer
 from nnlo.runtime.rng import RngState
