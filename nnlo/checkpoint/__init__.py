@@ -46,26 +46,9 @@ b. On each worker, `load_script_state` loads that `saved_script.SavedScript` int
 
 Both kinds of training compare a scheduler with a saved scheduler by `schedule_changes`.
 
-A checkpoint folder `cp` has these files:
+`store` lists the files of a checkpoint. These are the formats:
 
-- `cp/000012/manifest.json`: the format, the job, and the SHA-256 of each file.
-- `cp/000012/master.safetensors`: weights, the master's optimizer, the position in the data.
-- `cp/000012/worker-1.safetensors`: the state of worker 1; in a custom loop, also its objects and the position of its
-  loaders.
-- `cp/000012/shard-1.safetensors`: with a sharded model: worker 1's part of each sharded tensor, and where that starts.
-- `cp/000012/record.safetensors`: the state of callbacks, and the history without its entries.
-- `cp/000012/history.jsonl`: a line for each epoch and each validation.
-- `cp/000012/result.safetensors`: after fit: the final history, and later changes to the model.
-- `cp/best`: with --keep-best: the name of the best checkpoint.
-- `cp/lock`: reserves the folder for one job.
-- `cp/supervisor.lock`: while nnlo supervise runs: its attempt, and whether that is to save.
-- `cp/heartbeats/`: while nnlo supervise runs: a heartbeat of each host, which one of its ranks writes.
-
-`history.jsonl` is shared with other checkpoints by a hard link, so it may be longer than the manifest says.
-
-These are the formats:
-
-- 1 is only read. It has no `history.jsonl`, and does not store the order of the samples.
+- 1 is only read. Its record holds the history, and it does not store the order of the samples.
 - 2 is written for checkpoints and `--record` files.
 - 3 is written for the checkpoints of a sharded model. It has the files `shard-N.safetensors`.
 

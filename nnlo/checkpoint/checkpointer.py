@@ -71,7 +71,7 @@ class Checkpointer:
         seconds: Gives the training time.
 
     Attributes:
-        is_enabled: Whether the job saves checkpoints, if only rescue checkpoints (see `reporting.rescue`).
+        is_enabled: Whether the job saves checkpoints, if only rescue checkpoints (see `rescue`).
         has_folder: Whether the user has named a folder for checkpoints.
         best: The best value so far of the loss or metric that --keep-best names, or NaN.
         last: The name of the latest checkpoint, if there is one.
@@ -434,7 +434,7 @@ def measured_names(job: JobPlan, context: RankContext) -> list[str]:
 
 
 class CheckpointTiming:
-    """The intervals between checkpoints: those that the user has given, or else as short as their cost allows.
+    """Decides when a periodic checkpoint is due: at the user's interval, or else as often as its cost allows.
 
     Args:
         options: The options for checkpoints. Without a folder, checkpoints go by time alone.

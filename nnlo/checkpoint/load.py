@@ -1,4 +1,9 @@
-"""Opens the checkpoint folder, and finds and checks the checkpoint that a training resumes from."""
+"""Opens the checkpoint folder, finds and checks the checkpoint to resume from, and runs the model's load hooks.
+
+The roles load a checkpoint into flat vectors, which several ranks may share, and some ranks get their weights only with
+their first batch. So before the roles begin, each rank that has the model gives it the checkpoint's weights, runs the
+hooks, and refreshes its pruned weights. A model without load hooks or pruned layers skips this step.
+"""
 
 from __future__ import annotations
 
@@ -196,7 +201,7 @@ async def run_hooks_on_all(transport: Transport, job: JobPlan, context: RankCont
 
 
 def _read_model(job: JobPlan, context: RankContext) -> dict[str, Any]:
-    """What only the first worker has saved of the model, and the weights, unless a custom loop loads these itself."""
+    """Read the first worker's changes to the model, and the weights unless a custom loop loads them itself."""
     restored = context.restored
     assert restored is not None
     with catch_malformed_checkpoint(restored.checkpoint.folder):
@@ -209,7 +214,7 @@ def _read_model(job: JobPlan, context: RankContext) -> dict[str, Any]:
 def _run_hooks(context: RankContext, saved: dict[str, Any]) -> None:
     module = context.module
     write_weights(module, context.optimized.layout, saved["weights"])
-    # The hooks see the first worker's unsent tensors. Each worker loads its own ones later, if it has saved any.
+    # The hooks see the first worker's unsent tensors. Each worker loads its own tensors later, if it has saved any.
     changed = decode_tensors(saved["changes"])
     own = list_tensors(module)
     names = [name for name in changed if name in own and own[name].layout is torch.strided]

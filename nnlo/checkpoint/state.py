@@ -1,14 +1,14 @@
-"""The files of a checkpoint as typed state.
+"""The files of a checkpoint as typed state, and the saving and loading of the callbacks' states in its record.
 
 A `Tree` in it is the `state_dict` of one owner, which loads it. Before you change a tree's keys, see its other readers:
 
-- `MasterState.controller`: `resume.fit_schedule` and `optim.instances`.
-- `MasterState.scheduler`: `resume.checkpoint`.
+- `MasterState.controller`: `checkpoint.fit_schedule` and `optim.instances`.
+- `MasterState.scheduler`: `checkpoint.restored`.
 - `MasterState.recorder`: `roles.shards.master`, which renumbers the ranks in it.
 - The states of the algorithm: `roles.server.master` and `manager.setup.instances`.
 - `RunRecord.callbacks`: `training.best_weights`.
-- `WorkerState.tree`: `resume.checkpoint`, `loop.resume.script_states` and `roles.peers.restore`.
-- `WorkerState.local`: `manager.result`, `manager.resume.load_hooks` and `roles.validation.worker_state`.
+- `WorkerState.tree`: `checkpoint.restored`, `checkpoint.script_states` and `roles.peers.restore`.
+- `WorkerState.local`: `manager.result`, `checkpoint.load` and `validation.worker_state`.
 - `WorkerState.generator`: `manager.order.generator_state`.
 
 The classes below pick their fields from within the trees, and `migrations` upgrades those of old releases.

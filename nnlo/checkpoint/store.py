@@ -1,17 +1,29 @@
-"""A folder of checkpoints, each of which is a folder that is either complete or does not exist.
+"""Writes and finds checkpoints. Each is a folder of numbers, text and tensors that is complete or does not exist.
 
-    BASE/000012/manifest.json         what the checkpoint holds, with the size and the SHA-256 of each file
-    BASE/000012/master.safetensors    one file for each rank that has something to keep
-    BASE/000012/worker-1.safetensors
-    BASE/000012/shard-1.safetensors   a worker's part of a sharded model and its optimizer (see `shards`)
-    BASE/000012/constants.safetensors frozen weights and constant buffers, if any (see `nnlo.checkpoint.constants`)
-    BASE/000012/history.jsonl         the epochs and validations (see `history_log`); in format 1 the record has them
-    BASE/best                         the name of the best checkpoint, if one is to be kept
-    BASE/status.json                  how the run is doing, or how it ended (see `nnlo.runtime.status`)
-    BASE/lock                         reserves the folder for one job (see `nnlo.runtime.reservation`)
+A checkpoint folder `cp` has these files:
 
-A checkpoint is written under a temporary name, and renamed once all of it is on disk. One that is to be deleted gets a
-temporary name first.
+- `cp/000012/manifest.json`: the format, the job, and the size and the SHA-256 of each file.
+- `cp/000012/master.safetensors`: weights, the master's optimizer, the position in the data.
+- `cp/000012/worker-1.safetensors`: the state of worker 1; in a custom loop, also its objects and the position of its
+  loaders.
+- `cp/000012/shard-1.safetensors`: worker 1's part of a sharded model and its optimizer (see `shards`).
+- `cp/000012/constants.safetensors`: frozen weights and constant buffers, if any (see `constants`).
+- `cp/000012/record.safetensors`: the state of callbacks, and the history without its entries.
+- `cp/000012/history.jsonl`: a line for each epoch and each validation (see `history_log`). Other checkpoints share
+  the file by a hard link, so it may be longer than the manifest says.
+- `cp/000012/result.safetensors`: after fit: the final history, and later changes to the model.
+- `cp/best`: with --keep-best: the name of the best checkpoint.
+- `cp/status.json`: how the run is doing, or how it ended (see `nnlo.runtime.status`).
+- `cp/lock`: reserves the folder for one job (see `nnlo.runtime.reservation`).
+- `cp/supervisor.lock`: while nnlo supervise runs: its attempt, and whether that attempt is to save.
+- `cp/heartbeats/`: while nnlo supervise runs: a heartbeat of each host, which one of its ranks writes.
+
+A checkpoint is written under a temporary name, and renamed once all of it is on disk. A checkpoint that is to be
+deleted gets a temporary name first.
+
+Without SHA instructions, a processor hashes more slowly than it writes. So another thread hashes a long file by reading
+it again, usually from the page cache, while training goes on. A CRC, which costs a fraction, shows that the hashed
+bytes are the bytes that the training has written or reads.
 """
 
 from __future__ import annotations
@@ -91,8 +103,8 @@ class CheckpointDraft:
         self.final_folder: Path | None = None
         self._files: dict[str, dict[str, Any]] = {}
         self._descriptor: int | None = None  # of the open file
-        self._written = WrittenFile(self.folder)
-        self._threads = HashingThreads()
+        self._written = _WrittenFile(self.folder)
+        self._threads = _HashingThreads()
         self._pending_hashes: dict[str, Callable[[], str]] = {}
         self._attempt(lambda: self.folder.mkdir(parents=True))
 
@@ -101,7 +113,7 @@ class CheckpointDraft:
 
         def create() -> None:
             self._descriptor = os.open(self.folder / name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o666)
-            self._written = WrittenFile(self.folder / name)
+            self._written = _WrittenFile(self.folder / name)
 
         self._attempt(create)
 
@@ -427,7 +439,7 @@ class SavedCheckpoint:
 
     def verify(self) -> None:
         """Read all files. Raises DataError if one of them is damaged or missing."""
-        with closing(HashingThreads()) as threads:
+        with closing(_HashingThreads()) as threads:
             files = self.manifest["files"].items()
             pending = [threads.start(partial(self._verify_file, name), info["bytes"]) for name, info in files]
             for await_file in pending:
@@ -573,7 +585,7 @@ def _describe_write_error(base: Path, reason: object) -> str:
     return f"--checkpoint {base}: cannot write there ({reason})"
 
 
-class HashingThreads:
+class _HashingThreads:
     """Runs the hashing of several files side by side. No thread is started for short files."""
 
     def __init__(self) -> None:
@@ -594,7 +606,7 @@ class HashingThreads:
         self._executor.shutdown(wait=False, cancel_futures=True)
 
 
-class WrittenFile:
+class _WrittenFile:
     """Follows what is written to the file `path`, and gives its SHA-256 once the file is closed."""
 
     def __init__(self, path: Path) -> None:

@@ -1,4 +1,4 @@
-"""What a job takes over from an earlier run before its set-up: the seed, the scale, constants and a generator."""
+"""What a job takes over from the run that it resumes or replays: the seed, the scale, constants and the sample order."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ def _describe_constants(source: Path) -> dict[str, Any]:
 
 
 def _read_constants(source: Path, names: Collection[str]) -> dict[str, torch.Tensor]:
-    """Read them from the latest checkpoint in which they are intact: the checkpoints of a run have the same."""
+    """Read the constants from the latest checkpoint that has them intact. They are the same throughout a run."""
     *later, oldest = reversed(list_checkpoints(source))
     for folder in later:
         with suppress_bad_file(folder), catch_malformed_checkpoint(folder):

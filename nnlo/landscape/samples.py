@@ -26,8 +26,7 @@ from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.placement import device_of
 from nnlo.topology import Topology
 from nnlo.training.plan.job_plan import JobPlan
-from nnlo.validation.data import plan_validation_data
-from nnlo.validation.stored_split import find_training_split
+from nnlo.validation.data import find_training_split, plan_validation_data
 
 
 @dataclass(frozen=True)

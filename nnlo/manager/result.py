@@ -33,8 +33,8 @@ class TrainedModel:
     """One rank's model after a training.
 
     Attributes:
-        module: The model. Only that of rank 0 is sure to have the final weights. If rank 0 has not trained, the
-            other ranks have None: a new model is more like rank 0's than one in which steps have set attributes.
+        module: The model. Only rank 0's model is sure to have the final weights. If rank 0 has not trained, the
+            other ranks have None: their steps may have set attributes that rank 0's model and a new model lack.
         is_set_by_callbacks: On rank 0, whether callbacks may have set something that other ranks lack.
     """
 

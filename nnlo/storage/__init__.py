@@ -1,1 +1,1 @@
-"""What a training stores and reads again: checkpoints, output files, and their provenance."""
+"""Files and their contents: weights and other output files, states as bytes for checkpoints and messages, provenance."""

@@ -1,4 +1,4 @@
-"""A worker's end of a shared validation: it computes pieces while it waits for rank 0 (see `pieces`)."""
+"""A worker's end of a shared validation: it computes pieces while it waits for rank 0 (see `dispatcher`)."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ from nnlo.tensors.flat import HEADER_BYTES, Arena
 from nnlo.tensors.named import list_parts
 from nnlo.tensors.placement import HOST, copy_to, on_host
 from nnlo.training.plan.job_plan import JobPlan
+from nnlo.validation.messages import CHECK_BATCH, compute_digest, pack_plain_score
 from nnlo.validation.model import SecondValidationModel
-from nnlo.validation.pieces import CHECK_BATCH, compute_digest, pack_plain_score
 
 #: A worker listens for pieces only once it has waited this many seconds, so that ordinary exchanges cost no more.
 _PATIENCE_SECONDS = 0.02

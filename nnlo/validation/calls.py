@@ -1,7 +1,7 @@
-"""Refuses a call of `nnlo.predict` or `nnlo.evaluate` in which the ranks pass different data.
+"""Chooses the ranks that share a call of `nnlo.evaluate`, `nnlo.predict` or `nnlo.landscape`, and compares their data.
 
 The ranks divide the rows of one set of data, and all get the whole result. But if rank 0 makes a call by itself, that
-call meets the next one of the other ranks, and only the data show the mistake.
+call meets the next call of the other ranks, and only the data show the mistake. So different data are refused.
 
 Arrays in memory are compared in full. Datasets, long lists and arrays on disk are compared by their length and a few
 samples, since no rank should read all of them. A stream is not compared, since a read may use it up.
@@ -78,8 +78,8 @@ class OneModel:
 def choose_ranks(call: Literal["evaluate", "predict", "landscape"], comm: Any, model: object, data: Any) -> Any:
     """Return the communicator of the ranks that share the call; None if this process computes all samples by itself.
 
-    They are the ranks of `comm`, or by default all, unless some of them do not make the call: they are lost, have left
-    the script, or a custom loop keeps them from it. If the other ranks have None as their `model`, this is `OneModel`.
+    By default, all ranks share the call; with `comm`, its ranks do. A process computes by itself if another rank is
+    lost, has left the script, or is busy in a custom loop. If only rank 0 has a `model`, the result is a `OneModel`.
 
     Raises:
         OptionsError: If rank 0 and only some of the others make the call.

@@ -1,13 +1,16 @@
-"""Plans the batches of the data that are validated or tested."""
+"""Plans the batches of the data that are validated or tested, and finds the split that is stored with the weights."""
 
 from __future__ import annotations
 
 import copy
 from dataclasses import replace
 from functools import partial
-from typing import NoReturn
+from typing import Any, NoReturn
 
-from nnlo.comm.agreement import all_gather_object, run_on_all
+from torch import nn
+
+from nnlo.checkpoint.take_over import earlier_fingerprint
+from nnlo.comm.agreement import all_gather_object, run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport
 from nnlo.data.base import Data
 from nnlo.data.batches.sequential import plan_sequential_loader
@@ -16,7 +19,7 @@ from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.index import SampleIndex
 from nnlo.data.order.shuffle import SequentialOrder
 from nnlo.data.partition import select_classes
-from nnlo.data.plan import ProbeBatch, ValidationDataPlan, ValidationSource
+from nnlo.data.plan import ProbeBatch, TrainingDataPlan, ValidationDataPlan, ValidationSource
 from nnlo.data.sources import find_names, has_own_batches
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import raise_if_io_error, suppress_bad_file
@@ -33,15 +36,22 @@ from nnlo.manager.data_setup import (
     copy_for_worker,
     count_buffer_capacity,
     count_least_window,
+    plan_training_data,
     require_full_batch,
     require_samples,
 )
 from nnlo.manager.order.columns import order_columns
 from nnlo.manager.order.file_samples import select_classes_on_all
+from nnlo.manager.provenance import check_held_out, fingerprint_training_data
 from nnlo.manager.setup.generator_setup import plan_generator_validation
+from nnlo.model import ModelPytorch
+from nnlo.model.weight_files import read_provenance
 from nnlo.runtime.rng import has_random_draws
+from nnlo.storage.io.weights import get_provenance
+from nnlo.storage.provenance import Provenance
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.seeds import SeedPurpose, derive_seed
+from nnlo.validation.trained_rows import keep_split
 
 #: A worker that takes pieces of a validation reads about this many bytes at a time.
 _PIECE_BYTES = 4 << 20
@@ -185,3 +195,53 @@ def _read_validation_sample(data: Data, index: SampleIndex, flag: str) -> ProbeB
     except OSError as error:  # of a user's class, on another rank than that which has inspected the file
         raise_if_io_error(flag, error)
         raise DataError(f"{flag}: {error}") from error
+
+
+async def find_training_split(transport: Transport, job: JobPlan) -> dict[str, Any]:
+    """Return the split of the job's checkpoint, or else of its initial weights. Every rank must call this."""
+
+    def read() -> Provenance | None:
+        resumed = earlier_fingerprint(job.config.checkpoints.source, None) or {}
+        return resumed.get("provenance") or _read_stored(job) or job.request.model_provenance
+
+    return {} if job.kind.is_loop else await keep_split(transport, read)
+
+
+async def plan_stored_split(
+    transport: Transport, job: JobPlan, given: nn.Module | None
+) -> tuple[JobPlan, TrainingDataPlan]:
+    """The job with the split that is stored with its weights, and its training data. Every rank must call this.
+
+    `given` is on rank 0 the model that this job has trained; None if the weights are those of the job's builder.
+
+    Raises:
+        OptionsError: On every rank, if the weights were trained on samples that would be scored.
+    """
+
+    def read() -> Provenance | None:
+        provenance = _read_stored(job) if given is None else get_provenance(given)
+        if given is None and provenance is not None and "split" not in provenance:
+            LOG.warning(
+                "--train-split: the weights do not store their split, so samples that were trained on are scored "
+                "unless --train-split and --seed, now %d, are those of the training", job.split_seed,
+            )  # fmt: skip
+        return provenance
+
+    job = job.add(earlier_split=await keep_split(transport, read))
+    plan = await plan_training_data(transport, job)
+    earlier = job.earlier_split
+    if earlier and plan.held_out:
+        fingerprint = fingerprint_training_data(transport, job, plan)
+        await run_on_rank_zero(transport, partial(check_held_out, job, plan, fingerprint))
+        has_other_share = earlier["share"] and earlier["share"] != job.config.train_split
+        if has_other_share and earlier["held_out"] == plan.held_out.samples and transport.rank == 0:
+            LOG.warning("--train-split: the split of the training is used, with the share %g", earlier["share"])
+    return job, plan
+
+
+def _read_stored(job: JobPlan) -> Provenance | None:
+    if not isinstance(job.builder, ModelPytorch):
+        return None
+    stored = job.builder.read_provenance()
+    model_file = job.builder.source.weights_file
+    return read_provenance(model_file) if stored is None and model_file else stored

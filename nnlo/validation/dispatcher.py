@@ -1,4 +1,10 @@
-"""Rank 0's end of a shared validation: while training waits for it, workers are given pieces (see `pieces`)."""
+"""Rank 0's end of a validation with assistants: it makes the pass itself, and hands pieces to workers that wait.
+
+Rank 0 and a worker (see `assistant`) take turns on a channel of their own. Rank 0 sends a REQUEST with the number of
+the pass as its `version`, a span of batches, and the room for the answer as its `samples`. The worker answers with a
+BLOB: the scores of these batches, or why it has none. The first request of a pass has no span: it announces the
+weights, and is answered with the digest of `CHECK_BATCH`. A STOP ends the exchange, after the run's last validation.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +27,8 @@ from nnlo.runtime.watchdog import VALIDATION, watched
 from nnlo.storage.serialize import deserialize
 from nnlo.tensors.flat import HEADER_BYTES, Arena, Layout
 from nnlo.tensors.structure import list_arrays
-from nnlo.validation.messages import unpack_score
+from nnlo.validation.messages import CHECK_BATCH, compute_digest, pack_plain_score, unpack_score
 from nnlo.validation.model import ValidationModel
-from nnlo.validation.pieces import CHECK_BATCH, compute_digest, pack_plain_score
 
 #: No worker is invited to a validation that would end within this many seconds anyway.
 _MIN_SECONDS = 0.1
@@ -60,11 +65,11 @@ class _Link:
 class PieceDispatcher:
     """Hands out pieces of a validation to the workers that wait for it.
 
-    It never waits for a worker. One that is lost, fails or computes other bits than rank 0 is not asked again.
+    It never waits for a worker. A worker that is lost, fails or computes other bits than rank 0 is not asked again.
 
     Args:
         transport: The group of rank 0 and the workers.
-        workers: Those that may be asked, and wait for `dismiss` at the end.
+        workers: The workers that may be asked. They wait for `dismiss` at the end.
         batches: The number of validation batches.
         layout: The model's layout.
 

@@ -1,4 +1,8 @@
-"""Sets the ranks up for an evaluation: `nnlo.evaluate`, `--evaluate`, `--test-data` and `MPIManager.evaluate`."""
+"""Sets the ranks up for an evaluation: `nnlo.evaluate`, `--evaluate`, `--test-data` and `MPIManager.evaluate`.
+
+Balanced class weights come from the model's training, if the model has stored them. Otherwise the labels are counted.
+`measure_worker` is the evaluation of `--worker-accuracy`, for which the training has already set the worker up.
+"""
 
 from __future__ import annotations
 
@@ -60,13 +64,12 @@ from nnlo.training.plan.findings import DataReaders, StepObjective
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.seeds import JobSeeds
 from nnlo.training.signals import SignalCatcher
-from nnlo.validation.data import plan_validation_data
+from nnlo.validation.data import plan_stored_split, plan_validation_data
 from nnlo.validation.messages import CannotShare, pack, unpack
 from nnlo.validation.scoring import RankScoring, read_first_batch
-from nnlo.validation.stored_split import plan_stored_split
 
 #: For each output, the weights of its classes.
-ClassTables = list[list[float]]
+_ClassTables = list[list[float]]
 
 
 @dataclass(eq=False)
@@ -82,7 +85,7 @@ class Evaluator:
         exports: The files to export the model to, by format.
         is_shared: False to have rank 0 evaluate alone.
         restores_model: Whether to undo what the forward passes write to parameters and buffers.
-        signals: A signal that it catches ends the evaluation with `Preempted`.
+        signals: Catches the signals that end the evaluation with `Preempted`.
     """
 
     world: World
@@ -104,7 +107,7 @@ class Evaluator:
         transport = self.transport
         seeds = (await all_gather_object(transport, asdict(self.job.seeds)))[0]  # a script may seed each rank
         self.job = self.job.add(common_seeds=JobSeeds(**seeds))
-        class_weights = await run_and_broadcast(transport, partial(find_trained_weights, self.job, self.given))
+        class_weights = await run_and_broadcast(transport, partial(_find_trained_weights, self.job, self.given))
         self._counts_labels = has_balanced_weights(self.job) and not class_weights
         files = self.job.files
         if self.job.config.train_split is None and not self._counts_labels:
@@ -127,12 +130,12 @@ class Evaluator:
         return module
 
     async def _score(
-        self, module: nn.Module, class_weights: ClassTables | None, loan: ExitStack
+        self, module: nn.Module, class_weights: _ClassTables | None, loan: ExitStack
     ) -> dict[str, float] | None:
         transport = self.transport
         data = await self._plan_data(module)
         sample = data.sample or await self._share_first_batch(data, module)
-        self.job = self.job.add(label_weights=await weigh_loss(transport, self.job, module, class_weights, sample))
+        self.job = self.job.add(label_weights=await _weigh_loss(transport, self.job, module, class_weights, sample))
         state = SavedState(module, is_sparing=True)
         if self._computes:
             loan.enter_context(RngState())
@@ -264,8 +267,8 @@ class Evaluator:
                 set_threads(self.transport.rank, places, set(range(self.transport.size)).difference(self._ranks))
 
 
-def find_trained_weights(job: JobPlan, model: nn.Module | None) -> ClassTables | None:
-    """The balanced class weights with which `model`, or else the builder's, was trained, if the job asks for them."""
+def _find_trained_weights(job: JobPlan, model: nn.Module | None) -> _ClassTables | None:
+    """The balanced class weights that `model`, or else the job's builder, has stored from a training; or None."""
     if not has_balanced_weights(job):
         return None
     provenance = {}
@@ -276,10 +279,10 @@ def find_trained_weights(job: JobPlan, model: nn.Module | None) -> ClassTables |
     return provenance.get("class_weights")
 
 
-async def weigh_loss(
-    transport: Transport, job: JobPlan, module: nn.Module, trained: ClassTables | None, sample: ProbeBatch
+async def _weigh_loss(
+    transport: Transport, job: JobPlan, module: nn.Module, trained: _ClassTables | None, sample: ProbeBatch
 ) -> StepObjective:
-    """Return the objective with its class weights. Every rank must call this, with rank 0's `find_trained_weights`."""
+    """Return the objective with its class weights. Every rank must call this, with the `trained` weights of rank 0."""
     if not trained:
         return await _count_labels(transport, job, module, "the model has none from a training")
     if job.config.scored_set is GIVEN_SET:  # whose model may have got another head since its training
@@ -300,7 +303,7 @@ async def weigh_loss(
 
 
 async def _count_labels(transport: Transport, job: JobPlan, module: nn.Module, reason: str) -> StepObjective:
-    """Return the objective whose balanced class weights, if it has any, count labels. `reason` is for the warning."""
+    """Return the objective, with any balanced class weights counted from the labels. `reason` is for the warning."""
     counted = job
     source = "the training data"
     if job.config.scored_set is GIVEN_SET:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 import pickle
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -15,8 +16,13 @@ from nnlo.model.batch_step import StepResult
 from nnlo.model.metrics import DatasetMetric, Metric
 from nnlo.model.step import BatchScore
 from nnlo.storage.serialize import Tree, save_to_bytes
+from nnlo.tensors.named import compute_checksum
 from nnlo.tensors.placement import HOST, sum_dtype
-from nnlo.tensors.structure import map_tensors
+from nnlo.tensors.structure import list_arrays, map_tensors
+
+#: A worker gets pieces only if it computes this batch to the same bits as rank 0. That fails with another kind of
+#: processor, or if training has changed what is not exchanged. It is not the first, which would hide a model's memory.
+CHECK_BATCH = 1
 
 
 class CannotShare(Exception):
@@ -105,3 +111,27 @@ class _DeviceUnpickler(pickle.Unpickler):
     def persistent_load(self, key: tuple[int, bool, bool]) -> Tensor:
         number, stays_on_cpu, requires_grad = key
         return self._tensors[number].to(HOST if stays_on_cpu else self._device).requires_grad_(requires_grad)
+
+
+def compute_digest(score: BatchScore) -> str:
+    """A text that differs if a bit of the score does, or of the model's output."""
+    outputs = [compute_checksum(torch.as_tensor(array, device="cpu")) for array in list_arrays(score.result.output)]
+    return json.dumps([outputs, score.sums.tolist(), score.weight, dict(score.result.numbers)])
+
+
+def pack_plain_score(score: BatchScore, metrics: Sequence[Metric]) -> Tree:
+    """The score as a tree that needs no pickle. Raises TypeError if the outputs or labels cannot be sent unchanged."""
+    return pack_score(trim_score(score, metrics, _copy_plain))
+
+
+def _copy_plain(value: Any) -> Any:
+    """Copy nested tensors, since a model may reuse the memory of its output. Raises TypeError for other objects."""
+    if type(value) is Tensor and value.is_contiguous():  # the order of a metric's sums may depend on strides
+        return value.clone()
+    if type(value) in (list, tuple):
+        return type(value)(map(_copy_plain, value))
+    if type(value) is dict:
+        return {key: _copy_plain(item) for key, item in value.items()}
+    if value is None:
+        return None
+    raise TypeError(f"a metric needs outputs and labels, and this {type(value).__name__} cannot be sent as it is")

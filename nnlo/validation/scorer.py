@@ -1,4 +1,8 @@
-"""Scores batches on one rank."""
+"""Scores batches on one rank, and repeats the pass in smaller batches if it has run out of device memory.
+
+With split batches, a validation or a test takes the global batch on one device, which may hold little more than a
+rank's part of it. The global batch stays the first choice, since a summed or a contrastive loss depends on the size.
+"""
 
 from __future__ import annotations
 
@@ -82,14 +86,14 @@ class Scorer:
 
 
 def find_out_of_memory(error: BaseException | None) -> BaseException | None:
-    """The error itself, or an error that it was raised from, if that says that a device has run out of memory."""
+    """The `OutOfMemoryError` among `error` and its causes; None if there is none."""
     while error is not None and not isinstance(error, torch.OutOfMemoryError):
         error = error.__cause__
     return error
 
 
 class BatchFallback:
-    """The batches of the validation or test data on one rank.
+    """One rank's validation or test batches, which become smaller if the device runs out of memory.
 
     Args:
         plan: The data in their first batches.
@@ -128,7 +132,7 @@ class BatchFallback:
         return self._loader
 
     def use_size(self, size: int | None) -> None:
-        """Go on in batches of `size`, if that is given, and the batches are larger and can be cut."""
+        """Go on in batches of `size`, unless it is None, or the batches are already as small or cannot be cut."""
         if size is not None and self._can_cut_to(size):
             assert self._first_plan.in_batches_of is not None
             self.plan = self._first_plan.in_batches_of(size)
@@ -147,7 +151,7 @@ class BatchFallback:
         return size < min(source.batch, self.plan.samples or source.batch)
 
     def run(self, work: Callable[[], T]) -> T:
-        """Call `work`, which makes a pass from its start, and again if `recover` allows that."""
+        """Call `work`, which makes a whole pass. Repeat the call in smaller batches if memory has run out."""
         while True:
             try:
                 return work()
@@ -155,7 +159,7 @@ class BatchFallback:
                 self.recover(error)
 
     def recover(self, error: Exception) -> None:
-        """Go on in smaller batches after `error`, or else raise it, with the fix if it is for lack of memory.
+        """Go on in smaller batches if `error` is a lack of memory and the batches can shrink; otherwise raise it.
 
         Repeat the pass outside the `except` block: the traceback keeps the tensors of the failed batch alive.
         """

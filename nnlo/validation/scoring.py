@@ -1,4 +1,7 @@
-"""Adapts the step to the model on each rank, and then has `nnlo.evaluation` score the data."""
+"""Scores the data of an evaluation, after adapting the step to the model on each rank.
+
+What a user's step returns is learnt from the first real batch and not from a trial: the step may collect what it sees.
+"""
 
 from __future__ import annotations
 
@@ -64,11 +67,11 @@ class RankScoring:
 
     Args:
         transport: All ranks of the job.
-        ranks: Those that compute, beginning with 0.
+        ranks: The ranks that compute, beginning with 0.
         job: The job, with its weighted loss.
         state: This rank's model, on its device.
         sample: A few samples of the data, on the ranks that compute.
-        signals: A signal that it catches ends the pass with `Preempted`.
+        signals: Catches the signals that end the pass with `Preempted`.
 
     Attributes:
         facts: What the step has shown on rank 0.
@@ -85,7 +88,7 @@ class RankScoring:
         self._module = self.state.module
         self._computes = self.transport.rank in self.ranks
         self._learns_from_step = self.job.loss.step.function(validates=True) is not None
-        self._first: FirstBatch | None = None
+        self._first: _FirstBatch | None = None
         self._shared: SharedEvaluation | None = None
         self.facts = StepFacts()
 
@@ -146,7 +149,7 @@ class RankScoring:
         batch = read_first_batch(self.job, data.open_loader())
         x, y = self._make_scorer().begin_batch(0, batch)
         with add_data_hint(self.sample.schema):
-            self._first = FirstBatch(self.job, self.state, replace(batch, x=x, y=y))
+            self._first = _FirstBatch(self.job, self.state, replace(batch, x=x, y=y))
         return self._first.facts
 
     def _make_scorer(self) -> Scorer:
@@ -228,7 +231,7 @@ def read_first_batch(job: JobPlan, loader: BatchLoader) -> Batch:
     return batch
 
 
-class FirstBatch:
+class _FirstBatch:
     """Runs the step on the first batch of a pass, or on its first micro-batch. Raises OptionsError.
 
     Args:

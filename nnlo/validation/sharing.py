@@ -2,7 +2,7 @@
 
 Workers of a collective can all wait for a validation, and score it with their own weights: these are *helpers*; see
 `collective`. Without `share_validation`, and in other modes, an *assistant* takes pieces if it happens to wait; see
-`pieces`. With `split_batches=True`, there are no assistants, so that a hook on rank 0 sees all batches.
+`dispatcher`. With `split_batches=True`, there are no assistants, so that a hook on rank 0 sees all batches.
 
 Assistants need at least `MIN_BATCHES` batches of files, arrays or a map-style dataset, and processors that round alike.
 There are none with a GPU, `--master-trains`, Keras' metrics, `micro_batch`, random numbers in validation, or a metric

@@ -1,9 +1,17 @@
 """Keeps the samples that a model's weights were trained on out of its validation.
 
-A job takes the split of its weights over (`keep_split`), and then holds out the same rows of the files that it
-recognizes. Where that is not possible, as for a file that was trained on whole, `refuse_trained_rows` ends the job.
-Arrays are recognized by their first rows, files by their first rows or their paths, and a `Dataset` by its length or
-its first sample.
+A training notes which rows of which files it holds out (`describe_files`). A later job takes the split of its weights
+over (`keep_split`), and holds out the same rows of the files that it recognizes. Where that is not possible, as for a
+file that was trained on whole, `refuse_trained_rows` ends the job. Arrays are recognized by their first rows, files by
+their first rows or their paths, and a `Dataset` by its length or its first sample.
+
+The entry "split" of a provenance lists, as "files", what all trainings of the weights have read. A dataset counts as
+one file. Each entry of that list has:
+
+- `name`, `path`, `content`: digests by which the file is recognized; None if they do not apply or cannot be told.
+- `rows`, `trained`, `classes`: the number of its samples, the number that were trained on, and the option `classes`.
+- `held_out`: a digest of the rows that were held out; None if there were none.
+- `share`, `stream`: with `--train-split`, its value and the file's `FileSplit.stream`; otherwise None.
 """
 
 from __future__ import annotations
@@ -70,7 +78,7 @@ def refuse_trained_rows(
         job: The job, with its `earlier_split`.
         files: Its training files.
         held_out: The number of samples that it holds out.
-        fingerprints: Those that the last training may have stored of this job's data; read only if needed.
+        fingerprints: Of this job's data, in each form that the last training may have stored; read only if needed.
     """
     earlier = job.earlier_split
     if not earlier.get("files"):  # as from a custom loop, a stream, or version 0.10.0
@@ -80,15 +88,15 @@ def refuse_trained_rows(
         if not is_split_alike and _has_same_samples(earlier, fingerprints, default=earlier["held_out"] == held_out):
             raise _make_error(job, earlier, f"give --train-split {earlier['share']} and the same form of the data")
         return
-    resplit = find_resplit_files(earlier["files"], files)
-    certain = [pair for pair in resplit if has_same(*pair, "content") or has_same(*pair, "path")]
+    resplit = _find_resplit_files(earlier["files"], files)
+    certain = [pair for pair in resplit if _has_same(*pair, "content") or _has_same(*pair, "path")]
     # Otherwise only a name or a length agrees, which is common among the data of a pretraining without a split.
     if certain or (resplit and _has_same_samples(earlier, fingerprints, default=bool(resplit[0][0]["held_out"]))):
         old, new = (certain or resplit)[0]
         raise _make_error(job, old, _advise(old, new))
     if not (earlier["is_of_files"] or job.train_files) and files:
         old, new = earlier["files"][0], files[0]
-        if old["name"] != new["name"] and has_common_class(old, new) and _begins_alike(earlier, fingerprints):
+        if old["name"] != new["name"] and _has_common_class(old, new) and _begins_alike(earlier, fingerprints):
             raise _make_error(job, old, _advise(old, new))
 
 
@@ -101,7 +109,7 @@ def _begins_alike(earlier: Provenance, fingerprints: Iterable[DataFingerprint]) 
 
 
 def _has_same_samples(earlier: Provenance, fingerprints: Iterable[DataFingerprint], default: bool) -> bool:
-    """Whether one of the fingerprints is the stored one; `default` if there are none to compare."""
+    """Whether any of the fingerprints matches the stored fingerprint; `default` if there are none to compare."""
     saved = earlier["data"]
     if not saved:
         return default
@@ -174,7 +182,7 @@ def describe_files(job: JobPlan, plan: TrainingDataPlan) -> list[FileEntry]:
 
 
 def merge_files(current: Sequence[FileEntry], earlier: Sequence[FileEntry]) -> list[FileEntry]:
-    """The files of a training, and those of the earlier ones of which it does not say the same."""
+    """Join the file entries of a training with the entries of earlier trainings, without repeating an entry."""
     merged: dict[tuple[Any, ...], FileEntry] = {}
     for entry in (*current, *earlier):
         key = entry["content"] or entry["path"], entry["name"], entry["rows"], entry["classes"], entry["held_out"]
@@ -183,13 +191,15 @@ def merge_files(current: Sequence[FileEntry], earlier: Sequence[FileEntry]) -> l
     return list(merged.values())
 
 
-def find_resplit_files(earlier: Sequence[FileEntry], current: Sequence[FileEntry]) -> list[tuple[FileEntry, FileEntry]]:
-    """The earlier and the current entry of each file that was trained on, and of which other rows are now held out."""
+def _find_resplit_files(
+    earlier: Sequence[FileEntry], current: Sequence[FileEntry]
+) -> list[tuple[FileEntry, FileEntry]]:
+    """Find the trained files in which other rows are now held out; returns their earlier and current entries."""
     catalog = _Catalog(current)
     resplit = []
     for old in earlier:
         same = [entry for entry in catalog.find_similar(old) if _is_same_file(old, entry)]
-        validated = [entry for entry in same if entry["held_out"] and has_common_class(old, entry)]
+        validated = [entry for entry in same if entry["held_out"] and _has_common_class(old, entry)]
         is_split_alike = any(old["held_out"] == entry["held_out"] for entry in validated)  # a file may have copies
         if old["trained"] and validated and not is_split_alike:
             resplit.append((old, validated[0]))
@@ -245,14 +255,14 @@ def _identify_files(job: JobPlan, data: Data, index: SampleIndex, most_read: int
     return entries
 
 
-def has_common_class(first: FileEntry, second: FileEntry) -> bool:
+def _has_common_class(first: FileEntry, second: FileEntry) -> bool:
     """Whether the option `classes` of two entries may select the same sample."""
     if not (first["classes"] and second["classes"]):
         return True
     return not set(parse_classes(first["classes"])).isdisjoint(parse_classes(second["classes"]))
 
 
-def has_same(first: FileEntry, second: FileEntry, key: str) -> bool:
+def _has_same(first: FileEntry, second: FileEntry, key: str) -> bool:
     """Whether two entries have this digest, and agree in it."""
     return bool(first[key] and first[key] == second[key])
 
@@ -263,11 +273,11 @@ def is_plain_h5(data: Data) -> bool:
 
 
 def _is_same_file(first: FileEntry, second: FileEntry) -> bool:
-    if has_same(first, second, "path"):  # the file may have been edited since
+    if _has_same(first, second, "path"):  # the file may have been edited since
         return True
     if first["content"] and second["content"]:
-        return has_same(first, second, "content")
-    return has_same(first, second, "name") and has_same(first, second, "rows")
+        return _has_same(first, second, "content")
+    return _has_same(first, second, "name") and _has_same(first, second, "rows")
 
 
 def _count_rows(index: SampleIndex, number: int) -> int:

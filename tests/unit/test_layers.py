@@ -64,11 +64,11 @@ FEATURES = {
     "validation": {
         "errors": "__init__",
         "evaluation": "scorer messages rounds",
-        "roles": "scheduler model ranks sharing validator collective dispatcher assistant pieces worker_state",
-        "manager": "data trained_rows stored_split calls evaluate scoring",
+        "roles": "scheduler model ranks sharing validator collective dispatcher assistant worker_state",
+        "manager": "data trained_rows calls evaluate scoring",
     },
 }
-"""The packages that span several layers, each with the part that its modules count as."""
+"""The packages that span several layers, and the part that each of their modules counts as."""
 
 ALIASES = {
     **{
@@ -231,6 +231,8 @@ def test_a_circle_is_noticed(line: str) -> None:
         ("nnlo.drivers", ["nnlo.drivers"]),
         ("nnlo.roles.compute", ["nnlo.roles.coordinator", "nnlo.roles.server", "nnlo.roles.peers"]),
         ("nnlo.roles.coordinator", ["nnlo.roles.compute", "nnlo.roles.server", "nnlo.roles.peers"]),
+        ("nnlo.checkpoint.checkpointer", ["nnlo.roles.compute", "nnlo.roles.server", "nnlo.roles.peers"]),
+        ("nnlo.roles.compute", ["nnlo.checkpoint.checkpointer"]),
         ("nnlo.roles.server", ["nnlo.roles.peers"]),
         ("nnlo.roles.peers", ["nnlo.roles.server"]),
         ("nnlo.comm.shm", ["nnlo.comm.mpi", "nnlo.comm.virtual"]),
@@ -239,7 +241,7 @@ def test_a_circle_is_noticed(line: str) -> None:
 )
 def test_subpackages_keep_apart(sources: dict[str, str], package: str, forbidden: list[str]) -> None:
     wrappers = {"nnlo.drivers.MPIGDriver"}  # TrainingDriver with a fixed model
-    inside = [module for module in sources if module.startswith(f"{package}.") and module not in wrappers]
+    inside = [module for module in sources if f"{module}.".startswith(f"{package}.") and module not in wrappers]
     imported = {name for module in inside for name in imports(module, sources[module])}
     assert inside
     assert [name for name in imported if name.startswith(tuple(f"{other}." for other in forbidden))] == []
@@ -285,6 +287,10 @@ def test_no_folder_has_more_than_22_modules() -> None:
         ("nnlo.api", "from nnlo.keras.module import KerasModule"),
         ("nnlo.api", "import keras"),
         ("nnlo.drawer", "import math"),
+        ("nnlo.checkpoint.drawer", "import math"),
+        ("nnlo.checkpoint.__init__", "from nnlo.checkpoint.store import FORMAT"),
+        ("nnlo.checkpoint.store", "from nnlo.checkpoint import restored"),
+        ("nnlo.validation.scorer", "from nnlo.training.job import Job"),
     ],
 )
 def test_wrong_import_is_noticed(module: str, line: str) -> None:

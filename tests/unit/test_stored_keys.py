@@ -19,7 +19,8 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.options import fields_of
 
 ROOT = Path(__file__).parents[2]
-KEEPERS = ("nnlo/storage/", "nnlo/resume/", "nnlo/migrations/")
+KEEPING_MODULES = "store history_log shards state restored constants fingerprint schedule_changes fit_schedule".split()
+KEEPERS = ("nnlo/storage/", "nnlo/migrations/", *(f"nnlo/checkpoint/{name}.py" for name in KEEPING_MODULES))
 #: A manifest, or a key within a `Tree` of the typed state.
 RAW_ACCESS = re.compile(r"""\.manifest\b|(\.master|\.record|read_worker\(\w*\))(\.(?!weights)\w+)?(\[|\.get\()["']""")
 

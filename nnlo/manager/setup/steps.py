@@ -66,7 +66,7 @@ from nnlo.tensors.default_device import redirect_default_device
 from nnlo.topology import Role
 from nnlo.training.default_mode import NeedsDownpour
 from nnlo.training.plan.job_plan import JobPlan
-from nnlo.validation.stored_split import find_training_split
+from nnlo.validation.data import find_training_split
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -236,7 +236,7 @@ async def set_up(
     await on_rank_zero(session.check_callbacks, job, context)
     scheduler_length = await on_rank_zero(try_schedulers, job, context)
 
-    # 9. Read the checkpoint to resume from; see `nnlo.resume`.
+    # 9. Read the checkpoint to resume from; see `nnlo.checkpoint`.
     with if_slow("reading the checkpoint"):
         context = context.add(saved_run=await session.read_checkpoint(transport, job, context, start.overwrite))
     context = context.add(checkpointing=context.resuming or job.config.checkpoints.checkpoint is not None)

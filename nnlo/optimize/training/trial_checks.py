@@ -51,7 +51,7 @@ from nnlo.training.metric_monitor import find_metric_name
 from nnlo.training.plan.findings import Files
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.stopping import EarlyStopping, TargetMetric
-from nnlo.validation.stored_split import find_training_split
+from nnlo.validation.data import find_training_split
 
 #: A space with more combinations of options is left to its trials: a sample might miss the points that work.
 MAX_POINTS = 1024

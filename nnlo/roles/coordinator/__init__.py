@@ -1,4 +1,4 @@
-"""What rank 0 does in every exchange pattern: accounting, failure detection, validation and checkpoints.
+"""What rank 0 does in every exchange pattern: accounting, failure detection, and starting validations and checkpoints.
 
 Schedulers and callbacks run on rank 0 alone, where an `IdleOptimizer` holds the settings that they may change. The
 `TrainingController` turns what they change into a `Control`, which a worker receives with its next reply. `World.run`
