@@ -45,6 +45,17 @@ part, and else the script's. `same_random` (`model/global_batch/same_random.py`)
 loops.
 """
 
-from nnlo.loop.run import Run, init
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from nnlo.loop.run import Run, init
 
 __all__ = ["Run", "init"]
+
+
+def __getattr__(name: str) -> Any:
+    # Imported on first use: `nnlo.checkpoint` uses modules of this package, and is used by `run`.
+    if name in __all__:
+        return getattr(import_module("nnlo.loop.run"), name)
+    raise AttributeError(f"module 'nnlo.loop' has no attribute {name!r}")
