@@ -1,4 +1,4 @@
-"""What a job takes over from the run that it resumes or replays: the seed, the scale, constants and the sample order."""
+"""What a job takes over from a run that it resumes or replays: the seed, the scale, constants and the sample order."""
 
 from __future__ import annotations
 

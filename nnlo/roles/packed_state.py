@@ -1,6 +1,6 @@
 """A worker's state as a message for rank 0's checkpoint, or the reason why the worker has none.
 
-A rescue checkpoint (see `checkpoint.rescue`) is saved unasked, so a state that it cannot hold must not end the training.
+A rescue checkpoint (`checkpoint.rescue`) is saved unasked, so a state that it cannot hold must not end the training.
 """
 
 from __future__ import annotations

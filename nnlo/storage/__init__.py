@@ -1,1 +1,1 @@
-"""Files and their contents: weights and other output files, states as bytes for checkpoints and messages, provenance."""
+"""What a training stores or sends: weights and other output files, states as bytes, and their provenance."""

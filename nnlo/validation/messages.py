@@ -1,4 +1,4 @@
-"""The form in which batches and their scores travel between ranks."""
+"""The form in which batches and their scores travel between ranks: pickled in `rounds`, and plain for assistants."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from nnlo.tensors.named import compute_checksum
 from nnlo.tensors.placement import HOST, sum_dtype
 from nnlo.tensors.structure import list_arrays, map_tensors
 
-#: A worker gets pieces only if it computes this batch to the same bits as rank 0. That fails with another kind of
-#: processor, or if training has changed what is not exchanged. It is not the first, which would hide a model's memory.
+#: A worker gets pieces only if it computes this batch to the same bits as rank 0. They differ with another kind
+#: of processor, or if training has changed what is not exchanged. The first batch would hide a model's memory.
 CHECK_BATCH = 1
 
 

@@ -319,6 +319,19 @@ def test_importing_the_package_starts_no_mpi(module: str, tmp_path: Path) -> Non
     assert subprocess.run([sys.executable, "-c", program], cwd=tmp_path).returncode == 0
 
 
+@pytest.mark.slow
+def test_a_feature_can_be_imported_first(tmp_path: Path) -> None:
+    """Its modules use `manager` and `loop`, whose `__init__` must not lead back to them."""
+    first = ["checkpoint.take_over", "checkpoint.saved_script", "validation.data"]
+    program = (
+        "import importlib, multiprocessing as mp, sys, torch\n"
+        "for name in sys.argv[1:]:\n"
+        "    child = mp.get_context('fork').Process(target=importlib.import_module, args=[f'nnlo.{name}'])\n"
+        "    child.start(); child.join(); assert child.exitcode == 0, name"
+    )
+    assert subprocess.run([sys.executable, "-c", program, *first], cwd=tmp_path, timeout=300).returncode == 0
+
+
 def test_training_loads_no_compiler(tmp_path: Path) -> None:
     """torch's takes every rank a second or two; its optimizers load it unless they are kept from it."""
     program = (

@@ -19,8 +19,10 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.options import fields_of
 
 ROOT = Path(__file__).parents[2]
-KEEPING_MODULES = "store history_log shards state restored constants fingerprint schedule_changes fit_schedule".split()
-KEEPERS = ("nnlo/storage/", "nnlo/migrations/", *(f"nnlo/checkpoint/{name}.py" for name in KEEPING_MODULES))
+KEEPERS = re.compile(
+    r"nnlo/(storage/|migrations/|checkpoint/"
+    r"(store|history_log|shards|state|restored|constants|fingerprint|schedule_changes|fit_schedule)\.py)"
+)
 #: A manifest, or a key within a `Tree` of the typed state.
 RAW_ACCESS = re.compile(r"""\.manifest\b|(\.master|\.record|read_worker\(\w*\))(\.(?!weights)\w+)?(\[|\.get\()["']""")
 
@@ -30,7 +32,7 @@ def test_other_packages_read_checkpoints_as_typed_state() -> None:
     for folder in ("nnlo", "drivers", "models"):
         for path in (ROOT / folder).rglob("*.py"):
             name = path.relative_to(ROOT).as_posix()
-            if not name.startswith(KEEPERS):
+            if not KEEPERS.match(name):
                 found += [f"{name}: {match[0]}" for match in RAW_ACCESS.finditer(path.read_text())]
     assert not found
 
