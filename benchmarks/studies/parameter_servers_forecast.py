@@ -42,8 +42,7 @@ from nnlo.comm.messages import Header, Kind
 from nnlo.comm.mpi.progress import ProgressEngine
 from nnlo.comm.trace import Mark, TimingTrace
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.comm.virtual.resources import NetworkLinks
-from nnlo.comm.virtual.scheduler import VirtualProcess, Wait
+from nnlo.comm.virtual.scheduler import NetworkLinks, VirtualProcess, Wait
 from nnlo.tensors.flat import HEADER_BYTES
 from nnlo.tensors.slices import first_share
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from nnlo.check.arrays import Match, are_close, compare_all, is_part_of
-from nnlo.check.cures import name_collation_cure
-from nnlo.check.finding import SEED_RANKS, Finding, list_some
+from nnlo.check.finding import SEED_RANKS, Finding, list_some, name_collation_cure
 from nnlo.check.randomness import find_batch_draws, list_reading_scopes
 from nnlo.check.record import Record, Rereading, State
 

@@ -29,8 +29,15 @@ import numpy as np
 from nnlo.check.arrays import Match, are_close, compare_all, is_part_of
 from nnlo.check.batches import compare_batches, explain_batch, has_other_samples, is_padded
 from nnlo.check.constants import find_own_constants
-from nnlo.check.cures import GATHER_LOSS, can_collate_whole, fit_to_script, name_collation_cure
-from nnlo.check.finding import SEED_RANKS, Finding, list_some
+from nnlo.check.finding import (
+    GATHER_LOSS,
+    SEED_RANKS,
+    Finding,
+    can_collate_whole,
+    fit_to_script,
+    list_some,
+    name_collation_cure,
+)
 from nnlo.check.randomness import find_batch_draws, list_reading_scopes
 from nnlo.check.record import (
     DrawKind,

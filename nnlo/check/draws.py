@@ -23,31 +23,37 @@ replaced.
 
 from __future__ import annotations
 
+import gc
+import json
+import random
 import sys
+import tempfile
 import threading
 import zlib
 from collections import Counter, deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from functools import cache
+from functools import cache, wraps
 from math import prod
 from types import FrameType
 from typing import Any, ClassVar
 
+import numpy as np
 from torch import Tensor
 
-from nnlo.check.calls import LEAST_SEED, OperatorCall, RandomCall, Rows, Shape
+from nnlo.check.calls import LEAST_SEED, FunctionCall, OperatorCall, RandomCall, Rows, Shape
 from nnlo.check.record import Draw, DrawKind, DrawsByLine, Source
 from nnlo.errors import is_user_file
 from nnlo.model.global_batch.same_random import has_own_numbers
 from nnlo.runtime.rng import RNG_LOCK, isolated_rng
 from nnlo.torch_compat import DISPATCH_MODULES
+from nnlo.training.seeds import GeneratorState
 
 #: Draws below these modules stay unchanged: samplers and streams agree anyway, and all use rank 0's initial weights.
 _LEFT_ALONE = ("torch.nn.init", "nnlo.data", "nnlo.loop.data")
 #: Draws in these packages count as the user's. The rest of nnlo only draws seeds, or compares generators.
 _LIKE_USERS = ("nnlo.data", "nnlo.models")
-_INTERCEPTING = (__name__, "nnlo.check.mode", "nnlo.check.generators", *DISPATCH_MODULES)
+_INTERCEPTING = (__name__, "nnlo.check.mode", "nnlo.check.draws", *DISPATCH_MODULES)
 #: How many recent batches are remembered: a custom loop may hold several, prefetched or from several loaders.
 _HELD_BATCHES = 8
 #: Beyond this many draws by one source line in a step, draws are neither changed nor recorded.
@@ -57,6 +63,13 @@ _EXTREME_DRAWS = 64
 _CANDIDATES = 256
 
 _is_user_file = cache(is_user_file)
+_NO_DRAWS = ("seed", "get_state", "set_state", "getstate", "setstate")
+
+#: The generator objects that the script has created, each with a checksum of its state when it was found,
+#: or when a sample has last drawn from it.
+_own_generators: dict[Any, int] = {}
+#: NumPy's global generator, which virtual ranks replace for a time.
+_GLOBAL_BITS = np.random.get_bit_generator()  # type: ignore[attr-defined]
 
 
 def make_seed(text: str) -> int:
@@ -269,3 +282,83 @@ def _take_rows(call: RandomCall, result: Any, rows: Rows, seed: int) -> tuple[Dr
         if call.measure(whole) == rows.whole:
             return DrawKind.ROWS, call.overwrite(result, whole[rows.slices if rows.axis else rows.slices[0]])
     return DrawKind.UNALIGNED, result
+
+
+class _WatchedState(np.random.RandomState):
+    """Replaces NumPy's global `RandomState`, so that direct calls by SciPy and scikit-learn are intercepted too."""
+
+
+@cache
+def watch_global_generators() -> None:
+    """Patch the functions of `random` and `numpy.random` for good, so that `Draws` intercepts their calls.
+
+    torch's dispatch mode sees only torch's own operators.
+    """
+    modules: tuple[Any, ...] = (random, np.random)
+    state: Any = np.random.mtrand._rand
+    watched = _WatchedState(np.random.get_bit_generator())  # type: ignore[attr-defined]
+    for module, generator in zip(modules, (vars(random)["_inst"], state), strict=True):
+        for name in filter(lambda name: hasattr(generator, name), module.__all__):
+            if name not in _NO_DRAWS:
+                setattr(module, name, _watch(getattr(generator, name), module.__name__))
+            if generator is state:
+                setattr(watched, name, getattr(state if name in _NO_DRAWS else module, name))
+    np.random.mtrand._rand = watched
+
+
+def _watch(method: Any, module: str) -> Callable[..., Any]:
+    @wraps(method)
+    def draw(*args: Any, **kwargs: Any) -> Any:
+        draws = Draws.current()
+        return draws.draw(FunctionCall(method, (args, kwargs))) if draws else method(*args, **kwargs)
+
+    draw.__module__ = module  # pickle finds a function by these names
+    draw.__qualname__ = method.__name__
+    return draw
+
+
+def find_own_generators() -> None:
+    """Register the NumPy and Python generator objects that the script or its libraries have created so far.
+
+    The generators of `tempfile` are left out: they only name the locks and sockets of DataLoader processes.
+    """
+    objects = gc.get_objects()
+    namers = (item for item in objects if type(item).__module__ == tempfile.__name__)
+    foreign = [_GLOBAL_BITS, np.random.get_bit_generator(), vars(random)["_inst"]]  # type: ignore[attr-defined]
+    foreign += [value for namer in namers for value in getattr(namer, "__dict__", {}).values()]
+    with RNG_LOCK:
+        for item in objects:
+            if _is_generator(type(item)) and not any(item is other for other in foreign):
+                _own_generators.setdefault(item, _digest(item))
+
+
+def _is_generator(kind: type) -> bool:
+    return kind is random.Random or issubclass(kind, np.random.BitGenerator)
+
+
+def _digest(generator: Any) -> int:
+    state = generator.state if isinstance(generator, np.random.BitGenerator) else GeneratorState(generator).state_dict()
+    return zlib.crc32(json.dumps(state, default=lambda array: array.tolist()).encode())
+
+
+def digest_own_generators() -> set[int]:
+    """Return a checksum of the state of each of the script's generators that was used, other than by a sample."""
+    with RNG_LOCK:
+        return {_digest(generator) for generator in _own_generators} - set(_own_generators.values())
+
+
+@contextmanager
+def watch_sample(held: Mapping[str, Any]) -> Iterator[list[str]]:
+    """A context for reading a sample. It yields a list, which afterwards names the generators that have advanced.
+
+    A generator that is `held` by the dataset is named by its path, and any other generator of the script by "".
+    """
+    watched = [*held.items(), *(("", generator) for generator in _own_generators)]
+    before = [_digest(generator) for _, generator in watched]
+    advanced: list[str] = []
+    yield advanced
+    for (path, generator), old in zip(watched, before, strict=True):
+        if (new := _digest(generator)) != old:
+            advanced.append(path)
+            if generator in _own_generators:
+                _own_generators[generator] = new

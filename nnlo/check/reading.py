@@ -1,22 +1,26 @@
-"""Follows the reading of a worker's part of a batch, which gets the samples of the real job."""
+"""Follows the reading of a worker's part of a batch, and logs the findings, also from DataLoader processes."""
 
 from __future__ import annotations
 
+import os
+import pickle
+import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from typing import Any, Generic, TypeVar
 
 from nnlo.check.arrays import digest_samples
-from nnlo.check.draws import Draws
-from nnlo.check.generators import digest_own, watch_global, watch_sample
+from nnlo.check.draws import Draws, digest_own_generators, watch_global_generators, watch_sample
 from nnlo.check.mode import CheckMode
 from nnlo.check.record import Randomness
-from nnlo.check.shared_log import OwnErrors, SharedLog
 from nnlo.data.datasets.collate import Collate
 from nnlo.data.datasets.layout import BatchLayout
 from nnlo.data.datasets.micro_batches import has_rows
 from nnlo.data.datasets.reading import GetSamples, PartKeys
+from nnlo.errors import describe_error
 from nnlo.observer import Observer, ReadingWatcher
+
+T = TypeVar("T")
 
 
 class PartWatcher(ReadingWatcher):
@@ -64,11 +68,13 @@ class PartWatcher(ReadingWatcher):
                 can_cut.append(_can_cut(batch, count))
             return batch
 
-        states = digest_own()
+        states = digest_own_generators()
         with enter_reader():
             yield get_logged, collate_aligned
         samples = dict(zip(self._rows, digests, strict=False))
-        self._log.write(self._scope, Randomness(self._draws.made, digest_own() - states, samples, all(can_cut)))
+        self._log.write(
+            self._scope, Randomness(self._draws.made, digest_own_generators() - states, samples, all(can_cut))
+        )
 
     def _count(self, samples: Any) -> int | None:
         """Return how many samples `collate_fn` is given; None if that is not known."""
@@ -89,5 +95,51 @@ def enter_reader() -> AbstractContextManager[object]:
     """A context for reading a part, which sets the check up in a loader process that was spawned."""
     if Observer.current:
         return nullcontext()
-    watch_global()
+    watch_global_generators()
     return CheckMode()
+
+
+class SharedLog(Generic[T]):
+    """A log of named values, to which a checked script's process and its DataLoader processes all write."""
+
+    def __init__(self) -> None:
+        with tempfile.TemporaryFile("a+b") as file:
+            self._file = os.dup(file.fileno())
+        self._owner = os.getpid()
+
+    def write(self, name: str, value: T) -> None:
+        entry = pickle.dumps((name, value)).hex().encode() + b"\n"
+        if Observer.current:
+            os.write(self._file, entry)
+            return
+        with suppress(OSError), open(f"/proc/{self._owner}/fd/{self._file}", "ab", 0) as file:  # in a spawned process
+            file.write(entry)
+
+    def read(self) -> dict[str, T]:
+        """Return the values by name; for a name that was written twice, the first value."""
+        lines = os.pread(self._file, os.fstat(self._file).st_size, 0).decode().split("\n")[:-1]
+        return dict(pickle.loads(bytes.fromhex(line)) for line in reversed(lines))
+
+
+class OwnErrors:
+    """Remembers an error in the check's own code.
+
+    The check runs in hooks within the script. So its errors pass through the script, which may catch them, and
+    through nnlo and torch, which may raise other errors in their place.
+    """
+
+    def __init__(self) -> None:
+        self._log: SharedLog[str] = SharedLog()
+
+    @contextmanager
+    def note(self) -> Iterator[None]:
+        """A context for code of the check that calls none of the script's."""
+        try:
+            yield
+        except Exception as error:
+            self._log.write("first", describe_error(error))
+            raise
+
+    def find_first(self) -> str | None:
+        """Return the type and the message of the first such error; None if there was none."""
+        return self._log.read().get("first")

@@ -13,8 +13,9 @@ import threading
 import time
 import warnings
 from collections import Counter
-from collections.abc import Callable, Sequence
-from functools import partial, reduce, wraps
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import cached_property, partial, reduce, wraps
 from typing import Any, Concatenate, NoReturn, ParamSpec, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -22,11 +23,28 @@ import torch
 from torch import nn
 from torch.nn.modules import module as hooks
 
-from nnlo.check import generators
-from nnlo.check.arrays import Summary, are_close, list_summarised, read_values, sketch, summarise
+from nnlo.check.arrays import (
+    Match,
+    Summary,
+    are_close,
+    compare_all,
+    digest_samples,
+    list_summarised,
+    read_values,
+    sketch,
+    summarise,
+)
 from nnlo.check.constants import digest_values, list_loop_variables
-from nnlo.check.draws import Draws, describe_line, list_callers
-from nnlo.check.reading import PartWatcher
+from nnlo.check.draws import (
+    Draws,
+    describe_line,
+    digest_own_generators,
+    find_own_generators,
+    list_callers,
+    watch_global_generators,
+    watch_sample,
+)
+from nnlo.check.reading import OwnErrors, PartWatcher, SharedLog, enter_reader
 from nnlo.check.record import (
     DrawsByLine,
     Event,
@@ -38,14 +56,18 @@ from nnlo.check.record import (
     Randomness,
     Record,
     Rereading,
+    Source,
+    State,
 )
-from nnlo.check.rereading import Rereader
-from nnlo.check.shared_log import OwnErrors, SharedLog
-from nnlo.data.datasets.reading import PartKeys
+from nnlo.data.datasets.collate import Collate
+from nnlo.data.datasets.reading import GetSamples, PartKeys
 from nnlo.errors import NnloError, OptionsError, describe_with_location
+from nnlo.manager.setup.held_generators import find_generators
 from nnlo.model.inspect.walker import is_users
 from nnlo.observer import Feature, Observer, ReadingWatcher
 from nnlo.reporting.callback_options import CallbackArguments
+from nnlo.runtime.rng import RngState
+from nnlo.tensors.placement import copy_samples
 from nnlo.torch_compat import BATCH_NORMS, COMPILED_MODULE
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import OutputArguments, option_names
@@ -128,7 +150,7 @@ class Recorder(Observer):
         Observer.current = self
         Draws.of_training = self._draws
         self._draws.begin(self._expect_draws())
-        generators.watch_global()
+        watch_global_generators()
         warnings.filterwarnings("ignore", ".*when there are global hooks on modules")
         hooks.register_module_parameter_registration_hook(lambda _, name, weight: _widen_in_place(weight))
         hooks.register_module_forward_pre_hook(lambda layer, inputs: self._see_layer(layer, inputs, is_input=True))
@@ -170,7 +192,7 @@ class Recorder(Observer):
             self.record.options.add("sync_batchnorm")
         self.record.fixed_size = options.get("micro_batch") if options.get("fixed_micro_batches") else None
         self._micro_batch = options.get("micro_batch") or 1
-        generators.find_own()
+        find_own_generators()
         return self.adapt_options(options) | {"output": None, "stall_timeout": 0.0}
 
     def see_obstacles(self, feature: Feature, fixes: Sequence[str]) -> None:
@@ -186,7 +208,7 @@ class Recorder(Observer):
             _disturb(model, self._disturbance)
         for name, layer in getattr(model, COMPILED_MODULE, model).named_modules():
             self._names.setdefault(layer, name)  # a custom loop shows its models again, in one container
-        generators.find_own()
+        find_own_generators()
 
     @_own_code
     def _see_layer(self, layer: nn.Module, arrays: Any, is_input: bool) -> None:
@@ -271,7 +293,7 @@ class Recorder(Observer):
         if torch.is_grad_enabled():  # not every worker gets each batch of a validation
             self.record.batches.append(summarise(batch, is_batch=True))
         if not self._draws.parts:
-            self._first_states = generators.digest_own()
+            self._first_states = digest_own_generators()
             model = next((layer for layer, name in self._names.items() if name == ""), None)
             self.record.constants = digest_values({"model": model} | (self._functions or list_loop_variables()))
         self.record.has_other_micro_batches |= rows.start % self._micro_batch != 0
@@ -289,7 +311,7 @@ class Recorder(Observer):
         if not self._draws.parts:  # a trial step of the set-up, before the first batch
             return
         steps = self.record.steps
-        randomness = Randomness(self._draws.made, generators.digest_own() - self._first_states)
+        randomness = Randomness(self._draws.made, digest_own_generators() - self._first_states)
         steps.append(
             ObservedStep(sketch(weights), sketch(gradients), self._events, randomness, len(self.record.batches))
         )
@@ -395,3 +417,106 @@ def _replace_gradients(weights: Sequence[Any], gradients: Sequence[Any], step: i
             values = 0.01 * torch.cos(100 * weight.real + step)
             values *= (weight != 0) | (gradient.to_dense().abs() > noise)
             gradient.copy_(values.to_sparse(gradient.sparse_dim()) if gradient.is_sparse else values)
+
+
+def _try_copy(samples: Any) -> Any:
+    """A `collate_fn` may change its samples, so it gets a copy if one can be made."""
+    try:
+        return copy_samples(samples)
+    except Exception:
+        return samples
+
+
+class _Twice:
+    """Repeats each call of the dataset or of `collate_fn` with the same global random numbers.
+
+    Attributes:
+        state: The first state that a call has changed; None if no call has changed any.
+        draws: Records the random draws of the calls.
+    """
+
+    def __init__(self, name: str, owner: Any) -> None:
+        self.state: State | None = None
+        self.draws = Draws()
+        self._roots = {name: owner}
+
+    @cached_property
+    def _held(self) -> dict[str, Any]:
+        """The owner's generators. They are looked up after the first call, which may create a generator."""
+        return find_generators(self._roots)
+
+    def call(self, function: Callable[[], Any]) -> Any:
+        if self.state:
+            return function()
+        with Draws.use(self.draws):
+            with RngState():
+                first = digest_samples(function())
+            counts = self._count_own_draws()
+            with watch_sample(self._held) as advanced:
+                result = function()
+        # A generator that each call seeds ends as it was, and `Draws` does not count its draws again.
+        lines = [f"of {line}" for line, count in self._count_own_draws().items() if count > counts.get(line, 0)]
+        if advanced or lines:
+            self.state = State([path for path in advanced if path] or lines, is_generator=True)
+        elif not are_close(first, digest_samples(result)):
+            self.state = State(self._list_changed(function), is_generator=False)
+        return result
+
+    def _count_own_draws(self) -> dict[str, int]:
+        """By line, the draws from a `torch.Generator`, which need not be an attribute."""
+        return {line: sum(draw.source is Source.GENERATOR for draw in draws) for line, draws in self.draws.made.items()}
+
+    def _list_changed(self, function: Callable[[], Any]) -> list[str]:
+        before = digest_values(self._roots)
+        function()
+        return [path for path, digest in digest_values(self._roots).items() if digest != before.get(path)]
+
+
+class Rereader(ReadingWatcher):
+    """Calls the dataset and `collate_fn` twice with the same input, to find out what else their results depend on.
+
+    The second calls advance cursors and generators, so they happen in a separate run, whose gradients are not compared.
+    The `Rereading` of the part with these `keys` goes to `log`.
+
+    Both calls get the same global random numbers. A second call that advances a generator, or returns something else,
+    shows a state, wherever the state is kept. A cache, or a generator that is seeded for each sample, does not count.
+    Samples are compared by their arrays, numbers and texts. For a stream, the check compares only the batches.
+    """
+
+    def __init__(self, keys: PartKeys, log: SharedLog[Rereading]) -> None:
+        self._scope = f"batch {keys.seed}"
+        self._reading = keys.reading
+        self._log = log
+
+    @contextmanager
+    def watch(self, dataset: Any, get_samples: GetSamples, collate: Collate) -> Iterator[tuple[GetSamples, Collate]]:
+        reads = _Twice("dataset", dataset)
+        collations = _Twice("collate_fn", collate)
+        samples = []
+
+        def get_twice(keys: Any) -> Any:
+            result = reads.call(lambda: get_samples(keys))
+            if type(result) is list and not self._reading.takes_batches:
+                samples.extend(_try_copy(result))
+            return result
+
+        def collate_twice(given: Any) -> Any:
+            return collations.call(lambda: collate(_try_copy(given)))
+
+        with enter_reader():
+            yield get_twice, collate_twice
+            found = Rereading(reads.state, collations.state, self._reading.seeds_samples)
+            if len(samples) > 1 and not (collations.state or collations.draws.made):
+                found.pieces = self._compare_pieces(samples, collate)
+        self._log.write(self._scope, found)
+
+    def _compare_pieces(self, samples: list[Any], collate: Collate) -> set[Match]:
+        """Return how the collated micro-batches of `samples`, or else their halves, match their whole batch."""
+        cut = self._reading.cut(len(samples))
+        if len(cut) == 1:
+            cut = [slice(len(samples) // 2), slice(len(samples) // 2, None)]
+        try:
+            whole, *pieces = (collate(_try_copy(samples[rows])) for rows in (slice(None), *cut))
+        except Exception:  # a collate_fn may count on the size of its batch
+            return set()
+        return set(compare_all(summarise(whole, is_batch=True), [summarise(piece, is_batch=True) for piece in pieces]))

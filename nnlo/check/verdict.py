@@ -16,8 +16,7 @@ import numpy as np
 from nnlo.check.arrays import TOLERANCE, ZERO, Match, measure_distance
 from nnlo.check.batches import blame_state, compare_batches, is_padded, may_be_read_otherwise
 from nnlo.check.causes import describe_draws, locate
-from nnlo.check.cures import name_collation_cure
-from nnlo.check.finding import Finding
+from nnlo.check.finding import Finding, name_collation_cure
 from nnlo.check.randomness import Scope, find_batch_draws, find_doubt, find_lines, list_reading_scopes, list_step_scopes
 from nnlo.check.record import DrawKind, Record, Rereading
 from nnlo.text.formatting import pluralize

@@ -9,17 +9,18 @@ from __future__ import annotations
 import argparse
 import atexit
 import dataclasses
+import errno
 import functools
 import gc
 import re
 import sys
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass
+from io import BufferedWriter, FileIO, TextIOWrapper
 from pathlib import Path
-from typing import Any, NoReturn
+from typing import Any, NoReturn, TextIO
 
-from nnlo.cli.console import protect_streams
-from nnlo.cli.short_help import SHORT_HELP
 from nnlo.errors import MpiFault, NnloError, OptionsError
 from nnlo.logs import LOG, log_fatal_error
 from nnlo.options import (
@@ -43,6 +44,63 @@ _EPILOG = (
     "Names can be written with - or _, and shortened if they remain unambiguous. --no-NAME turns a switch off. If an "
     "option is given twice, the last one counts."
 )
+
+
+@dataclass(frozen=True)
+class _ShortHelp:
+    """What `--help` shows of a command with too many options for one page: the main fields, and a closing text."""
+
+    options: frozenset[str]
+    ending: str
+
+
+_COMMON = """
+    help help_all config model loss data train_data val_data features_name labels_name batch split_batches epochs
+    metrics early_stopping mode optimizer lr device output trial_name overwrite dry_run
+"""
+_TRAINING = "test_data train_split restore_best_weights seed checkpoint restore weights evaluate predict"
+_SEARCH = """
+    model_params block_size num_iterations hyper_opt search_space figure_of_merit n_fold pruner checkpoint opt_restore
+"""
+
+#: By the name of the command.
+SHORT_HELP = {
+    "TrainingDriver": _ShortHelp(
+        frozenset(f"{_COMMON} {_TRAINING}".split()),
+        """\
+Examples:
+  # a ready-made model on the included digits; three ranks split each batch
+  mpirun -np 3 TrainingDriver --model mlp --data digits
+
+  # your own model and files; the same line resumes after an interruption
+  mpirun -np 5 TrainingDriver --model net.py --train-data train/ \\
+      --val-data val/ --checkpoint checkpoints --restore auto
+
+TrainingDriver --help-all also lists the options for each mode, schedules,
+compression, fault tolerance, logging and more.
+""",
+    ),
+    "OptimizationDriver": _ShortHelp(
+        frozenset(f"{_COMMON} {_SEARCH}".split()),
+        """\
+Examples:
+  # ten trials of a ready-made model, four at a time: one for each GPU
+  mpirun -np 5 OptimizationDriver --model mlp --data digits \\
+      --block-size 1 --num-iterations 10
+
+  # your own model, files and search space, on two blocks of three ranks
+  mpirun -np 7 OptimizationDriver --model net.py --train-data train/ \\
+      --val-data val/ --block-size 3 --split-batches --search-space space.yaml
+
+  # space.yaml has a range or a list of choices for each hyperparameter
+  lr: {low: 1.0e-4, high: 0.1, log: true}
+  optimizer: [sgd, adam]
+
+OptimizationDriver --help-all also lists the options for each searcher and
+mode, schedules, fault tolerance, logging and more.
+""",
+    ),
+}
 
 
 class _Parser(argparse.ArgumentParser):
@@ -289,7 +347,7 @@ def run(prog: str, main: Callable[[], int | None]) -> NoReturn:
     does not end the first one before it has printed the error. Under a launcher that gives no size, rank 1 reports it
     too, since rank 0 may take itself for the only process.
     """
-    protect_streams()
+    _protect_streams()
     atexit.unregister(gc.unfreeze)  # which `nnlo.runtime.fast_import` has registered for scripts
     try:
         code = main()
@@ -309,3 +367,36 @@ def run(prog: str, main: Callable[[], int | None]) -> NoReturn:
     if not code and launched_rank() == 0:
         report_success()
     sys.exit(code or 0)
+
+
+class _SafeStream(FileIO):
+    """The file behind a standard stream. What cannot be written is dropped; for standard output, a warning says so."""
+
+    warned = False
+
+    def write(self, data: Any, /) -> int:
+        try:
+            return super().write(data)
+        except OSError as error:
+            if self.fileno() == 1 and error.errno != errno.EPIPE and not self.warned:
+                self.warned = True
+                LOG.warning("standard output cannot be written (%s): some of it is missing", error.strerror)
+            return len(data)
+
+
+def _safe_stream(stream: TextIO) -> TextIO:
+    """The same stream, whose writes do not fail."""
+    buffer = BufferedWriter(_SafeStream(stream.fileno(), "w", closefd=False))
+    return TextIOWrapper(buffer, stream.encoding, "backslashreplace", line_buffering=bool(stream.line_buffering))
+
+
+def _protect_streams() -> None:
+    """Keep write errors of the standard streams from ending the program, unless the streams have been replaced.
+
+    A training then goes on if its messages fill a disk, or if nobody reads them any more, as after `| head`. Characters
+    that the encoding of a stream lacks are escaped.
+    """
+    if sys.stdout is sys.__stdout__ and sys.stdout is not None:
+        sys.stdout = _safe_stream(sys.stdout)
+    if sys.stderr is sys.__stderr__ and sys.stderr is not None:
+        sys.stderr = _safe_stream(sys.stderr)

@@ -1,4 +1,9 @@
-"""Measures latency and bandwidth between ranks, over the same transport as training."""
+"""Checks of the network: latency and bandwidth, whether large messages arrive unchanged, and the speed of sums.
+
+Speeds are measured over the same transport as in a training, which uses nnlo's shared memory within a host. The
+contents of a message are checked through MPI itself, which has its own way for large messages within a host: one rank
+reads the memory of the other (cross-memory attach, CMA). Linux forbids CMA between user namespaces.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +17,18 @@ from nnlo.doctor.verdict import OK, WARN, Verdict
 
 if TYPE_CHECKING:
     from nnlo.comm.base import Channel, Transport
+import os
+import random
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from nnlo.comm.sum_sizes import choose_bucket_bytes, suits_ring
+from nnlo.doctor.verdict import FAIL
+from nnlo.runtime.launcher import MPICH
+from nnlo.runtime.mpi_library import MpiLibrary
+
+if TYPE_CHECKING:
+    from nnlo.comm.mpi.transport import MpiTransport
 
 SMALL = 64
 LARGE = 4 << 20
@@ -25,6 +42,20 @@ Pair = tuple[int, int]
 #: Latency, half a round trip of SMALL bytes, in seconds; bandwidth, with messages of LARGE bytes, in bytes per second.
 Speed = tuple[float, float]
 CHECK_NAMES = ("within a host", "between hosts")
+CONTENTS_CHECK = "large messages"
+_MESSAGE = f"a message of {LARGE >> 20} MiB"
+_BETWEEN_HOSTS = Verdict(
+    CONTENTS_CHECK,
+    FAIL,
+    f"MPI does not deliver {_MESSAGE} unchanged between hosts",
+    "choose another network for MPI (UCX_NET_DEVICES, FI_PROVIDER), or use the cluster's own MPI library",
+)
+SUMS_CHECK = "sums"
+#: So many buckets of the default size travel at once, as they do in a backward pass.
+BUCKETS = 2
+SUM_REPEATS = 3
+#: MPI's own sum is advised if it takes at most this part of the ring's time; a smaller gain may be noise.
+ADVISED_RATIO = 0.8
 
 
 def choose_pairs(job: Sequence[RankInfo]) -> tuple[list[Pair], list[Pair]]:
@@ -126,3 +157,107 @@ def judge_speeds(name: str, speed_of_pair: dict[Pair, Speed], job: Sequence[Rank
     if job[pair[0]].host != job[pair[1]].host and len(ranks_by_host(job)) > 2:
         fix += "; if the network is slow, give allreduce --compress bins:bits=8"
     return [Verdict(name, WARN, finding, fix)]
+
+
+def check_contents(comm: Any, library: MpiLibrary, announce: Callable[[Verdict], None]) -> Verdict:
+    """Pass a large message round each host, and then round the job. All ranks must call it, and get the same verdict.
+
+    Args:
+        comm: The communicator of the job.
+        library: Its MPI library.
+        announce: Called before each exchange, with the verdict for the case that MPI ends the process or hangs.
+    """
+    from nnlo.comm.mpi.lifecycle import MPI
+
+    host = comm.Split_type(MPI.COMM_TYPE_SHARED)
+    namespace = _identify_user_namespace()
+    are_separate = comm.allreduce(host.bcast(namespace) != namespace, MPI.LOR)
+    rings = [(host, _describe_host_failure(library, are_separate))]
+    if host.size < comm.size:
+        rings.append((comm, _BETWEEN_HOSTS))
+    try:
+        for ring, failure in rings:
+            announce(failure)
+            if not comm.allreduce(_arrives_unchanged(ring), MPI.LAND):
+                return failure
+    finally:
+        host.Free()
+    return Verdict(CONTENTS_CHECK, OK, f"MPI delivers {_MESSAGE} unchanged to each rank")
+
+
+def _describe_host_failure(library: MpiLibrary, are_separate: bool) -> Verdict:
+    """The verdict if the message fails within a host; `are_separate` is whether its ranks' user namespaces differ."""
+    finding = f"MPI does not deliver {_MESSAGE} unchanged within a host"
+    fixes = ["set MPIR_CVAR_CH4_CMA_ENABLE=0 for all ranks"] if library.family == MPICH else []
+    if are_separate:
+        finding += ", where ranks have user namespaces of their own, as in separate containers"
+        fixes.append("start the ranks of a host in one container")
+    else:
+        fixes.append("use another MPI library")
+    return Verdict(CONTENTS_CHECK, FAIL, finding, ", or ".join(fixes))
+
+
+def _identify_user_namespace() -> str:
+    """The name of this process's user namespace; empty on a system that has none."""
+    try:
+        return os.readlink("/proc/self/ns/user")
+    except OSError:
+        return ""
+
+
+def _arrives_unchanged(ring: Any) -> bool:
+    """Send a message to the next rank, and tell whether the message of the previous rank has the right bytes."""
+    from nnlo.comm.mpi.lifecycle import MPI
+
+    source = (ring.rank - 1) % ring.size
+    received = bytearray(LARGE)
+    try:
+        ring.Sendrecv(_make_message(ring.rank), (ring.rank + 1) % ring.size, recvbuf=received, source=source)
+    except MPI.Exception:
+        return False
+    return received == _make_message(source)
+
+
+def _make_message(rank: int) -> bytes:
+    """Random bytes that follow from the sender's rank, so that a part that is shifted or another rank's is noticed."""
+    return random.Random(rank).randbytes(LARGE)
+
+
+async def check_sums(transport: MpiTransport, hosts: int) -> list[Verdict]:
+    """Time the sums between hosts by nnlo's ring and by MPI's allreduce, which the transport goes on using afterwards.
+
+    All ranks get the same verdict, or no verdict if a training would not use the ring.
+    """
+    nbytes = choose_bucket_bytes(transport.hosts)
+    if hosts == 1 or not suits_ring(nbytes, transport.hosts):
+        return []
+    ring = await _time_sums(transport, nbytes)
+    transport.use_native_collectives()
+    return [judge_sums(hosts, nbytes, ring, await _time_sums(transport, nbytes))]
+
+
+async def _time_sums(transport: MpiTransport, nbytes: int) -> float:
+    """The median seconds of the slowest rank. The first round also connects the ranks, and so is the slowest."""
+    import torch
+
+    from nnlo.comm.agreement import all_gather_object
+
+    buckets = transport.alloc(BUCKETS * nbytes).view(torch.float32).chunk(BUCKETS)
+    seconds: list[float] = []
+    for _ in range(SUM_REPEATS):
+        began = transport.clock()
+        for total in [transport.all_reduce(bucket) for bucket in buckets]:
+            await transport.wait([total])
+        seconds.append(max(await all_gather_object(transport, transport.clock() - began)))
+    return statistics.median(seconds)
+
+
+def judge_sums(hosts: int, nbytes: int, ring: float, native: float) -> Verdict:
+    """The verdict on the seconds of both ways to sum buckets of `nbytes`."""
+    times = f"{1e3 * ring:,.1f} ms by nnlo's ring and {1e3 * native:,.1f} ms by MPI's own"
+    finding = f"{BUCKETS} buckets of {nbytes >> 20} MiB among {hosts} hosts take {times}"
+    if native <= ADVISED_RATIO * ring:
+        return Verdict(
+            SUMS_CHECK, WARN, finding, "in allreduce and local on CPUs, give --collective-backend mpi-native"
+        )
+    return Verdict(SUMS_CHECK, OK, f"{finding}, so keep the default")

@@ -10,8 +10,18 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-from nnlo.doctor import contents, drivers, fabric, files, memory, network, software, sums
-from nnlo.doctor.hosts import RankInfo, check_cores, check_gpus, check_hosts, list_workers, ranks_by_host
+from nnlo.doctor import files, network, software
+from nnlo.doctor.hosts import (
+    RankInfo,
+    check_cores,
+    check_cuda_aware,
+    check_gpus,
+    check_host_sharing,
+    check_hosts,
+    check_shared_memory,
+    list_workers,
+    ranks_by_host,
+)
 from nnlo.doctor.verdict import FAIL, WARN, Verdict, merge_verdicts
 from nnlo.errors import NnloError, OptionsError, describe_error
 from nnlo.runtime.launcher import detect_launcher, launched_rank
@@ -74,12 +84,12 @@ class CheckRunner:
             return
         self.verdicts += [verdict, *software.check_gpu_support(has_started=True)]
         if self.training_folder:
-            self.verdicts.append(run_check("libraries", drivers.check_libraries, loaded_library()))
-        self.verdicts.append(run_check("thread level", fabric.check_thread_level, query_thread_level()))
+            self.verdicts.append(run_check("libraries", software.check_libraries, loaded_library()))
+        self.verdicts.append(run_check("thread level", software.check_thread_level, query_thread_level()))
         self._announce_risk(before_mpi, _network_failure())
         if MPI.COMM_WORLD.size > 1:
             announce = partial(self._announce_risk, before_mpi)
-            verdict = contents.check_contents(MPI.COMM_WORLD, loaded_library(), announce)
+            verdict = network.check_contents(MPI.COMM_WORLD, loaded_library(), announce)
             if verdict.status == FAIL:  # the other checks of the job would fail in their own messages
                 self._check_without_mpi(verdict)
                 return
@@ -136,19 +146,19 @@ class CheckRunner:
         self.verdicts = merge_verdicts([[Verdict(**verdict) for verdict in of_rank] for of_rank in gathered])
         self._check_job(job)
         if any(info.gpus for info in job):
-            self.verdicts.append(run_check("CUDA-aware MPI", memory.check_cuda_aware, loaded_library()))
+            self.verdicts.append(run_check("CUDA-aware MPI", check_cuda_aware, loaded_library()))
             workers = list_workers(len(job), self.split_batches)
             self.gpu_workers = len(workers) if all(job[rank].gpus for rank in workers) else 0
         can_share = await all_gather_object(transport, cast("MpiTransport", transport).engine.host is not None)
-        self.verdicts += memory.check_host_sharing(job, can_share) + await network.check_network(transport, job)
-        self.verdicts += await sums.check_sums(cast("MpiTransport", transport), len(self.hosts))
+        self.verdicts += check_host_sharing(job, can_share) + await network.check_network(transport, job)
+        self.verdicts += await network.check_sums(cast("MpiTransport", transport), len(self.hosts))
 
     def _check_rank(self, first_on_host: bool, is_rank_zero: bool) -> list[Verdict]:
         """The checks that a rank makes by itself: the data on the first rank of a host, the output only on rank 0."""
-        verdicts = [run_check("shared memory", memory.check_shared_memory)]
+        verdicts = [run_check("shared memory", check_shared_memory)]
         if first_on_host:
             verdicts += [
-                run_check("forks", fabric.check_forks),
+                run_check("forks", software.check_forks),
                 run_check("file locks", files.check_locks, self.data),
                 run_check("HDF5 filters", files.check_filters, self.data),
             ]

@@ -1,4 +1,11 @@
-"""Checks of the installed software: versions, MPI wheels, and whether the MPI library matches the launcher."""
+"""Checks of the installed software: versions, GPU drivers, the MPI library, and its settings for RDMA adapters.
+
+Drivers are read from the kernel's files, which show a driver even if torch cannot use it.
+
+An RDMA adapter affects MPI's thread level, and whether a rank may fork, as a DataLoader does. The variables that make
+forks safe are from fi_cxi(7), fi_efa(7) and ibv_fork_init(3). nnlo sets none of them, since a child that touches the
+protected memory crashes.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +13,7 @@ import importlib
 import importlib.metadata
 import os
 import platform
+import re
 import shutil
 from pathlib import Path
 
@@ -15,6 +23,7 @@ from nnlo.runtime.launcher import detect_launcher, is_size_unknown
 from nnlo.runtime.mpi_library import (
     MpiLibrary,
     check_launched_alone,
+    find_fabrics,
     find_mpirun,
     installed_wheels,
     mpirun_family,
@@ -25,6 +34,17 @@ from nnlo.runtime.mpi_library import (
 IMPORTED = ("torch", "numpy", "h5py")
 PACKAGES = ("nnlo", *IMPORTED, "mpi4py")
 _GPU_SUPPORT = "MPICH_GPU_SUPPORT_ENABLED"
+_FORK_VARIABLES = {
+    "Slingshot": ("CXI_FORK_SAFE", "CXI_FORK_SAFE_HP"),
+    "EFA": ("FI_EFA_FORK_SAFE",),
+    "InfiniBand or RoCE": ("RDMAV_FORK_SAFE",),
+}
+#: From this version on, Linux tells rdma-core that a fork copies registered memory. Slingshot does not use rdma-core.
+_SAFE_KERNEL = (5, 13)
+NVIDIA_VERSION = Path("/proc/driver/nvidia/version")
+AMD_MODULE = Path("/sys/module/amdgpu")
+#: ROCm computes through this device file. A container may have the file without the module's folder.
+AMD_DEVICE = Path("/dev/kfd")
 
 
 def check_versions() -> Verdict:
@@ -116,3 +136,83 @@ def mpi_load_failure(error: OptionsError | ImportError) -> Verdict:
         return Verdict("MPI", FAIL, f"cannot be looked at ({describe_error(error)})", "install what it names first")
     finding, _, fix = str(error).partition(": ")
     return Verdict("MPI", FAIL, finding, fix)
+
+
+def check_thread_level(level: str) -> Verdict:
+    """Whether the `level` that MPI has granted lets a second thread move sums during the backward pass."""
+    if level == "multiple":
+        return Verdict("thread level", OK, "multiple, so sums between hosts travel during the backward pass")
+    finding = f"{level}, so sums between hosts travel after the backward pass"
+    choice = "set MPI4PY_RC_THREAD_LEVEL=multiple for all ranks"
+    if not find_fabrics():
+        return Verdict("thread level", WARN, finding, f"{choice}, with an MPI library that supports it")
+    trial = "keep it if the doctor's network is as fast as before and a short training is faster"
+    return Verdict("thread level", OK, f"{finding}; to overlap the two on this fabric, {choice}, and {trial}")
+
+
+def check_forks() -> Verdict:
+    """Whether this process has the fork protection that the fabrics of its host need."""
+    fabrics = find_fabrics()
+    if not fabrics:
+        return Verdict("forks", OK, "no Slingshot, InfiniBand or EFA adapter: they need no protection")
+    found = ", ".join(fabrics)
+    missing = " ".join(f"{name}=1" for fabric in fabrics for name in _FORK_VARIABLES[fabric] if not _is_set(name))
+    if not missing:
+        return Verdict("forks", OK, f"{found}, with fork protection")
+    kernel = tuple(map(int, re.findall(r"\d+", platform.release())[:2]))
+    if kernel >= _SAFE_KERNEL and "Slingshot" not in fabrics:
+        return Verdict("forks", OK, f"{found}, which this kernel protects; rdma-core before version 35 needs {missing}")
+    finding = f"{found} without fork protection, so loader processes may corrupt transfers or end the job"
+    return Verdict("forks", WARN, finding, f"set {missing} for all ranks")
+
+
+def _is_set(name: str) -> bool:
+    """Whether the environment has the variable, or another variable with the same effect."""
+    if name == "FI_EFA_FORK_SAFE":  # the others count with any value
+        return os.environ.get(name, "").lower() in ("1", "on", "true", "yes") or _is_set("RDMAV_FORK_SAFE")
+    return name in os.environ or (name == "RDMAV_FORK_SAFE" and "IBV_FORK_SAFE" in os.environ)
+
+
+def find_drivers() -> dict[str, str]:
+    """The version of each GPU driver that this host has, by its vendor."""
+    drivers = {}
+    if NVIDIA_VERSION.exists():
+        drivers["NVIDIA"] = _read_version(NVIDIA_VERSION) or "of an unknown version"
+    if AMD_MODULE.exists() or AMD_DEVICE.exists():
+        # The driver that comes with Linux has no version of its own.
+        drivers["AMD"] = _read_version(AMD_MODULE / "version") or f"of Linux {platform.release()}"
+    return drivers
+
+
+def _read_version(file: Path) -> str:
+    """The first version number in a file; empty if there is none, or the file cannot be read."""
+    try:
+        match = re.search(r"\d+(\.\d+)+", file.read_text())
+    except OSError:
+        return ""
+    return match[0] if match else ""
+
+
+def check_libraries(mpi: MpiLibrary) -> Verdict:
+    """List the versions of the driver, of CUDA or ROCm, of NCCL and of MPI, for a bug report."""
+    drivers = [f"{vendor} driver {version}" for vendor, version in find_drivers().items()]
+    parts = [*(drivers or ["no GPU driver"]), _describe_toolkit(), _describe_nccl(), mpi.name]
+    return Verdict("libraries", OK, ", ".join(parts))
+
+
+def _describe_toolkit() -> str:
+    import torch  # only now: the doctor has to start without torch
+
+    if torch.version.hip:
+        return f"ROCm {torch.version.hip}"
+    return f"CUDA {torch.version.cuda}" if torch.version.cuda else "no CUDA or ROCm"
+
+
+def _describe_nccl() -> str:
+    import torch.cuda.nccl
+    import torch.distributed as dist
+
+    if not (dist.is_available() and dist.is_nccl_available()):
+        return "no NCCL"
+    version = ".".join(map(str, torch.cuda.nccl.version()))  # type: ignore[no-untyped-call]
+    return f"RCCL {version}" if torch.version.hip else f"NCCL {version}"

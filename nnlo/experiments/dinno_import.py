@@ -12,12 +12,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
+from nnlo.data.prepare import mnist, prepare, prepared
 from nnlo.errors import DataError, OptionsError
-from nnlo.experiments.dinno_data import locate_plan, require_mnist
 from nnlo.experiments.dinno_results import METRICS, SHOWN_METRICS
 from nnlo.experiments.runs import MAX_RUNS
-from nnlo.experiments.settings import flags_as_keys
-from nnlo.experiments.yaml_document import YamlDocument
+from nnlo.experiments.yaml_document import YamlDocument, flags_as_keys
 from nnlo.options import TYPE_DESCRIPTIONS
 from nnlo.text.yaml_reader import KeyPath, convert_option, convert_untyped
 
@@ -108,6 +107,13 @@ PROBLEM_OPTIONS = {
 LOSSES = {"NLL": "categorical_crossentropy"}
 LIDAR_LOSSES = {"BCE": "binary_crossentropy", "MSE": "mse", "L1": "mae"}
 DECAYS = ("constant", "linear", "log")
+PLAN_FILE = "floor_img.png"
+#: The `data_dir` that stands for a generated plan.
+GENERATED = "generated"
+#: The size of the published plan, to which the ranges and the model's scale in their files belong, and its robots.
+_PUBLISHED_PLAN = {"width": 2167, "height": 1608, "rooms": 8}
+_PUBLISHED_ROBOTS = 7
+_PUBLISHED_WAYPOINTS = 80
 
 
 def is_dinno_file(document: YamlDocument) -> bool:
@@ -225,7 +231,7 @@ class _Translator:
     def _translate_data_dir(self, place: KeyPath) -> None:
         folder = self._require(place, Path)
         try:
-            require_mnist(folder)
+            _require_mnist(folder)
         except (OptionsError, DataError) as error:
             self.document.fail(place, f"data_dir: {str(error).removeprefix('--source ')}")
         self._set_common("data", "mnist", place)
@@ -243,7 +249,7 @@ class _Translator:
         subfolder = None if is_random else self._require((*place, "waypoint_subdir"), str)
         folder = self._require((*place, "data_dir"), Path)
         try:
-            lidar |= locate_plan(folder, subfolder, lidar.get("scans_per_waypoint"))
+            lidar |= _locate_plan(folder, subfolder, lidar.get("scans_per_waypoint"))
         except OptionsError as error:
             self.document.fail((*place, "data_dir"), f"data_dir: {error}")
         self._set_common("lidar", lidar, place)
@@ -387,3 +393,38 @@ def _positive_float(value: Any) -> float | None:
     """`value` as a float; None unless it is a number above 0."""
     is_positive = isinstance(value, (int, float)) and not isinstance(value, bool) and value > 0
     return float(value) if is_positive else None
+
+
+def _require_mnist(data_dir: Path) -> None:
+    """Prepare MNIST from its four files in `data_dir` or in its MNIST/raw, unless GetData has done so.
+
+    Raises:
+        OptionsError: If there are neither these files nor a prepared MNIST.
+        DataError: If the files are not MNIST's.
+    """
+    folders = (data_dir / "MNIST" / "raw", data_dir)
+    source = next((folder for folder in folders if any(folder.glob("*-ubyte*"))), None)
+    if prepared("mnist") is None:
+        if source is None:
+            fix = "put its four files there or into MNIST/raw below it, or run GetData mnist"
+            raise OptionsError(f"MNIST is not in {data_dir}: {fix}")
+        prepare("mnist", source=source)
+    elif source is not None:
+        mnist.load(source)  # other data sets have files of the same names
+
+
+def _locate_plan(data_dir: Path, waypoint_subdir: str | None, scans_per_waypoint: Any) -> dict[str, Any]:
+    """The settings of `lidar` for the plan and the paths; without a subfolder, scans are at random places.
+
+    Raises:
+        OptionsError: If the plan is missing.
+    """
+    route = {} if waypoint_subdir else {"route": "random"}
+    if str(data_dir) == GENERATED:
+        is_counted = waypoint_subdir and isinstance(scans_per_waypoint, int)
+        scans = {"scans": scans_per_waypoint * _PUBLISHED_WAYPOINTS} if is_counted else {}
+        return {**_PUBLISHED_PLAN, "robots": _PUBLISHED_ROBOTS, **scans, **route}
+    if not (data_dir / PLAN_FILE).is_file():
+        fix = f"name the folder of a floor plan, or write 'data_dir: {GENERATED}' for a generated one"
+        raise OptionsError(f"{data_dir / PLAN_FILE} is not there: {fix}")
+    return {"plan": data_dir / PLAN_FILE, **(route or {"waypoints": data_dir / str(waypoint_subdir)})}

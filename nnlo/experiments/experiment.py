@@ -15,8 +15,7 @@ from nnlo.experiments.baselines import create_baselines
 from nnlo.experiments.mapping import check_runs, parse_lidar
 from nnlo.experiments.minima import MinimaOptions, parse_landscape
 from nnlo.experiments.runs import RunFactory, RunSpec, check_names, check_setting, parse_runs
-from nnlo.experiments.settings import normalized_entries
-from nnlo.experiments.yaml_document import YamlDocument
+from nnlo.experiments.yaml_document import YamlDocument, normalized_entries
 from nnlo.lidar import LidarOptions
 from nnlo.options import Options, fields_of, hints_of, option, to_plain_value
 from nnlo.text.yaml_reader import convert_option, is_null

@@ -29,17 +29,18 @@ from nnlo.experiments.mapping import MAPS_FILE, draw_survey
 from nnlo.experiments.minima import draw_minima
 from nnlo.experiments.plots.figures import draw_all, draw_graph
 from nnlo.experiments.results import WEIGHTS_FILE, RunResult, read_result
-from nnlo.experiments.reuse.earlier_runs import EarlierResult, EarlierRuns
-from nnlo.experiments.reuse.run_data import RunData
-from nnlo.experiments.reuse.stored_folder import (
+from nnlo.experiments.reuse.earlier_runs import (
     DATA_STAMPS,
     DESCRIPTION,
     INPUTS,
     LATER_SCRIPTS,
     MODULES,
     VERSIONS,
+    EarlierResult,
+    EarlierRuns,
     StoredFolder,
 )
+from nnlo.experiments.reuse.run_data import RunData
 from nnlo.experiments.reuse.user_modules import (
     SCRIPT,
     SCRIPT_PREFIX,

@@ -13,8 +13,7 @@ from nnlo.errors import DataError
 from nnlo.experiments.file_names import file_stems
 from nnlo.experiments.results import RunResult
 from nnlo.experiments.runs import RunSpec
-from nnlo.experiments.settings import parse_section
-from nnlo.experiments.yaml_document import YamlDocument
+from nnlo.experiments.yaml_document import YamlDocument, parse_section
 from nnlo.lidar import LidarOptions, Survey
 from nnlo.lidar.pictures import LossCurve, draw_animation, draw_losses, draw_maps, draw_plan
 from nnlo.logs import LOG

@@ -14,8 +14,7 @@ from nnlo.errors import DataError, OptionsError
 from nnlo.experiments.file_names import file_stems
 from nnlo.experiments.results import RunResult
 from nnlo.experiments.runs import RunSpec
-from nnlo.experiments.settings import parse_section, without_flags
-from nnlo.experiments.yaml_document import YamlDocument
+from nnlo.experiments.yaml_document import YamlDocument, parse_section, without_flags
 from nnlo.landscape.analysis import Analysis
 from nnlo.landscape.comparison import draw_comparison
 from nnlo.landscape.options import LandscapeOptions

@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import copy
+from bisect import bisect_left
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import cached_property, partial
+from functools import cached_property, lru_cache, partial
 from types import SimpleNamespace
 from typing import Any, TypeVar
+
+import networkx as nx
+import numpy as np
+from numpy.typing import NDArray
+from scipy.spatial.distance import pdist, squareform
 
 from nnlo.algos import Pattern
 from nnlo.comm import world_comm
@@ -19,7 +25,6 @@ from nnlo.errors import DataError, NnloError, OptionsError
 from nnlo.experiments.delays import BatchDelay, make_delay_sampler
 from nnlo.experiments.dinno_results import ResultsOptions
 from nnlo.experiments.experiment import Experiment
-from nnlo.experiments.fiedler import disk_graph
 from nnlo.experiments.results import expected_metrics
 from nnlo.experiments.reuse.run_data import RunData
 from nnlo.experiments.runs import GRAPH_CHOICES, RunFactory, RunSpec
@@ -42,6 +47,8 @@ T = TypeVar("T")
 PROG = "ExperimentDriver"
 #: Stands for the ranks of a job in which no other process takes part.
 _THIS_PROCESS = SimpleNamespace(rank=0, size=1)
+FIEDLER_TOLERANCE = 0.01
+_GRAPH_DRAWS = 500
 
 
 class ExperimentPlanner:
@@ -309,3 +316,33 @@ def _seed_of(run: RunSpec) -> int:
 
 def _list_training_files(manager: MPIManager) -> list[str]:
     return list_training_files(manager.train_list, manager.job.data, manager.job.scored_files)
+
+
+def fiedler_value(links: NDArray[np.bool_]) -> float:
+    """The second smallest eigenvalue of the Laplacian of this adjacency matrix; 0 if the graph is not connected."""
+    return float(nx.laplacian_spectrum(nx.from_numpy_array(links), weight=None)[1])
+
+
+@lru_cache(maxsize=64)
+def disk_graph(nodes: int, fiedler: float, seed: int) -> NDArray[np.bool_]:
+    """The adjacency matrix of random points in a square, linked within the radius that gives this Fiedler value.
+
+    Raises:
+        OptionsError: If no draw comes within FIEDLER_TOLERANCE of it.
+    """
+    rng = np.random.default_rng([seed, nodes])
+    draws = _GRAPH_DRAWS if nodes > 1 and fiedler <= nodes else 0
+    for _ in range(draws):
+        links = _link_nearest(pdist(rng.random((nodes, 2))), max(fiedler - FIEDLER_TOLERANCE, 1e-6))
+        if abs(fiedler_value(links) - fiedler) <= FIEDLER_TOLERANCE:
+            return links
+    raise OptionsError(f"fiedler: no graph of {nodes} nodes with the value {fiedler:g} was found: change one of them")
+
+
+def _link_nearest(distances: NDArray[np.float64], least: float) -> NDArray[np.bool_]:
+    """The graph of the smallest radius whose Fiedler value is at least `least`; it never falls with further edges."""
+    radii = np.sort(distances).tolist()
+    found = bisect_left(
+        radii, least, hi=len(radii) - 1, key=lambda radius: fiedler_value(squareform(distances <= radius))
+    )
+    return np.asarray(squareform(distances <= radii[found]))

@@ -5,31 +5,41 @@ On the virtual clock, further processes train some of the runs at the same time.
 
 from __future__ import annotations
 
+import tempfile
 import threading
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from pathlib import Path
 from typing import Any
+
+from torch import nn
 
 from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.errors import DataError, OptionsError, TrainingError
 from nnlo.experiments.batches import UpdateLog
-from nnlo.experiments.comparing.traffic import record_bytes_sent
 from nnlo.experiments.dinno_results import ResultsOptions, ResultsRecorder
 from nnlo.experiments.files import ExperimentFiles, name_node_results
 from nnlo.experiments.mapping import MAPS_FILE
 from nnlo.experiments.minima import MinimumProbe
 from nnlo.experiments.planner import ExperimentPlanner
 from nnlo.experiments.pool import RunOutput, RunPool, take_runs
-from nnlo.experiments.results import RunResult, failure_result, metric_value, result_from_history
+from nnlo.experiments.results import (
+    WEIGHTS_FILE,
+    RunResult,
+    failure_result,
+    metric_value,
+    record_bytes_sent,
+    result_from_history,
+)
 from nnlo.experiments.reuse.user_modules import hash_user_modules
 from nnlo.experiments.runs import RunSpec
 from nnlo.experiments.summary import format_table
-from nnlo.experiments.trained import add_weights_and_test
 from nnlo.lidar.maps import MapRecorder
 from nnlo.logs import LOG
 from nnlo.manager import MPIManager
+from nnlo.reporting.files import OutputFiles
 from nnlo.resolve.held_out import may_lose_ranks
 from nnlo.runtime.threads import allowed_cores
 from nnlo.storage.serialize import save_to_bytes
@@ -179,7 +189,7 @@ def train_run(planner: ExperimentPlanner, run: RunSpec) -> RunOutput | None:
     if probe and landscape:
         result = probe.add_to(result, run, planner.build_reader(run, world, landscape.batch))
     if result is not None:
-        result = add_weights_and_test(result, planner, run, manager)
+        result = _add_weights_and_test(result, planner, run, manager)
     modules = _gather_user_modules(manager)
     return None if result is None else (replace(result, modules=modules), update_log)
 
@@ -208,3 +218,29 @@ def _format_result(result: RunResult, show: tuple[str, ...]) -> str:
     values = ", ".join(f"{name} {value:.4g}" for name, value in metrics.items())
     early = ", stopped early" if result.outcome == "stopped" else ""
     return f"{values} after {result.seconds:.3g} s {clock}{early}"
+
+
+def _add_weights_and_test(
+    result: RunResult, planner: ExperimentPlanner, run: RunSpec, trainer: MPIManager
+) -> RunResult:
+    """Add the weights for `save_model` and the score for `test_data`. An error in either makes the run a failure.
+
+    Only rank 0 calls this, since no other rank is sure to have the final weights.
+    """
+    try:
+        if run.options.get("save_model"):
+            assert trainer.model is not None
+            result = replace(result, files={**result.files, **_serialize_weights(trainer.model)})
+        if result.is_complete and (test := planner.score_test_data(run, trainer)) is not None:
+            result = replace(result, scores={**result.scores, "test": test})
+    except (OptionsError, DataError, TrainingError) as error:
+        return result.as_failed(error)
+    return result
+
+
+def _serialize_weights(model: nn.Module) -> dict[str, bytes]:
+    """The files that TrainingDriver writes of a model, as `RunResult.files`: a process of the pool has no folder."""
+    with tempfile.TemporaryDirectory(prefix="nnlo-") as scratch:
+        files = OutputFiles(Path(scratch))
+        files.write_weights(model)
+        return {WEIGHTS_FILE + path.suffix: path.read_bytes() for path in files.written}

@@ -19,8 +19,7 @@ from nnlo.errors import OptionsError
 from nnlo.experiments.delays import BatchDelay, parse_delay
 from nnlo.experiments.dinno_results import ResultsOptions
 from nnlo.experiments.file_names import slug
-from nnlo.experiments.settings import convert_setting, flags_as_keys, normalized_entries
-from nnlo.experiments.yaml_document import YamlDocument
+from nnlo.experiments.yaml_document import YamlDocument, convert_setting, flags_as_keys, normalized_entries
 from nnlo.manager import MPIManager
 from nnlo.options import Options, build_options, fields_of, option, to_plain_value
 from nnlo.resolve.held_out import HeldOutFiles

@@ -6,10 +6,8 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-from nnlo.experiments.comparing.run_options import option_cell, swept_options
-from nnlo.experiments.comparing.seeds import Setting, Spread, group_seeds
-from nnlo.experiments.comparing.traffic import bytes_sent
-from nnlo.experiments.results import RunResult, epoch_bytes, epoch_updates, metric_value, node_ranges
+from nnlo.experiments.comparing import Setting, Spread, group_seeds, option_cell, swept_options
+from nnlo.experiments.results import RunResult, bytes_sent, epoch_bytes, epoch_updates, metric_value, node_ranges
 from nnlo.landscape.comparison import columns_of
 from nnlo.storage.io.csv_rows import csv_row
 

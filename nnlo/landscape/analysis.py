@@ -7,33 +7,41 @@ import os
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import pairwise
+from itertools import count, islice, pairwise, takewhile
 from pathlib import Path
 from typing import Any, TypeAlias
 
 import torch
 from torch import nn
 
+from nnlo.adapter import adapter_of
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.comm.virtual.transport import VirtualTransport
+from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data.lists import resolve_files
+from nnlo.data.loader import Batch, BatchLoader, GeneratorLoader
+from nnlo.data.plan import ProbeBatch, TrainingDataPlan, ValidationDataPlan
 from nnlo.errors import DataError, OptionsError
 from nnlo.landscape import curvature, sections
-from nnlo.landscape.objective import Objective
+from nnlo.landscape.objective import Objective, Point, read_point
 from nnlo.landscape.options import LandscapeOptions
-from nnlo.landscape.points import Point, read_point
-from nnlo.landscape.samples import LoadedBatches, read_samples
 from nnlo.manager import MPIManager
 from nnlo.manager.data_cache import CachedFiles
+from nnlo.manager.data_setup import plan_training_data
 from nnlo.manager.devices import assign_devices
+from nnlo.manager.order.columns import order_columns
 from nnlo.manager.order.separate_files import list_training_files
 from nnlo.manager.setup.own_model import build_model
+from nnlo.manager.setup.probe import adapt_to_facts, probe_validation
 from nnlo.manager.sharing import all_gather_tensors
+from nnlo.manager.weighting import resolve_weights
 from nnlo.model import check_fit, load_weights, user_code
+from nnlo.model.inspect.state import SavedState
 from nnlo.model.replica import batch_on_device, place_model, place_objective, try_on_device
+from nnlo.model.weight_files import get_trained_names
 from nnlo.reporting.loggers.progress import QuietTqdm
 from nnlo.runtime.accelerator import use_device
 from nnlo.runtime.rng import isolated_rng
@@ -42,12 +50,14 @@ from nnlo.runtime.threads import own_placement, set_threads, set_threads_alone
 from nnlo.tensors import module_state
 from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.loading.new_buffers import list_new_buffers
-from nnlo.tensors.named import compute_checksum, saved_name
-from nnlo.tensors.placement import HOST, on_host
+from nnlo.tensors.named import compute_checksum, parameter_dtype, saved_name
+from nnlo.tensors.placement import HOST, device_of, on_host
 from nnlo.tensors.structure import list_arrays
+from nnlo.topology import Topology
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.plan.findings import Files
 from nnlo.training.plan.job_plan import JobPlan
+from nnlo.validation.data import find_training_split, plan_validation_data
 
 #: A file that --weights takes, a state_dict, a model, or a copy of its state.
 Weights: TypeAlias = str | os.PathLike[str] | Mapping[str, Any] | nn.Module | module_state.ModuleState
@@ -97,7 +107,7 @@ class Analysis:
             job = job.add(cached_files=await cache.copy_files(transport))
             module, minima, trajectories = await run_on_all(transport, partial(self._load_points, job))
             await run_on_all(transport, partial(place_model, module, device))
-            samples = await run_on_all(transport, partial(read_samples, job, module, self.options.samples))
+            samples = await run_on_all(transport, partial(_read_samples, job, module, self.options.samples))
         await _require_agreement(transport, minima, samples)
         objective = await run_on_all(transport, partial(_make_objective, transport, module, samples, device))
         names = [name for name, _ in self.weights]
@@ -195,7 +205,7 @@ def _load_point(module: nn.Module, weights: Weights, like: Point | None) -> Poin
     return read_point(module, like)
 
 
-async def _require_agreement(transport: Transport, minima: Sequence[Point], samples: LoadedBatches) -> None:
+async def _require_agreement(transport: Transport, minima: Sequence[Point], samples: _LoadedBatches) -> None:
     """Raises OptionsError on all ranks unless they have the same weights and the same samples."""
     if transport.size == 1:
         return
@@ -210,7 +220,7 @@ async def _require_agreement(transport: Transport, minima: Sequence[Point], samp
         await raise_on_all(transport, fault if differ else None)
 
 
-async def _summarize(objective: Objective, samples: LoadedBatches, name: str, point: Point) -> dict[str, Any]:
+async def _summarize(objective: Objective, samples: _LoadedBatches, name: str, point: Point) -> dict[str, Any]:
     """Loss and metrics of a minimum, and the gap to validation. Raises DataError if its loss is not finite."""
     (loss,) = await objective.losses(1, lambda _: point)
     fault = DataError(f"{name}: the loss is {loss}: give the weights of a training that did not diverge")
@@ -229,7 +239,9 @@ async def _summarize(objective: Objective, samples: LoadedBatches, name: str, po
     return dict((await all_gather_object(objective.transport, own))[0])
 
 
-def _make_objective(transport: Transport, module: nn.Module, samples: LoadedBatches, device: torch.device) -> Objective:
+def _make_objective(
+    transport: Transport, module: nn.Module, samples: _LoadedBatches, device: torch.device
+) -> Objective:
     """The objective of a module on `device`. Raises OptionsError if it does not work there."""
     job = samples.job
     if device != HOST:
@@ -238,3 +250,59 @@ def _make_objective(transport: Transport, module: nn.Module, samples: LoadedBatc
         with isolated_rng(job.seed):
             try_on_device(module, lambda: check_fit(module, x, y, loss, metrics))
     return Objective(transport, module, job.loss, samples.train, job.seed)
+
+
+@dataclass(frozen=True)
+class _LoadedBatches:
+    """Batches in memory, and the job with its weighted loss and its adapted step."""
+
+    job: JobPlan
+    train: Sequence[Batch]
+    validation: Sequence[Batch]
+
+
+def _read_samples(job: JobPlan, module: nn.Module, limit: int) -> _LoadedBatches:
+    """Read the samples as the job's training would, the same on every rank, and try the model on them.
+
+    Args:
+        job: The job, with its files.
+        module: Its model.
+        limit: About how many samples to read of the training data, and of the validation data; 0 for all.
+
+    Raises:
+        OptionsError, DataError: If the data cannot be read, or do not fit the model.
+    """
+    job = job.add(column_order=order_columns(job, get_trained_names(module)))
+    alone = job.trying(replace(job.request, topology=Topology.of(2, 1, 1), data_split=None))
+
+    async def plan(transport: Transport) -> tuple[JobPlan, TrainingDataPlan, ValidationDataPlan | None]:
+        split = alone.add(earlier_split=await find_training_split(transport, alone))
+        weighted = split.add(label_weights=await resolve_weights(transport, split, module))
+        train = await plan_training_data(transport, weighted)
+        return weighted, train, await plan_validation_data(transport, weighted, train.held_out, train.sample)
+
+    with isolated_rng(job.seed):
+        planned = VirtualWorld(2).run(plan)
+        assert planned is not None
+        job, train_plan, val_plan = planned
+        dtype = parameter_dtype(module)
+        train = _read_batches(train_plan.accuracy_batches.make_loader(dtype), train_plan.samples, limit)
+        validation = _read_batches(val_plan.make_loader(dtype), val_plan.samples, limit) if val_plan else []
+        sample = train_plan.sample or ProbeBatch(train[0].x, train[0].y, batch=train[0])
+        job = adapter_of(module).adapt_job(job, sample)
+        placed = job.add(placed_objective=job.objective.to(device_of(module), module))
+        with SavedState(module) as state:
+            job = job.add(probed_objective=adapt_to_facts(job, probe_validation(placed, state, sample)))
+    return _LoadedBatches(job, train, validation)
+
+
+def _read_batches(loader: BatchLoader, samples: int | None, limit: int) -> list[Batch]:
+    """Batches with about `limit` of the `samples`: evenly spaced, since data may be sorted, or a generator's first."""
+    first = loader.read(0, 0)
+    if first is None:
+        raise DataError("there is no sample to compute the loss on: give data that have some")
+    wanted = math.ceil(limit / first.samples) if limit else None
+    total = 0 if samples is None or isinstance(loader, GeneratorLoader) else math.ceil(samples / first.samples)
+    stride = max(1.0, total / wanted) if wanted else 1.0
+    later = (loader.read(0, int(number * stride)) for number in islice(count(), 1, wanted))
+    return [first, *filter(None, takewhile(lambda batch: batch is not None, later))]

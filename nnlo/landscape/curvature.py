@@ -13,9 +13,8 @@ from numpy.typing import NDArray
 from scipy.linalg import eigh_tridiagonal
 from torch import Tensor
 
-from nnlo.landscape.objective import Objective
+from nnlo.landscape.objective import Objective, Point
 from nnlo.landscape.options import LandscapeOptions
-from nnlo.landscape.points import Point
 
 #: Lanczos' method has exhausted its space when a new vector is this short, relative to the matrix.
 _BREAKDOWN = 1e-10

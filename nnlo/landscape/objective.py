@@ -1,12 +1,16 @@
-"""The training loss as a function of the weights, with its first two derivatives, computed by all ranks together."""
+"""The training loss as a function of the weights, with its first two derivatives, computed by all ranks together.
+
+The function's argument is a `Point`. Points can be read from a model and mixed, and have random directions.
+"""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Sequence
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any
+from typing import Any, TypeAlias
 
 import torch
 from torch import Tensor, nn
@@ -16,15 +20,23 @@ from nnlo.comm.agreement import run_on_all
 from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.data.loader import Batch
 from nnlo.errors import DataError, OptionsError, describe_error
-from nnlo.landscape.points import Point, write_point
 from nnlo.model import Loss, Metric, evaluate, user_code
 from nnlo.model.metric_sums import weight_index
 from nnlo.model.replica import place_objective
 from nnlo.model.weighted_loss import WeightedLoss
 from nnlo.runtime.rng import isolated_rng
-from nnlo.tensors.named import as_real
+from nnlo.tensors.named import as_real, find_owner, named_tensors
 from nnlo.tensors.placement import HOST, sum_dtype
 from nnlo.tensors.structure import map_tensors, to_device
+
+#: The parameters and buffers of a model by name, on the CPU; complex ones with a last axis for their two parts.
+Point: TypeAlias = Mapping[str, Tensor]
+
+#: How the names of BatchNorm's variances end, in torch and in Keras.
+_VARIANCES = ("running_var", "moving_variance")
+#: The name of a Keras kernel in a torch module, such as "0_kernel"; its filters are on the last axis.
+_KERAS_KERNEL = re.compile(r"\d+_\w*kernel")
+_TRANSPOSED = (nn.ConvTranspose1d, nn.ConvTranspose2d, nn.ConvTranspose3d)
 
 
 class Objective:
@@ -111,7 +123,7 @@ class Objective:
 
     def evaluate(self, point: Point, batches: Sequence[Batch], metrics: Sequence[Metric]) -> dict[str, float]:
         """Loss and metrics as a validation computes them, on this rank alone."""
-        write_point(self.module, point)
+        _write_point(self.module, point)
         if self._device != HOST:
             metrics = place_objective(self._loss, metrics, self._device)[1]
         with user_code("evaluating the model"), isolated_rng(self._seed):
@@ -132,7 +144,7 @@ class Objective:
     def _sum_batches(self, point: Point, numbers: range, backward: Callable[[Tensor], None] | None) -> Tensor:
         """The weighted sum of the batches' losses, the sum of their weights and, with `backward`, of derivatives."""
         sums = torch.zeros(2 + (self.size if backward else 0), dtype=sum_dtype(self._device), device=self._device)
-        write_point(self.module, point)
+        _write_point(self.module, point)
         with user_code("computing the loss"), torch.set_grad_enabled(backward is not None), _plain_kernels():
             for number in numbers:
                 with isolated_rng(self._seed + number):
@@ -187,3 +199,65 @@ def _plain_kernels() -> Iterator[None]:
     """Avoid the fused kernels for attention and recurrent layers, which have no second derivative."""
     with sdpa_kernel(SDPBackend.MATH), torch.backends.cudnn.flags(enabled=False):
         yield
+
+
+def read_point(module: nn.Module, like: Point | None = None) -> Point:
+    """Copy the module's tensors. A tensor that has the same values in `like`, such as a frozen weight, is shared."""
+    point = {}
+    for name, tensor in named_tensors(module).items():
+        if tensor.layout is torch.strided:
+            values = as_real(tensor.detach()).to("cpu", copy=True)
+            point[name] = like[name] if like and name in like and torch.equal(like[name], values) else values
+    return point
+
+
+def _write_point(module: nn.Module, point: Point) -> None:
+    """Give the module these tensors. A variance that extrapolation has made negative becomes 0."""
+    for name, tensor in named_tensors(module).items():
+        if name in point:
+            values = point[name].to(tensor.device, as_real(tensor).dtype, copy=True)
+            values = values.clamp_(min=0) if name.endswith(_VARIANCES) else values
+            tensor.data = torch.view_as_complex(values) if tensor.is_complex() else values
+
+
+def mix_points(points: Sequence[Point], shares: Sequence[float]) -> Point:
+    """The sum of the points times their shares, which add up to 1.
+
+    Integers, and buffers that training has resized, are taken from the point with the largest share.
+    """
+    mixed = dict(points[max(range(len(points)), key=shares.__getitem__)])
+    for name, nearest in mixed.items():
+        tensors = [point.get(name, nearest) for point in points]
+        is_mixable = nearest.is_floating_point() and all(tensor.shape == nearest.shape for tensor in tensors)
+        if is_mixable and any(tensor is not nearest for tensor in tensors):
+            mixed[name] = torch.zeros_like(nearest, dtype=torch.float64)
+            for tensor, share in zip(tensors, shares, strict=True):
+                mixed[name].add_(tensor, alpha=share)
+    return mixed
+
+
+def filter_direction(module: nn.Module, point: Point, names: Sequence[str], generator: torch.Generator) -> Tensor:
+    """A random direction of the named parameters, shape (n,), in which each filter is as long as at `point`.
+
+    Parameters of one dimension, such as biases and those of BatchNorm, get 0 (Li et al. 2018, arXiv:1712.09913).
+    """
+    parameters = dict(module.named_parameters())
+    parts = []
+    for name in names:
+        weights = point[name].double()
+        part = torch.zeros_like(weights)
+        if parameters[name].dim() > 1:
+            within = [axis for axis in range(weights.dim()) if axis != _filter_axis(module, name, weights.dim())]
+            part.normal_(generator=generator)
+            lengths = [torch.linalg.vector_norm(tensor, dim=within, keepdim=True) for tensor in (weights, part)]
+            part *= lengths[0] / lengths[1]
+        parts.append(part.flatten())
+    return torch.cat(parts)
+
+
+def _filter_axis(module: nn.Module, name: str, dimensions: int) -> int:
+    """The axis of a parameter that counts its layer's outputs."""
+    owner, leaf = find_owner(module, name)
+    if _KERAS_KERNEL.fullmatch(leaf):
+        return dimensions - 1
+    return 1 if isinstance(owner, _TRANSPOSED) and owner.groups == 1 else 0

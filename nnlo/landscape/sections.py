@@ -11,9 +11,8 @@ import torch
 from torch import Tensor
 
 from nnlo.errors import DataError
-from nnlo.landscape.objective import Objective
+from nnlo.landscape.objective import Objective, Point, filter_direction, mix_points
 from nnlo.landscape.options import LandscapeOptions
-from nnlo.landscape.points import Point, filter_direction, mix_points
 
 #: How far a plane reaches beyond the trajectories, as a share of their extent.
 _MARGIN = 0.3

@@ -1,8 +1,7 @@
 """Robots that map a floor plan with lidar: plans, scans, paths, the graph of their radio links, and pictures."""
 
 from nnlo.lidar.floor_plan import FloorPlan
-from nnlo.lidar.paths import Navigator, spline_path
 from nnlo.lidar.scans import Lidar, Scans
-from nnlo.lidar.survey import Drive, LidarOptions, Survey
+from nnlo.lidar.survey import Drive, LidarOptions, Navigator, Survey, spline_path
 
 __all__ = ["Drive", "FloorPlan", "Lidar", "LidarOptions", "Navigator", "Scans", "Survey", "spline_path"]

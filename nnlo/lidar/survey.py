@@ -1,15 +1,22 @@
-"""A survey: the scans that several robots take of one plan, and where they are in each round of a training."""
+"""A survey: the scans that several robots take of one plan, and where they are in each round of a training.
+
+A robot's path is a spline through waypoints, or a shortest path between waypoints that keeps clear of walls.
+"""
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from pathlib import Path
 
+import networkx as nx
 import numpy as np
 import torch
 from numpy.typing import NDArray
+from scipy import ndimage
+from scipy.interpolate import CubicSpline
 from scipy.spatial.distance import cdist
 from torch.utils.data import TensorDataset
 
@@ -19,8 +26,8 @@ from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.index import SampleIndex
 from nnlo.data.partition import Classes, DataSplit, SampleSubset
 from nnlo.errors import DataError, OptionsError
-from nnlo.lidar.floor_plan import FloorPlan, Points
-from nnlo.lidar.paths import Navigator, read_waypoints, resample, spline_path
+from nnlo.io_errors import retry_io
+from nnlo.lidar.floor_plan import SOLID, FloorPlan, Points
 from nnlo.lidar.scans import Lidar, Scans
 from nnlo.options import option
 from nnlo.training.job import Job
@@ -28,6 +35,10 @@ from nnlo.training.plan.job_plan import JobPlan
 
 ROUTES = ("spline", "astar", "random")
 DEFAULT_ROBOTS = 4
+#: Larger plans are searched on every second, third, ... pixel, so that the grid has at most this many cells a side.
+_GRID_CELLS = 128
+
+_Cell = tuple[int, int]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -106,7 +117,7 @@ class Survey:
             yield from (options.scan(self.plan, self.plan.random_places(options.scans, rng)) for _ in range(robots))
             return
         files = options.waypoint_files
-        tours = [read_waypoints(file, self.plan) for file in files]
+        tours = [_read_waypoints(file, self.plan) for file in files]
         navigator = Navigator(self.plan, options.clearance) if options.route == "astar" or not files else None
         if navigator and not files:
             tours = navigator.choose_tours(robots, options.stops, rng)
@@ -114,7 +125,7 @@ class Survey:
             name = files[number] if files else f"robot {number + 1}"
             try:
                 if navigator:
-                    places = resample(navigator.path(tour), options.scans)
+                    places = _resample(navigator.path(tour), options.scans)
                 else:
                     places = spline_path(tour, options.scans_per_waypoint * (len(tour) - 1))
                 yield options.scan(self.plan, places)
@@ -188,3 +199,84 @@ class Drive:
         """The adjacency matrix of the robots that are at most `radio_range` pixels apart in that round."""
         places = self.positions(round_number)
         return np.asarray((cdist(places, places) <= radio_range) & ~np.eye(len(places), dtype=bool))
+
+
+def _read_waypoints(path: Path, plan: FloorPlan) -> Points:
+    """The waypoints in a .npy file of rows (x, y) from -1 to 1, scaled to the plan. Raises DataError."""
+    fix = "save an array of two or more rows (x, y), each from -1 to 1, with numpy.save"
+    try:
+        array = np.asarray(retry_io(path, lambda: np.load(path)), dtype=np.float64)
+    except (OSError, ValueError, EOFError, TypeError):
+        raise DataError(f"{path}: is not an array of numbers: {fix}") from None
+    if array.ndim != 2 or array.shape[1] != 2 or len(array) < 2 or not (np.abs(array) <= 1).all():
+        raise DataError(f"{path}: holds no waypoints: {fix}")
+    return np.asarray(array * plan.size / 2)
+
+
+def spline_path(waypoints: Points, count: int) -> Points:
+    """`count` places on the cubic spline through the waypoints, evenly spaced by their index."""
+    return np.asarray(CubicSpline(np.arange(len(waypoints)), waypoints)(np.linspace(0, len(waypoints) - 1, count)))
+
+
+def _resample(path: Points, count: int) -> Points:
+    """`count` places on a path of equally long steps, evenly spaced."""
+    steps = np.linspace(0, len(path) - 1, count)
+    return np.stack([np.interp(steps, np.arange(len(path)), path[:, axis]) for axis in range(2)], -1)
+
+
+class Navigator:
+    """Plans paths by A*, on a grid with four neighbours.
+
+    Args:
+        plan: The floor plan.
+        clearance: The least distance of a path from the pixels of walls; at least the step of the grid.
+
+    Raises:
+        DataError: If no place is that far from the walls.
+    """
+
+    def __init__(self, plan: FloorPlan, clearance: float) -> None:
+        self._plan = plan
+        self._step = math.ceil(plan.size.max() / _GRID_CELLS)
+        distances = ndimage.distance_transform_edt(plan.pixels < SOLID)[:: self._step, :: self._step]
+        self._is_open = distances >= max(clearance, self._step)
+        if not self._is_open.any():
+            raise DataError(f"no place of the floor plan is {clearance:g} pixels from all walls: lower clearance")
+        self._graph = nx.grid_2d_graph(*self._is_open.shape)
+        self._graph.remove_nodes_from(map(tuple, np.argwhere(~self._is_open).tolist()))
+
+    def path(self, waypoints: Points) -> Points:
+        """A shortest path through the open cells nearest to the waypoints. Raises DataError if there is none."""
+        open_cells = np.argwhere(self._is_open)
+        wanted = self._plan.cells_of(waypoints) / self._step
+        stops = [tuple(open_cells[np.linalg.norm(open_cells - cell, axis=1).argmin()].tolist()) for cell in wanted]
+        cells = stops[:1]
+        for number, (start, goal) in enumerate(pairwise(stops), 1):
+            try:
+                cells += nx.astar_path(self._graph, start, goal, _manhattan_distance)[1:]
+            except nx.NetworkXNoPath:
+                fix = "move one of them, or lower clearance"
+                raise DataError(f"no path leads from waypoint {number} to the next: {fix}") from None
+        return self._plan.points_of(np.array(cells) * self._step)
+
+    def choose_tours(self, robots: int, stops: int, rng: np.random.Generator) -> list[Points]:
+        """The waypoints of a closed tour for each robot, in a sector of its own of the largest connected area."""
+        areas: list[set[_Cell]] = list(nx.connected_components(self._graph))
+        largest = max(areas, key=len)
+        area = self._plan.points_of(np.array(sorted(largest)) * self._step)
+        chosen = [rng.choice(area)]
+        distances = np.full(len(area), np.inf)
+        while len(chosen) < robots * stops:  # each as far as possible from those before
+            distances = np.minimum(distances, np.linalg.norm(area - chosen[-1], axis=1))
+            chosen.append(area[distances.argmax()])
+        tours = map(_sort_by_angle, np.split(_sort_by_angle(np.array(chosen)), robots))
+        return [np.concatenate([tour, tour[:1]]) for tour in tours]
+
+
+def _manhattan_distance(cell: _Cell, other: _Cell) -> int:
+    return abs(cell[0] - other[0]) + abs(cell[1] - other[1])
+
+
+def _sort_by_angle(points: Points) -> Points:
+    x, y = (points - points.mean(0)).T
+    return points[np.argsort(np.arctan2(y, x), kind="stable")]

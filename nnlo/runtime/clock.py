@@ -1,13 +1,15 @@
-"""The clock of all time limits. It stands still while the process is suspended, as by Slurm, Ctrl-Z or a frozen cgroup.
+"""Clocks that leave out the time in which a process cannot run: `running_time` and `WorkClock`.
 
-No clock of the system does so. A thread therefore ticks, and a long gap between two ticks is left out. Native code that
-keeps the GIL causes gaps too, so the processor time within a gap still counts.
+`running_time` is the clock of all time limits. It stands still while the process is suspended, as by Slurm, Ctrl-Z or a
+frozen cgroup. No clock of the system does so. A thread therefore ticks, and a long gap between two ticks is left out.
+Native code that keeps the GIL causes gaps too, so the processor time within a gap still counts.
 """
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from pathlib import Path
 from time import monotonic, process_time, sleep
 from typing import NamedTuple
 
@@ -16,6 +18,8 @@ from nnlo.runtime.forks import reset_in_children
 _TICK_SECONDS = 0.1
 #: So much of any gap counts, since a busy host delays ticks.
 _GAP_SECONDS = 0.5
+#: Linux's statistics of the calling thread; the second number is the nanoseconds that it has waited for a core.
+_SCHEDULER_STATISTICS = Path("/proc/thread-self/schedstat")
 
 
 class _Tick(NamedTuple):
@@ -80,3 +84,32 @@ def wait_running(wait: Callable[[float | None], bool], seconds: float | None) ->
         if seconds <= 0:
             return False
     return True
+
+
+class WorkClock:
+    """Times a worker's batches, which tells whether the worker is slower than the others.
+
+    Args:
+        clock: Gives the time.
+        shares_cores: Whether the job has more threads than cores here. Time spent waiting for a core then does not
+            count: it depends on the operating system's choices, and another worker uses that core meanwhile.
+    """
+
+    def __init__(self, clock: Callable[[], float], shares_cores: bool) -> None:
+        self._clock = clock
+        self._skips_waiting = shares_cores and _SCHEDULER_STATISTICS.exists()
+
+    def now(self) -> float:
+        """The time, less the waits for a core if the job shares its cores."""
+        if not self._skips_waiting:
+            return self._clock()
+        waited = _seconds_without_core()
+        while True:  # the thread may lose its core between the two readings
+            now = self._clock()
+            waited_before, waited = waited, _seconds_without_core()
+            if waited == waited_before:
+                return now - waited
+
+
+def _seconds_without_core() -> float:
+    return 1e-9 * int(_SCHEDULER_STATISTICS.read_bytes().split()[1])

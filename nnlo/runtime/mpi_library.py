@@ -1,4 +1,4 @@
-"""Checks that the loaded MPI library matches the launcher, without initialising MPI.
+"""Checks that the loaded MPI library matches the launcher, and finds the RDMA adapters, without initialising MPI.
 
 If they do not match, MPI either aborts the process when it is initialised, or tells each process that it is alone.
 """
@@ -49,6 +49,7 @@ VERSION_TIMEOUT = 5.0
 THREAD_LEVELS = ("single", "funneled", "serialized", "multiple")
 #: The command that links mpi4py to another MPI library.
 REBUILD = "MPICC=/path/to/mpicc pip install --force-reinstall --no-cache-dir --no-binary mpi4py mpi4py"
+DEVICE_CLASSES = Path("/sys/class")
 
 
 @dataclass(frozen=True)
@@ -278,3 +279,12 @@ def describe_missing_library(error: Exception) -> str:
     elif named := os.environ.get("MPI4PY_LIBMPI"):
         why = f"MPI4PY_LIBMPI={named} cannot be loaded"
     return f"no MPI library can be loaded ({why}): {fix}, or {_advise_cluster_library()}"
+
+
+def find_fabrics() -> list[str]:
+    """The kinds of this host's RDMA network adapters, sorted: "EFA", "InfiniBand or RoCE" and "Slingshot"."""
+    fabrics = {"Slingshot" for _ in DEVICE_CLASSES.glob("cxi/*")}
+    for adapter in DEVICE_CLASSES.glob("infiniband/*"):
+        driver = (adapter / "device" / "driver").resolve().name
+        fabrics.add("EFA" if driver == "efa" else "InfiniBand or RoCE")
+    return sorted(fabrics)

@@ -9,6 +9,8 @@ the request to save do the other ranks read the file, once.
 
 from __future__ import annotations
 
+import errno
+import hashlib
 import os
 import socket
 import threading
@@ -19,7 +21,6 @@ from functools import cache
 from pathlib import Path
 
 from nnlo.runtime.forks import reset_in_children
-from nnlo.runtime.host_lease import HostLease
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.reservation import HEARTBEAT_SECONDS, LEASE_SECONDS, LOCK_FILE
 from nnlo.runtime.status import ATTEMPT_VARIABLES, read_json, read_status, supervised_status
@@ -30,6 +31,9 @@ HEARTBEATS_FOLDER = "heartbeats"
 _POLL_SECONDS = 0.05
 #: The attempts that this process knows to be asked to save, with their folders.
 _requests: set[tuple[Path, str]] = set()
+#: A holder that has not renewed its lease for this long has lost it.
+_LEASE_SECONDS = 3
+_FLAG = "flag"
 
 
 def find_supervisor(folder: Path | None) -> None:
@@ -98,3 +102,65 @@ def _poll(folder: Path, job: str, lease: HostLease) -> None:
         if record.get("attempt") == job and record.get("save"):
             _requests.add((folder, job))
             lease.set_flag()
+
+
+class HostLease:
+    """Chooses one process of a host for a task, and replaces the process if it dies or hangs, without any files.
+
+    Only one socket of a host can have a given name in Linux's abstract namespace, and the name ends with its process.
+    Each second has such a name, and the holder of the lease keeps the names of the next few seconds. The sockets carry
+    no data. One more name serves as a flag, which all processes that claim the task can see.
+
+    Args:
+        name: The task's name: the same in all processes that claim the task, and unknown to others.
+        is_preferred: Whether this process takes the lease from a live holder, which takes a few seconds.
+    """
+
+    def __init__(self, name: str, is_preferred: bool) -> None:
+        self._name = name
+        self._is_preferred = is_preferred
+        self._sockets: dict[int | str, socket.socket] = {}
+        reset_in_children(self.close)
+
+    def renew(self) -> bool:
+        """Take or extend the lease; returns whether this process holds it. Where sockets fail, all processes do."""
+        now = int(time.monotonic())
+        for past in [key for key in self._sockets if isinstance(key, int) and key < now]:
+            self._sockets.pop(past).close()
+        if self._is_preferred:
+            self._claim(now + _LEASE_SECONDS)
+        if not self._claim(now):
+            return False
+        for second in range(now + 1, now + _LEASE_SECONDS):
+            self._claim(second)
+        return True
+
+    def set_flag(self) -> None:
+        self._claim(_FLAG)
+
+    def is_flag_set(self) -> bool:
+        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as probe:
+            probe.connect(self._address(_FLAG))
+            return True
+        return False
+
+    def _claim(self, key: int | str) -> bool:
+        """Take a name; False if another process has it."""
+        if key in self._sockets:
+            return True
+        try:
+            self._sockets[key] = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+            self._sockets[key].bind(self._address(key))
+        except OSError as error:
+            if key in self._sockets:
+                self._sockets.pop(key).close()
+            return error.errno != errno.EADDRINUSE
+        return True
+
+    def _address(self, key: int | str) -> str:
+        """All users can list the addresses, but cannot derive the next one from a hash."""
+        return "\0nnlo-" + hashlib.sha256(f"{self._name}/{key}".encode()).hexdigest()
+
+    def close(self) -> None:
+        while self._sockets:
+            self._sockets.popitem()[1].close()

@@ -10,8 +10,7 @@ from nnlo.cli.command import Command, run
 from nnlo.errors import OptionsError
 from nnlo.options import build_options
 from nnlo.runtime.launcher import check_single_process
-from nnlo.supervisor.options import SuperviseOptions
-from nnlo.supervisor.restarts import PROG, Supervisor
+from nnlo.supervisor.restarts import PROG, SuperviseOptions, Supervisor
 from nnlo.version import __version__
 
 DESCRIPTION = "Run a job, and start it again from its last checkpoint when a rank or a host fails."

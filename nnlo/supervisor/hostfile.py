@@ -9,12 +9,15 @@ from __future__ import annotations
 import re
 import subprocess
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from itertools import groupby
 from operator import attrgetter
 from pathlib import Path
 from typing import NamedTuple
+
+import psutil
 
 from nnlo.errors import OptionsError
 from nnlo.text.decoding import MAX_LIST_BYTES, TextError, read_text
@@ -32,6 +35,9 @@ _USER = "user|user[_-]?name"
 _OPEN_MPI_SEPARATOR = " slots="
 #: Seconds for `mpirun --version`.
 _VERSION_TIMEOUT = 30.0
+#: Prints a line for each hardware thread. Open MPI counts the threads of a core as one.
+_LIST_CORES = "lscpu -p=SOCKET,CORE"
+_LIST_CORES_TIMEOUT = 30.0
 
 
 class HostLine(NamedTuple):
@@ -171,3 +177,19 @@ def _ask_separator(command: Sequence[str]) -> str | None:
                 done = subprocess.run([word, "--version"], capture_output=True, timeout=_VERSION_TIMEOUT, check=False)
                 return _OPEN_MPI_SEPARATOR if re.search(rb"Open ?(MPI|RTE)|PRRTE", done.stdout) else None
     return None
+
+
+def count_cores(logins: Mapping[str, Sequence[str]]) -> dict[str, int]:
+    """The cores of each host, or 0 if it does not tell. `logins` has their ssh commands, empty for this host."""
+    with ThreadPoolExecutor() as pool:
+        return dict(zip(logins, pool.map(_ask_host, logins.values()), strict=True))
+
+
+def _ask_host(login: Sequence[str]) -> int:
+    if not login:
+        return psutil.cpu_count(logical=False) or 0
+    try:
+        output = subprocess.check_output([*login, _LIST_CORES], stdin=subprocess.DEVNULL, timeout=_LIST_CORES_TIMEOUT)
+    except (OSError, subprocess.SubprocessError):
+        return 0
+    return len({line for line in output.splitlines() if line.replace(b",", b"").isdigit()})

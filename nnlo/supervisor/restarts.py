@@ -18,12 +18,14 @@ import time
 import uuid
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
+from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 from types import FrameType
 from typing import Any, NamedTuple
 
 from nnlo.errors import Cause, FileSystemError, OptionsError, Preempted, StorageError, TrainingError
+from nnlo.options import Options, option
 from nnlo.runtime.clock import running_time
 from nnlo.runtime.launcher import list_time_limit_signals
 from nnlo.runtime.reservation import LEASE_SECONDS, LOCK_FILE, Reservation
@@ -31,15 +33,14 @@ from nnlo.runtime.status import ATTEMPTS_FILE, COMPLETE, StatusFile, has_begun, 
 from nnlo.runtime.supervision import SUPERVISOR_FILE
 from nnlo.supervisor import slurm
 from nnlo.supervisor.attempt import STEP_SECONDS, Attempt, cleanup_command
-from nnlo.supervisor.cores import count_cores
 from nnlo.supervisor.hostfile import (
     HostList,
+    count_cores,
     fill_command,
     find_hosts_with_rank_per_core,
     find_placeholders,
     read_hosts,
 )
-from nnlo.supervisor.options import SuperviseOptions
 from nnlo.supervisor.probes import HostProbes
 from nnlo.text.redaction import redact_command
 from nnlo.training.signals import is_second_ctrl_c, restore_handlers
@@ -61,6 +62,31 @@ _FIRST_PAUSE_SECONDS = 2.0
 _MAX_PAUSE_SECONDS = 300.0
 #: MPICH's mpirun exits with the number of the signal that has killed a rank, and other launchers with 128 more.
 _KILL_CODES = (signal.SIGKILL, signal.SIGUSR1, signal.SIGTERM)
+
+
+@dataclass(frozen=True, kw_only=True)
+class SuperviseOptions(Options):
+    """Supervision"""
+
+    checkpoint: Path | None = option(None, help="the job's checkpoint folder, which all hosts share", metavar="BASE")
+    hosts: Path | None = option(
+        None,
+        help="a file with a line 'NAME RANKS' for each host; if it changes, the job saves and goes on with the new "
+        "hosts; in a Slurm allocation, the default is the allocation's nodes",
+        metavar="FILE",
+    )
+    max_restarts: int = option(
+        3, help="give up after this many restarts in a row without a newer checkpoint", metavar="N", at_least=0
+    )
+    requeue: bool = option(False, help="requeue the Slurm job when it is preempted")
+    host_timeout: float = option(
+        3.0, help="seconds after which a host that does not answer counts as dead", metavar="SECONDS", at_least=1
+    )
+    ssh: str = option(
+        "ssh -o BatchMode=yes -o ConnectTimeout=10",
+        help="the command that reaches the hosts of --hosts; it is given a host and a line for its shell",
+        metavar="COMMAND",
+    )
 
 
 class Ending(NamedTuple):

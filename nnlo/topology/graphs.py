@@ -121,7 +121,7 @@ class GraphOptions(Options):
 
     def function_mixing(self, number: int, nodes: int, present: Sequence[int]) -> Mixing:
         """The weights that `graph_function` gives in a round among the `present` ones of all `nodes`."""
-        from nnlo.topology.functions import function_mixing  # imports networkx too
+        from nnlo.topology.generators import function_mixing  # imports networkx too
 
         assert self.graph_function is not None
         return function_mixing(self.graph_function, number, nodes, present)

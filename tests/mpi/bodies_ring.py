@@ -28,7 +28,7 @@ def short_segments(is_split=True):
     with (
         mock.patch.multiple("nnlo.comm.sum_sizes", MIN_SEGMENT_BYTES=16, STEP_BYTES=0),
         mock.patch("nnlo.comm.mpi.ring.MAX_SEGMENT_BYTES", 1000),
-        mock.patch.multiple("nnlo.comm.mpi.pipeline", EAGER_BYTES=700, OPEN_PIECES=3),
+        mock.patch.multiple("nnlo.comm.mpi.ring", EAGER_BYTES=700, OPEN_PIECES=3),
         mock.patch("nnlo.comm.mpi.world._is_open_mpi_over_tcp", lambda comm: is_split),
     ):
         yield

@@ -122,7 +122,7 @@ def test_the_setting_that_is_named_for_separate_user_namespaces_cures_mpich(tmp_
 
 CHANGES_A_BYTE = """
 from nnlo.comm.mpi.lifecycle import MPI
-from nnlo.doctor import contents
+from nnlo.doctor import network
 
 class Faulty(MPI.Intracomm):
     def Sendrecv(self, *arguments, recvbuf, source):
@@ -130,8 +130,8 @@ class Faulty(MPI.Intracomm):
         if self.rank == 2:
             recvbuf[-1] ^= 1
 
-exchange = contents._arrives_unchanged
-contents._arrives_unchanged = lambda ring: exchange(Faulty(ring))
+exchange = network._arrives_unchanged
+network._arrives_unchanged = lambda ring: exchange(Faulty(ring))
 from nnlo.main import main
 main(["doctor", "--train"])
 """

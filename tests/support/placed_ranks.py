@@ -20,7 +20,7 @@ def place(comm, hosts):
 @contextmanager
 def count_sent():
     """Gives a list of the bytes of each segment that this rank sends."""
-    from nnlo.comm.mpi.pipeline import Pipeline
+    from nnlo.comm.mpi.ring import Pipeline
 
     sizes = []
     send_and_receive = Pipeline._send_and_receive

@@ -23,11 +23,12 @@ def slow_hosts(has_fabric=False, has_thread=True, fast_link=math.inf):
 
     with (
         mock.patch.multiple(
-            "nnlo.comm.mpi.segment_plan",
+            "nnlo.comm.mpi.segments",
             _describe_rank=lambda transport: (f"host{transport.id}", has_fabric, has_thread),
             FAST_LINK=fast_link,
+            MIN_SEGMENT_BYTES=20,
+            SHORT_BYTES=8,
         ),
-        mock.patch.multiple("nnlo.comm.mpi.segments", MIN_SEGMENT_BYTES=20, SHORT_BYTES=8),
         mock.patch.object(SegmentSender, "_start_next_part", record),
     ):
         yield in_flight

@@ -14,7 +14,6 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from typing import NoReturn
 
-from nnlo.comm.fabrics import find_fabrics
 from nnlo.comm.shutdown import ULFM_VARIABLE, outlast_first_exit
 from nnlo.errors import MpiFault
 from nnlo.runtime.alarm import alarm_scope, set_alarm
@@ -27,6 +26,7 @@ from nnlo.runtime.mpi_library import (
     check_launched_alone,
     choose_network_layer,
     describe_missing_library,
+    find_fabrics,
     thread_level,
 )
 

@@ -28,8 +28,7 @@ from nnlo.comm.mpi.collectives import MpiGroup
 from nnlo.comm.mpi.ft_allgather import FaultTolerantAllGather
 from nnlo.comm.mpi.lifecycle import MPI, abort_with_code
 from nnlo.comm.mpi.progress import ProgressEngine
-from nnlo.comm.mpi.segment_plan import plan_segments
-from nnlo.comm.mpi.segments import SegmentOutbox, SegmentSender
+from nnlo.comm.mpi.segments import SegmentOutbox, SegmentSender, plan_segments
 from nnlo.comm.shm.channel import SharedChannel
 from nnlo.comm.shm.group import SharedGroup
 from nnlo.comm.shm.host import MAX_INLINE_BYTES, SharedDoorbell, channel_name

@@ -15,7 +15,6 @@ from typing import Any, NoReturn, TypeVar
 from nnlo.comm import excepthook
 from nnlo.comm.backoff import reduce_timer_slack
 from nnlo.comm.base import Condition, Main, Pause, World
-from nnlo.comm.fabrics import find_fabrics
 from nnlo.comm.mpi.attendance import Attendance, Intent, Turnout, list_lost_ranks, make_absence_error, record_losses
 from nnlo.comm.mpi.blocking import wait_for_request
 from nnlo.comm.mpi.hosting import (
@@ -44,6 +43,7 @@ from nnlo.logs import EACH_TIME, LOG, log_fatal_error, warn_once
 from nnlo.open_loop import OPEN_LOOPS
 from nnlo.runtime.forks import EndForks
 from nnlo.runtime.launcher import OPEN_MPI
+from nnlo.runtime.mpi_library import find_fabrics
 from nnlo.runtime.status import choose_failure_code, report_error
 
 T = TypeVar("T")

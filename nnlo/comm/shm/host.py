@@ -21,9 +21,18 @@ from hashlib import blake2b
 from torch import Tensor
 
 from nnlo.comm.base import Doorbell
-from nnlo.comm.shm.open_files import describe_file_limit, raise_file_limit
 from nnlo.comm.shm.segments import Segments, map_segment
-from nnlo.comm.shm.socket_link import COLLECTIVE_KINDS, ELSEWHERE, NOTICE, OPEN, WAKE, Inbox, SocketLink
+from nnlo.comm.shm.socket_link import (
+    COLLECTIVE_KINDS,
+    ELSEWHERE,
+    NOTICE,
+    OPEN,
+    WAKE,
+    Inbox,
+    SocketLink,
+    describe_file_limit,
+    raise_file_limit,
+)
 from nnlo.errors import ProtocolError
 
 GREETING = struct.Struct("<I")

@@ -1,15 +1,16 @@
-"""The socket between two ranks of one host, the messages on it, and the doorbell of the other rank."""
+"""The socket between two ranks of one host, its messages and doorbell, and the limit of open files that they need."""
 
 from __future__ import annotations
 
 import errno
 import os
+import resource
 import socket
 import struct
 from collections import deque
+from contextlib import suppress
 from typing import Protocol
 
-from nnlo.comm.shm.open_files import describe_file_limit
 from nnlo.comm.shm.segments import Payload, Segment
 from nnlo.errors import ProtocolError
 from nnlo.tensors.rows import Bytes
@@ -24,6 +25,11 @@ NOTICE = struct.Struct("<BQQQQ")
 OPEN, INLINE, IN_PLACE, ELSEWHERE, PUBLISHED, SUMMED, WAKE, TOTAL, COPIED = range(9)
 COLLECTIVE_KINDS = (PUBLISHED, SUMMED, TOTAL, COPIED)
 WAKE_NOTICE = NOTICE.pack(WAKE, 0, 0, 0, 0)
+#: What rank 0 keeps open for each rank of its host, at most, and what it needs besides.
+_FILES_PER_RANK = 12
+_OTHER_FILES = 128
+#: The limit also bounds the descriptors that all of a user's processes have sent and not yet received.
+_IN_FLIGHT_PER_PAIR = 4
 
 
 class Inbox(Protocol):
@@ -128,3 +134,25 @@ class SocketLink:
             self.is_lost = True
             for inbox in self.inboxes:
                 inbox.on_loss()
+
+
+def raise_file_limit(ranks: int) -> None:
+    """Raise the soft limit as far as a host with so many ranks needs. Raises OSError if the hard limit is too low."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    needed = _OTHER_FILES + _FILES_PER_RANK * ranks
+    if hard != resource.RLIM_INFINITY and hard < needed:
+        raise OSError(f"{ranks} ranks need {needed:,} open files each, and the hard limit, ulimit -Hn, is {hard:,}")
+    usual_limit = 1024  # which stays free for the data files and the script
+    wanted = usual_limit + needed + _IN_FLIGHT_PER_PAIR * ranks**2
+    if hard != resource.RLIM_INFINITY:
+        wanted = min(wanted, hard)
+    if soft != resource.RLIM_INFINITY and soft < wanted:
+        with suppress(OSError, ValueError):  # a sandbox may forbid it, and the present limit may do
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+
+
+def describe_file_limit() -> str:
+    """What to tell the user once the limit is reached."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    limit = "hard limit (ulimit -Hn)" if soft == hard else "limit (ulimit -n)"
+    return f"this process may open no more than {soft:,} files: raise the {limit}, or give --transport mpi"

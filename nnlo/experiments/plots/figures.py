@@ -11,7 +11,7 @@ from pathlib import Path
 
 import networkx as nx
 
-from nnlo.experiments.comparing.seeds import Setting, group_seeds
+from nnlo.experiments.comparing import Setting, group_seeds
 from nnlo.experiments.file_names import METRIC_CHARACTERS, file_stems
 from nnlo.experiments.plots.comparison import draw_metric
 from nnlo.experiments.plots.lines import has_metric

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from nnlo.experiments.comparing.seeds import Setting
+from nnlo.experiments.comparing import Setting
 from nnlo.experiments.results import RunResult, is_higher_better, metric_value
 
 DASH = 4.0

@@ -10,12 +10,19 @@ from pathlib import Path
 import yaml
 
 from nnlo.errors import DataError, OptionsError
-from nnlo.experiments.comparing.run_options import choose_runs
+from nnlo.experiments.comparing import choose_runs
 from nnlo.experiments.file_names import METRIC_CHARACTERS, file_stems, slug
 from nnlo.experiments.plots.comparison import draw_metric
 from nnlo.experiments.plots.layout import Appearance
-from nnlo.experiments.plots.training_metrics import training_metrics, with_training_points
-from nnlo.experiments.results import ALL_AXES, AXES, RunResult, default_axes, read_result
+from nnlo.experiments.results import (
+    ALL_AXES,
+    AXES,
+    GRAPH_METRICS,
+    RunResult,
+    add_running_totals,
+    default_axes,
+    read_result,
+)
 from nnlo.options import Options, option
 from nnlo.reporting.plots.style import check_plot_path
 
@@ -23,6 +30,11 @@ PROG = "PlotResults"
 #: The date, and perhaps the time, at the start of the name of an experiment's folder.
 _DATE = re.compile(r"^\d{4}-\d\d-\d\d_(\d\d-\d\d_)?")
 _MAX_INCHES = 100
+#: The numbers in an epoch of the history that are no metrics of the training batches.
+_OTHER_NUMBERS = {
+    *ALL_AXES, *GRAPH_METRICS, "samples", "refused", "refused_samples", "late", "late_samples", "skipped",
+    "skipped_samples", "bytes_up", "bytes_down", "bytes_sent", "samples_per_second", "lr", "restored_epoch",
+}  # fmt: skip
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -117,7 +129,7 @@ def _read_selected(options: PlotResultsOptions) -> list[RunResult]:
     if "seconds" in options.x and len({run.virtual for run in selected}) > 1:
         others = ",".join(name for name in AXES.values() if name != "seconds")
         raise OptionsError(f"--x seconds: some runs have virtual times, others real times: give --x {others}")
-    return [with_training_points(run, options.metric) for run in selected]
+    return [_with_training_points(run, options.metric) for run in selected]
 
 
 def list_result_files(folder: Path) -> list[Path]:
@@ -147,3 +159,25 @@ def plot_selection(options: PlotResultsOptions) -> None:
     except OSError as error:
         raise DataError(f"--output {options.plot_path}: cannot be written: {error.strerror}") from None
     print(options.plot_path)
+
+
+def training_metrics(result: RunResult) -> list[str]:
+    """The names of the run's training metrics."""
+    numbers = (name for entry in result.epochs for name, value in entry.items() if isinstance(value, (int, float)))
+    return [name for name in dict.fromkeys(numbers) if name not in _OTHER_NUMBERS and not name.startswith("val_")]
+
+
+def _with_training_points(result: RunResult, metric: str) -> RunResult:
+    """The result with a point for each epoch in place of its validations, if `metric` is a training metric."""
+    if not result.points or metric not in training_metrics(result):
+        return result
+    # The last epoch may be a part of one, so its number does not tell where it ends.
+    epochs_per_sample = result.last["epoch"] / (result.last["samples"] or 1)
+    points = [
+        {
+            "epoch": entry["samples"] * epochs_per_sample,
+            **{key: entry.get(key) for key in ("samples", "seconds", metric)},
+        }
+        for entry in result.epochs
+    ]
+    return replace(result, points=add_running_totals(points, result.epochs))

@@ -24,7 +24,7 @@ from nnlo.roles.compute.prefetch import Prefetcher
 from nnlo.roles.context import RankContext
 from nnlo.roles.heartbeats import HeartbeatSender
 from nnlo.runtime.accelerator import has_streams
-from nnlo.runtime.work_clock import WorkClock
+from nnlo.runtime.clock import WorkClock
 from nnlo.runtime.worker_info import ModelContext, WorkerInfo
 from nnlo.tensors.flat import Arena, count_elements
 from nnlo.tensors.gradients import GradientVector

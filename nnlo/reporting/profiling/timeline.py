@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 from nnlo.comm.base import Transport
-from nnlo.comm.clock_sync import estimate_offset, time_barriers
 from nnlo.comm.trace import BACKGROUND_FIELDS, SPAN_FIELDS, RecordingTrace, Span
 from nnlo.storage.io.atomic import atomic_write
 
@@ -19,6 +18,10 @@ Event = dict[str, Any]
 
 _MAIN_ROW = "training"
 _COORDINATOR_ROW = "coordinator"
+
+#: A rank's clock, in seconds, before and after a barrier, which is an empty all-gather.
+BarrierTimes = tuple[float, float]
+BARRIERS = 50
 
 
 @dataclass(frozen=True)
@@ -120,3 +123,26 @@ def _span_event(span: Span, rank: int, row: int, zero: int) -> Event:
     args = {"args": dict(zip(keys, shown, strict=False))} if shown else {}
     timing = {"ts": (start - zero) / 1e3, "dur": (end - start) / 1e3}
     return {"ph": "X", "name": name, "pid": rank, "tid": row, **timing, **args}
+
+
+async def time_barriers(transport: Transport) -> list[BarrierTimes]:
+    """Time a series of barriers, from which `estimate_offset` aligns the ranks' clocks. Every rank calls this."""
+    times = []
+    for _ in range(BARRIERS):
+        before = transport.clock()
+        await transport.all_gather_bytes(b"")
+        times.append((before, transport.clock()))
+    return times
+
+
+def estimate_offset(reference: Sequence[BarrierTimes], other: Sequence[BarrierTimes]) -> tuple[float, float]:
+    """The seconds to add to the other clock to get the reference's, and the largest possible error of this offset.
+
+    Nobody leaves a barrier before everyone has entered it, so each barrier bounds the offset on both sides: the other
+    rank left after the reference entered, and entered before the reference left. The tightest bounds are taken, and
+    clock drift is neglected.
+    """
+    pairs = list(zip(reference, other, strict=True))
+    lower = max(entered - left for (entered, _), (_, left) in pairs)
+    upper = min(left - entered for (_, left), (entered, _) in pairs)
+    return (lower + upper) / 2, (upper - lower) / 2

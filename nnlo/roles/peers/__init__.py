@@ -3,7 +3,7 @@
 A `BucketQueue` (`roles/compute/buckets.py`) starts buckets of the gradient during the backward pass, dense or as
 16 bits, for `fit` and custom loops alike. Buckets use the first of the workers' `duplicates`, so they need no order
 against the step's gathers and BatchNorm's sums. The means of 16-bit buckets use the second (`EarlyMeans`). Meanwhile a
-`ProgressThread` (`comm/mpi/progress_thread.py`) polls MPI. It is paused whenever the pass uses the transport, and runs
+`ProgressThread` (`comm/mpi/progress.py`) polls MPI. It is paused whenever the pass uses the transport, and runs
 only at MPI's thread level `multiple`. `comm/sum_sizes.py` has the sizes of buckets, and chooses between the ring and
 MPI's own sum. A ring's `Pipeline` keeps a few pieces open. After an error, these are cancelled, while MPI's own
 collectives are completed (`comm/mpi/recovery.py`).

@@ -17,9 +17,8 @@ from nnlo.check import draws as draws_module
 from nnlo.check.calls import FunctionCall
 from nnlo.check.draws import Draws
 from nnlo.check.mode import CheckMode
-from nnlo.check.reading import PartWatcher
+from nnlo.check.reading import OwnErrors, PartWatcher, SharedLog
 from nnlo.check.record import DrawKind
-from nnlo.check.shared_log import OwnErrors, SharedLog
 from nnlo.data.batches.kept_samples import SampleCounter
 from nnlo.data.datasets.reading import PartKeys, Reading
 from nnlo.observer import Observer

@@ -11,8 +11,8 @@ from torch.utils.data import default_collate
 
 from nnlo.check.arrays import Match
 from nnlo.check.mode import CheckMode
-from nnlo.check.rereading import Rereader
-from nnlo.check.shared_log import SharedLog
+from nnlo.check.reading import SharedLog
+from nnlo.check.recorder import Rereader
 from nnlo.data.batches.kept_samples import SampleCounter
 from nnlo.data.datasets.reading import PartKeys, Reading
 from nnlo.observer import Observer

@@ -2,7 +2,7 @@
 
 import io
 
-from nnlo.cli.console import _safe_stream
+from nnlo.cli.command import _safe_stream
 from nnlo.logs import LOG, configure_logging
 
 

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from nnlo.cli.command import SHORT_HELP
 from nnlo.cli.manual import command_of
-from nnlo.cli.short_help import SHORT_HELP
 from nnlo.main import COMMANDS, USAGE
 
 

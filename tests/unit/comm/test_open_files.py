@@ -5,8 +5,8 @@ import resource
 
 import pytest
 
-from nnlo.comm.shm.open_files import raise_file_limit
 from nnlo.comm.shm.segments import Segment, map_segment
+from nnlo.comm.shm.socket_link import raise_file_limit
 
 
 @pytest.mark.skipif(not os.path.isdir("/proc/self/fd"), reason="needs Linux")

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from nnlo.doctor import hosts, memory, network, run, software
+from nnlo.doctor import hosts, network, run, software
 from nnlo.doctor.hosts import RankInfo
 from nnlo.doctor.verdict import (
     FAIL,
@@ -208,10 +208,10 @@ def test_gpus_that_are_not_for_all() -> None:
 
 def test_hosts_whose_ranks_share_no_memory() -> None:
     job = [facts("a", [0]), facts("a", [1]), facts("b", [0])]
-    assert memory.check_host_sharing(job, [True, True, False]) == []
-    (told,) = memory.check_host_sharing(job, [True, False, False])
+    assert hosts.check_host_sharing(job, [True, True, False]) == []
+    (told,) = hosts.check_host_sharing(job, [True, False, False])
     assert told.status == WARN and told.found == "ranks of a cannot reach one another's memory"
-    assert memory.check_shared_memory().name == "shared memory"
+    assert hosts.check_shared_memory().name == "shared memory"
 
 
 def test_pairs_and_the_slowest_of_them() -> None:
@@ -255,7 +255,7 @@ def test_a_check_that_raises_is_a_verdict() -> None:
 
 GUARDED = """
 import os, sys, time
-from nnlo.doctor.guard import CrashGuard
+from nnlo.doctor.command import CrashGuard
 with CrashGuard(0.5, {prints}) as guard:
     guard.set_message("found so far\\n")
     {act}
@@ -281,7 +281,7 @@ def test_guard_prints_when_the_process_ends_or_hangs(act: str, code: int, told: 
 
 
 def test_guard_kills_a_rank_that_does_not_print() -> None:
-    program = "import nnlo.doctor.guard as guard\nguard.TIME_TO_PRINT = 0.1\n"
+    program = "import nnlo.doctor.command as guard\nguard.TIME_TO_PRINT = 0.1\n"
     command = [sys.executable, "-c", program + GUARDED.format(act="time.sleep(50)", prints=False)]
     done = subprocess.run(command, capture_output=True, text=True, timeout=30)
     assert (done.returncode, done.stdout) == (-signal.SIGKILL, "")

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from nnlo.doctor import fabric
+from nnlo.doctor import software
 
 OLD = "4.18.0-513.el8.x86_64"
 NEW = "5.14.21-150500"
@@ -29,10 +29,10 @@ def test_the_missing_variables_are_named(adapters, kernel, variables, status, na
         device = tmp_path / adapter / "device"
         device.mkdir(parents=True)
         (device / "driver").symlink_to(tmp_path / "drivers" / driver)
-    monkeypatch.setattr("nnlo.comm.fabrics.DEVICE_CLASSES", tmp_path)
-    monkeypatch.setattr(fabric.platform, "release", lambda: kernel)
+    monkeypatch.setattr("nnlo.runtime.mpi_library.DEVICE_CLASSES", tmp_path)
+    monkeypatch.setattr(software.platform, "release", lambda: kernel)
     monkeypatch.setattr(os, "environ", dict(variables))
-    verdict = fabric.check_forks()
+    verdict = software.check_forks()
     assert verdict.status == status
     assert [word for word in f"{verdict.found} {verdict.fix}".split() if "=" in word] == named
 
@@ -41,7 +41,7 @@ def test_the_missing_variables_are_named(adapters, kernel, variables, status, na
     ("level", "fabrics", "status"), [("funneled", ["EFA"], "ok"), ("serialized", [], "warn"), ("multiple", [], "ok")]
 )
 def test_a_level_without_the_thread_names_the_variable(level, fabrics, status, monkeypatch):
-    monkeypatch.setattr(fabric, "find_fabrics", lambda: fabrics)
-    verdict = fabric.check_thread_level(level)
+    monkeypatch.setattr(software, "find_fabrics", lambda: fabrics)
+    verdict = software.check_thread_level(level)
     assert verdict.status == status
     assert ("MPI4PY_RC_THREAD_LEVEL=multiple" in f"{verdict.found} {verdict.fix}") == (level != "multiple")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from nnlo.doctor.sums import judge_sums
+from nnlo.doctor.network import judge_sums
 from nnlo.doctor.verdict import OK, WARN
 
 

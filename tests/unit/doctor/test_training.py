@@ -5,7 +5,7 @@ import math
 import pytest
 import torch
 
-from nnlo.doctor import drivers, hosts
+from nnlo.doctor import hosts, software
 from nnlo.doctor.hosts import RankInfo
 from nnlo.doctor.reference import DoctorTask
 from nnlo.doctor.training import measure_difference
@@ -19,7 +19,7 @@ NVIDIA = "NVRM version: NVIDIA UNIX x86_64 Kernel Module  550.54.15  Tue Mar  5 
 def kernel(tmp_path, monkeypatch):
     """A folder that stands for the kernel's files of GPU drivers."""
     for name, file in {"NVIDIA_VERSION": "nvidia", "AMD_MODULE": "amdgpu", "AMD_DEVICE": "kfd"}.items():
-        monkeypatch.setattr(drivers, name, tmp_path / file)
+        monkeypatch.setattr(software, name, tmp_path / file)
     return tmp_path
 
 
@@ -46,7 +46,7 @@ def test_the_versions_for_a_report_on_nvidia(kernel, monkeypatch):
     monkeypatch.setattr("torch.version.hip", None)
     monkeypatch.setattr("torch.distributed.is_nccl_available", lambda: True)
     monkeypatch.setattr("torch.cuda.nccl.version", lambda: (2, 21, 5))
-    found = drivers.check_libraries(MpiLibrary("Open MPI v5.0.3, package: x")).found
+    found = software.check_libraries(MpiLibrary("Open MPI v5.0.3, package: x")).found
     assert found == "NVIDIA driver 550.54.15, CUDA 12.4, NCCL 2.21.5, Open MPI v5.0.3"
 
 
@@ -56,7 +56,7 @@ def test_the_versions_for_a_report_on_amd(kernel, monkeypatch):
     monkeypatch.setattr("torch.version.hip", "6.2.4")
     monkeypatch.setattr("torch.distributed.is_nccl_available", lambda: True)
     monkeypatch.setattr("torch.cuda.nccl.version", lambda: (2, 20, 5))
-    found = drivers.check_libraries(MpiLibrary("MPICH Version: 4.2.0")).found
+    found = software.check_libraries(MpiLibrary("MPICH Version: 4.2.0")).found
     assert found == "AMD driver 6.8.5, ROCm 6.2.4, RCCL 2.20.5, MPICH 4.2.0"
 
 

@@ -19,7 +19,7 @@ from matplotlib.image import imsave
 from nnlo.data.prepare import mnist
 from nnlo.drivers import ExperimentDriver
 from nnlo.errors import OptionsError
-from nnlo.experiments.fiedler import disk_graph, fiedler_value
+from nnlo.experiments.planner import disk_graph, fiedler_value
 from nnlo.model import load_model
 from tests.support.dinno_files import experimenter, published
 from tests.support.experiments import drive

@@ -19,13 +19,13 @@ from nnlo import MPIManager
 from nnlo.cli.experiment import TrainingRunFactory
 from nnlo.drivers import ExperimentDriver, PlotResults
 from nnlo.errors import DataError, OptionsError
-from nnlo.experiments.comparing.run_options import format_options
+from nnlo.experiments.comparing import format_options
 from nnlo.experiments.delays import make_delay_sampler, parse_delay
 from nnlo.experiments.experiment import Experiment
 from nnlo.experiments.file_names import slug
 from nnlo.experiments.files import ExperimentFiles
 from nnlo.experiments.planner import ExperimentPlanner
-from nnlo.experiments.plots.grouping import group_runs
+from nnlo.experiments.plots.comparison import group_runs
 from nnlo.experiments.results import (
     RunResult,
     add_running_totals,

@@ -9,11 +9,10 @@ import networkx as nx
 import pytest
 
 from nnlo.drivers import PlotResults
-from nnlo.experiments.comparing.seeds import Setting
+from nnlo.experiments.comparing import Setting
 from nnlo.experiments.plots import figures
-from nnlo.experiments.plots.comparison import axis_end, draw_metric
+from nnlo.experiments.plots.comparison import axis_end, draw_metric, group_runs
 from nnlo.experiments.plots.figures import common_label, draw_all, draw_graph
-from nnlo.experiments.plots.grouping import group_runs
 from nnlo.experiments.plots.lines import RunLine, assign_dashes
 from nnlo.experiments.results import result_from_history
 from nnlo.experiments.runs import RunSpec

@@ -11,13 +11,11 @@ import pytest
 
 from nnlo.drivers import ExperimentDriver, PlotResults
 from nnlo.errors import OptionsError
-from nnlo.experiments.comparing.run_options import choose_runs
-from nnlo.experiments.comparing.seeds import Setting, group_seeds
-from nnlo.experiments.comparing.traffic import bytes_sent, with_sent_bytes_as_axis
+from nnlo.experiments.comparing import Setting, choose_runs, group_seeds
 from nnlo.experiments.plots.comparison import draw_metric
 from nnlo.experiments.plots.lines import RunLine
 from nnlo.experiments.plots.selection import PlotResultsOptions
-from nnlo.experiments.results import read_result
+from nnlo.experiments.results import bytes_sent, read_result, with_sent_bytes_as_axis
 from nnlo.experiments.summary import format_csv, format_means_csv, format_table
 from nnlo.logs import LOG
 from nnlo.tensors.flat import HEADER_BYTES

@@ -12,9 +12,8 @@ from matplotlib.figure import Figure
 
 from nnlo.drivers import ExperimentDriver
 from nnlo.experiments.file_names import file_stems
-from nnlo.experiments.plots.comparison import draw_metric
+from nnlo.experiments.plots.comparison import draw_metric, group_runs
 from nnlo.experiments.plots.figures import draw_all
-from nnlo.experiments.plots.grouping import group_runs
 from nnlo.experiments.plots.selection import list_result_files
 from nnlo.experiments.summary import format_csv, format_table
 from nnlo.optimize.objective import FigureOfMerit

@@ -18,7 +18,7 @@ from nnlo import landscape
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, OptionsError
 from nnlo.landscape.curvature import lanczos
-from nnlo.landscape.points import filter_direction, read_point
+from nnlo.landscape.objective import filter_direction, read_point
 
 X = torch.randn(23, 4, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
 Y = torch.arange(23) % 3

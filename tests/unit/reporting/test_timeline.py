@@ -14,7 +14,6 @@ from torch import nn
 from nnlo import Algo, MPIManager
 from nnlo.comm import trace
 from nnlo.comm.base import Transport
-from nnlo.comm.clock_sync import estimate_offset
 from nnlo.comm.costs import Costs, Fault, FaultKind
 from nnlo.comm.trace import SPAN_FIELDS, RecordingTrace, Trace, max_spans_per_rank
 from nnlo.comm.virtual import VirtualWorld
@@ -23,6 +22,7 @@ from nnlo.errors import OptionsError, TrainingError
 from nnlo.logs import LOG
 from nnlo.reporting import files
 from nnlo.reporting.profiling.session import ProfilingSession
+from nnlo.reporting.profiling.timeline import estimate_offset
 from nnlo.training.config.monitoring import MonitoringArguments
 from tests.support.jobs import Built, Rows, labelled
 from tests.support.timelines import Event, assert_nested, by_row, spans_in

@@ -5,17 +5,17 @@ from __future__ import annotations
 import json
 import os
 import socket
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from unittest import mock
 
 import pytest
 
-from nnlo.runtime import host_lease, reservation, supervision
-from nnlo.runtime.host_lease import HostLease
+from nnlo.runtime import reservation, supervision
 from nnlo.runtime.reservation import LOCK_FILE, Reservation
 from nnlo.runtime.status import StatusFile, supervised_status
-from nnlo.runtime.supervision import SUPERVISOR_FILE, find_supervisor, is_save_requested, join_attempt
+from nnlo.runtime.supervision import SUPERVISOR_FILE, HostLease, find_supervisor, is_save_requested, join_attempt
 from nnlo.training.signals import SignalCatcher
 
 REQUEST = {"attempt": "boss-1", "save": True}
@@ -70,7 +70,7 @@ def test_a_request_to_an_earlier_attempt_is_ignored(tmp_path: Path) -> None:
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> mock.Mock:
     monotonic = mock.Mock(return_value=0)
-    monkeypatch.setattr(host_lease, "time", mock.Mock(monotonic=monotonic))
+    monkeypatch.setattr(supervision, "time", mock.Mock(monotonic=monotonic, sleep=time.sleep))
     return monotonic
 
 

@@ -18,8 +18,7 @@ from typing import Any
 import pytest
 
 from nnlo.errors import Preempted
-from nnlo.supervisor.options import SuperviseOptions
-from nnlo.supervisor.restarts import Supervisor
+from nnlo.supervisor.restarts import SuperviseOptions, Supervisor
 from nnlo.training.signals import COPY_SECONDS, PREEMPTION_SIGNALS, SignalCatcher
 
 SECONDS = 20

@@ -6,8 +6,7 @@ from collections.abc import Callable
 from functools import partial, wraps
 from typing import Any
 
-from nnlo.comm.mpi.block.call import BlockCall
-from nnlo.comm.mpi.block.gate import Gate
+from nnlo.comm.mpi.block.call import BlockCall, Gate
 from nnlo.comm.mpi.lifecycle import MPI
 
 _OF_OBJECTS = (
