@@ -7,7 +7,7 @@ A `Tree` in it is the `state_dict` of one owner, which loads it. Before you chan
 - `MasterState.recorder`: `roles.shards.master`, which renumbers the ranks in it.
 - The states of the algorithm: `roles.server.master` and `manager.setup.instances`.
 - `RunRecord.callbacks`: `training.best_weights`.
-- `WorkerState.tree`: `checkpoint.restored`, `checkpoint.script_states` and `roles.peers.restore`.
+- `WorkerState.tree`: `checkpoint.restored`, `checkpoint.script_states` and `roles.peers.coordinator`.
 - `WorkerState.local`: `manager.result`, `checkpoint.load` and `validation.worker_state`.
 - `WorkerState.generator`: `manager.order.generator_state`.
 

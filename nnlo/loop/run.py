@@ -32,8 +32,7 @@ from nnlo.loop.distributed.models import unwrap
 from nnlo.loop.distributed.process_group import GroupOptions
 from nnlo.loop.driver import RoleDriver
 from nnlo.loop.epochs import EpochLoop, LoopNumbers, PlainLoop, StepLoop
-from nnlo.loop.gather.all_gather import AllGather
-from nnlo.loop.gather.whole_batch import BatchGatherer
+from nnlo.loop.gather.whole_batch import AllGather, BatchGatherer
 from nnlo.loop.generators import Generators
 from nnlo.loop.handover import OPEN_END, Stage
 from nnlo.loop.job import build_loop_manager
@@ -45,10 +44,9 @@ from nnlo.loop.rendezvous import EXIT, Rendezvous
 from nnlo.loop.roles.setup import Length
 from nnlo.loop.seeding import Seeding, share_random_states
 from nnlo.loop.state import LoopState
-from nnlo.loop.stepping.averaged import AveragedStepping
+from nnlo.loop.stepping.averaged import AveragedStepping, SplitStepping
 from nnlo.loop.stepping.base import Stepping
 from nnlo.loop.stepping.local import GuidedStepping, LocalStepping, SentStepping
-from nnlo.loop.stepping.split import SplitStepping
 from nnlo.loop.weight_files import read_weights, save_weights
 from nnlo.manager import MPIManager
 from nnlo.manager.checks import choose_masterless_world, choose_world, make_topology

@@ -26,8 +26,8 @@ from nnlo.optimize.searchers.base import create_searcher
 from nnlo.optimize.space import Space
 from nnlo.optimize.space_file import as_space
 from nnlo.optimize.training.allocation import Allocation
+from nnlo.optimize.training.space_checks import LOSSES
 from nnlo.optimize.training.stored import SHARES_BATCHES
-from nnlo.optimize.training.varied_loss import LOSSES
 from nnlo.optimize.trial import Parameters
 from nnlo.options import build_options, to_python_number
 from nnlo.runtime.trial_scope import note_trial_loss

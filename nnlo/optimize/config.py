@@ -45,7 +45,13 @@ from nnlo.optimize.training.length import TrialLengths
 from nnlo.optimize.training.names import SearchedNames
 from nnlo.optimize.training.options import SELECTOR_OPTIONS, TrialOptions
 from nnlo.optimize.training.shared_objects import SharedObjects
-from nnlo.optimize.training.space_checks import SpaceChecks, list_probe_points
+from nnlo.optimize.training.space_checks import (
+    LOSSES,
+    SpaceChecks,
+    check_objectives,
+    describe_compiled_loss,
+    list_probe_points,
+)
 from nnlo.optimize.training.stored import (
     JOB_OPTIONS,
     PRUNER_EPOCHS,
@@ -55,7 +61,6 @@ from nnlo.optimize.training.stored import (
     summarize_data_files,
 )
 from nnlo.optimize.training.trial_checks import TrialChecks, build_algo, check_split_of_weights, check_validation_files
-from nnlo.optimize.training.varied_loss import LOSSES, check_objectives, describe_compiled_loss
 from nnlo.optimize.trial import Parameters, Trial
 from nnlo.options import build_options, flag_of, to_plain_value
 from nnlo.resolve.compiled import select_compiled_optimizer

@@ -37,8 +37,7 @@ from nnlo.optimize.journal import FORMAT, JournalContents, TrialJournal, read_tr
 from nnlo.optimize.objective import BEST, LAST, FigureOfMerit
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment
 from nnlo.optimize.pruners import Pruner
-from nnlo.optimize.reporting.reporter import SearchReporter
-from nnlo.optimize.reporting.tracking import SearchTracker
+from nnlo.optimize.reporting.reporter import SearchReporter, SearchTracker
 from nnlo.optimize.search import OVERDUE, Limits, Search
 from nnlo.optimize.searchers import Searcher
 from nnlo.optimize.training.allocation import Allocation

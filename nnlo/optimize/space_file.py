@@ -185,7 +185,7 @@ def _convert_named(dimension: Any) -> Dimension:
 
 
 def _is_skopt_dimension(value: object) -> bool:
-    """Whether a value is a dimension of scikit-optimize. The library is not imported, which takes seconds."""
+    """Whether a value is a dimension of scikit-optimize. Importing the library to ask would take seconds."""
     skopt = sys.modules.get("skopt.space")
     return skopt is not None and isinstance(value, (skopt.Real, skopt.Integer, skopt.Categorical))
 

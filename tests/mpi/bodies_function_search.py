@@ -13,7 +13,7 @@ import pytest
 import nnlo
 from nnlo.errors import Preempted
 from nnlo.logs import WARNED_ONCE, warn_once
-from nnlo.optimize.function import interrupter
+from nnlo.optimize.function import trainer
 from tests.mpi.bodies import bodies_test
 from tests.support.loops import Alone, batches, classify, dataset, network, train, warnings_of_nnlo
 from tests.support.manual_clock import replace_clock
@@ -174,7 +174,7 @@ def body_a_rank_that_hangs_is_interrupted(comm):
             time.sleep(1000)
         return trial.comm.allreduce(1)
 
-    with replace_clock(interrupter) as clock:
+    with replace_clock(trainer) as clock:
         result = search(comm, objective, 2, trial_timeout=1000)
     assert column(result, "status") == ["failed", "done"]
 

@@ -535,7 +535,7 @@ def body_the_bytes_include_buffers(comm, mode):
 @pytest.mark.parametrize("mode", ["allreduce", "downpour"])
 def body_what_a_tracker_does_not_get_is_named(comm, mode):
     with (
-        mock.patch("nnlo.reporting.tracking.callback.TrackerClient"),
+        mock.patch("nnlo.reporting.tracking.client.TrackerClient"),
         mock.patch("nnlo.loop.diagnostics.steps.has_open_run", return_value=True),
         warnings_of_nnlo() as warnings,
         running(comm, mode=mode, track="mlflow") as run,

@@ -31,7 +31,7 @@ KNOWN = {
         "describe_code",
     },
     "model/user_code.py": {"load_file"},
-    "optimize/function/interrupter.py": {"_may_interrupt"},
+    "optimize/function/trainer.py": {"_may_interrupt"},
     "runtime/status.py": {"_find_cause"},
 }
 #: What walks the user's objects, of nnlo/model/inspect, and the modules that may import one of these.

@@ -1,4 +1,9 @@
-"""Reads chosen batches with the user's own DataLoader: its class, dataset, processes and `collate_fn`."""
+"""Reads chosen batches with the user's own DataLoader: its class, dataset, processes and `collate_fn`.
+
+A worker's part of a batch may have to be read with a seed for each sample, and be collated in micro-batches. Both must
+happen where the samples are read, perhaps in a loader process, where torch only indexes the dataset with a batch's
+keys. So nnlo's copy of the loader gets a `_DatasetProxy`, which hands the reading over to the `PartKeys`.
+"""
 
 from __future__ import annotations
 
@@ -18,20 +23,21 @@ import torch
 from torch.utils.data import DataLoader, get_worker_info
 
 from nnlo.combinations import OWN_ITERATOR, refuse
+from nnlo.data.batches.kept_samples import SampleCounter
 from nnlo.data.batches.library_loaders import has_own_iterator
 from nnlo.data.cut import ALL_ROWS, reorder
-from nnlo.data.datasets.collate import choose_collate, is_marking
-from nnlo.data.datasets.reading import Collations, PartKeys, Reading
+from nnlo.data.datasets.collate import Collate, choose_collate, is_marking
+from nnlo.data.datasets.reading import Collations, GetSamples, PartKeys, Reading
 from nnlo.data.datasets.wrappers import DatasetData, set_dataset_epoch
 from nnlo.data.loader import NumpyFloats, adopt_batch, cast_numpy_floats
 from nnlo.loop.data.orders import PassOrder
-from nnlo.loop.data.proxy import hide_proxy
+from nnlo.runtime.forks import EndForks
 from nnlo.runtime.launcher import survive_time_limit
-from nnlo.runtime.rng import RngState, isolated_rng
+from nnlo.runtime.rng import RNG_LOCK, RngState, isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.tensors.default_device import allow_host_seed
 from nnlo.tensors.structure import list_arrays
-from nnlo.torch_compat import forget_iterator
+from nnlo.torch_compat import forget_iterator, set_worker_info
 
 _END = object()
 
@@ -118,7 +124,7 @@ def _start_process(users_function: Callable[[int], None] | None, number: int) ->
 
     A launcher signals all processes of a job, but the worker needs batches until it has saved its checkpoint.
     """
-    hide_proxy()
+    _hide_proxy()
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     survive_time_limit()
     if hasattr(signal, "sigwaitinfo"):
@@ -198,7 +204,7 @@ class BatchReader:
         info: What `get_worker_info` tells the dataset for the first batch.
         isolates: Whether each batch gets its own RNG seed also when it is read in this process.
         collates_whole: Whether to read the whole global batch even if the plan has only some of its rows.
-        reading: How the loader, which then has a `DatasetProxy`, seeds samples and collates micro-batches, if it does.
+        reading: How the loader, which then has a `_DatasetProxy`, seeds samples and collates micro-batches, if it does.
     """
 
     loader: DataLoader[Any]
@@ -303,3 +309,72 @@ class BatchReader:
 
 def _locate_batch(worker: int, workers: int, epoch: int, first_step: int, position: int) -> WorkerInfo:
     return WorkerInfo(worker, workers, epoch, first_step + position)
+
+
+class _DatasetProxy:
+    """Stands for a dataset. Indexing returns what `collate` makes of the samples.
+
+    A subclass of DataLoader finds the proxy as its `self.dataset`, so attributes are read from the user's dataset and
+    written to it.
+    """
+
+    def __init__(self, dataset: Any, collate: Collate) -> None:
+        vars(self).update(_wrapped=dataset, _collate=collate, _counter=SampleCounter(), _thread=threading.get_ident())
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        """The dataset's class, for `isinstance`, by which torch finds a DataPipe, and a subclass its own dataset."""
+        return type(self._wrapped)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle the proxy as a proxy, for a spawned loader process. By default, pickle would go by `__class__`."""
+        return _DatasetProxy, (self._wrapped, self._collate)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):  # the dataset's `__deepcopy__` or `__setstate__` is not meant for the proxy
+            raise AttributeError(name)
+        return getattr(self._wrapped, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self._wrapped, name, value)
+
+    def __len__(self) -> int:
+        return len(self._wrapped)
+
+    def __getitem__(self, keys: Any) -> Any:
+        return self._read(keys, self._wrapped.__getitem__)
+
+    def __getitems__(self, keys: Any) -> Any:
+        dataset = self._wrapped
+        get_items = getattr(dataset, "__getitems__", None)
+        return self._read(keys, get_items or (lambda some: [dataset[key] for key in some]))
+
+    def _read(self, keys: Any, get_samples: GetSamples) -> Any:
+        if not isinstance(keys, PartKeys):
+            return self._collate(get_samples(keys))
+        if get_worker_info() or not keys.reading.is_seeded:
+            return keys.read(self._wrapped, get_samples, self._collate, self._counter)
+        if threading.get_ident() != self._thread:  # a subclass's thread shares the generators with the training
+            return self._collate(get_samples(list(keys)))
+        with RNG_LOCK, RngState(), EndForks():  # the samples' seeds must not reach the training's generators
+            return keys.read(self._wrapped, get_samples, self._collate, self._counter)
+
+
+def install_proxy(loader: DataLoader[Any], collates: bool) -> None:
+    """Give a loader a `_DatasetProxy`. With `collates`, the proxy takes over the `collate_fn`."""
+    # Through `vars`, since a DataLoader refuses a new dataset after its construction.
+    if collates:
+        vars(loader).update(dataset=_DatasetProxy(loader.dataset, loader.collate_fn), collate_fn=_keep_batch)
+    else:
+        vars(loader).update(dataset=_DatasetProxy(loader.dataset, _keep_batch))
+
+
+def _hide_proxy() -> None:
+    """In a loader process, let torch's `get_worker_info()` show the user's dataset in the place of its proxy."""
+    info = get_worker_info()
+    if info and isinstance(info.dataset, _DatasetProxy):
+        set_worker_info(info.dataset._wrapped, info.id, info.num_workers, info.seed)
+
+
+def _keep_batch(batch: Any) -> Any:
+    return batch

@@ -34,9 +34,8 @@ from nnlo.loop.data.orders import (
     find_batch_sampler,
     find_rows,
 )
-from nnlo.loop.data.proxy import install_proxy
 from nnlo.loop.data.queue import FetchedBatch
-from nnlo.loop.data.reading import BatchReader, Feed, copy_loader, find_arrays, is_plain
+from nnlo.loop.data.reading import BatchReader, Feed, copy_loader, find_arrays, install_proxy, is_plain
 from nnlo.loop.data.shards import EndlessShard, GraphShard, PartitionShard, RoundRobinShard, Shard, WorkerRank
 from nnlo.loop.data.split import CollatedShard, CollatingShard, RowsShard, SliceCollator, SplitShard, Splitter
 from nnlo.loop.data.streams import SelfSharding, Sharding, StreamShard

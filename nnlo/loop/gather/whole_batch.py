@@ -1,8 +1,12 @@
-"""Implements `nnlo.gather` in a custom loop: a differentiable all-gather of the global batch along dim 0."""
+"""The differentiable all-gathers of a custom loop, along dim 0.
+
+`nnlo.gather` joins the global batch. `Run.gather` joins any tensors, whether or not they belong to a batch.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import dataclasses
+from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -12,37 +16,23 @@ from torch import Tensor
 from nnlo.combinations import MEETING_IN_STEP, refuse
 from nnlo.errors import DataError, OptionsError, TrainingError
 from nnlo.loop.collectives import Collectives
+from nnlo.loop.data.iterators import Use
 from nnlo.loop.gather.held_part import HeldPart
 from nnlo.loop.group import GATHER, Answer
 from nnlo.model.global_batch.backflow import Backflow, join_with_gradients
 from nnlo.model.global_batch.step_group import check_untransformed, list_warnings, read_part
 from nnlo.tensors.gather.joining import Joined, Joining, join_alone
 from nnlo.tensors.gather.messages import Message, pack_parts, read_message, write_part
-from nnlo.tensors.gather.parts import Part
+from nnlo.tensors.gather.parts import ListMemory, Part, Piece
 from nnlo.tensors.gather.rows import TensorParts, interleave_samples
 from nnlo.tensors.rows import Form, count_bytes, view_tensors
+from nnlo.tensors.structure import map_leaves
 from nnlo.torch_compat import is_in_autograd_function, is_in_backward_pass, is_in_func_transform
 
 _BACKWARD = "differentiates the result of a gather"
 _FOR_ITEMS = "nnlo.gather() joins a list of any length and shapes if it is an nnlo.PerSample"
 #: A collective needs something to send, also if no worker has a row.
 _LEAST_BYTES = 16
-
-
-class _RowTable:
-    """A device buffer for an all-gather, with one row of bytes per worker that holds all of that worker's tensors.
-
-    The tensors may have any dtypes and lengths, and stay on the GPUs.
-
-    Attributes:
-        table: The memory, uint8 of shape (workers, n).
-        tensors: Views of each worker's tensors.
-    """
-
-    def __init__(self, forms: Sequence[Sequence[Form]], device: torch.device) -> None:
-        width = max(_LEAST_BYTES, *map(count_bytes, forms))
-        self.table = torch.empty(len(forms), width, dtype=torch.uint8, device=device)
-        self.tensors = [view_tensors(row, own) for row, own in zip(self.table, forms, strict=True)]
 
 
 class Exchanged(NamedTuple):
@@ -257,3 +247,73 @@ class BatchGatherer:
         for answer, matrix in zip(answers, matrices, strict=True):
             received[peers.index(answer.peer)] = matrix[own]
         return received, list(map(any, zip(*all_flags, strict=True)))
+
+
+class AllGather:
+    """Implements `Run.gather` with the `gatherer`'s collectives, also outside the batches of prepared loaders."""
+
+    def __init__(self, collectives: Collectives, gatherer: BatchGatherer) -> None:
+        self._collectives = collectives
+        self._gatherer = gatherer
+        self._held = HeldPart(collectives)
+
+    def __call__(self, value: Any) -> Any:
+        if self._collectives.is_accumulating:
+            raise OptionsError("run.gather() cannot join the micro-batches of run.accumulate(): write nnlo.gather()")
+        own = [leaf if leaf.dim() else leaf[None] for leaf in _list_tensors(value)]
+        is_padding = self._held.is_padding(own)
+        exchanged = self._gatherer.exchange(Part([Piece(tuple(own), [], ListMemory())]), is_padding)
+        is_in_batch = self._held.evaluation or (torch.is_grad_enabled() and self._held.has_training_batch)
+        if not is_in_batch and exchanged.are_copies:
+            self._collectives.progress.warnings.warn(
+                "run.gather() has joined tensors that are the same on all workers, so each row counts several times: "
+                "write nnlo.gather(), which leaves whole batches as they are"
+            )
+        joined = iter(self._gatherer.join(exchanged, self._keeps_padding(own) and is_padding))
+        return map_leaves(value, _is_leaf, lambda _: next(joined))
+
+    def _keeps_padding(self, own: list[Tensor]) -> bool:
+        """Return whether a worker with a padding (dummy) batch needs its dummy rows in the result of the all-gather.
+
+        A loss of a worker's own rows against all, as in `queries @ gather(keys).T`, looks for them there. An evaluation
+        gets only the real rows.
+        """
+        iterator = self._collectives.fetcher.find_reading()
+        if iterator is None or iterator.use is not Use.READING:
+            return True
+        needs_gradient = torch.is_grad_enabled() and any(tensor.requires_grad for tensor in own)
+        return needs_gradient and not (iterator.evaluates or iterator.current.index)  # so a backward pass will follow
+
+
+def _is_leaf(part: Any) -> bool:
+    return not (part is None or isinstance(part, tuple | list | Mapping) or dataclasses.is_dataclass(part))
+
+
+def _list_tensors(value: Any) -> list[Tensor]:
+    """Return the tensors in a nested structure. Raise OptionsError for a leaf that is neither a tensor nor None."""
+    tensors = []
+
+    def collect(leaf: Any) -> Any:
+        if not isinstance(leaf, Tensor):
+            raise OptionsError(f"run.gather() takes tensors, not a {type(leaf).__name__}: give torch.as_tensor() of it")
+        tensors.append(leaf)
+        return leaf
+
+    map_leaves(value, _is_leaf, collect)
+    return tensors
+
+
+class _RowTable:
+    """A device buffer for an all-gather, with one row of bytes per worker that holds all of that worker's tensors.
+
+    The tensors may have any dtypes and lengths, and stay on the GPUs.
+
+    Attributes:
+        table: The memory, uint8 of shape (workers, n).
+        tensors: Views of each worker's tensors.
+    """
+
+    def __init__(self, forms: Sequence[Sequence[Form]], device: torch.device) -> None:
+        width = max(_LEAST_BYTES, *map(count_bytes, forms))
+        self.table = torch.empty(len(forms), width, dtype=torch.uint8, device=device)
+        self.tensors = [view_tensors(row, own) for row, own in zip(self.table, forms, strict=True)]

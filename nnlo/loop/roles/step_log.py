@@ -22,7 +22,7 @@ from nnlo.comm.messages import Header, Kind
 from nnlo.errors import PeerLost
 from nnlo.logs import warn_once
 from nnlo.loop.logs import LOOP_SUMS, Means, merge_logs
-from nnlo.roles.coordinator.step_log import StepLog
+from nnlo.roles.coordinator.accounting import StepLog
 from nnlo.storage.serialize import Tree
 from nnlo.tensors.flat import HEADER_BYTES
 

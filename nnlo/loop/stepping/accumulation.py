@@ -63,52 +63,6 @@ class Entries(NamedTuple):
     counted: float
 
 
-def _read_entries(returned: Any) -> dict[str, Any]:
-    """The entries of the function's result, without gradients. Raises OptionsError unless all can be merged."""
-    values: dict[str, Any] = {}
-    for name, value in (returned if isinstance(returned, Mapping) else {"loss": returned}).items():
-        if not isinstance(value, Tensor | Real):
-            raise OptionsError(
-                f"the function of run.accumulate() returns a {type(value).__name__} as '{name}': with return_dict, "
-                "return only tensors and numbers"
-            )
-        if isinstance(value, Tensor):
-            values[name] = value.detach().reshape(()) if name in ("loss", "samples") else value.detach()
-        else:
-            values[name] = int(value) if isinstance(value, Integral) else float(value)
-    return values
-
-
-def has_rows(value: Any) -> bool:
-    return isinstance(value, Tensor) and value.dim() > 0
-
-
-def _merge_entries(parts: Sequence[Entries], gathered: Gathered) -> Entries:
-    """Merge the entries of consecutive parts: rows are joined, whole numbers added, and other numbers averaged."""
-    counted = [part for part in parts if part.samples] or parts[-1:]
-    names = dict.fromkeys(name for part in counted for name in part.values)
-    values = {name: _merge(name, [part for part in counted if name in part.values], gathered) for name in names}
-    samples = sum(part.samples for part in parts)
-    return Entries(values, samples, sum(part.weight for part in parts), sum(part.counted for part in parts))
-
-
-def _merge(name: str, parts: Sequence[Entries], gathered: Gathered) -> Any:
-    values = [part.values[name] for part in parts]
-    last = values[-1]
-    if has_rows(last):
-        return join_rows(values, [part.samples for part in parts], bool(gathered))
-    if name == "samples":
-        return last if gathered is Gathered.OUTPUTS else sum(values)
-    if isinstance(last, float) or (isinstance(last, Tensor) and last.is_floating_point()):
-        return average(values, [part.weight if name == "loss" else part.counted for part in parts])
-    if gathered:
-        raise OptionsError(
-            f"the function of run.accumulate() gathers, so nnlo cannot tell whether to add up the count '{name}': "
-            "return a float, which is averaged, or a tensor with a row for each sample"
-        )
-    return sum(values)
-
-
 class _Score(NamedTuple):
     """What a micro-batch has given: the numbers to log, and with `return_dict` all entries of the function's dict."""
 
@@ -454,3 +408,49 @@ class _LoopLearner:
     def begin_last(self) -> None:
         self._is_last = True
         self._unsynced.close()
+
+
+def _read_entries(returned: Any) -> dict[str, Any]:
+    """The entries of the function's result, without gradients. Raises OptionsError unless all can be merged."""
+    values: dict[str, Any] = {}
+    for name, value in (returned if isinstance(returned, Mapping) else {"loss": returned}).items():
+        if not isinstance(value, Tensor | Real):
+            raise OptionsError(
+                f"the function of run.accumulate() returns a {type(value).__name__} as '{name}': with return_dict, "
+                "return only tensors and numbers"
+            )
+        if isinstance(value, Tensor):
+            values[name] = value.detach().reshape(()) if name in ("loss", "samples") else value.detach()
+        else:
+            values[name] = int(value) if isinstance(value, Integral) else float(value)
+    return values
+
+
+def has_rows(value: Any) -> bool:
+    return isinstance(value, Tensor) and value.dim() > 0
+
+
+def _merge_entries(parts: Sequence[Entries], gathered: Gathered) -> Entries:
+    """Merge the entries of consecutive parts: rows are joined, whole numbers added, and other numbers averaged."""
+    counted = [part for part in parts if part.samples] or parts[-1:]
+    names = dict.fromkeys(name for part in counted for name in part.values)
+    values = {name: _merge(name, [part for part in counted if name in part.values], gathered) for name in names}
+    samples = sum(part.samples for part in parts)
+    return Entries(values, samples, sum(part.weight for part in parts), sum(part.counted for part in parts))
+
+
+def _merge(name: str, parts: Sequence[Entries], gathered: Gathered) -> Any:
+    values = [part.values[name] for part in parts]
+    last = values[-1]
+    if has_rows(last):
+        return join_rows(values, [part.samples for part in parts], bool(gathered))
+    if name == "samples":
+        return last if gathered is Gathered.OUTPUTS else sum(values)
+    if isinstance(last, float) or (isinstance(last, Tensor) and last.is_floating_point()):
+        return average(values, [part.weight if name == "loss" else part.counted for part in parts])
+    if gathered:
+        raise OptionsError(
+            f"the function of run.accumulate() gathers, so nnlo cannot tell whether to add up the count '{name}': "
+            "return a float, which is averaged, or a tensor with a row for each sample"
+        )
+    return sum(values)

@@ -8,6 +8,6 @@ of the `StepCalls`. On CPUs, the round's statistics are the last of these calls.
 Layers see the other workers only as a `StepGroup`. In `fit`, a worker without samples adds zeros to the others' calls;
 in a custom loop, it runs a padding batch. There, `HeldPart` (`loop/gather/held_part.py`) tells gathers and layers
 whether the script works on a part, and whether that is padding. While a worker holds both kinds of batch, a
-`PaddingTracker` follows their tensors. `run.gather` (`loop/gather/all_gather.py`) has the same collectives as
+`PaddingTracker` follows their tensors. `run.gather` (`loop/gather/whole_batch.py`) has the same collectives as
 `nnlo.gather`.
 """

@@ -32,7 +32,7 @@ Only these places outside `check/` look into the interpreter, or at the identity
 - `runtime/forks.py` reads whether `__main__` still has `__file__`. Python does not tell exit handlers whether the
   script has caught its `sys.exit`.
 - `comm/shutdown.py` reads all files, by `gc`. A rank that must skip MPI_Finalize skips Python's own flush too.
-- `optimize/function/interrupter.py` reads the stack in a signal handler. A timeout must not raise within an import or a
+- `optimize/function/trainer.py` reads the stack in a signal handler. A timeout must not raise within an import or a
   collective.
 - `runtime/status.py` reads the module of a traceback's last frame. MPI and torch raise plain errors when a peer has
   died, which `nnlo supervise` restarts.

@@ -1,4 +1,7 @@
-"""Calls the function of each trial on the ranks of a block, or in one process, and concludes the trial's outcome."""
+"""Calls the function of each trial on the ranks of a block, or in one process, and concludes the trial's outcome.
+
+The function is interrupted when its time is up, or when a signal ends the job.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,6 @@ from nnlo.errors import LauncherLost, NnloError, Preempted, TrialAborted, TrialP
 from nnlo.io_errors import find_io_error
 from nnlo.logs import log_fatal_error, warn_once
 from nnlo.optimize.files import function_folder
-from nnlo.optimize.function.interrupter import Interrupter, TrialInterrupted
 from nnlo.optimize.function.reports import Reports, select_numbers
 from nnlo.optimize.function.trial import Trial
 from nnlo.optimize.plan import SearchPlan
@@ -35,113 +37,28 @@ from nnlo.training.signals import SignalCatcher
 if TYPE_CHECKING:
     from nnlo.comm.mpi.block.call import BlockCall
 import math
-from collections.abc import Sequence
+import os
+import signal
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import field
+from types import FrameType
 
+from nnlo.errors import Cause
+from nnlo.logs import EACH_TIME, LOG
 from nnlo.optimize.function.reports import Figures
 from nnlo.optimize.objective import BEST, FigureOfMerit
 from nnlo.optimize.protocol import EpochDecision, EpochVerdict
 from nnlo.optimize.trial import TIMED_OUT
+from nnlo.runtime.forks import EndForks, ParentOnly
+from nnlo.runtime.watchdog import MIN_SECONDS
 
 #: Values of two ranks that differ by less than this share count as equal.
 _TOLERANCE = 1e-4
-
-
-@dataclass
-class _RankEnding:
-    """How the function has ended on one rank.
-
-    Attributes:
-        returned: The function's return value; None if it has returned None.
-        reported: What it has reported.
-        attributes: The numbers that it has given to `set_user_attr`.
-        signal: The signal that has interrupted it.
-        is_timed_out: Whether its time limit has interrupted it.
-        pruning: The reason, if it has raised TrialPruned.
-        failure: Any other exception of its own, in words.
-        abortion: The message, if it has left because another rank has.
-        has_met: Whether it has done anything together with the other ranks.
-    """
-
-    returned: Figures | None = None
-    reported: list[Figures] = field(default_factory=list)
-    attributes: dict[str, float] = field(default_factory=dict)
-    signal: str | None = None
-    is_timed_out: bool = False
-    pruning: str | None = None
-    failure: str | None = None
-    abortion: str | None = None
-    has_met: bool = False
-
-
-def conclude(endings: Sequence[_RankEnding], verdict: EpochVerdict, objective: FigureOfMerit) -> TrialOutcome:
-    """The outcome of a trial, from how its function has ended on each rank and the dispatcher's last `verdict`."""
-    first = endings[0]
-    if verdict.decision is EpochDecision.INTERRUPT:
-        return TrialOutcome(Status.RUNNING, reason=verdict.reason)
-    if signals := [ending.signal for ending in endings if ending.signal]:
-        return TrialOutcome(Status.RUNNING, reason=signals[0])
-    if failure := _describe_failures(endings):
-        return TrialOutcome(Status.FAILED, reason=failure)
-    if verdict.decision is EpochDecision.STOP:
-        return TrialOutcome(Status.PRUNED, reason=verdict.reason)
-    if any(ending.is_timed_out for ending in endings):
-        if first.reported:
-            return TrialOutcome(Status.PRUNED, reason=TIMED_OUT)
-        return TrialOutcome(Status.FAILED, reason="trial_timeout has ended it before it had a value")
-    if prunings := [ending.pruning for ending in endings if ending.pruning]:
-        return TrialOutcome(Status.PRUNED, reason=prunings[0])
-    if abortions := [ending.abortion for ending in endings if ending.abortion]:
-        return TrialOutcome(Status.FAILED, reason="; ".join(dict.fromkeys(abortions)))
-    _compare_ranks(endings)
-    return _conclude_complete(endings, objective)
-
-
-def _describe_failures(endings: Sequence[_RankEnding]) -> str | None:
-    """The exceptions of the ranks, each with its rank unless all ranks have the same exception."""
-    if len({ending.failure for ending in endings}) == 1:
-        return endings[0].failure
-    return "; ".join(f"rank {rank} of the block: {one.failure}" for rank, one in enumerate(endings) if one.failure)
-
-
-def _conclude_complete(endings: Sequence[_RankEnding], objective: FigureOfMerit) -> TrialOutcome:
-    reported = endings[0].reported
-    returned = next((ending.returned for ending in endings if ending.returned), None)
-    if returned is None and not reported:
-        return TrialOutcome(Status.FAILED, reason="the function has no result: return a number, or call trial.report()")
-    ranked = objective.ranked_values([figures.values for figures in reported])
-    if returned is None or (objective.rank_by == BEST and objective.replaces(ranked, returned.values)):
-        return TrialOutcome(Status.DONE)
-    return TrialOutcome(Status.DONE, returned.values[0], metrics=returned.metrics)
-
-
-def _compare_ranks(endings: Sequence[_RankEnding]) -> None:
-    """Warn if the work or the values of further ranks count for nothing."""
-    first = endings[0]
-    for other in endings[1:]:
-        pairs = list(zip(first.reported, other.reported, strict=True)) if _report_alike(first, other) else []
-        if first.returned and other.returned:
-            pairs.append((first.returned, other.returned))
-        if len(other.reported) > len(first.reported):
-            warn_once("only the reports of a block's first rank count, and another rank has made more: report on all")
-        elif any(any(map(_differ, own.given, others.given)) for own, others in pairs):
-            warn_once(
-                "the ranks of a block have different results, and only the first rank's count: combine them with "
-                "run.mean() or trial.comm, or report and return on the first rank alone"
-            )
-    if len(endings) > 1 and not any(ending.has_met for ending in endings):
-        warn_once(
-            "the ranks of a block have each run the whole trial by themselves: train with nnlo.init() or nnlo.fit(), "
-            "or give block_size=1"
-        )
-
-
-def _report_alike(first: _RankEnding, other: _RankEnding) -> bool:
-    return len(first.reported) == len(other.reported)
-
-
-def _differ(first: float, other: float) -> bool:
-    return not (math.isclose(first, other, rel_tol=_TOLERANCE) or (math.isnan(first) and math.isnan(other)))
+_POLL_SECONDS = 0.05
+#: What these modules call is not interrupted: later trials need their state, and other ranks their messages.
+_PROTECTED = ("nnlo.comm.mpi", "nnlo.comm.shm", "nnlo.optimize", "nnlo.runtime")
 
 
 @dataclass(eq=False)
@@ -254,3 +171,215 @@ def _find_cause(error: BaseException | None, kinds: Any) -> BaseException | None
     while error is not None and not isinstance(error, kinds):
         error = error.__cause__
     return error
+
+
+class TrialInterrupted(BaseException):
+    """Raised within the function of a trial. Like KeyboardInterrupt, it passes `except Exception`."""
+
+
+class Interrupter:
+    """Calls a function, and raises TrialInterrupted within it when it is due to end.
+
+    Args:
+        seconds: The time that the function may take.
+        signals: The signals that end the job.
+        may_end_job: Whether to end the process if the function cannot be interrupted, as the search can be resumed.
+
+    Attributes:
+        has_interrupted: Whether TrialInterrupted has been raised.
+    """
+
+    def __init__(self, seconds: float, signals: SignalCatcher, may_end_job: bool) -> None:
+        self._deadline = running_time() + seconds
+        self._signals = signals
+        self._may_end_job = may_end_job
+        self._quiet_until = -math.inf  # after an interruption, the function has time to clean up
+        self._has_returned = threading.Event()
+        self.has_interrupted = False
+
+    def call(self, function: Callable[[], Any]) -> Any:
+        """The result of the function. Outside the main thread, only `raise_if_due` interrupts it."""
+        with _keep_ctrl_c(), self._watch(), EndForks():
+            return _enter_function(function)
+
+    def raise_if_due(self) -> None:
+        if self._is_due:
+            self.has_interrupted = True
+            self._quiet_until = running_time() + MIN_SECONDS
+            raise TrialInterrupted(self._signals.caught or "trial_timeout")
+
+    @property
+    def _is_due(self) -> bool:
+        now = running_time()
+        return (now > self._deadline or self._signals.caught is not None) and now > self._quiet_until
+
+    @contextmanager
+    def _watch(self) -> Iterator[None]:
+        with ExitStack() as stack:
+            if threading.current_thread() is threading.main_thread():
+                previous = signal.signal(signal.SIGUSR2, self._handle_signal)
+                restore = partial(signal.signal, signal.SIGUSR2, previous or signal.SIG_DFL)
+                stack.callback(restore)
+                stack.callback(ParentOnly(restore).release)
+                thread = threading.Thread(target=self._send_signals, name="trial timer", daemon=True)
+                thread.start()
+                stack.callback(thread.join)
+                stack.callback(self._has_returned.set)
+            yield
+
+    def _send_signals(self) -> None:
+        give_up_at = self._deadline + 3 * MIN_SECONDS
+        while not self._has_returned.wait(_POLL_SECONDS):
+            if self._is_due:
+                signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGUSR2)
+            if running_time() > give_up_at:
+                give_up_at = math.inf
+                self._give_up()
+
+    def _handle_signal(self, number: int, frame: FrameType | None) -> None:
+        if frame is not None and _may_interrupt(frame):
+            self.raise_if_due()
+
+    def _give_up(self) -> None:
+        problem = "a trial has exceeded trial_timeout, and cannot be interrupted"
+        if not self._may_end_job:
+            LOG.warning("%s: the search waits for it", problem, extra=EACH_TIME)
+            return
+        LOG.error("%s: the job ends, and opt_restore=True goes on without that trial", problem)
+        report_status(state="failed", exit_code=1, cause=Cause.STALL, error=problem)
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+@contextmanager
+def _keep_ctrl_c() -> Iterator[None]:
+    """An exception after Ctrl-C counts as KeyboardInterrupt, which Python drops while a loader forks its processes."""
+    is_pressed = False
+
+    def note(*_: object) -> None:
+        nonlocal is_pressed
+        is_pressed = True
+        raise KeyboardInterrupt
+
+    with ExitStack() as stack:
+        is_main_thread = threading.current_thread() is threading.main_thread()
+        if is_main_thread and signal.getsignal(signal.SIGINT) is signal.default_int_handler:
+            stack.callback(signal.signal, signal.SIGINT, signal.signal(signal.SIGINT, note))
+        try:
+            yield
+        except Exception as error:
+            if is_pressed:
+                raise KeyboardInterrupt from error
+            raise
+
+
+def _enter_function(function: Callable[[], Any]) -> Any:
+    """The frame of this call marks where the user's code begins."""
+    return function()
+
+
+def _may_interrupt(frame: FrameType) -> bool:
+    """Whether an exception in this frame acts as if the user's code raised it, and leaves no module half imported."""
+    modules = []
+    for caller, _ in traceback.walk_stack(frame):
+        if caller.f_code is _enter_function.__code__:
+            break
+        modules.append(str(caller.f_globals.get("__name__")))
+    else:
+        return False
+    if not modules or modules[0].startswith(("nnlo.", "contextlib")) or "importlib._bootstrap" in modules:
+        return False
+    return not next((name for name in modules if name.startswith("nnlo.")), "").startswith(_PROTECTED)
+
+
+@dataclass
+class _RankEnding:
+    """How the function has ended on one rank.
+
+    Attributes:
+        returned: The function's return value; None if it has returned None.
+        reported: What it has reported.
+        attributes: The numbers that it has given to `set_user_attr`.
+        signal: The signal that has interrupted it.
+        is_timed_out: Whether its time limit has interrupted it.
+        pruning: The reason, if it has raised TrialPruned.
+        failure: Any other exception of its own, in words.
+        abortion: The message, if it has left because another rank has.
+        has_met: Whether it has done anything together with the other ranks.
+    """
+
+    returned: Figures | None = None
+    reported: list[Figures] = field(default_factory=list)
+    attributes: dict[str, float] = field(default_factory=dict)
+    signal: str | None = None
+    is_timed_out: bool = False
+    pruning: str | None = None
+    failure: str | None = None
+    abortion: str | None = None
+    has_met: bool = False
+
+
+def conclude(endings: Sequence[_RankEnding], verdict: EpochVerdict, objective: FigureOfMerit) -> TrialOutcome:
+    """The outcome of a trial, from how its function has ended on each rank and the dispatcher's last `verdict`."""
+    first = endings[0]
+    if verdict.decision is EpochDecision.INTERRUPT:
+        return TrialOutcome(Status.RUNNING, reason=verdict.reason)
+    if signals := [ending.signal for ending in endings if ending.signal]:
+        return TrialOutcome(Status.RUNNING, reason=signals[0])
+    if failure := _describe_failures(endings):
+        return TrialOutcome(Status.FAILED, reason=failure)
+    if verdict.decision is EpochDecision.STOP:
+        return TrialOutcome(Status.PRUNED, reason=verdict.reason)
+    if any(ending.is_timed_out for ending in endings):
+        if first.reported:
+            return TrialOutcome(Status.PRUNED, reason=TIMED_OUT)
+        return TrialOutcome(Status.FAILED, reason="trial_timeout has ended it before it had a value")
+    if prunings := [ending.pruning for ending in endings if ending.pruning]:
+        return TrialOutcome(Status.PRUNED, reason=prunings[0])
+    if abortions := [ending.abortion for ending in endings if ending.abortion]:
+        return TrialOutcome(Status.FAILED, reason="; ".join(dict.fromkeys(abortions)))
+    _compare_ranks(endings)
+    return _conclude_complete(endings, objective)
+
+
+def _describe_failures(endings: Sequence[_RankEnding]) -> str | None:
+    """The exceptions of the ranks, each with its rank unless all ranks have the same exception."""
+    if len({ending.failure for ending in endings}) == 1:
+        return endings[0].failure
+    return "; ".join(f"rank {rank} of the block: {one.failure}" for rank, one in enumerate(endings) if one.failure)
+
+
+def _conclude_complete(endings: Sequence[_RankEnding], objective: FigureOfMerit) -> TrialOutcome:
+    reported = endings[0].reported
+    returned = next((ending.returned for ending in endings if ending.returned), None)
+    if returned is None and not reported:
+        return TrialOutcome(Status.FAILED, reason="the function has no result: return a number, or call trial.report()")
+    ranked = objective.ranked_values([figures.values for figures in reported])
+    if returned is None or (objective.rank_by == BEST and objective.replaces(ranked, returned.values)):
+        return TrialOutcome(Status.DONE)
+    return TrialOutcome(Status.DONE, returned.values[0], metrics=returned.metrics)
+
+
+def _compare_ranks(endings: Sequence[_RankEnding]) -> None:
+    """Warn if the work or the values of further ranks count for nothing."""
+    first = endings[0]
+    for other in endings[1:]:
+        report_alike = len(first.reported) == len(other.reported)
+        pairs = list(zip(first.reported, other.reported, strict=True)) if report_alike else []
+        if first.returned and other.returned:
+            pairs.append((first.returned, other.returned))
+        if len(other.reported) > len(first.reported):
+            warn_once("only the reports of a block's first rank count, and another rank has made more: report on all")
+        elif any(any(map(_differ, own.given, others.given)) for own, others in pairs):
+            warn_once(
+                "the ranks of a block have different results, and only the first rank's count: combine them with "
+                "run.mean() or trial.comm, or report and return on the first rank alone"
+            )
+    if len(endings) > 1 and not any(ending.has_met for ending in endings):
+        warn_once(
+            "the ranks of a block have each run the whole trial by themselves: train with nnlo.init() or nnlo.fit(), "
+            "or give block_size=1"
+        )
+
+
+def _differ(first: float, other: float) -> bool:
+    return not (math.isclose(first, other, rel_tol=_TOLERANCE) or (math.isnan(first) and math.isnan(other)))

@@ -25,61 +25,6 @@ MAX_SAMPLES = 512
 DEVICE_FOLDER = Path("/dev")
 
 
-class _GpuSampler:
-    """Samples GPUs. `library` is the module pynvml, and `handles` has its handles by device number or UUID."""
-
-    def __init__(self, library: Any, handles: Mapping[str, Any]) -> None:
-        self._library = library
-        self._handles = dict(handles)
-
-    def sample(self) -> dict[str, float]:
-        """Each GPU's utilisation in percent and used memory in bytes; NaN if the device does not report it."""
-        nvml = self._library
-        values = {}
-        for name, handle in self._handles.items():
-            values[f"gpu{name}_percent"] = self._query(lambda gpu: nvml.nvmlDeviceGetUtilizationRates(gpu).gpu, handle)
-            values[f"gpu{name}_memory_bytes"] = self._query(lambda gpu: nvml.nvmlDeviceGetMemoryInfo(gpu).used, handle)
-        return values
-
-    def _query(self, read: Callable[[Any], float], handle: Any) -> float:
-        try:
-            return float(read(handle))
-        except self._library.NVMLError:
-            return math.nan
-
-
-def find_gpus() -> _GpuSampler | None:
-    """The GPUs of this process; None if there are none or if they cannot be queried, which is logged."""
-    if not any(DEVICE_FOLDER.glob("nvidia[0-9]*")):
-        return None
-    try:
-        import pynvml
-    except ImportError:
-        LOG.info("--monitor: no GPU metrics without nvidia-ml-py: pip install nvidia-ml-py")
-        return None
-    try:
-        pynvml.nvmlInit()
-        return _GpuSampler(pynvml, visible_handles(pynvml))
-    except pynvml.NVMLError as error:
-        LOG.info("--monitor: no GPU metrics: %s", error)
-        return None
-
-
-def visible_handles(library: Any) -> dict[str, Any]:
-    """The handles of the devices in CUDA_VISIBLE_DEVICES, by number or UUID; all devices if it is not set."""
-    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
-    numbers = range(library.nvmlDeviceGetCount())
-    by_name = {}
-    device_names = map(str, numbers) if visible is None else (word.strip() for word in visible.split(","))
-    for name in device_names:
-        with suppress(library.NVMLError):
-            if name.isdigit():
-                by_name[name] = library.nvmlDeviceGetHandleByIndex(int(name))
-            elif name:
-                by_name[name] = library.nvmlDeviceGetHandleByUUID(name.encode())
-    return by_name
-
-
 class SampleSeries:
     """Columns of equal length. At MOST_SAMPLES, pairs of samples are merged: their mean, at the later one's time."""
 
@@ -145,3 +90,58 @@ class ResourceMonitor:
             self._sample()
         with self._lock:
             return {name: [round(value, 3) for value in values] for name, values in self._samples.columns.items()}
+
+
+class _GpuSampler:
+    """Samples GPUs. `library` is the module pynvml, and `handles` has its handles by device number or UUID."""
+
+    def __init__(self, library: Any, handles: Mapping[str, Any]) -> None:
+        self._library = library
+        self._handles = dict(handles)
+
+    def sample(self) -> dict[str, float]:
+        """Each GPU's utilisation in percent and used memory in bytes; NaN if the device does not report it."""
+        nvml = self._library
+        values = {}
+        for name, handle in self._handles.items():
+            values[f"gpu{name}_percent"] = self._query(lambda gpu: nvml.nvmlDeviceGetUtilizationRates(gpu).gpu, handle)
+            values[f"gpu{name}_memory_bytes"] = self._query(lambda gpu: nvml.nvmlDeviceGetMemoryInfo(gpu).used, handle)
+        return values
+
+    def _query(self, read: Callable[[Any], float], handle: Any) -> float:
+        try:
+            return float(read(handle))
+        except self._library.NVMLError:
+            return math.nan
+
+
+def find_gpus() -> _GpuSampler | None:
+    """The GPUs of this process; None if there are none or if they cannot be queried, which is logged."""
+    if not any(DEVICE_FOLDER.glob("nvidia[0-9]*")):
+        return None
+    try:
+        import pynvml
+    except ImportError:
+        LOG.info("--monitor: no GPU metrics without nvidia-ml-py: pip install nvidia-ml-py")
+        return None
+    try:
+        pynvml.nvmlInit()
+        return _GpuSampler(pynvml, visible_handles(pynvml))
+    except pynvml.NVMLError as error:
+        LOG.info("--monitor: no GPU metrics: %s", error)
+        return None
+
+
+def visible_handles(library: Any) -> dict[str, Any]:
+    """The handles of the devices in CUDA_VISIBLE_DEVICES, by number or UUID; all devices if it is not set."""
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+    numbers = range(library.nvmlDeviceGetCount())
+    by_name = {}
+    device_names = map(str, numbers) if visible is None else (word.strip() for word in visible.split(","))
+    for name in device_names:
+        with suppress(library.NVMLError):
+            if name.isdigit():
+                by_name[name] = library.nvmlDeviceGetHandleByIndex(int(name))
+            elif name:
+                by_name[name] = library.nvmlDeviceGetHandleByUUID(name.encode())
+    return by_name

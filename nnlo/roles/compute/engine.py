@@ -66,38 +66,6 @@ _WEIGHTLESS = (
 )
 
 
-class _ClosureProgress:
-    """Counts each evaluation of a closure as progress, so that a long step of L-BFGS is no stall.
-
-    The worker's watchdog and rank 0 are told. Create this object on the thread of the worker's role.
-    """
-
-    def __init__(self, transport: Transport, watchdog: Watchdog, stall_timeout: float) -> None:
-        self._watchdog = watchdog
-        self._heartbeats = HeartbeatSender(transport, stall_timeout)
-        self._role_thread = threading.current_thread()
-
-    def begin_update(self) -> None:
-        """Rank 0 has just heard of this worker, so a short update needs no heartbeat."""
-        self._heartbeats.postpone()
-
-    def note(self) -> None:
-        """Call this after each evaluation. A `StepThread` sends nothing: its role does, whenever the step waits."""
-        self._watchdog.restart_timers()
-        if threading.current_thread() is self._role_thread:
-            self._heartbeats.send_if_due()
-
-    def make_hook(self) -> Callable[[], None]:
-        """Return a weak `note` for optimizers, which may outlive the training and must not keep its shared memory."""
-        reference = weakref.ref(self)
-
-        def hook() -> None:
-            if progress := reference():
-                progress.note()
-
-        return hook
-
-
 @dataclass(slots=True)
 class ComputeResult:
     """The batches behind one update: `first` to `first + count - 1` of an epoch.
@@ -535,3 +503,35 @@ class GradientEngine:
         """Called once there is nothing more to compute."""
         self._step.close()
         self.flat.cast_parameters()
+
+
+class _ClosureProgress:
+    """Counts each evaluation of a closure as progress, so that a long step of L-BFGS is no stall.
+
+    The worker's watchdog and rank 0 are told. Create this object on the thread of the worker's role.
+    """
+
+    def __init__(self, transport: Transport, watchdog: Watchdog, stall_timeout: float) -> None:
+        self._watchdog = watchdog
+        self._heartbeats = HeartbeatSender(transport, stall_timeout)
+        self._role_thread = threading.current_thread()
+
+    def begin_update(self) -> None:
+        """Rank 0 has just heard of this worker, so a short update needs no heartbeat."""
+        self._heartbeats.postpone()
+
+    def note(self) -> None:
+        """Call this after each evaluation. A `StepThread` sends nothing: its role does, whenever the step waits."""
+        self._watchdog.restart_timers()
+        if threading.current_thread() is self._role_thread:
+            self._heartbeats.send_if_due()
+
+    def make_hook(self) -> Callable[[], None]:
+        """Return a weak `note` for optimizers, which may outlive the training and must not keep its shared memory."""
+        reference = weakref.ref(self)
+
+        def hook() -> None:
+            if progress := reference():
+                progress.note()
+
+        return hook

@@ -19,10 +19,9 @@ from nnlo.errors import NnloError
 from nnlo.logs import LOG, announce
 from nnlo.reporting.loggers.progress import ProgressLogger
 from nnlo.roles.context import RankContext
-from nnlo.roles.coordinator.accounting import StepRecorder, UpdateFilter
+from nnlo.roles.coordinator.accounting import StepLog, StepRecorder, UpdateFilter
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.roles.coordinator.failures import FailureDetector
-from nnlo.roles.coordinator.step_log import StepLog
 from nnlo.roles.heartbeats import HeartbeatReceiver
 from nnlo.roles.plan import StepKind
 from nnlo.runtime.memory import release_freed_memory

@@ -14,7 +14,7 @@ import torch
 
 import nnlo
 from nnlo.errors import OptionsError, Preempted, TrainingError
-from nnlo.optimize.function import interrupter
+from nnlo.optimize.function import trainer
 from nnlo.optimize.journal import TrialJournal, read_trial_journal
 from tests.support.loops import Alone, batches, classify, dataset, network, train, warnings_of_nnlo
 from tests.support.manual_clock import replace_clock
@@ -212,7 +212,7 @@ def test_the_time_limit_interrupts_a_function_that_waits():
                 queue.Queue().get()
         return 1
 
-    with replace_clock(interrupter) as clock:
+    with replace_clock(trainer) as clock:
         result = search(objective, trial_timeout=1000)
     assert column(result, "status") == ["failed", "pruned", "done"]
 

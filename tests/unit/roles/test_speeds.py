@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from nnlo.roles.speeds import Patience, SpeedMonitor
+from nnlo.roles.peers.shares import Patience, SpeedMonitor
 
 
 def steps_until_unequal(times: Sequence[float], jitter: float, patience: Patience, steps: int) -> int | None:

@@ -12,7 +12,7 @@ import torch
 import nnlo
 from nnlo.cli.send import send_rest
 from nnlo.errors import OptionsError
-from nnlo.reporting.tracking import callback, client
+from nnlo.reporting.tracking import client
 from nnlo.reporting.tracking.outbox import Outbox
 from nnlo.reporting.tracking.points import AcceptedNames
 from nnlo.reporting.tracking.trackers import RunDescription, WandbRun
@@ -49,7 +49,7 @@ def test_a_fresh_job_in_the_folder_of_an_earlier_job_gets_a_run_of_its_own(tmp_p
 @needs_wandb
 def test_the_rate_of_a_loop_is_recorded_without_its_warmup(monkeypatch, mode):
     tracker = Mock()
-    monkeypatch.setattr(callback, "TrackerClient", Mock(return_value=tracker))
+    monkeypatch.setattr(client, "TrackerClient", Mock(return_value=tracker))
     model = loops.network()
     optimizer = torch.optim.SGD(model.parameters(), 0.03)
     torch.optim.lr_scheduler.LinearLR(optimizer, 0.1)
