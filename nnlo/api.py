@@ -31,8 +31,7 @@ from nnlo.manager.setup.instances import load_trained_state, warn_of_lost_progre
 from nnlo.manager.sharing import lend_model
 from nnlo.options import build_options
 from nnlo.prediction.inputs import DatasetInputs, FileInputs
-from nnlo.prediction.noise import ScriptNoise
-from nnlo.prediction.predictor import Predictor
+from nnlo.prediction.predictor import Predictor, ScriptNoise
 from nnlo.prediction.setup import align_batches, open_inputs, resolve_list
 from nnlo.resolve.evaluation import as_evaluation, build_evaluation_manager
 from nnlo.resolve.fit import build_fit_manager, check_keywords, check_model, wrap_instances

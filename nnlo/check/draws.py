@@ -53,7 +53,7 @@ from nnlo.training.seeds import GeneratorState
 _LEFT_ALONE = ("torch.nn.init", "nnlo.data", "nnlo.loop.data")
 #: Draws in these packages count as the user's. The rest of nnlo only draws seeds, or compares generators.
 _LIKE_USERS = ("nnlo.data", "nnlo.models")
-_INTERCEPTING = (__name__, "nnlo.check.mode", "nnlo.check.draws", *DISPATCH_MODULES)
+_INTERCEPTING = (__name__, "nnlo.check.mode", *DISPATCH_MODULES)
 #: How many recent batches are remembered: a custom loop may hold several, prefetched or from several loaders.
 _HELD_BATCHES = 8
 #: Beyond this many draws by one source line in a step, draws are neither changed nor recorded.

@@ -16,8 +16,7 @@ from nnlo.errors import OptionsError
 from nnlo.experiments.dinno_import import is_dinno_file, translate_dinno_file
 from nnlo.experiments.experiment import Experiment, ExperimentOptions
 from nnlo.experiments.planner import PROG, ExperimentPlanner
-from nnlo.experiments.pool import RunOutput
-from nnlo.experiments.runner import train_all_runs, train_run
+from nnlo.experiments.runner import RunOutput, train_all_runs, train_run
 from nnlo.experiments.runs import RunFactory
 from nnlo.experiments.yaml_document import YamlDocument
 from nnlo.logs import LOG, configure_logging

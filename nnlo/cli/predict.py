@@ -21,8 +21,7 @@ from nnlo.manager.provenance import describe_params
 from nnlo.model import load_model
 from nnlo.model.spec import ModelSpec
 from nnlo.options import build_options
-from nnlo.prediction.noise import command_noise
-from nnlo.prediction.predictor import Predictor, prediction_paths
+from nnlo.prediction.predictor import Predictor, command_noise, prediction_paths
 from nnlo.prediction.setup import open_inputs
 from nnlo.resolve.defaults import resolve_layers
 from nnlo.resolve.model_params import read_model_params

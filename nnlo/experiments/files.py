@@ -21,14 +21,12 @@ import networkx as nx
 from nnlo.data.lists import summarize_files
 from nnlo.data.prepare import ready
 from nnlo.errors import DataError, OptionsError
-from nnlo.experiments.baselines import ALONE
-from nnlo.experiments.batches import UpdateLog
-from nnlo.experiments.experiment import Experiment
+from nnlo.experiments.experiment import ALONE, Experiment
 from nnlo.experiments.file_names import file_stems, slug, truncate
 from nnlo.experiments.mapping import MAPS_FILE, draw_survey
 from nnlo.experiments.minima import draw_minima
 from nnlo.experiments.plots.figures import draw_all, draw_graph
-from nnlo.experiments.results import WEIGHTS_FILE, RunResult, read_result
+from nnlo.experiments.results import WEIGHTS_FILE, RunResult, UpdateLog, read_result
 from nnlo.experiments.reuse.earlier_runs import (
     DATA_STAMPS,
     DESCRIPTION,

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+import torch
+from safetensors.torch import save_file
 
 from nnlo.algos import MODES, Pattern
 from nnlo.errors import DataError
@@ -19,6 +21,7 @@ from nnlo.storage.io.atomic import atomic_write
 from nnlo.storage.io.strict_json import to_json_value
 from nnlo.text.redaction import redact, redact_message
 from nnlo.topology import Topology
+from nnlo.training.callbacks import Callback, Logs
 from nnlo.training.plan.job_plan import JobPlan
 
 Point = dict[str, Any]
@@ -276,3 +279,35 @@ def with_sent_bytes_as_axis(result: RunResult) -> RunResult:
         return result
     share = bytes_sent(result) / counted
     return replace(result, points=[{**point, "bytes": share * point["bytes"]} for point in result.points])
+
+
+class UpdateLog(Callback):
+    """Collects the sample count, staleness, loss and metrics of each update, for a file next to the run's result."""
+
+    may_stop = False
+
+    def __init__(self) -> None:
+        self._columns: dict[str, list[float]] = {}
+
+    def check(self, measured: Collection[str]) -> None:
+        training_metrics = (name for name in measured if not name.startswith("val_"))
+        self._columns = {name: [] for name in ("samples", "staleness", *training_metrics)}
+
+    def on_train_batch_end(self, batch: int, logs: Logs) -> None:
+        for name, column in self._columns.items():
+            if name in logs:
+                column.append(logs[name])
+
+    def __getstate__(self) -> dict[str, Any]:
+        """Pickle only the columns: they are all that another process needs to write them."""
+        return {"_columns": self._columns}
+
+    def write(self, path: Path) -> None:
+        """Write each quantity, by its name in the logs, as a float64 tensor of shape (updates,)."""
+        tensors = {
+            name: torch.tensor(column, dtype=torch.float64, device="cpu")
+            for name, column in self._columns.items()
+            if column
+        }
+        with atomic_write(path) as scratch:
+            save_file(tensors, scratch)

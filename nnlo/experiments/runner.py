@@ -1,33 +1,39 @@
 """Trains the runs of an experiment one after another on all ranks, and records their results on rank 0.
 
-On the virtual clock, further processes train some of the runs at the same time.
+A run on the virtual clock keeps only one core busy, so a pool of further processes trains some runs at the same time.
 """
 
 from __future__ import annotations
 
+import multiprocessing
+import signal
 import tempfile
 import threading
 from collections import Counter, defaultdict, deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import ExitStack, suppress
 from dataclasses import replace
+from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any
+from types import TracebackType
+from typing import Any, TypeAlias
 
+import torch
 from torch import nn
 
 from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.errors import DataError, OptionsError, TrainingError
-from nnlo.experiments.batches import UpdateLog
 from nnlo.experiments.dinno_results import ResultsOptions, ResultsRecorder
 from nnlo.experiments.files import ExperimentFiles, name_node_results
 from nnlo.experiments.mapping import MAPS_FILE
 from nnlo.experiments.minima import MinimumProbe
 from nnlo.experiments.planner import ExperimentPlanner
-from nnlo.experiments.pool import RunOutput, RunPool, take_runs
 from nnlo.experiments.results import (
     WEIGHTS_FILE,
     RunResult,
+    UpdateLog,
     failure_result,
     metric_value,
     record_bytes_sent,
@@ -41,7 +47,7 @@ from nnlo.logs import LOG
 from nnlo.manager import MPIManager
 from nnlo.reporting.files import OutputFiles
 from nnlo.resolve.held_out import may_lose_ranks
-from nnlo.runtime.threads import allowed_cores
+from nnlo.runtime.threads import allowed_cores, count_read_threads, limit_read_threads
 from nnlo.storage.serialize import save_to_bytes
 from nnlo.training.history import package_versions
 from nnlo.training.plan.job_plan import JobPlan
@@ -49,6 +55,15 @@ from nnlo.training.plan.job_plan import JobPlan
 _LISTED_NAMES = 3
 RankZeroCall = Callable[[Callable[[], Any]], Any]
 """Calls a function on rank 0 and returns its result, or raises its error, on all ranks."""
+RunOutput: TypeAlias = "tuple[RunResult, UpdateLog | None]"
+
+#: A new process takes seconds to import torch, so none is started for experiments shorter than this.
+START_DELAY_SECONDS = 5.0
+#: Seconds between checks, while a process starts, whether any run is left for it.
+POLL_SECONDS = 0.1
+KILLED_MESSAGE = "its process has ended too early, perhaps killed for want of memory: lower --processes"
+#: Not forked: torch's threads do not survive that.
+SPAWN_CONTEXT = multiprocessing.get_context("spawn")
 
 
 class _ResultRecorder:
@@ -150,7 +165,7 @@ def train_all_runs(
     pending = deque(run for run in planner.runs if run.name not in complete)
     parallel = (processes or len(allowed_cores())) if planner.virtual else 1
     with RunPool(max(0, min(parallel, len(pending)) - 1), pending, train_by_name, recorder.add_result):
-        for run in take_runs(pending):
+        for run in _take_runs(pending):
             if (outcome := train_run(planner, run)) is not None:
                 recorder.add_result(run, *outcome)
     # All ranks wait here: one that left early would keep a core busy in MPI_Finalize until the others arrive.
@@ -244,3 +259,106 @@ def _serialize_weights(model: nn.Module) -> dict[str, bytes]:
         files = OutputFiles(Path(scratch))
         files.write_weights(model)
         return {WEIGHTS_FILE + path.suffix: path.read_bytes() for path in files.written}
+
+
+def _take_runs(pending: deque[RunSpec]) -> Iterator[RunSpec]:
+    """Take runs from `pending` until none is left; several threads may do so."""
+    while pending:
+        try:
+            yield pending.popleft()
+        except IndexError:
+            return
+
+
+class RunPool:
+    """A context in which further processes take runs from the queue that this process works on.
+
+    Leaving it waits for their runs. If this process is interrupted, they are terminated.
+
+    Args:
+        count: The largest number of further processes.
+        pending: The queue of runs.
+        train: Trains the run of that name in another process; it must be picklable.
+        on_result: Called with each run, its result and its log of updates, from several threads.
+    """
+
+    def __init__(
+        self, count: int, pending: deque[RunSpec], train: Callable[[str], RunOutput], on_result: Callable[..., None]
+    ) -> None:
+        self._pending = pending
+        self._train = train
+        self._on_result = on_result
+        self._closing = threading.Event()
+        self._processes: list[multiprocessing.process.BaseProcess] = []
+        self._count = count
+        self._threads = ThreadPoolExecutor(max(1, count))
+        self._futures: list[Future[None]] = []
+        self._aborted = False
+        self._torch_threads = torch.get_num_threads()
+        self._read_threads = max(1, count_read_threads() // (1 + count))
+        self._limits = ExitStack()
+
+    def __enter__(self) -> None:
+        torch.set_num_threads(max(1, self._torch_threads // (1 + self._count)))
+        self._limits.enter_context(limit_read_threads(self._read_threads))
+        self._futures = [self._threads.submit(self._supervise_process) for _ in range(self._count)]
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
+        self._closing.set()
+        try:
+            if kind is None:
+                for future in self._futures:
+                    future.result()
+        finally:  # also if this process is interrupted while it waits
+            self._aborted = True
+            self._pending.clear()
+            for process in self._processes:
+                process.terminate()
+            self._threads.shutdown()
+            torch.set_num_threads(self._torch_threads)
+            self._limits.close()
+
+    def _supervise_process(self) -> None:
+        """Start a process and give it runs, one after another."""
+        if self._closing.wait(START_DELAY_SECONDS):
+            return
+        connection, child_connection = SPAWN_CONTEXT.Pipe()
+        process = SPAWN_CONTEXT.Process(
+            target=_serve_runs,
+            args=(child_connection, self._train, torch.get_num_threads(), self._read_threads),
+            daemon=True,
+        )
+        process.start()
+        self._processes.append(process)
+        child_connection.close()
+        with connection:
+            while not connection.poll(POLL_SECONDS):
+                if self._closing.is_set():
+                    process.terminate()
+                    return
+            connection.recv()
+            self._dispatch_runs(connection)
+        process.join()
+
+    def _dispatch_runs(self, connection: Connection) -> None:
+        """Have the process at the other end train runs until none is left, or until it dies."""
+        for run in _take_runs(self._pending):
+            try:
+                connection.send(run.name)
+                outcome: RunOutput = connection.recv()
+            except (EOFError, OSError):
+                if not self._aborted:
+                    self._on_result(run, failure_result(run, TrainingError(KILLED_MESSAGE), virtual=True), None)
+                return
+            self._on_result(run, *outcome)
+        connection.send(None)
+
+
+def _serve_runs(connection: Connection, train: Callable[[str], RunOutput], threads: int, read_threads: int) -> None:
+    """Train the runs whose names come, until None does."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the process at the other end gets it too, and ends this one
+    torch.set_num_threads(threads)
+    with suppress(EOFError, BrokenPipeError), limit_read_threads(read_threads):
+        connection.send(None)
+        while (name := connection.recv()) is not None:
+            connection.send(train(name))

@@ -25,7 +25,7 @@ from nnlo.data.lists import resolve_files
 from nnlo.data.loader import Batch, BatchLoader, GeneratorLoader
 from nnlo.data.plan import ProbeBatch, TrainingDataPlan, ValidationDataPlan
 from nnlo.errors import DataError, OptionsError
-from nnlo.landscape import curvature, sections
+from nnlo.landscape import measures
 from nnlo.landscape.objective import Objective, Point, read_point
 from nnlo.landscape.options import LandscapeOptions
 from nnlo.manager import MPIManager
@@ -132,14 +132,14 @@ class Analysis:
         val_files = resolve_files(self.manager.val_list, "--val-data")
         return JobPlan.of(job).add(files=Files(train_files, val_files))
 
-    def _load_points(self, job: JobPlan) -> tuple[nn.Module, list[Point], list[sections.Trajectory]]:
+    def _load_points(self, job: JobPlan) -> tuple[nn.Module, list[Point], list[measures.Trajectory]]:
         """The model, the minima and the trajectories."""
         with isolated_rng(job.seed):
             module = on_host(build_model(job))
         first = _load_point(module, self.weights[0][1], None)
         minima = [first, *(_load_point(module, weights, first) for _, weights in self.weights[1:])]
         trajectories = [
-            sections.Trajectory(name, [epoch for epoch, _ in run], [_load_point(module, w, first) for _, w in run])
+            measures.Trajectory(name, [epoch for epoch, _ in run], [_load_point(module, w, first) for _, w in run])
             for name, run in self.trajectories.items()
             if self.options.wants("plane")
         ]
@@ -147,16 +147,16 @@ class Analysis:
 
     async def _measure_minimum(self, objective: Objective, point: Point, name: str) -> dict[str, Any]:
         options = self.options
-        measures = {
-            "spectrum": (curvature.measure_spectrum, options.lanczos_starts * options.lanczos_steps),
-            "trace": (curvature.measure_trace, options.probes),
-            "sharpness": (curvature.measure_sharpness, options.ascent_steps + 2),
-            "scaled": (curvature.measure_scaled, options.lanczos_steps),
-            "slice": (sections.measure_slice, options.points),
-            "surface": (sections.measure_surface, options.grid**2),
+        by_kind = {
+            "spectrum": (measures.measure_spectrum, options.lanczos_starts * options.lanczos_steps),
+            "trace": (measures.measure_trace, options.probes),
+            "sharpness": (measures.measure_sharpness, options.ascent_steps + 2),
+            "scaled": (measures.measure_scaled, options.lanczos_steps),
+            "slice": (measures.measure_slice, options.points),
+            "surface": (measures.measure_surface, options.grid**2),
         }
         results: dict[str, Any] = {}
-        for kind, (measure, passes) in measures.items():
+        for kind, (measure, passes) in by_kind.items():
             if options.wants(kind):
                 with self._progress(objective, f"{kind} of {Path(name).name}", passes):
                     generator = torch.Generator().manual_seed(self.manager.job.seed)
@@ -169,15 +169,15 @@ class Analysis:
         paths = []
         for (start, end), ((first, _), (second, _)) in zip(pairwise(minima), pairwise(self.weights), strict=True):
             with self._progress(objective, f"path to {Path(second).name}", 2 * self.options.points - 1):
-                path = await sections.measure_path(objective, start, end, self.options)
+                path = await measures.measure_path(objective, start, end, self.options)
             paths.append({"from": first, "to": second, **path})
         return {"barrier": max(path["barrier"] for path in paths), "paths": paths}
 
-    async def _measure_plane(self, objective: Objective, runs: Sequence[sections.Trajectory]) -> dict[str, Any]:
+    async def _measure_plane(self, objective: Objective, runs: Sequence[measures.Trajectory]) -> dict[str, Any]:
         if not runs:
             return {}
         with self._progress(objective, "plane", self.options.grid**2 + sum(len(run.points) for run in runs)):
-            return {"plane": await sections.measure_plane(objective, runs, self.options)}
+            return {"plane": await measures.measure_plane(objective, runs, self.options)}
 
     @contextmanager
     def _progress(self, objective: Objective, title: str, passes: int) -> Iterator[None]:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import dataclasses
 import os
+import random
 import sys
 from collections import deque
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -48,6 +49,7 @@ from nnlo.roles.local_metrics import keep_metrics_local
 from nnlo.runtime.accelerator import use_device
 from nnlo.runtime.forks import EndForks
 from nnlo.runtime.memory import MAX_KEPT_BYTES, release_freed_memory
+from nnlo.runtime.rng import RngState, fingerprint_rng
 from nnlo.runtime.scoped import deterministic_kernels
 from nnlo.runtime.threads import own_placement, set_threads, set_threads_alone
 from nnlo.runtime.watchdog import watched_batches
@@ -60,6 +62,7 @@ from nnlo.tensors.ownership import BorrowedModel
 from nnlo.tensors.placement import move_attributes
 from nnlo.tensors.structure import Inputs, map_leaves, to_device
 from nnlo.training.config.devices import DeviceArguments
+from nnlo.training.seeds import SeedPurpose, derive_seed
 
 PREDICTIONS = "predictions"
 #: The tensors in a model's output, by their paths in a file: "predictions", or "predictions/logits" and so on.
@@ -481,3 +484,62 @@ def prediction_paths(files: Sequence[str], folder: Path, overwrite: bool) -> lis
         _check_free(path, overwrite)
         seen.add(path)
     return paths
+
+
+def seed_rank(transport: Transport) -> RngState:
+    """Give each of several ranks its own streams; returns the state that drawing their seeds has left.
+
+    Each global generator draws its own seed, since a script may have seeded only some of them.
+    """
+    if transport.size == 1:
+        return RngState()
+    draws = (int(torch.randint(2**62, (), device="cpu")), int(np.random.randint(2**62)), random.getrandbits(62))
+    advanced = RngState()
+    torch_seed, numpy_seed, python_seed = (derive_seed(draw, SeedPurpose.RANK, transport.rank) for draw in draws)
+    RngState.seed(numpy_seed)
+    RngState.seed_torch(torch_seed, later_devices=True)
+    random.seed(python_seed)
+    return advanced
+
+
+@asynccontextmanager
+async def command_noise(transport: Transport, seed: int | None) -> AsyncIterator[None]:
+    """The context in which a rank runs the model for --predict; all ranks enter it, after the model is built.
+
+    Args:
+        transport: The ranks.
+        seed: The --seed that the user has given. It replaces any seed that the model file or a checkpoint has set.
+    """
+    if seed is not None:
+        RngState.seed(derive_seed(seed, SeedPurpose.RANK), later_devices=True)
+    seed_rank(transport)
+    before = fingerprint_rng()
+    yield
+    has_drawn = any(await all_gather_object(transport, fingerprint_rng() != before))
+    if has_drawn and seed is None and transport.rank == 0:
+        LOG.info("--predict has drawn random numbers, and other jobs draw the same: give each job its own --seed")
+
+
+class ScriptNoise:
+    """A context around a prediction, which advances the script's generators only if the prediction draws from them.
+
+    Each rank and each call gets other random numbers, as Monte Carlo dropout needs. In one process, the global
+    generators advance as if the script had called the model itself. On several ranks, each global generator advances by
+    one draw, so generators that were equal on all ranks stay equal.
+    """
+
+    def __enter__(self) -> ScriptNoise:
+        self._final = RngState()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._final.restore()
+
+    @asynccontextmanager
+    async def draw(self, transport: Transport) -> AsyncIterator[None]:
+        """The context in which a rank runs the model; all ranks enter it."""
+        advanced = seed_rank(transport)
+        before = fingerprint_rng()
+        yield
+        if any(await all_gather_object(transport, fingerprint_rng() != before)):
+            self._final = RngState() if transport.size == 1 else advanced

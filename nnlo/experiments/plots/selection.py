@@ -12,8 +12,7 @@ import yaml
 from nnlo.errors import DataError, OptionsError
 from nnlo.experiments.comparing import choose_runs
 from nnlo.experiments.file_names import METRIC_CHARACTERS, file_stems, slug
-from nnlo.experiments.plots.comparison import draw_metric
-from nnlo.experiments.plots.layout import Appearance
+from nnlo.experiments.plots.comparison import Appearance, draw_metric
 from nnlo.experiments.results import (
     ALL_AXES,
     AXES,

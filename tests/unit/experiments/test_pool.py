@@ -15,9 +15,9 @@ import pytest
 
 from nnlo.cli.experiment import ExperimentArguments, train_run_by_name
 from nnlo.drivers import ExperimentDriver
-from nnlo.experiments import pool
-from nnlo.experiments.pool import RunOutput, RunPool
+from nnlo.experiments import runner
 from nnlo.experiments.results import RunResult
+from nnlo.experiments.runner import RunOutput, RunPool
 from nnlo.experiments.runs import RunSpec
 
 LONG = 60.0
@@ -44,8 +44,8 @@ def kept() -> dict[str, RunResult]:
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
     """Processes start at once, and need not import anything."""
-    monkeypatch.setattr(pool, "START_DELAY_SECONDS", 0.0)
-    monkeypatch.setattr(pool, "SPAWN_CONTEXT", multiprocessing.get_context("fork"))
+    monkeypatch.setattr(runner, "START_DELAY_SECONDS", 0.0)
+    monkeypatch.setattr(runner, "SPAWN_CONTEXT", multiprocessing.get_context("fork"))
 
 
 def make_pool(left: deque[RunSpec], kept: dict[str, RunResult]) -> RunPool:
@@ -55,7 +55,7 @@ def make_pool(left: deque[RunSpec], kept: dict[str, RunResult]) -> RunPool:
 @pytest.mark.parametrize("way", ["fork", "spawn"])
 @pytest.mark.slow
 def test_another_process_takes_runs(way: str, kept: dict[str, RunResult], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pool, "SPAWN_CONTEXT", multiprocessing.get_context(way))
+    monkeypatch.setattr(runner, "SPAWN_CONTEXT", multiprocessing.get_context(way))
     left = runs("a", "b", "c")
     with make_pool(left, kept):
         while left:
@@ -74,12 +74,12 @@ def test_a_process_that_dies_costs_its_run_alone(kept: dict[str, RunResult]) -> 
 
 
 def test_a_short_experiment_starts_no_process(kept: dict[str, RunResult], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pool, "START_DELAY_SECONDS", 60.0)
-    monkeypatch.delattr(pool, "SPAWN_CONTEXT")
+    monkeypatch.setattr(runner, "START_DELAY_SECONDS", 60.0)
+    monkeypatch.delattr(runner, "SPAWN_CONTEXT")
     began = time.monotonic()
     with make_pool(runs(), kept):
         pass
-    assert time.monotonic() - began < pool.START_DELAY_SECONDS
+    assert time.monotonic() - began < runner.START_DELAY_SECONDS
 
 
 @pytest.mark.parametrize("waits", [False, True], ids=["while it trains", "while it waits"])

@@ -17,7 +17,7 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 from nnlo import landscape
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, OptionsError
-from nnlo.landscape.curvature import lanczos
+from nnlo.landscape.measures import lanczos
 from nnlo.landscape.objective import filter_direction, read_point
 
 X = torch.randn(23, 4, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
