@@ -32,7 +32,7 @@ from nnlo.reporting.advice import advise_on_reading, announce_server_wait
 from nnlo.reporting.files import OutputFiles
 from nnlo.reporting.loggers.run_log import RunLogger
 from nnlo.reporting.profiling.session import ProfilingSession
-from nnlo.reporting.profiling.time_spent import describe_time, is_reading_long, is_validation_long
+from nnlo.reporting.profiling.timeline import describe_time, is_reading_long, is_validation_long
 from nnlo.reporting.tracking.client import TrackingCallback
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Coordinator, Observers, find_parts

@@ -14,7 +14,7 @@ from torch.utils.data import IterableDataset
 
 import nnlo
 from nnlo.keras.backend import import_keras
-from nnlo.reporting.profiling import time_spent
+from nnlo.reporting.profiling import timeline
 
 X = torch.randn(114, 5, generator=torch.Generator().manual_seed(0))
 Y = (X[:, 0] > 0).long()
@@ -109,7 +109,7 @@ def fit(comm, build=Net, val_data=VAL, is_long=True, **options):
     rows.clear()
     options = {"split_batches": True, "batch": 12, "val_batch": 10, "epochs": 2, "seed": 1, **options}
     options.setdefault("share_validation", True)
-    least_share = mock.patch.multiple(time_spent, _LONG_VALIDATION=0.0 if is_long else 1.0, _LONG_VALIDATION_SECONDS=0)
+    least_share = mock.patch.multiple(timeline, _LONG_VALIDATION=0.0 if is_long else 1.0, _LONG_VALIDATION_SECONDS=0)
     with least_share, contextlib.redirect_stderr(io.StringIO()) as printed:
         history = nnlo.fit(model, TRAIN, val_data, comm=comm, **options)
     scores = [{name: entry[name] for name in entry if name.startswith("val_")} for entry in history["epochs"]]

@@ -6,6 +6,6 @@ allow that:
 - The hosts tell each other by MPI which parameters have a gradient, instead of reading the marks from the GPU.
 - The end of a round only starts the download of its loss. `StepRendezvous.read_postponed` waits for it in the next
   batch's first collective call.
-- `DeviceTimer` (`loop/roles/device_timer.py`) records events around a round, and around each wait for other workers. By
+- `DeviceTimer` (`loop/roles/engine.py`) records events around a round, and around each wait for other workers. By
   these, automatic shares and the watchdog tell a slow GPU from a waiting one.
 """

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from enum import Enum, auto
@@ -15,7 +16,6 @@ from nnlo.comm.trace import Trace
 from nnlo.data.scheduler import BatchSpan
 from nnlo.loop.handover import CheckpointStatus, Handover, MicroStep, Stage
 from nnlo.loop.optimizers import OptimizerLink
-from nnlo.loop.roles.device_timer import DeviceTimer
 from nnlo.loop.roles.step_log import StepLogWriter
 from nnlo.loop.state import LoopState
 from nnlo.model.metric_sums import update_weight
@@ -431,3 +431,55 @@ class _NoStep:
 
     def close(self) -> None:
         """Free nothing, since this placeholder holds no resources."""
+
+
+class DeviceTimer:
+    """Times a GPU's stream from this object's creation until `stop`, less the time spent waiting for other workers.
+
+    The host's clock cannot tell: the device computes while the host waits for other hosts, and it waits for other
+    devices while the host is in the script's `loss.item()`.
+    """
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._module: Any = torch.get_device_module(device)
+        self._begin = self._end = self._record_event()
+        self._waits: deque[list[Any]] = deque()  # the events before and after each
+        self._waited_milliseconds = 0.0
+
+    def _record_event(self) -> Any:
+        return self._module.current_stream(self._device).record_event(self._module.Event(enable_timing=True))
+
+    @contextmanager
+    def waiting(self) -> Iterator[None]:
+        """Exclude the time in this context, a wait for other workers, from the measurement. Do not nest it."""
+        self._count_ended_waits()
+        events = [self._record_event(), None]
+        self._waits.append(events)
+        try:
+            yield
+        finally:
+            events[1] = self._record_event()
+
+    def _count_ended_waits(self) -> None:
+        while self._waits and _has_passed(self._waits[0][1]):
+            begin, end = self._waits.popleft()
+            self._waited_milliseconds += begin.elapsed_time(end)
+
+    def is_waiting(self) -> bool:
+        """Return whether the GPU is waiting for other workers at this moment. Any thread may call this."""
+        return any(_has_passed(begin) and not _has_passed(end) for begin, end in list(self._waits))
+
+    def stop(self) -> None:
+        """End the measurement at the kernels queued so far, without waiting for them."""
+        self._end = self._record_event()
+
+    def read_seconds(self) -> float:
+        """Return the measured time in seconds. Call this only after the GPU has run all kernels up to `stop`."""
+        self._begin.synchronize()  # the script may have been on another stream then
+        self._count_ended_waits()
+        return max(0.0, float(self._begin.elapsed_time(self._end)) - self._waited_milliseconds) / 1000
+
+
+def _has_passed(event: Any) -> bool:
+    return event is not None and bool(event.query())

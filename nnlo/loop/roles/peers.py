@@ -27,8 +27,7 @@ from nnlo.loop.distributed.checkpoints import save_shards
 from nnlo.loop.handover import Handover
 from nnlo.loop.objects import LARGE_ENTRIES
 from nnlo.loop.roles.averaging import GradientMean
-from nnlo.loop.roles.device_timer import DeviceTimer
-from nnlo.loop.roles.engine import LoopEngine
+from nnlo.loop.roles.engine import DeviceTimer, LoopEngine
 from nnlo.loop.roles.step_rendezvous import CALL, RECORD, Call, PostponedEnd, Rows, StepRendezvous
 from nnlo.loop.roles.sync_points import IdleSyncPoints
 from nnlo.loop.state import LoopState

@@ -11,8 +11,7 @@ from nnlo.comm.base import Transport
 from nnlo.comm.trace import Mark, RecordingTrace, TimingTrace, max_spans_per_rank
 from nnlo.logs import LOG
 from nnlo.reporting.profiling.resources import ResourceMonitor
-from nnlo.reporting.profiling.time_spent import split_time
-from nnlo.reporting.profiling.timeline import RankSpans, gather_spans
+from nnlo.reporting.profiling.timeline import RankSpans, gather_spans, split_time
 from nnlo.training.config.monitoring import MonitoringArguments
 from nnlo.training.history import peak_memory
 

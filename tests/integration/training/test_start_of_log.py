@@ -7,7 +7,7 @@ import nnlo
 from nnlo import Algo, ModelBuilder, MPIManager
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.reporting import advice
-from nnlo.reporting.profiling import time_spent
+from nnlo.reporting.profiling import timeline
 
 DATA = torch.utils.data.TensorDataset(torch.ones(64, 2), torch.ones(64, 1))
 
@@ -100,7 +100,7 @@ def test_a_few_gathered_bytes_get_no_advice(capsys):
 )
 def test_split_batches_are_advised_once_and_by_keywords(options, named, fit, monkeypatch):
     for name in ("_LONG_VALIDATION", "_LONG_VALIDATION_SECONDS"):
-        monkeypatch.setattr(time_spent, name, -1.0)
+        monkeypatch.setattr(timeline, name, -1.0)
     for name in ("_LONG_WAIT", "_LONG_WAIT_SECONDS"):
         monkeypatch.setattr(advice, name, -1.0)
     said = fit(**options)

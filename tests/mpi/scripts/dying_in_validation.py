@@ -7,7 +7,7 @@ import pytest
 import torch
 
 import nnlo
-from nnlo.reporting.profiling import time_spent
+from nnlo.reporting.profiling import timeline
 
 
 def die(module, inputs):
@@ -15,7 +15,7 @@ def die(module, inputs):
         os.kill(os.getpid(), signal.SIGKILL)
 
 
-time_spent._LONG_VALIDATION = 0.0  # so that the log explains the validation's ranks, on any machine
+timeline._LONG_VALIDATION = 0.0  # so that the log explains the validation's ranks, on any machine
 torch.manual_seed(0)
 X = torch.randn(90, 5)
 Y = X.argmax(1)

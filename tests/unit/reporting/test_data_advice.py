@@ -12,7 +12,7 @@ from torch.utils.data import DataLoader
 import nnlo
 from nnlo.manager import rank_zero
 from nnlo.reporting import advice
-from nnlo.reporting.profiling.time_spent import PARTS, is_reading_long
+from nnlo.reporting.profiling.timeline import PARTS, is_reading_long
 
 FEATURES = 4096
 GZIP = {"compression": "gzip", "chunks": (8, FEATURES)}

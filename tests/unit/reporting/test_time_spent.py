@@ -2,7 +2,7 @@
 
 import pytest
 
-from nnlo.reporting.profiling.time_spent import is_validation_long
+from nnlo.reporting.profiling.timeline import is_validation_long
 
 
 @pytest.mark.parametrize(
