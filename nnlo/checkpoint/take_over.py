@@ -23,7 +23,7 @@ from nnlo.comm.base import Transport
 from nnlo.data.datasets.batches import PyDatasetData, find_batch_source
 from nnlo.data.datasets.seeded_order import find_sampler_generator
 from nnlo.data.datasets.wrappers import DatasetData
-from nnlo.data.order.stretches import MixingLevel
+from nnlo.data.order.shuffle import MixingLevel
 from nnlo.errors import DataError
 from nnlo.io_errors import suppress_bad_file
 from nnlo.manager.order.order_choices import OrderChoice

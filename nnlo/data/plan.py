@@ -16,8 +16,8 @@ from nnlo.data.cut import BatchCut
 from nnlo.data.datasets.samplers import SampledEpochs
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import Batch, BatchLoader, as_batch, cast_numpy_floats
+from nnlo.data.order.balance import LabelSample
 from nnlo.data.order.epoch_starts import EpochStarts
-from nnlo.data.order.label_sample import LabelSample
 from nnlo.data.order.replay_check import ReplayCheck
 from nnlo.data.order.shuffle import WindowShuffle
 from nnlo.data.scheduler import UNBOUNDED, BatchLocator

@@ -12,8 +12,8 @@ from torch import Tensor
 from nnlo.adapter import is_keras
 from nnlo.keras.backend import import_keras, swap_values
 from nnlo.keras.module import KerasModule, name_outputs
+from nnlo.model.batch_step import MetricTracker
 from nnlo.model.metrics import METRICS
-from nnlo.model.tracker import MetricTracker
 
 #: Keras' names of metrics whose second name in the history is not among the aliases of `METRICS`.
 _SHORT_NAMES = {"categorical_accuracy": "acc", "sparse_categorical_accuracy": "acc", "f1_score": "f1"}

@@ -245,7 +245,7 @@ def _rename_class(name: str) -> str:
 
 
 def _upgrade_config(keras: Any, cls: type, config: Config) -> Config:
-    """The arguments with which one of Keras' own classes computes what it did with the old `config`."""
+    """Translate the old `config` of a built-in Keras class into the arguments that compute the same in Keras 3."""
     kind = cls.__name__
     config = {_KEYS_OF_KERAS_1.get(key, key): value for key, value in config.items()}
     _upgrade_special_keys(kind, config)

@@ -25,8 +25,7 @@ from nnlo.data.fold import STRATIFIED_FLAG, Fold, StratifiedFold
 from nnlo.data.h5 import H5Data
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import IndexedLoader, RowsLoader, mix_seed
-from nnlo.data.order.balance import has_simple_labels, label_skew, read_label_groups
-from nnlo.data.order.label_sample import LabelSample
+from nnlo.data.order.balance import LabelSample, has_simple_labels, label_skew, read_label_groups
 from nnlo.data.order.replay_check import ReplayCheck
 from nnlo.data.order.shuffle import SequentialOrder, WindowShuffle, count_training_batches
 from nnlo.data.partition import Classes, DataSplit, SampleSubset, read_classes, restrict_split

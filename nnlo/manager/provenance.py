@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from nnlo.comm.base import Transport
 from nnlo.data.arrays.names import DataNames, find_difference
 from nnlo.data.base import Data
-from nnlo.data.datasets.fingerprint import fingerprint
+from nnlo.data.datasets.order_digest import fingerprint
 from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.fold import Fold
 from nnlo.data.index import SampleIndex

@@ -23,8 +23,8 @@ from nnlo.storage.serialize import save_to_bytes
 from nnlo.tensors.loading.hooks import describe_entries, run_load_hooks
 from nnlo.tensors.module_state import check_parameters, keep_state, list_tensors, read_extra, write_extra, write_tensors
 from nnlo.tensors.named import compute_checksum, find_owner, list_persistent_buffers
-from nnlo.tensors.outline import is_dense, make_outline
 from nnlo.tensors.sharded import is_sharded
+from nnlo.tensors.structure import is_dense, make_outline
 from nnlo.torch_compat import is_initialized
 
 

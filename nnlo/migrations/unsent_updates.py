@@ -7,7 +7,7 @@ from dataclasses import replace
 from torch import Tensor
 
 from nnlo.comm.messages import Header
-from nnlo.model.running_statistics.effects import RunningStatistics
+from nnlo.model.running_statistics import RunningStatistics
 from nnlo.roles.server.wire import WireFormat
 from nnlo.tensors.placement import HOST
 

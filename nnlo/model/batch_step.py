@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable, Mapping
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import partial
 from numbers import Real
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, Self
 
 import torch
 from torch import Tensor, nn
@@ -19,7 +20,6 @@ from nnlo.model.backward.derivatives import call_with_derivatives
 from nnlo.model.global_batch.divisors import Divisor, DivisorRecorder, read_divisor
 from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.inputs import forward, split_labels
-from nnlo.model.tracker import MetricTracker
 from nnlo.runtime.forks import EndForks
 from nnlo.tensors.placement import forget_host_values
 from nnlo.tensors.structure import count_samples, get_entry
@@ -361,3 +361,49 @@ def _as_number(value: Any, name: str, subject: str) -> float | Tensor:
 
 def _describe(value: Any) -> str:
     return f"a tensor {tuple(value.shape)}" if isinstance(value, Tensor) else type(value).__name__
+
+
+class MetricTracker(ABC):
+    """Reads the metrics that a model keeps itself, and updates in its step.
+
+    In training, each batch gives a state: numbers that add up over batches and workers, and travel as the last of an
+    update's sums. A validation updates the model's objects batch by batch, so nothing may train beside it.
+
+    Attributes:
+        size: The length of a state.
+        names: The metrics that a state tells.
+        validation_names: The metrics that a validation measures.
+        is_additive: Whether a state tells all validation metrics, so that several ranks can share an evaluation.
+        modes: For each metric, whether "min" or "max" is better; None if that is not known.
+        aliases: The names that only repeat a metric under nnlo's name for it, and so are not displayed.
+    """
+
+    size = 0
+    is_additive = False
+    names: tuple[str, ...] = ()
+    validation_names: tuple[str, ...] = ()
+    modes: Mapping[str, str | None] = {}
+    aliases: tuple[str, ...] = ()
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Self:
+        return self
+
+    @abstractmethod
+    def compute(self, state: Sequence[float]) -> dict[str, float]:
+        """The metrics of the training batches whose states add up to `state`."""
+
+    @abstractmethod
+    def reset(self) -> None:
+        """Begin a validation."""
+
+    @abstractmethod
+    def read_validation(self) -> list[Tensor]:
+        """The state of the batches that were validated since `reset`."""
+
+    @abstractmethod
+    def add_validation(self, state: Sequence[Tensor]) -> None:
+        """Count the batches of another rank's `read_validation` as validated here."""
+
+    @abstractmethod
+    def compute_validation(self) -> dict[str, float]:
+        """The metrics of the batches that were validated since `reset`."""

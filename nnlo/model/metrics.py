@@ -34,7 +34,7 @@ from nnlo.model.losses import Loss
 from nnlo.model.scores import scikit_learn
 from nnlo.model.scores.class_scores import F1, Auc, MeanScore, ScoreByLabels
 from nnlo.model.scores.function_score import FunctionScore
-from nnlo.model.scores.tokens import Aligned, TokenLayout
+from nnlo.model.scores.pairing import Aligned, TokenLayout
 from nnlo.model.scores.whole_set import UnpaddedMetric, WholeSetMetric, set_default_padding
 from nnlo.model.user_code import check_name, load_object, user_code
 from nnlo.registry import Registry

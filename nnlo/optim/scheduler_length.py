@@ -121,7 +121,7 @@ class RunLength:
     batches: int
 
     def has_steps_of(self, length: SchedulerLength) -> bool:
-        """Whether `length` is that of the run's steps or batches."""
+        """Whether `length` equals the run's number of steps or of batches."""
         return length.fits(self.steps, self.rounding) or length.fits(self.batches, self.epochs)
 
 

@@ -57,10 +57,9 @@ from nnlo.storage.io.atomic import atomic_write, catch_write_errors
 from nnlo.storage.io.reserved_names import reserve_files
 from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.named import parameter_dtype
-from nnlo.tensors.outline import is_dense
 from nnlo.tensors.ownership import BorrowedModel
 from nnlo.tensors.placement import move_attributes
-from nnlo.tensors.structure import Inputs, map_leaves, to_device
+from nnlo.tensors.structure import Inputs, is_dense, map_leaves, to_device
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.seeds import SeedPurpose, derive_seed
 

@@ -19,7 +19,7 @@ from nnlo.comm.base import Transport
 from nnlo.errors import RanksLost
 from nnlo.storage.serialize import SerializedTree, Tree, TreeReader, save_to_bytes
 from nnlo.tensors.named import view_bytes, view_memory
-from nnlo.tensors.outline import fill_outline, is_dense, make_outline
+from nnlo.tensors.structure import fill_outline, is_dense, make_outline
 
 #: A model travels in messages of about this size.
 PIECE_BYTES = 1 << 22

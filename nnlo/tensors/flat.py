@@ -3,7 +3,7 @@
 An arena is the memory of one message: a 64-byte header, float64 sums (loss and metrics of the samples behind the
 update), the integer buffers, the float buffers (BatchNorm statistics) and finally a vector (parameters, a gradient or
 whatever an algorithm sends). All are views of one piece of memory, so a message needs no packing. In front of its
-vector, an update may also have the effect of its batches on the statistics (`model/running_statistics/`).
+vector, an update may also have the effect of its batches on the statistics (`model/running_statistics.py`).
 
 A custom loop's model may enlarge a buffer with `resize_`. For that, each buffer that nnlo averages is copied twice in a
 step, except the statistics of normalisation layers.

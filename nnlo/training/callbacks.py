@@ -11,6 +11,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from torch import nn
@@ -25,6 +26,7 @@ from nnlo.runtime.forks import EndForks
 from nnlo.runtime.status import supervised_status
 from nnlo.runtime.watchdog import Watchdog, watched
 from nnlo.runtime.worker_info import ModelContext
+from nnlo.storage.io.files import check_writable
 
 Logs = dict[str, Any]
 
@@ -430,3 +432,34 @@ class _HookModes:
                     f"a callback has changed '{name}.training' of manager.model, which does not reach the workers: to "
                     "train with a layer in eval mode, override the model's train(), or set the mode in its forward"
                 )
+
+
+class OutputCallback(Callback):
+    """Base of callbacks that write files, under the run's name in its output folder or elsewhere."""
+
+    may_stop = False
+
+    def reserve_output(self, ending: str) -> Path:
+        """Reserve the run's file with `ending` for this callback. Raises OptionsError without an output folder."""
+        files = self.manager.files
+        if files is None:
+            raise OptionsError(f"{type(self).__name__} has no place for its files: give the manager an output folder")
+        path: Path = files.path_for(ending)
+        self.reserve_path(path, f"--output {files.folder}", "give another --trial-name")
+        return path
+
+    def reserve_path(self, path: Path, subject: str, advice: str) -> None:
+        """Reserve `path` for this callback.
+
+        Args:
+            path: The file or folder.
+            subject: What an error message begins with, such as the flag.
+            advice: What the message advises if the path exists.
+
+        Raises:
+            OptionsError: If it cannot be written, or has another writer.
+        """
+        check_writable(path.parent, [path], self.manager.overwrite, subject, advice)
+        files = self.manager.files
+        if files is not None:
+            files.reserve(self, path)

@@ -8,8 +8,8 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from nnlo.model.batch_step import MetricTracker
 from nnlo.model.metric_sums import compute_means, has_weights, with_unit_weights
-from nnlo.model.tracker import MetricTracker
 
 Entry = dict[str, Any]
 

@@ -17,9 +17,8 @@ from nnlo.storage.io.atomic import atomic_write, remove_if_possible
 from nnlo.storage.io.weights import WeightFiles, write_keras, write_weights
 from nnlo.tensors.module_state import list_tensors, write_changed_tensors
 from nnlo.tensors.pt_files import choose_readable
-from nnlo.training.callbacks import Logs
+from nnlo.training.callbacks import Logs, OutputCallback
 from nnlo.training.metric_monitor import check_mode, make_monitor
-from nnlo.training.output_callback import OutputCallback
 from nnlo.training.score_rules import BestWeights, ScoreKeeper, ScoreRule
 
 _FLAG = "--save-best"

@@ -14,8 +14,7 @@ from nnlo.errors import DataError
 from nnlo.logs import LOG
 from nnlo.storage.io.atomic import atomic_write, catch_write_errors
 from nnlo.storage.io.weights import copy_state_dict, save_safetensors
-from nnlo.training.callbacks import Logs
-from nnlo.training.output_callback import OutputCallback
+from nnlo.training.callbacks import Logs, OutputCallback
 
 _NAME = re.compile(r"epoch_(\d+\.\d+)\.safetensors")
 

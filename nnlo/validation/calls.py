@@ -27,11 +27,9 @@ from nnlo.comm import choose_comm
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_gather, run_everywhere, run_on_rank_zero
 from nnlo.comm.base import Transport
 from nnlo.data import Data, names_files
-from nnlo.data.arrays.dataset import ArrayDataset
+from nnlo.data.arrays.dataset import ArrayDataset, is_table, iterate_items, list_columns
 from nnlo.data.arrays.rows import StackedColumns, as_array, is_array_like, take_rows
-from nnlo.data.arrays.tables import is_table, iterate_items, list_columns
-from nnlo.data.datasets.fingerprint import fingerprint
-from nnlo.data.datasets.order_digest import to_numpy
+from nnlo.data.datasets.order_digest import fingerprint, to_numpy
 from nnlo.data.datasets.sharded import ShardedLoader
 from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.lists import resolve_files

@@ -1,4 +1,7 @@
-"""Tells arrays with a row for each sample, alone or in tuples and dicts, from a collection of samples."""
+"""Tells arrays with a row for each sample, alone or in tuples and dicts, from a collection of samples.
+
+Tables with named columns count as arrays too: DataFrames, Arrow tables, structured arrays and h5py's compound datasets.
+"""
 
 from __future__ import annotations
 
@@ -7,12 +10,14 @@ from collections import UserDict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, TypeGuard
 
+import h5py
 import numpy as np
 from torch.utils.data import Dataset
 
 from nnlo.data.arrays.names import DataNames, find_trained_order
 from nnlo.data.arrays.rows import (
     LazyArray,
+    Rows,
     StackedColumns,
     as_array,
     common_length,
@@ -21,9 +26,9 @@ from nnlo.data.arrays.rows import (
     is_column,
     require_written_end,
 )
-from nnlo.data.arrays.tables import is_table, iterate_items, name_columns, stack_features, stack_labels
 from nnlo.data.base import is_pair
-from nnlo.data.datasets.keys import SampleKeys
+from nnlo.data.datasets.keys import SampleKeys, find_entry
+from nnlo.data.hdf5.files import find_member, list_names
 from nnlo.errors import OptionsError
 from nnlo.io_errors import suppress_unless_io_error
 from nnlo.tensors.structure import Inputs, is_tensordict, map_leaves
@@ -154,14 +159,14 @@ def _choose(source: Any, keys: SampleKeys, name: str) -> Any:
     if is_table(source) or (_is_mapping(source) and names_columns):
         x = _choose_features(source, keys, name)
         is_labelled = keys.needs_labels or set(keys.label_columns or keys.labels) <= set(name_columns(source))
-        return (x, stack_labels(source, keys, name)) if names_labels and is_labelled else x
+        return (x, _stack_labels(source, keys, name)) if names_labels and is_labelled else x
     if type(source) in (tuple, list) and len(source) <= 2 and any(map(is_table, source)):
         x, *rest = source
         if _has_names(x):
             x = _choose_features(x, keys, name)
-        return x, *(stack_labels(y, keys, name) if names_labels and _has_names(y) else y for y in rest)
+        return x, *(_stack_labels(y, keys, name) if names_labels and _has_names(y) else y for y in rest)
     if type(source) in (tuple, list) and _is_mapping(source[0]) and keys.feature_columns:
-        return stack_features(source[0], keys, name), *source[1:]
+        return _stack_features(source[0], keys, name), *source[1:]
     if names_columns and keys.needs_labels and not keys.may_name_files:
         flag = "--feature-columns" if keys.feature_columns else "--label-columns"
         raise OptionsError(f"{flag} is for HDF5 files and tables, and {name} has no named columns: drop it")
@@ -178,7 +183,7 @@ def _choose_features(table: Any, keys: SampleKeys, name: str) -> Any:
             if keys.needs_labels:
                 raise
             keys.warn_of_unused(f"{error}, which now has no effect")
-    return stack_features(table, keys, name) if is_table(table) or keys.feature_columns else table
+    return _stack_features(table, keys, name) if is_table(table) or keys.feature_columns else table
 
 
 def _list_common_counts(container: Any) -> list[int]:
@@ -235,9 +240,77 @@ def _convert_parts(source: Any, samples: int | None, name: str) -> Any:
     if isinstance(source, (tuple, list)):
         return getattr(source, "_make", type(source))([convert(part, name) for part in source])
     if is_table(source):
-        return stack_features(source, SampleKeys(), name)
+        return _stack_features(source, SampleKeys(), name)
     if not _has_rows(source):
         raise OptionsError(
             f"{name} is not an array with a row for each sample: drop it, or name others (--features-name)"
         )
     return as_array(source, name)
+
+
+class _StoredField(LazyArray):
+    """One field of records that lie on disk."""
+
+    def __init__(self, records: LazyArray, field: str) -> None:
+        super().__init__(len(records))
+        self._records = records
+        self._field = field
+
+    def take(self, rows: Rows) -> Any:
+        return self._records.take(rows)[self._field]
+
+
+def is_table(part: Any) -> bool:
+    """Whether an object is an array with named columns."""
+    return is_array_like(part) and (hasattr(type(part), "columns") or bool(_list_fields(part)))
+
+
+def _list_fields(part: Any) -> Sequence[str]:
+    return getattr(getattr(part, "dtype", None), "names", None) or ()
+
+
+def iterate_items(mapping: Any) -> Iterator[tuple[Any, Any]]:
+    """Like `mapping.items()`, which for a group of h5py takes an I/O error for a missing member; see `list_names`."""
+    if isinstance(mapping, h5py.Group):
+        return ((name, find_member(mapping, name)) for name in list_names(mapping))
+    return iter(mapping.items())
+
+
+def list_columns(table: Any) -> list[tuple[Any, Any]]:
+    """The name and the values of each column of a table or a mapping. A name may occur twice."""
+    if hasattr(type(table), "items"):
+        return list(iterate_items(table))
+    if not (fields := _list_fields(table)):
+        return [(name, table[name]) for name in getattr(table, "column_names", table.columns)]
+    records = as_array(table, "the table")
+    is_stored = isinstance(records, LazyArray)
+    return [(name, _StoredField(records, name) if is_stored else records[name]) for name in fields]
+
+
+def _stack_features(table: Any, keys: SampleKeys, name: str) -> StackedColumns:
+    """The `feature_columns` of a table, or else all columns but its labels. Raises OptionsError."""
+    if keys.feature_columns:
+        columns = _pick_columns(table, keys.feature_columns, name, "--feature-columns")
+    else:
+        columns = [column for column in list_columns(table) if str(column[0]) not in keys.label_columns + keys.labels]
+    return StackedColumns(columns, name, "name the feature_columns")
+
+
+def _stack_labels(table: Any, keys: SampleKeys, name: str) -> Any:
+    """The columns of a table that `keys` name as labels; a single one keeps its type. Raises OptionsError."""
+    flag = "--label-columns" if keys.label_columns else "--labels-name"
+    columns = _pick_columns(table, keys.label_columns or keys.labels, name, flag)
+    return as_array(columns[0][1], name) if len(columns) == 1 else StackedColumns(columns, name, f"correct {flag}")
+
+
+def name_columns(table: Any) -> Mapping[str, Any]:
+    """The columns of a table or a mapping, by their names as texts."""
+    return table if isinstance(table, Mapping) else {str(key): column for key, column in list_columns(table)}
+
+
+def _pick_columns(table: Any, wanted: Sequence[str], name: str, flag: str) -> list[tuple[str, Any]]:
+    columns = name_columns(table)
+    picked = [(key, find_entry(columns, key)) for key in wanted]
+    if missing := [key for key, column in picked if column is None]:
+        raise OptionsError(f"{name} has no column '{missing[0]}', but {', '.join(map(str, columns))}: correct {flag}")
+    return picked

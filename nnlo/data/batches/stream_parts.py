@@ -18,7 +18,7 @@ from torch.utils.data import get_worker_info
 
 from nnlo.data.batches.kept_samples import SampleCounter
 from nnlo.data.datasets.collate import Collate
-from nnlo.data.datasets.fingerprint import fingerprint
+from nnlo.data.datasets.order_digest import fingerprint
 from nnlo.data.datasets.reading import PartKeys, Reading
 from nnlo.data.loader import mix_seed
 from nnlo.runtime.rng import isolated_rng

@@ -11,7 +11,7 @@ import numpy as np
 from torch.utils.data import DataLoader, IterableDataset
 
 from nnlo.data.base import Data, count_batch, split_batch
-from nnlo.data.datasets.fingerprint import fingerprint
+from nnlo.data.datasets.order_digest import fingerprint
 from nnlo.data.datasets.wrappers import IterableData
 from nnlo.data.loader import mix_seed
 from nnlo.errors import OptionsError

@@ -1,6 +1,7 @@
-"""Digests of a generator's samples and of their order, by which workers that take its batches in turn compare them.
+"""Digests by which workers compare their data: a sample's `fingerprint`, and the order of a generator's samples.
 
-nnlo checks the order twice:
+Fingerprints show whether the ranks have the same dataset. The order matters where workers take a generator's batches
+in turn, and nnlo checks it twice:
 
 - Before training, it rejects a stream that gives the workers the same samples in different orders. If the samples
   themselves differ, as freshly generated ones do, it only warns, but with `split_batches` it rejects the stream.
@@ -10,16 +11,18 @@ nnlo checks the order twice:
 
 from __future__ import annotations
 
+import os
 import zlib
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from numbers import Number
 from typing import Any
 
 import numpy as np
 import torch
 
 from nnlo.logs import LOG
-from nnlo.tensors.structure import list_arrays
+from nnlo.tensors.structure import is_array, list_arrays, map_leaves
 
 #: Floats are compared to this many bits, since hosts may round differently.
 _COMPARED_BITS = 6
@@ -29,6 +32,10 @@ _COMPARED_NUMBERS = 64
 _COMPARED_TOKENS = 8
 #: The number of samples that stand for all in `summarize_samples`.
 _SKETCH_SIZE = 256
+#: The numbers of a fingerprint. Each part of a sample adds to the next number, in turn.
+_FINGERPRINT_LENGTH = 8
+#: A fingerprint reads about so many elements of an array.
+_ELEMENTS = 4096
 
 
 class OrderDigest:
@@ -137,3 +144,29 @@ def _pick_numbers(array: Any) -> np.ndarray[Any, Any]:
         return numbers
     fractions, exponents = np.frexp(numbers)
     return np.asarray(np.ldexp(np.round(fractions * 2**_COMPARED_BITS), exponents))
+
+
+def fingerprint(sample: Any) -> list[float]:
+    """A number for each array, image, number and text in a sample of any structure, which rounding changes little."""
+    numbers: list[float] = []
+    map_leaves(sample, _is_part, lambda part: numbers.append(_summarize(part)))
+    return [sum(numbers[place::_FINGERPRINT_LENGTH]) for place in range(_FINGERPRINT_LENGTH)]
+
+
+def _is_part(part: Any) -> bool:
+    if isinstance(part, list):
+        return all(isinstance(item, Number) for item in part)
+    is_image = hasattr(type(part), "__array_interface__") and not isinstance(part, np.ndarray)
+    return is_array(part) or is_image or isinstance(part, (Number, str))
+
+
+def _summarize(part: Any) -> float:
+    if isinstance(part, str):  # of a path only the name, since hosts may keep their files in different folders
+        text = os.path.basename(part) if os.path.exists(part) else part
+        return zlib.crc32(text.encode(errors="replace")) % 1000
+    array = to_numpy(part)
+    if not is_array(array):
+        return 0.0
+    values = np.real(array.flat[:: array.size // _ELEMENTS | 1]).astype(np.float64)
+    values = np.nan_to_num(values, posinf=0.0, neginf=0.0)
+    return float((np.abs(values) + values / 2) @ np.linspace(1, 2, len(values)))  # no terms cancel, and signs count

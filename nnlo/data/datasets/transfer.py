@@ -75,9 +75,12 @@ def _is_in_script(value: Any) -> bool:
 
 
 def _is_plain_tensor(value: Any) -> bool:
-    if type(value) is not Tensor or not value.is_cpu or value.layout is not torch.strided:
-        return False
-    return not (value.is_nested or value.is_quantized or value.requires_grad or vars(value)) and value.numel() > 0
+    return type(value) is Tensor and _is_dense_on_cpu(value) and not vars(value) and value.numel() > 0
+
+
+def _is_dense_on_cpu(tensor: Tensor) -> bool:
+    is_special = tensor.is_nested or tensor.is_quantized or tensor.requires_grad
+    return tensor.is_cpu and tensor.layout is torch.strided and not is_special
 
 
 def _rebuild_tensor(buffer: Any, dtype: torch.dtype, shape: tuple[int, ...], strides: tuple[int, ...]) -> Tensor:
@@ -221,7 +224,8 @@ class _SharingPickler(cloudpickle.Pickler):  # type: ignore[misc]
 
     def _share_storage(self, tensor: Tensor) -> bool:
         """Have the interpreter map the tensor's memory; returns False if the tensor is to be copied."""
-        if not _is_plain(tensor) or not tensor.is_shared():  # type: ignore[no-untyped-call]
+        is_view_of_memory = _is_dense_on_cpu(tensor) and not (tensor.is_conj() or tensor.is_neg())
+        if not is_view_of_memory or not tensor.is_shared():  # type: ignore[no-untyped-call]
             return False
         storage = tensor.untyped_storage()
         if storage not in self._storages:
@@ -229,13 +233,6 @@ class _SharingPickler(cloudpickle.Pickler):  # type: ignore[misc]
                 self._storages[storage] = self._reducers[UntypedStorage](storage)
                 self._pickled.is_reusable = False
         return storage in self._storages
-
-
-def _is_plain(tensor: Tensor) -> bool:
-    """Whether a tensor is no more than a view of memory on the CPU."""
-    if not tensor.is_cpu or tensor.layout is not torch.strided or tensor.requires_grad:
-        return False
-    return not (tensor.is_nested or tensor.is_quantized or tensor.is_conj() or tensor.is_neg())
 
 
 def _view_storage(

@@ -25,9 +25,8 @@ from nnlo.data.batches.kept_samples import SampleCounter
 from nnlo.data.batches.stream_parts import PartCollation, StreamPart
 from nnlo.data.buffer import map_arrays
 from nnlo.data.datasets.collate import choose_collate, is_marking
-from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.data.datasets.lengths import find_length
-from nnlo.data.datasets.order_digest import to_numpy
+from nnlo.data.datasets.order_digest import fingerprint, to_numpy
 from nnlo.data.datasets.processes import LoaderProcesses
 from nnlo.data.datasets.reading import Collations, PartKeys
 from nnlo.data.datasets.samplers import SampledEpochs

@@ -1,9 +1,10 @@
-"""Measures how far the labels in groups of samples, such as batches or windows, are from those of all."""
+"""Measures how far the labels in groups of samples, such as batches or windows, are from the labels of all samples."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from functools import lru_cache
 from itertools import groupby
 from typing import Any
 
@@ -29,6 +30,9 @@ _NEARBY_ROWS = 4096
 _GROUP_SAMPLES = 32
 #: The most samples of a generator that are watched.
 _WATCHED_SAMPLES = 1 << 20
+#: The labels that are kept of all files together, and at least of each one.
+_ALL_LABELS = 1 << 16
+_LEAST_LABELS = 64
 
 
 def has_simple_labels(labels: Arrays) -> bool:
@@ -147,3 +151,50 @@ class BalanceMonitor:
                 "training: shuffle the samples of all files together there, or override load_data() instead",
                 self._name,
             )
+
+
+class LabelSample:
+    """Keeps some labels of each file that is loaded whole when its samples are counted, to judge the mixing by them.
+
+    It keeps the `label_values` of some random rows. The rows follow from a file's number of samples.
+
+    Args:
+        files: The number of files in the list.
+        classifies: As for `label_values`.
+
+    Attributes:
+        by_file: The number of samples in each file, and the values. It can be sent as JSON.
+    """
+
+    def __init__(self, files: int, classifies: bool) -> None:
+        self._most = max(_LEAST_LABELS, _ALL_LABELS // max(1, files))
+        self._classifies = classifies
+        self.by_file: dict[str, tuple[int, list[float]]] = {}
+
+    def add(self, file: str, labels: Arrays) -> None:
+        """Take the sample from all labels of a file."""
+        first = np.asarray(as_list(labels)[0])
+        if len(first) and first.dtype.kind in "biufc" and has_simple_labels(first):
+            values = label_values(first[_choose_rows(len(first), self._most)], self._classifies)
+            self.by_file[file] = len(first), values.astype(float).tolist()
+
+    def select(self, index: SampleIndex, spans: Sequence[Span]) -> NDArray[Any]:
+        """Kept values among these spans of samples' numbers, in which each sample has the same chance to be."""
+        selected: list[float] = []
+        weights: list[float] = []  # the number of samples that each value stands for
+        for file, file_spans in index.locate(spans):
+            samples, values = self.by_file[file]
+            for first, stop in _choose_rows(samples, self._most).searchsorted(file_spans).tolist():
+                selected += values[first:stop]
+                weights += [samples / len(values)] * (stop - first)
+        draws = np.random.default_rng(0).uniform(0, max(weights, default=1), len(weights))
+        return np.compress(draws < np.array(weights), selected)
+
+    def covers(self, index: SampleIndex) -> bool:
+        """Whether it has labels of each file with samples. A subclass may count them without loading the file."""
+        return all(file in self.by_file for file, _ in index.by_file(0, index.samples))
+
+
+@lru_cache(maxsize=128)
+def _choose_rows(samples: int, most: int) -> NDArray[np.int64]:
+    return np.sort(np.random.default_rng(0).choice(samples, min(samples, most), replace=False))

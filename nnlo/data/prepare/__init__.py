@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
-from nnlo.data.prepare import digits, fashion_mnist, imagenet, mnist, showers
+from nnlo.data.prepare import digits, imagenet, mnist, showers
 from nnlo.data.prepare.base import Prepared, Preparer
 from nnlo.data.prepare.cifar import CIFAR10, CIFAR100
 from nnlo.data.prepare.home import data_home, listed_files, make_spare_home, prepared
@@ -38,7 +38,7 @@ preparers: Registry[Preparer] = Registry("data set")
 preparers.register("digits", Preparer(digits.load, pieces=(4, 1), suits={"batch": 50, "epochs": 20}, at_hand=True))
 preparers.register("mnist", Preparer(mnist.load, pieces=(24, 4), suits={"batch": 100, "epochs": 3}))
 preparers.register("cifar10", Preparer(CIFAR10.load, (25, 5), {"batch": 100, "epochs": 20}, "cifar10"))
-preparers.register("fashion-mnist", Preparer(fashion_mnist.load, (24, 4), {"batch": 100, "epochs": 10}, "lenet"))
+preparers.register("fashion-mnist", Preparer(mnist.load_fashion, (24, 4), {"batch": 100, "epochs": 10}, "lenet"))
 preparers.register("cifar100", Preparer(CIFAR100.load, (25, 5), {"batch": 100, "epochs": 20}, "lenet"))
 preparers.register("imagenet32", Preparer(partial(imagenet.load, 32), (10, 1), {"batch": 64, "epochs": 15}, "lenet"))
 preparers.register("imagenet64", Preparer(partial(imagenet.load, 64), (10, 1), {"batch": 64, "epochs": 15}, "lenet"))

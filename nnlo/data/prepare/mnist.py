@@ -1,6 +1,8 @@
-"""MNIST: 60,000 training and 10,000 test images of handwritten digits, 28x28 pixels, from its four IDX files.
+"""MNIST and Fashion-MNIST: 60,000 training and 10,000 test images of 28x28 pixels each, from four IDX files.
 
 An IDX file holds a magic number, the dimensions, and then the bytes.
+
+MNIST shows handwritten digits, and Fashion-MNIST clothes. Their files have the same names.
 """
 
 from __future__ import annotations
@@ -37,6 +39,17 @@ MIRRORS = (
     "https://ossci-datasets.s3.amazonaws.com/mnist/",
     "https://storage.googleapis.com/cvdf-datasets/mnist/",
 )
+# The published checksums are of the compressed files, so only downloads can be checked against them.
+FASHION_MD5 = {
+    "train-images-idx3-ubyte": "8d4fb7e6c68d591d4c3dfef9ec88bf0d",
+    "train-labels-idx1-ubyte": "25c81989df183df01b3e8a0aad5dffbe",
+    "t10k-images-idx3-ubyte": "bef4ecab320f06d8554ea6380940ec79",
+    "t10k-labels-idx1-ubyte": "bb300cfdad3c16e7a12a480ee83cd310",
+}
+FASHION_MIRRORS = (
+    "https://raw.githubusercontent.com/zalandoresearch/fashion-mnist/master/data/fashion/",
+    "http://fashion-mnist.s3-website.eu-central-1.amazonaws.com/",
+)
 
 
 def read_decompressed(path: Path) -> bytes:
@@ -64,7 +77,7 @@ def parse_idx(content: bytes, path: Path) -> NDArray[np.uint8]:
 
 
 def load(source: Path | None = None) -> Split:
-    """The training and test samples; see `IdxFiles.load`."""
+    """The training and test samples of MNIST; see `IdxFiles.load`."""
     return IdxFiles("MNIST", MIRRORS, _require_digits).load(source)
 
 
@@ -144,3 +157,13 @@ class IdxFiles:
 def _find_file(folder: Path, name: str) -> Path | None:
     """The file `name` in `folder`, compressed or not; None if it is missing."""
     return next((path for path in (folder / f"{name}.gz", folder / name) if path.is_file()), None)
+
+
+def load_fashion(source: Path | None = None) -> Split:
+    """The training and test samples of Fashion-MNIST; see `IdxFiles.load`."""
+    return IdxFiles("Fashion-MNIST", FASHION_MIRRORS, _refuse_digits, FASHION_MD5).load(source)
+
+
+def _refuse_digits(content: bytes, path: Path, name: str) -> None:
+    if hashlib.sha256(content).hexdigest() == SHA256[name]:
+        raise DataError(f"{path}: this is MNIST's file of the same name: name the folder of Fashion-MNIST (--source)")

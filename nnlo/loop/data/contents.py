@@ -16,7 +16,7 @@ from torch import Tensor
 from torch.utils.data import ConcatDataset, Dataset
 from torch.utils.weak import WeakIdRef
 
-from nnlo.data.datasets.fingerprint import fingerprint
+from nnlo.data.datasets.order_digest import fingerprint
 from nnlo.model.inspect.state import read_version
 from nnlo.model.inspect.walker import SCALARS, list_members, list_slots, walk
 from nnlo.tensors.named import compute_checksum

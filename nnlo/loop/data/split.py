@@ -20,9 +20,9 @@ from nnlo.data.cut import (
     warn_of_uneven_parts,
 )
 from nnlo.data.datasets.collate import Collate
-from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.data.datasets.layout import FIRST_BATCHES, BatchLayout, fits
 from nnlo.data.datasets.micro_batches import cut_micro_batches
+from nnlo.data.datasets.order_digest import fingerprint
 from nnlo.data.datasets.reading import Collations, Reading
 from nnlo.data.loader import mix_seed
 from nnlo.errors import DataError

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch.utils.data import DataLoader
 
-from nnlo.data.datasets.fingerprint import fingerprint
+from nnlo.data.datasets.order_digest import fingerprint
 from nnlo.data.datasets.self_sharding import FirstBatches, LocatedStream, depends_on_worker
 from nnlo.data.loader import iterate_isolated, mix_seed
 from nnlo.errors import DataError

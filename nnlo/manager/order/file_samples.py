@@ -13,7 +13,7 @@ from nnlo.data.base import Data
 from nnlo.data.buffer import map_arrays
 from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.index import SampleIndex
-from nnlo.data.order.label_sample import LabelSample
+from nnlo.data.order.balance import LabelSample
 from nnlo.data.partition import Classes, read_classes, select_classes
 from nnlo.data.plan import ProbeBatch
 from nnlo.manager.data_probe import read_first_rows, read_on_all

@@ -18,8 +18,14 @@ from functools import cached_property
 from nnlo.data.buffer import count_most_samples
 from nnlo.data.index import SampleIndex
 from nnlo.data.order.aligned_shuffle import AlignedShuffle
-from nnlo.data.order.shuffle import StratifiedShuffle, StreamedShuffle, WindowShuffle
-from nnlo.data.order.stretches import MIXING_LEVELS, MixingLevel, stretch_edges
+from nnlo.data.order.shuffle import (
+    MIXING_LEVELS,
+    MixingLevel,
+    StratifiedShuffle,
+    StreamedShuffle,
+    WindowShuffle,
+    stretch_edges,
+)
 from nnlo.data.plan import FileSource
 from nnlo.training.plan.job_plan import JobPlan
 

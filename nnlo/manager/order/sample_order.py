@@ -35,8 +35,7 @@ from nnlo.data.index import SampleIndex, SpanTable
 from nnlo.data.loader import IndexedLoader
 from nnlo.data.order.aligned_shuffle import AlignedShuffle
 from nnlo.data.order.balance import HARMFUL_SKEW, has_simple_labels, label_skew, read_label_groups
-from nnlo.data.order.shuffle import FileOrder, WindowShuffle, divide_streams
-from nnlo.data.order.stretches import USUAL_STRETCHES
+from nnlo.data.order.shuffle import USUAL_STRETCHES, FileOrder, WindowShuffle, divide_streams
 from nnlo.data.plan import FileSource, TrainingDataPlan
 from nnlo.data.share_scheduler import EPOCH_SHARES, count_share
 from nnlo.errors import DataError

@@ -18,7 +18,7 @@ makes no trial, and logs why. No backward pass runs in eval mode, which cuDNN's 
 batch count by its divisor (`model/global_batch/divisors.py`).
 The probe's call of a loss function also shows which label its cross entropies
 ignore. Gathered parts of unequal length are padded with that label (`model/global_batch/token_padding.py`). The probe
-also shows the metrics that label, and by its shapes which axis has the classes (`model/scores/tokens.py`).
+also shows the metrics that label, and by its shapes which axis has the classes (`model/scores/pairing.py`).
 
 `fit` runs the model before its first step for these probes, and for no others:
 

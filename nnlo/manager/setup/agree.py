@@ -18,7 +18,7 @@ from nnlo.manager.setup.probe import ModelFacts, StepFacts, adapt_to_facts
 from nnlo.migrations.digests import adopt_earlier_layout
 from nnlo.model.batch_step import IGNORED_LABEL, BatchWeight
 from nnlo.model.manual.trial import TrialStep
-from nnlo.model.running_statistics.layers import find_norms
+from nnlo.model.running_statistics import find_norms
 from nnlo.roles.plan import ExchangePlan, ReplyContent
 from nnlo.tensors.flat import Layout, StateChanges
 from nnlo.tensors.named import compute_checksum

@@ -22,10 +22,9 @@ from nnlo.data.batches.stream_loader import StreamPartsLoader
 from nnlo.data.batches.stream_parts import PartCollation, take_no_rows
 from nnlo.data.cut import Shares, choose_probe_rows
 from nnlo.data.datasets.batches import PyDatasetData
-from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.data.datasets.layout import FIRST_BATCHES, BatchLayout, fits
 from nnlo.data.datasets.micro_batches import has_rows
-from nnlo.data.datasets.order_digest import OrderDigest, has_same_samples, summarize_samples
+from nnlo.data.datasets.order_digest import OrderDigest, fingerprint, has_same_samples, summarize_samples
 from nnlo.data.datasets.reading import Reading
 from nnlo.data.datasets.self_sharding import depends_on_worker
 from nnlo.data.datasets.wrappers import IterableData

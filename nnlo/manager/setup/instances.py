@@ -16,8 +16,7 @@ from nnlo.manager.sharing import all_gather_tensors, can_pickle
 from nnlo.roles.broadcast import broadcast_state
 from nnlo.roles.context import RankContext
 from nnlo.runtime.memory import discard_shared_pages
-from nnlo.tensors.outline import is_dense
-from nnlo.tensors.structure import map_tensors
+from nnlo.tensors.structure import is_dense, map_tensors
 from nnlo.training.plan.job_plan import JobPlan
 
 

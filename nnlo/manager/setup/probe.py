@@ -40,9 +40,8 @@ from nnlo.model.manual.trial import TrialStep
 from nnlo.model.metrics import batch_metrics, make_lenient, read_as_tokens
 from nnlo.model.own_loss import find_label_name, find_loss_weight, may_give_loss
 from nnlo.model.replica import batch_on_device, try_on_device
-from nnlo.model.scores.pairing import Pairing, read_label_use
+from nnlo.model.scores.pairing import Pairing, TokenLayout, find_class_axis, read_label_use
 from nnlo.model.scores.threshold import is_told_by_loss, observe_threshold, refuse_unused_kind
-from nnlo.model.scores.tokens import TokenLayout, find_class_axis
 from nnlo.model.step import eval_mode, in_mode
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.flat import StateChanges, is_all_finite

@@ -12,7 +12,7 @@ from nnlo.model.inspect.state import LARGE, has_escaped
 from nnlo.model.inspect.walker import CONTAINERS, count_items, list_members, walk
 from nnlo.tensors.hooks import list_users_hooks
 from nnlo.tensors.named import compute_checksum, named_tensors
-from nnlo.tensors.outline import is_dense
+from nnlo.tensors.structure import is_dense
 from nnlo.torch_compat import tensor_version
 
 

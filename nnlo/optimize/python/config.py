@@ -17,7 +17,7 @@ from torch.nn.parameter import is_lazy
 from torch.utils.data import DataLoader
 
 from nnlo.adapter import WrappedOptimizer, adapter_of, as_optimizer_function, is_keras, keras_adapter, restores_weights
-from nnlo.data.datasets.fingerprint import fingerprint
+from nnlo.data.datasets.order_digest import fingerprint
 from nnlo.errors import OptionsError, describe_error
 from nnlo.logs import LOG
 from nnlo.manager import MPIManager

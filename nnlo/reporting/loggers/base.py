@@ -12,8 +12,7 @@ from typing import ClassVar
 from nnlo.logs import LOG
 from nnlo.runtime.trial_scope import note_trial_file
 from nnlo.storage.io.atomic import WriteError, catch_write_errors
-from nnlo.training.callbacks import Logs
-from nnlo.training.output_callback import OutputCallback
+from nnlo.training.callbacks import Logs, OutputCallback
 
 
 class LogFile:

@@ -12,9 +12,8 @@ from typing import Any
 from nnlo.reporting.loggers.base import LogFile
 from nnlo.reporting.tracking.guard import TrackerGuard
 from nnlo.storage.io.files import file_stem
-from nnlo.training.callbacks import Logs
+from nnlo.training.callbacks import Logs, OutputCallback
 from nnlo.training.config.tracking import require_tracker
-from nnlo.training.output_callback import OutputCallback
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.recorder import split_metrics
 

@@ -7,8 +7,7 @@ from torch import Tensor
 
 from nnlo.adapter import NormLayer
 from nnlo.model.inspect.state import read_version
-from nnlo.model.running_statistics.effects import BatchEffect, RunningStatistics, Statistics
-from nnlo.model.running_statistics.layers import find_norms
+from nnlo.model.running_statistics import BatchEffect, RunningStatistics, Statistics, find_norms
 from nnlo.tensors.flat import FlatModel, count_elements
 
 

@@ -21,7 +21,7 @@ from nnlo.comm.base import SendRequest, Transport, Waitable
 from nnlo.comm.messages import BatchedHeader, Flag, Header, Kind
 from nnlo.errors import PeerLost
 from nnlo.logs import EACH_TIME, LOG
-from nnlo.model.running_statistics.effects import RunningStatistics
+from nnlo.model.running_statistics import RunningStatistics
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.plan import ExchangePlan

@@ -21,7 +21,7 @@ from nnlo.comm.base import Channel
 from nnlo.comm.messages import Header, Opening
 from nnlo.compress import Codec
 from nnlo.model.metric_sums import update_weight
-from nnlo.model.running_statistics.effects import BatchEffect, RunningStatistics, combine_effects
+from nnlo.model.running_statistics import BatchEffect, RunningStatistics, combine_effects
 from nnlo.optim.flat_optimizer import FlatOptimizer
 from nnlo.roles.control import Control
 from nnlo.roles.coordinator.accounting import ReceivedUpdate

@@ -260,7 +260,7 @@ def _has_writer_ended(name: re.Match[str]) -> bool:
 
 
 def _identify_host() -> str:
-    """The same for processes that see each other's ids. Containers may share a host name, but not their ids."""
+    """A name that only processes which see each other's ids have in common. Containers may share a host name."""
     namespace = ""
     with suppress(OSError):
         namespace = os.readlink("/proc/self/ns/pid")

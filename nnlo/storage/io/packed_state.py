@@ -11,8 +11,8 @@ import torch
 from torch import Tensor
 
 from nnlo.tensors.named import view_bytes, view_memory
-from nnlo.tensors.outline import fill_outline, make_outline
 from nnlo.tensors.pt_files import PickledEntry, read_pt
+from nnlo.tensors.structure import fill_outline, make_outline
 
 
 def pack_state(state: Mapping[str, Any]) -> dict[str, Any]:

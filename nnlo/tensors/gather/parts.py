@@ -1,10 +1,14 @@
-"""A worker's part of a batch as a gather sends it: its tensors, and an outline of the lists that may hold samples."""
+"""A worker's part of a batch as a gather sends it: its tensors, and an outline of the lists that may hold samples.
+
+`_BatchLists` recognises the lists that a loader has made, when a gather gets them.
+"""
 
 from __future__ import annotations
 
 import copy
 import pickle
 import zlib
+from collections import deque
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from enum import Enum
 from numbers import Number
@@ -13,9 +17,9 @@ from typing import Any, NamedTuple, TypeVar
 import numpy as np
 import torch
 from torch import Tensor
+from torch.utils.weak import WeakIdRef
 
 from nnlo.errors import OptionsError, describe_error
-from nnlo.tensors.gather.batch_lists import BatchLists, Origin
 from nnlo.tensors.rows import Form, digest_rows
 from nnlo.tensors.structure import list_children, map_tensors
 
@@ -24,6 +28,10 @@ T = TypeVar("T")
 Place = tuple[int, ...]
 #: What a structure holds besides containers and None, and where.
 Leaf = tuple[Place, Any]
+#: So many lists are remembered, which is enough for the batches that a script holds or prefetches.
+_MOST_LISTS = 256
+#: The tensors and the strings of a list, in order. Copies of a list share them, and they keep no tensor alive.
+_Contents = tuple[list[WeakIdRef], list[str]]
 
 
 class PerSample(list[T]):
@@ -36,6 +44,14 @@ class PerSample(list[T]):
     Example:
         >>> found, boxes = nnlo.gather((nnlo.PerSample(model(images)), batch["boxes"]))
     """
+
+
+class Origin(Enum):
+    """Who has made a list: the step or the model, the user's `collate_fn`, or code that makes only lists of fields."""
+
+    STEP = 0
+    COLLATE_FN = 1
+    STACKING = 2
 
 
 class Hole(Enum):
@@ -116,7 +132,7 @@ class ListMemory:
     """What the lists of earlier batches have turned out to be. It only counts through outlines, which all workers see.
 
     Args:
-        stacks: As in `BatchLists`.
+        stacks: As in `_BatchLists`.
 
     Attributes:
         fields: The key and the length of each list that has not had an item for each sample.
@@ -127,7 +143,7 @@ class ListMemory:
     def __init__(self, stacks: bool = False) -> None:
         self.fields: set[tuple[Hashable, int]] = set()
         self.samples: set[Hashable] = set()
-        self.batches = BatchLists(stacks)
+        self.batches = _BatchLists(stacks)
 
 
 class Piece:
@@ -276,3 +292,50 @@ def _pickle(items: Sequence[Any]) -> bytes | str:
         return pickle.dumps(map_tensors(list(items), lambda _: Hole.TENSOR))
     except Exception as error:  # which is harmless if the list turns out to hold fields
         return describe_error(error)
+
+
+class _BatchLists:
+    """The lists of the latest batches that have as many items as their batch has samples.
+
+    Attributes:
+        stacks: Whether the lists in the batches are known to hold fields, as those of torch's `default_collate` do.
+    """
+
+    def __init__(self, stacks: bool = False) -> None:
+        self.stacks = stacks
+        self._lists: deque[tuple[_Contents, Origin]] = deque(maxlen=_MOST_LISTS)
+
+    def note(self, batch: Any, samples: int, stacks: bool = False) -> None:
+        """Remember the lists of a batch that a step is about to get. `stacks` sets the attribute for this batch."""
+        for child in _list_entries(batch):
+            self.note(child, samples, stacks)
+        if type(batch) is list and len(batch) == samples:
+            self._lists.append((_read_contents(batch), Origin.STACKING if stacks or self.stacks else Origin.COLLATE_FN))
+
+    def find_origin(self, items: Sequence[Any]) -> Origin:
+        """Tell who has made the list that holds `items`."""
+        contents = _read_contents(items)
+        newest_first = reversed(self._lists.copy())  # a prefetcher's thread may note a batch meanwhile
+        return next((origin for known, origin in newest_first if known == contents), Origin.STEP)
+
+
+def _list_entries(part: Any) -> list[Any]:
+    """The entries of a container. A list of numbers may be long, and has nothing to find."""
+    entries = [] if isinstance(part, Tensor | str) else list_children(part) or []
+    is_numbers = type(part) is list and bool(entries) and isinstance(entries[0], Number)
+    return [] if is_numbers else entries
+
+
+def _read_contents(items: Sequence[Any]) -> _Contents:
+    tensors = []
+    strings = []
+    waiting = list(items)
+    while waiting:
+        part = waiting.pop()
+        if isinstance(part, Tensor):
+            tensors.append(WeakIdRef(part))
+        elif isinstance(part, str):
+            strings.append(part)
+        else:
+            waiting += _list_entries(part)
+    return tensors, strings

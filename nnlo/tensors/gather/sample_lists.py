@@ -15,8 +15,7 @@ from collections.abc import Sequence
 from enum import Enum
 from typing import NamedTuple
 
-from nnlo.tensors.gather.batch_lists import Origin
-from nnlo.tensors.gather.parts import Item, ListFacts, PerSample
+from nnlo.tensors.gather.parts import Item, ListFacts, Origin, PerSample
 
 _TWO_READINGS = (
     "a gathered list has as many items as each part has samples, and nnlo takes them for {}: write a tuple for fields, "

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from nnlo.data.order.stretches import MixingLevel
+from nnlo.data.order.shuffle import MixingLevel
 from nnlo.errors import DataError, OptionsError, Preempted
 from tests.released.trainings import EpochCounter
 from tests.released.v0_8_0 import MID_FIT, train

@@ -16,8 +16,7 @@ from nnlo.data.fold import Fold
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import IndexedLoader
 from nnlo.data.order.balance import label_skew, read_label_groups
-from nnlo.data.order.shuffle import StratifiedShuffle, StreamedShuffle, WindowShuffle
-from nnlo.data.order.stretches import MIXING_LEVELS, stretch_edges
+from nnlo.data.order.shuffle import MIXING_LEVELS, StratifiedShuffle, StreamedShuffle, WindowShuffle, stretch_edges
 from nnlo.data.partition import SampleSubset
 from nnlo.errors import DataError
 from tests.support.jobs import Batches, cut, train_here

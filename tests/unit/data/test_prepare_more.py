@@ -20,7 +20,7 @@ import numpy as np
 import pytest
 
 from nnlo.cli.training import command
-from nnlo.data.prepare import fashion_mnist, imagenet, mnist, prepare, prepared, showers, writer
+from nnlo.data.prepare import imagenet, mnist, prepare, prepared, showers, writer
 from nnlo.data.prepare.home import listed_files
 from nnlo.data.prepare.pickles import read_pickled_arrays
 from nnlo.drivers import GetData
@@ -212,11 +212,11 @@ def test_fashion_mnist_is_fetched_if_the_checksums_agree(monkeypatch, tmp_path):
     quiet = type("Quiet", (http.server.SimpleHTTPRequestHandler,), {"log_message": lambda *words: None})
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), partial(quiet, directory=str(tmp_path))) as web:
         threading.Thread(target=web.serve_forever, args=(0.01,), daemon=True).start()
-        monkeypatch.setattr(fashion_mnist, "MIRRORS", (f"http://127.0.0.1:{web.server_port}/",))
+        monkeypatch.setattr(mnist, "FASHION_MIRRORS", (f"http://127.0.0.1:{web.server_port}/",))
         with pytest.raises(DataError, match=r"cannot fetch .*ValueError"):
             prepare("fashion-mnist")
-        for name in fashion_mnist.MD5:
-            monkeypatch.setitem(fashion_mnist.MD5, name, hashlib.md5(Path(f"{name}.gz").read_bytes()).hexdigest())
+        for name in mnist.FASHION_MD5:
+            monkeypatch.setitem(mnist.FASHION_MD5, name, hashlib.md5(Path(f"{name}.gz").read_bytes()).hexdigest())
         done = prepare("fashion-mnist", **ONE_PIECE)
         web.shutdown()
     assert read(done.train_list, "labels").argmax(1).tolist() == [9, 0]

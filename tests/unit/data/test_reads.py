@@ -22,7 +22,7 @@ from nnlo.data.hdf5 import limits
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import IndexedLoader
 from nnlo.data.order.aligned_shuffle import AlignedShuffle
-from nnlo.data.order.label_sample import LabelSample
+from nnlo.data.order.balance import LabelSample
 from nnlo.data.scheduler import BatchSpan
 from tests.support.jobs import Built
 from tests.support.large_files import CLASSES, WholeFiles, small_limits, write_files

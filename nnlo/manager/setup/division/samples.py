@@ -18,9 +18,9 @@ from torch import nn
 from nnlo.data.base import check_batches, split_batch
 from nnlo.data.batches.stream_parts import PartCollation
 from nnlo.data.cut import LEAST_PART, choose_probe_rows, cut_global_batch
-from nnlo.data.datasets.fingerprint import fingerprint
 from nnlo.data.datasets.layout import BatchLayout
 from nnlo.data.datasets.micro_batches import has_rows
+from nnlo.data.datasets.order_digest import fingerprint
 from nnlo.data.datasets.reading import PartKeys, Reading, has_getitems
 from nnlo.data.datasets.whole_collation import is_joined_from
 from nnlo.data.datasets.wrappers import DatasetData, IterableData

@@ -25,9 +25,11 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
-from nnlo.tensors.flat import EFFECT_ROWS, Layout, Statistic
+from nnlo.adapter import NormLayer, adapter_of
+from nnlo.tensors.flat import EFFECT_ROWS, Layout, NormSlots, Statistic
+from nnlo.tensors.named import named_tensors
 
 
 class Statistics(NamedTuple):
@@ -175,3 +177,29 @@ def combine_effects(effects: Sequence[BatchEffect]) -> BatchEffect:
 def _choose_section(buffers: Tensor, counters: Tensor, dtype: torch.dtype) -> Tensor:
     """The section that holds the statistics of this type, as numbers of this type."""
     return buffers if dtype == buffers.dtype else counters.view(dtype)
+
+
+def find_norms(module: nn.Module, layout: Layout) -> list[tuple[NormLayer, NormSlots]]:
+    """Find the layers whose statistics the workers exchange, each with the places of its statistics in `layout`."""
+    tensors = named_tensors(module)
+    # A tensor is its own key, so a layer finds its slots under whichever name the layout has them.
+    buffers = {tensors[slot.name]: slot.offset for slot in layout.buffers if slot.name in tensors}
+    counters = {tensors[slot.name]: slot.offset for slot in layout.counters}
+    found = []
+    for owner in module.modules():
+        for layer in adapter_of(owner).list_running_statistics():
+            statistics = []
+            for name in (layer.mean, layer.spread):
+                tensor = getattr(owner, name, None)
+                if tensor in buffers:
+                    offset = buffers.pop(tensor)
+                elif tensor in counters and tensor.is_floating_point() and tensor.dtype != layout.dtype:
+                    offset = counters.pop(tensor) * torch.int64.itemsize // tensor.itemsize
+                else:
+                    continue
+                statistics.append(Statistic(offset, tensor.numel(), tensor.dtype, is_spread=name == layer.spread))
+            if statistics:
+                tracked = getattr(owner, "num_batches_tracked", None)
+                count = None if tracked is None else counters.pop(tracked, None)
+                found.append((layer, NormSlots(tuple(statistics), count)))
+    return found

@@ -1,1 +1,0 @@
-"""The running statistics of normalisation layers: finding them, and how batches change them."""
