@@ -105,7 +105,7 @@ def choose_world(comm: Any, wait: str, transport: str, master_trains: bool = Fal
         return LocalWorld(2)
     if not hasattr(comm, "size"):
         raise OptionsError(f"comm must be a communicator, such as MPI.COMM_WORLD, not {comm!r}")
-    from nnlo.comm.mpi.block.communicator import BlockComm
+    from nnlo.comm.mpi.block.call import BlockComm
     from nnlo.comm.mpi.block.world import BlockWorld, HostingBlockWorld
     from nnlo.comm.mpi.lifecycle import MPI, check_world_size
     from nnlo.comm.mpi.world import HostingWorld, MpiWorld

@@ -94,8 +94,7 @@ class FunctionTrainer(TrialTrainer):
         if self.block is None:
             endings = [self._call(assignment, link, None, TrialScope(None, self.device, folder))]
         else:
-            from nnlo.comm.mpi.block.call import BlockCall
-            from nnlo.comm.mpi.block.communicator import BlockComm
+            from nnlo.comm.mpi.block.call import BlockCall, BlockComm
 
             await all_gather_object(group, None)
             call = BlockCall(self.block)

@@ -8,8 +8,7 @@ from contextlib import suppress
 from typing import Any, NoReturn, TypeVar
 
 from nnlo.comm.base import Main
-from nnlo.comm.mpi.block.call import BlockCall
-from nnlo.comm.mpi.block.communicator import BlockComm
+from nnlo.comm.mpi.block.call import BlockCall, BlockComm
 from nnlo.comm.mpi.blocking import all_gather_variable
 from nnlo.comm.mpi.lifecycle import MPI
 from nnlo.comm.mpi.recovery import FATAL
