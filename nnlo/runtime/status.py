@@ -81,7 +81,7 @@ class StatusFile:
             status = status | {"error": redact_message(status["error"])}
         text = json.dumps(status, indent=1)
         try:
-            with open(temporary, "w", encoding="utf-8") as file:
+            with temporary.open("w", encoding="utf-8") as file:
                 with suppress(OSError):  # the first status has no predecessor
                     shutil.copymode(path, temporary)
                 file.write(text)
