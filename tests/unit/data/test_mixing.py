@@ -216,7 +216,7 @@ def test_sorted_samples_are_mixed(way, tmp_path, large, seen, caplog):
     run = train(kind(BATCH), write(tmp_path, files, **layout), **options)
     numbers = np.concatenate(seen)
     assert len(set(numbers)) == run.history["train_samples"]
-    assert set(Counter(numbers).values()) == {options.get("num_processes", 1)}, "each rank of a team reads the batch"
+    assert set(Counter(numbers).values()) == {1}
     assert distance_from_overall(seen) < 0.11
     assert "far from" not in caplog.text
 
