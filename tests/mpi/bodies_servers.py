@@ -12,7 +12,7 @@ from torch import nn
 
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.roles.shards.links import ZeroCopyLink
+from nnlo.roles.shards.channel import ZeroCopyLink
 from tests.mpi.bodies import bodies_test
 from tests.support.hierarchies import algo
 from tests.support.jobs import Rows, Run, labelled, same_bits, train, train_here

@@ -197,14 +197,15 @@ class Coordinator(ABC):
         """Restore what a subclass adds to `state_dict`; returns False if the current epoch has to start over."""
 
     @property
-    def _stops_at_once(self) -> bool:
+    def stops_at_once(self) -> bool:
+        """Whether training is asked to stop after this step, without waiting for a sync point."""
         return self._stop_request.stop_at_once and self.checkpointer.allows_stop
 
     def seconds(self) -> float:
         """The training time; it continues that of a restored checkpoint."""
         return self._stopwatch.seconds()
 
-    def _is_checkpoint_due(self, over: bool, signalled: bool) -> bool:
+    def is_checkpoint_due(self, over: bool, signalled: bool) -> bool:
         """As `Checkpointer.is_due`, but no periodic checkpoint holds settings with which no run could go on."""
         if self.controller.fault and not (over or signalled):
             return False
@@ -259,7 +260,7 @@ class Coordinator(ABC):
         if state.announced_epoch == self.validation.announced_epoch or not after_epoch_begin:
             self.controller.load_state_dict(state.controller)
 
-    async def _preempt(self) -> None:
+    async def preempt(self) -> None:
         """End the run because of a signal, once the checkpoint under way is on disk."""
         await self.checkpointer.wait_until_written()
         self.failure = self.checkpointer.make_preemption_error(self._signals.caught or "a signal", self.samples_done)

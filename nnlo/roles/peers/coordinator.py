@@ -165,7 +165,7 @@ class PeerCoordinator(Coordinator):
             await self._on_full_report(header, any(worker.report_reason == SIGNALLED for worker in stats))
         else:
             self._held_round = (stats, header.flags)
-            if self._stops_at_once or self.checkpointer.is_due(False, self._signals.caught is not None):
+            if self.stops_at_once or self.checkpointer.is_due(False, self._signals.caught is not None):
                 self._requester.request()
         self._expects_reports = self._expects_rounds
         if self._expects_reports:
@@ -257,7 +257,7 @@ class PeerCoordinator(Coordinator):
         stop_requested = await self._run_sync_point(finished)
         training_over = stop_requested or self._finished
         signalled = worker_signalled or self._signals.caught is not None
-        save = self.failure is None and self._is_checkpoint_due(training_over, signalled)
+        save = self.failure is None and self.is_checkpoint_due(training_over, signalled)
         preempting = save and signalled and not training_over and self.checkpointer.can_save
         self._expects_rounds = not (training_over or preempting)
         self._keep_optimizer_state(is_sync_point, stop_requested)
@@ -270,7 +270,7 @@ class PeerCoordinator(Coordinator):
             with self._common_weights.hold() if self._common_weights else nullcontext():
                 await self._save_checkpoint(preempting)
         if preempting:
-            await self._preempt()
+            await self.preempt()
 
     def _keep_optimizer_state(self, is_sync_point: bool, stop_requested: bool) -> None:
         """Before the first worker goes on, fetch its optimizer's state if hooks that are yet to run may read it."""
@@ -289,10 +289,10 @@ class PeerCoordinator(Coordinator):
         if self.failure:
             return True
         if not self._sync_points.is_due(self.samples_done, self.batches_done, finished):
-            return self._stops_at_once
+            return self.stops_at_once
         common = self._common_weights if self.validation.validates_centre else None
         with common.preserve() if common else nullcontext():
-            return await self.validation.run_sync_point(self) or self._stops_at_once
+            return await self.validation.run_sync_point(self) or self.stops_at_once
 
     # Checkpoints.
 

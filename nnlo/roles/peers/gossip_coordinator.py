@@ -169,7 +169,7 @@ class GossipCoordinator(PeerCoordinator):
 
     def _needs_decision(self) -> bool:
         """Whether all nodes have to come to the same round soon: to stop, for a checkpoint, or for a new graph."""
-        stops = self._is_stopping or self._stops_at_once or self.failure is not None
+        stops = self._is_stopping or self.stops_at_once or self.failure is not None
         return stops or self._has_lost_nodes or self.checkpointer.is_due(False, self._is_signalled)
 
     @property
@@ -245,7 +245,7 @@ class GossipCoordinator(PeerCoordinator):
     async def _decide(self) -> None:
         """Tell the nodes, which all wait after the same round, how to go on."""
         training_over = self._is_stopping or self._finished
-        save = self.failure is None and self._is_checkpoint_due(training_over, self._is_signalled)
+        save = self.failure is None and self.is_checkpoint_due(training_over, self._is_signalled)
         preempting = save and self._is_signalled and not training_over and self.checkpointer.can_save
         self._expects_rounds = not (training_over or preempting)
         regroups = self._has_lost_nodes and self._expects_rounds
@@ -259,7 +259,7 @@ class GossipCoordinator(PeerCoordinator):
         if save:
             await self._save_checkpoint(preempting)
         if preempting:
-            await self._preempt()
+            await self.preempt()
 
     # What is recorded of each node.
 

@@ -22,8 +22,7 @@ from nnlo.roles.compute.gradient_download import GradientDownload
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import Order
 from nnlo.roles.server.wire import WireFormat
-from nnlo.roles.shards.channel import ShardedChannel
-from nnlo.roles.shards.links import describe_slice_messages
+from nnlo.roles.shards.channel import ShardedChannel, describe_slice_messages
 from nnlo.tensors.flat import Arena
 from nnlo.training.plan.job_plan import JobPlan
 

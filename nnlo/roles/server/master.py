@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from typing import Any
 
@@ -19,12 +19,11 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.control import ControlSender
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.coordinator.base import Coordinator, Observers, find_parts
-from nnlo.roles.plan import ExchangePlan
-from nnlo.roles.server.device_store import DeviceStore
+from nnlo.roles.server.checkpoints import MasterCheckpoints
 from nnlo.roles.server.links import WorkerLink, open_links
-from nnlo.roles.server.phase import MasterPhase, StopCause
+from nnlo.roles.server.phase import MasterPhase
 from nnlo.roles.server.replies import Reply, ReplyQueue
-from nnlo.roles.server.store import MasterStore
+from nnlo.roles.server.store import DeviceStore, MasterStore
 from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.sync_points import NEVER, RUNAWAY_MESSAGE
 from nnlo.storage.serialize import Tree, split_replicated
@@ -33,37 +32,14 @@ from nnlo.tensors.placement import HOST
 from nnlo.training.plan.job_plan import JobPlan
 
 
-def select_updates(
-    plan: ExchangePlan, pending: Collection[int], workers: Collection[int], outstanding: Callable[[int], int]
-) -> list[int]:
-    """Choose the updates of the next step.
-
-    An asynchronous step takes the oldest update. A synchronous one waits for all workers that have batches (in
-    lockstep, for all workers), except for as many as there are backup workers.
-
-    Args:
-        plan: The protocol.
-        pending: The workers whose update has arrived, in the order of arrival; at least one.
-        workers: All workers that are present.
-        outstanding: Gives the number of batches that a worker still has to compute.
-
-    Returns:
-        The senders of these updates; empty if the step has to wait.
-    """
-    if not plan.is_synchronous:
-        return [next(iter(pending))]
-    awaited = [peer for peer in workers if peer not in pending and (plan.is_lockstep or outstanding(peer))]
-    if len(awaited) > plan.backup_workers:
-        return []
-    return sorted(pending)
-
-
 class Master(Coordinator):
-    """The event loop of the parameter server.
+    """The event loop of the parameter server: it turns the workers' messages into steps and replies.
 
-    It holds at most one update of each worker. Once a step has applied it, the worker's reply is queued, and is sent as
-    soon as the worker has batches to compute. A worker that expects no reply may send its next message before its
-    update is applied; that message is deferred until then. `MasterPhase` describes checkpoints and stops.
+    The master holds at most one update of each worker. Once a step has applied the update, the reply is queued, and is
+    sent as soon as the worker has batches to compute. A worker that expects no reply may send its next message before
+    its update is applied; the message is deferred until then.
+
+    `MasterPhase` knows whether updates still count, and `MasterCheckpoints` saves the workers' states.
     """
 
     #: The fewest batches to assign at a time, other than at the end of an epoch.
@@ -100,14 +76,15 @@ class Master(Coordinator):
         )
         self._orders = OrderComparison()
         sender = ControlSender(transport)
-        self._phase = phase = MasterPhase(transport, workers, self._failure_detector, context)
+        self._phase = phase = MasterPhase(context.signals)
+        self._checkpoints = MasterCheckpoints(transport, context, phase, workers, self._failure_detector)
         self._replies = ReplyQueue(
             plan, phase, self._scheduler, self._store, self.recorder, self._links, self.controller, sender
         )
         self._pending: dict[int, Header] = {}
         self._deferred: dict[int, Header] = {}
-        self._unregistered = set(workers)  # those that have not said hello yet
-        self._needs_weights: set[int] = set()  # those that were idle when the restored checkpoint was saved
+        self._unregistered = set(workers)  # the workers that have not said hello yet
+        self._needs_weights: set[int] = set()  # the workers that were idle when the restored checkpoint was saved
         self._holds_at_sync_points = self._must_hold_at_sync_points(context)
         self._restore()
 
@@ -187,7 +164,7 @@ class Master(Coordinator):
                 self._check_timeouts(channels)
         if not (self.finished or self._phase.is_stopping):
             self._fail("every worker is lost", RanksLost)
-        elif self._phase.stop_cause is not StopCause.SIGNAL:
+        elif not self._phase.is_preempted:
             if self.finished:  # perhaps by the loss of a worker, without a step
                 self._store.flush()
             await self._run_sync_point()
@@ -205,8 +182,11 @@ class Master(Coordinator):
             if self._deferred:
                 for peer in self._deferred.keys() - self._pending.keys():
                     self._on_message(peer, self._deferred.pop(peer))
-        if self._phase.is_collecting:
-            await self._complete_checkpoint()
+        if self._phase.is_collecting and self._links and not self._pending and self._phase.paused == self._links.keys():
+            gather = partial(self._gather_centre, for_checkpoint=True)
+            await self._checkpoints.complete(self, self._links, self._store.version, gather)
+            for peer in self._links:
+                self._replies.on_state_received(peer)
         if self.plan.idles_at_sync_points and not (self._pending or self._phase.is_stopping):
             await self._pass_postponed_sync_point()
         self._flush_replies()
@@ -215,7 +195,7 @@ class Master(Coordinator):
         """Pass a loop's sync point, if that has had to wait for a checkpoint or for the workers of a resumed run."""
         if self.finished or self._sync_points.is_due(self.samples_done, self.batches_done, False):
             await self._run_sync_point()
-            self._begin_checkpoint_if_due()
+            self._checkpoints.begin_if_due(self)
 
     def _receive(self, link: WorkerLink) -> None:
         """Receive a message, or the loss of its sender."""
@@ -237,7 +217,7 @@ class Master(Coordinator):
     def _on_message(self, peer: int, header: Header) -> None:
         self._failure_detector.on_message(peer)
         if header.flags & Flag.SIGNALLED:
-            self._phase.is_signalled = True
+            self._phase.on_worker_signal()
         if peer in self._pending:
             self._links[peer].release(peer)
             self._deferred[peer] = header
@@ -245,7 +225,7 @@ class Master(Coordinator):
             self._on_update(peer, header)
         elif header.kind is Kind.STATE:
             self._links[peer].release(peer)
-            self._phase.paused.add(peer)
+            self._phase.on_worker_paused(peer)
         elif header.kind is Kind.BYE:
             LOG.debug("worker %d leaves", peer)
             if header.flags & Flag.LOST:
@@ -296,15 +276,25 @@ class Master(Coordinator):
     # Steps.
 
     def _next_step(self) -> list[int]:
-        """The senders of the next step's updates; empty if it has to wait."""
+        """Choose the updates of the next step, and return their senders; empty if the step has to wait.
+
+        An asynchronous step takes the oldest update. A synchronous step waits for all workers that have batches (in
+        lockstep, for all workers), except for as many as there are backup workers.
+        """
+        plan = self.plan
         senders: list[int] = []
         if self._phase.is_stopping:  # these updates are dropped, so they wait for no others
             return sorted(self._pending)
-        if self.plan.backup_workers:  # stale updates come first: they are rejected without waiting for others
+        if plan.backup_workers:  # stale updates come first: they are rejected without waiting for others
             infos = [self._store.describe(peer, header) for peer, header in self._pending.items()]
             senders = [info.sender for info in infos if not self._store.is_fresh(info)]
-        if not senders and not (self._unregistered and self.plan.is_synchronous):
-            senders = select_updates(self.plan, self._pending, self._links, self._scheduler.outstanding)
+        if not senders and not plan.is_synchronous:
+            senders = [next(iter(self._pending))]
+        elif not senders and not self._unregistered:
+            absent = self._links.keys() - self._pending.keys()
+            awaited = [peer for peer in absent if plan.is_lockstep or self._scheduler.outstanding(peer)]
+            if len(awaited) <= plan.backup_workers:
+                senders = sorted(self._pending)
         if not senders or len(senders) == len(self._pending):
             return senders
         # Updates that an aggregator has combined can only be applied together.
@@ -381,15 +371,15 @@ class Master(Coordinator):
             self._end_step(is_applied=bool(applied))
         if at_sync_point:
             await self._run_sync_point()
-            self._begin_checkpoint_if_due()
+            self._checkpoints.begin_if_due(self)
             self._queue_replies(replies)
         elif is_stepwise:
             self._reply_to_step(replies)
 
     def _reply_to_step(self, replies: Mapping[int, Reply | None]) -> None:
-        self._begin_checkpoint_if_due()
-        if self._stops_at_once and not self._phase.is_collecting:
-            self._phase.stop(StopCause.DONE)
+        self._checkpoints.begin_if_due(self)
+        if self.stops_at_once and not self._phase.is_collecting:
+            self._phase.finish()
         self._queue_replies(replies)
 
     def _trace_step(self, applied: Sequence[ReceivedUpdate], began: Mark) -> None:
@@ -409,8 +399,8 @@ class Master(Coordinator):
         if self._sync_points.is_due(self.samples_done, self.batches_done, self.finished):
             await self._gather_centre()
             can_preempt = self.checkpointer.is_enabled and self.job.config.replay.replay is None
-            if await self.validation.run_sync_point(self, phase.is_preempted if can_preempt else None) or self.finished:
-                phase.stop(StopCause.DONE)
+            if await self.validation.run_sync_point(self, phase.has_signal if can_preempt else None) or self.finished:
+                phase.finish()
 
     async def _gather_centre(self, for_checkpoint: bool = False) -> None:
         """In a `ShardedMaster`, collect the other servers' slices into `arena`, and `for_checkpoint` their state."""
@@ -435,7 +425,7 @@ class Master(Coordinator):
     def _fail(self, reason: str, kind: type[TrainingError] = TrainingError) -> None:
         """Stop training; every rank raises a TrainingError with this reason."""
         self.failure = kind(reason)
-        self._phase.stop(StopCause.FAILURE)
+        self._phase.fail()
 
     def _receive_heartbeats(self) -> None:
         """A worker within a long step is not silent, nor are those whose aggregator waits for it."""
@@ -472,61 +462,22 @@ class Master(Coordinator):
         self._unregistered.discard(peer)
         self._deferred.pop(peer, None)
         self._replies.remove_worker(peer)
-        self._phase.paused.discard(peer)
+        self._phase.remove_worker(peer)
         self._scheduler.remove_worker(peer)
 
-    # Checkpoints.
-
-    def _is_training_over(self) -> bool:
-        return self._phase.is_stopping or self.finished or self._stops_at_once
-
-    def _begin_checkpoint_if_due(self) -> None:
-        """If a checkpoint is due, have the replies ask all workers for their states."""
-        # A replay pauses wherever the recorded run has saved, even if it saves nothing itself.
-        may_pause = self.checkpointer.is_enabled or self.job.config.replay.replay
-        if self._phase.is_collecting or self.failure or not may_pause:
-            return
-        is_due = self._is_checkpoint_due(self._is_training_over(), self._phase.is_preempted())
-        if self._message_order.decide_checkpoint(is_due):
-            self._phase.begin_checkpoint()
-
-    async def _complete_checkpoint(self) -> None:
-        """Once all workers have paused, save the checkpoint and let them go on."""
-        phase = self._phase
-        if not self._links or self._pending or phase.paused != self._links.keys():
-            return
-        if self.failure or not self.checkpointer.can_save:
-            for peer in self._links:  # or the worker would be stuck sending its state
-                await phase.channels[peer].discard()
-            self.checkpointer.on_discarded()
-        else:
-            over = self._is_training_over()
-            preempting = phase.is_signalled and not over
-            await self.checkpointer.begin(self.samples_done, self._store.version, over, preempting)
-            await self.checkpointer.collect([(phase.numbers[peer], phase.channels[peer]) for peer in self._links])
-            with self.transport.trace.span("saving"):
-                await self._gather_centre(for_checkpoint=True)
-                self.checkpointer.commit(self.state_dict, preempting)
-            if preempting:
-                await self._preempt()
-                phase.stop(StopCause.SIGNAL)
-            elif self._stops_at_once:
-                phase.stop(StopCause.DONE)
-        for peer in phase.paused:
-            self._replies.on_state_received(peer)
-        phase.end_checkpoint()
+    # The master's own part of a checkpoint.
 
     def state_dict(self) -> Tree:
         return {
             **super().state_dict(),
-            "stepper": self._store.state_dict(self._phase.numbers),
+            "stepper": self._store.state_dict(self._checkpoints.numbers),
             "dealer": self._scheduler.state_dict(),
-            "owed": [self._phase.numbers[peer] for peer in self._replies.pending_weights],
+            "owed": [self._checkpoints.numbers[peer] for peer in self._replies.pending_weights],
         }
 
     def _load_pattern_state(self, restored: RestoredCheckpoint) -> bool:
         state = restored.master
-        peers = self._phase.resuming_workers(restored)
+        peers = self._checkpoints.resuming_workers(restored)
         self._needs_weights = {peers[number] for number in state.awaiting_weights if number in peers}
         self.controller.control.configure(self._store.state)  # its settings decide which state an optimizer has
         self._store.load_state_dict(state.store, peers)
@@ -542,7 +493,7 @@ class Master(Coordinator):
     async def _resume(self, restored: RestoredCheckpoint) -> None:
         """Send the workers their saved states, and catch up on what was left open when the checkpoint was saved."""
         has_deltas = self._store.deltas is not None and restored.master.has_deltas
-        await self._phase.send_states(restored, self._scheduler.assigned, has_deltas)
+        await self._checkpoints.send_states(restored, self._scheduler.assigned, has_deltas)
         await self.validation.resume(restored.master.deferred_validation)
         restored.drop_tensors()
         await self._run_sync_point()

@@ -1,95 +1,107 @@
-"""The phase of a master: whether it runs, collects a checkpoint or stops."""
+"""The phase of a parameter server: whether it runs, collects a checkpoint or stops."""
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Set
 from enum import IntEnum
 
-from nnlo.checkpoint.restored import RestoredCheckpoint
-from nnlo.comm.base import Transport
-from nnlo.data.scheduler import BatchSpan
-from nnlo.roles.context import RankContext
-from nnlo.storage.blob_channel import BlobChannel, Timeout
+from nnlo.training.signals import SignalCatcher
 
 
-class StopCause(IntEnum):
+class _StopCause(IntEnum):
+    """Why a master stops. Of several causes, the highest counts."""
+
     NONE = 0
-    DONE = 1  # the last epoch or round is over, or a callback or a stopping rule has asked for the stop
-    SIGNAL = 2  # the job is preempted, and has its checkpoint
-    FAILURE = 3  # such as too many bad updates or lost workers
+    DONE = 1
+    SIGNAL = 2
+    FAILURE = 3
 
 
 class MasterPhase:
-    """Knows a master's phase and why it stops, and has the channels on which the workers' states travel.
-
-    The phase decides what becomes of an update that arrives, and what the replies say:
+    """Tells a master what becomes of an update that arrives, and what the replies say.
 
     - Running: the update is applied, and replies bring batches.
-    - Collecting a checkpoint: the update is applied, but each reply asks for the worker's state. The worker sends it
-      and pauses. Once all have paused, their states agree with the centre weights and with the batches assigned.
+    - Collecting a checkpoint: the update is applied, but each reply asks the worker to send its state and pause.
+      Once all workers have paused, their states agree with the centre weights and the assigned batches.
     - Stopping: the update is dropped, and its batches stay assigned for a resumed run. Replies tell workers to leave.
       A step that a worker has already taken in shared memory still counts.
     - Stopping and collecting, as for the last checkpoint: the update is dropped, and replies ask for the state first.
 
-    A master begins in the first phase, and these events change it:
+    A master begins by running, and reports each event to a method below. A stop is final.
 
-    - `begin_checkpoint` follows a step at which one is due: by epochs, by time, at the end, or after a signal.
-    - `end_checkpoint` follows once all workers have paused, and their states are saved or discarded.
-    - `stop` is final. It comes at a sync point, or with a failure. A signal stops only when its checkpoint is saved.
-      So does a request to stop at once, if the job has checkpoints; otherwise that stops after the next step.
+    Args:
+        signals: Catches rank 0's own signals.
     """
 
-    def __init__(self, transport: Transport, workers: Collection[int], timeout: Timeout, context: RankContext) -> None:
-        self.is_collecting = False
-        self.stop_cause = StopCause.NONE
-        self.is_signalled = False  # a worker has reported a signal, or rank 0 had one when the checkpoint began
-        self.paused: set[int] = set()  # the workers that are sending their state, and then wait
-        self.numbers = {peer: number for number, peer in enumerate(workers, 1)}  # in checkpoints, by peer id
-        self.channels = {peer: BlobChannel(transport, peer, timeout) for peer in workers if context.sends_states}
-        self._signals = context.signals
+    def __init__(self, signals: SignalCatcher) -> None:
+        self._signals = signals
+        self._is_collecting = False
+        self._stop_cause = _StopCause.NONE
+        self._is_signalled = False  # a worker has reported a signal, or rank 0 had one when the checkpoint began
+        self._paused: set[int] = set()
+
+    @property
+    def is_collecting(self) -> bool:
+        return self._is_collecting
 
     @property
     def is_stopping(self) -> bool:
-        return self.stop_cause is not StopCause.NONE
+        return self._stop_cause is not _StopCause.NONE
 
+    @property
     def is_preempted(self) -> bool:
-        return self.is_signalled or self._signals.caught is not None
+        """Whether the master stops because of a signal. Any validation that is due is left to the resumed run."""
+        return self._stop_cause is _StopCause.SIGNAL
 
-    def stop(self, cause: StopCause) -> None:
-        self.stop_cause = max(self.stop_cause, cause)  # the gravest cause counts
+    @property
+    def may_save(self) -> bool:
+        """Whether a checkpoint may be saved: also when training is done, but not after a failure or a preemption."""
+        return self._stop_cause <= _StopCause.DONE
+
+    @property
+    def checkpoint_preempts(self) -> bool:
+        """Whether a signal asks the job to end with the checkpoint under way."""
+        return self._is_signalled
+
+    @property
+    def paused(self) -> Set[int]:
+        """The workers that are sending their state, and then wait for the end of the checkpoint."""
+        return self._paused
+
+    def has_signal(self) -> bool:
+        """Whether any rank is known to have caught a signal."""
+        return self._is_signalled or self._signals.caught is not None
+
+    # Events.
+
+    def on_worker_signal(self) -> None:
+        """A worker has caught a signal. Training goes on until a checkpoint is saved."""
+        self._is_signalled = True
 
     def begin_checkpoint(self) -> None:
-        self.is_collecting = True
-        self.is_signalled = self.is_preempted()
+        """A checkpoint is due after a step: by epochs, by time, at the end of training, or after a signal."""
+        self._is_collecting = True
+        self._is_signalled = self.has_signal()
+
+    def on_worker_paused(self, peer: int) -> None:
+        self._paused.add(peer)
+
+    def remove_worker(self, peer: int) -> None:
+        self._paused.discard(peer)
 
     def end_checkpoint(self) -> None:
-        self.is_collecting = False
-        self.paused.clear()
+        """All workers have paused, and their states are saved or discarded."""
+        self._is_collecting = False
+        self._paused.clear()
 
-    def resuming_workers(self, restored: RestoredCheckpoint) -> dict[int, int]:
-        """The peer ids, by number, of the workers that go on with their batches; all other batches are assigned anew.
+    def finish(self) -> None:
+        """The last epoch or round is over, or a callback or a stopping rule has ended the training."""
+        self._stop_cause = max(self._stop_cause, _StopCause.DONE)
 
-        These are the workers whose state was saved, provided that the number of workers is unchanged.
-        """
-        if restored.master.workers != len(self.numbers):
-            return {}
-        return {number: peer for peer, number in self.numbers.items() if restored.has_worker(number)}
+    def preempt(self) -> None:
+        """The checkpoint that a signal has asked for is written."""
+        self._stop_cause = max(self._stop_cause, _StopCause.SIGNAL)
 
-    async def send_states(
-        self, restored: RestoredCheckpoint, spans: Mapping[int, Sequence[BatchSpan]], uses_deltas: bool
-    ) -> None:
-        """Send each worker its saved state, and the `spans` of batches that it still has to compute.
-
-        With `uses_deltas`, replies are differences to the weights that a worker holds, and those were saved.
-        """
-        for peer, number in self.numbers.items():
-            has_own = restored.has_worker(number)
-            preamble = {
-                "own": has_own,
-                "ranges": [[span.epoch, span.first, span.count] for span in spans[peer]],
-                "alike": restored.master.algorithm,  # the master has kept only what all ranks share
-                "delta": uses_deltas and has_own and restored.master.workers == len(self.numbers),
-            }
-            await self.channels[peer].send_tree(preamble)
-            if has_own:
-                await self.channels[peer].send_tree(restored.read_worker(number).tree)
+    def fail(self) -> None:
+        """Training cannot go on, as after too many bad updates or lost workers."""
+        self._stop_cause = _StopCause.FAILURE

@@ -1,11 +1,12 @@
 """The parameter store: the only place where the centre weights change.
 
-A master applies the updates that it receives to a `MasterStore`. A worker that applies updates itself, in memory that
-all ranks share, does so through a `SharedParameterStore`.
+A master applies the updates that it receives to a `MasterStore`, or with --master-gpu to a `DeviceStore`. A worker that
+applies updates itself, in memory that all ranks share, does so through a `SharedParameterStore`.
 """
 
 from __future__ import annotations
 
+import copy
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -23,6 +24,7 @@ from nnlo.compress import Codec
 from nnlo.model.metric_sums import update_weight
 from nnlo.model.running_statistics import BatchEffect, RunningStatistics, combine_effects
 from nnlo.optim.flat_optimizer import FlatOptimizer
+from nnlo.optim.groups import OptimizedModel
 from nnlo.roles.control import Control
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.plan import ExchangePlan, Order, ReplyContent
@@ -31,7 +33,9 @@ from nnlo.roles.server.send_buffers import CopyOnWriteWeights, SendBuffer, SendB
 from nnlo.roles.server.wire import WireFormat
 from nnlo.storage.serialize import algorithm_state_dict, load_algorithm_state
 from nnlo.tensors.flat import Arena
+from nnlo.tensors.missing import MissingFinder
 from nnlo.tensors.placement import HOST
+from nnlo.tensors.staging import Staging
 
 
 class ParameterStore(ABC):
@@ -392,3 +396,101 @@ def combined_info(message: Sequence[ReceivedUpdate], weight_index: int | None) -
         return first
     weight: Any = sum(update_weight(update.info.samples, update.sums, weight_index) for update in message)
     return first._replace(samples=weight)
+
+
+class _DeviceWeights(CopyOnWriteWeights):
+    """The centre weights on a device, with a copy on the host that is updated whenever it is read or sent.
+
+    Until the first step, `arena` may also be written to.
+    """
+
+    def __init__(self, allocate: Callable[[], Arena], staging: Staging) -> None:
+        super().__init__(allocate)
+        self._staging = staging
+        self._vector = staging.mirror(self._current.arena.vector)
+        self._has_stepped = False
+        self._needs_upload = False
+        self._needs_download = False
+
+    @property
+    def arena(self) -> Arena:
+        self._download()
+        self._needs_upload = not self._has_stepped
+        return self._current.arena
+
+    @property
+    def stepped(self) -> Arena:
+        if self._needs_upload:
+            self._staging.upload(self._vector, self._current.arena.vector)
+            self._needs_upload = False
+        arena = copy.copy(self._current.arena)
+        arena.vector = self._vector
+        return arena
+
+    def make_writable(self) -> Arena:
+        super().make_writable()
+        self._has_stepped = self._needs_download = True
+        return self.stepped
+
+    def reserve(self, replies: int) -> SendBuffer:
+        self._download()
+        return super().reserve(replies)
+
+    def send_current(self, channel: Channel, header: Opening) -> None:
+        self._download()
+        super().send_current(channel, header)
+
+    def _download(self) -> None:
+        """Update the host's copy. No reply is disturbed: none has been sent from it since `make_writable`."""
+        if self._needs_download:
+            self._staging.download((self._current.arena.vector, self._vector))
+            self._needs_download = False
+
+
+class DeviceStore(MasterStore):
+    """The store of a master that steps the centre weights on its accelerator, `device`.
+
+    Updates are decoded and replies encoded on the device, so only compressed bytes cross. The buffers stay on the host.
+    """
+
+    def __init__(
+        self,
+        algorithm: ServerAlgorithm,
+        plan: ExchangePlan,
+        wire: WireFormat,
+        init: InitContext,
+        allocate: Callable[[int], Tensor],
+        device: torch.device,
+    ) -> None:
+        assert isinstance(init.groups, OptimizedModel)
+        self._staging = Staging(device)
+        self._finder = MissingFinder(wire.layout.parameters, init.groups.missing)
+        self._finder.log.is_complete = True  # it is told of every update
+        super().__init__(algorithm, plan, wire, init, allocate)
+
+    def _make_centre(self, allocate: Callable[[], Arena]) -> CopyOnWriteWeights:
+        return _DeviceWeights(allocate, self._staging)
+
+    def _vector(self, update: ReceivedUpdate) -> Tensor:
+        vector = super()._vector(update)
+        if not vector.is_cpu:
+            return vector
+        if self._plan.sends_gradient and self._algorithm.keeps_missing:
+            self._finder.log.note(slot.offset for slot in self._finder(vector))
+        return self._upload(vector)
+
+    def _decode(self, codec: Codec[Any], arena: Arena, slot: int) -> Tensor:
+        if slot not in self._decoded:
+            self._decoded[slot] = codec.room(self._staging.device)
+        codec.decode(self._upload(arena.payload), self._decoded[slot])
+        return self._decoded[slot]
+
+    def _encode(self, codec: Codec[Any], reply: Tensor, payload: Tensor, state: dict[str, Any]) -> None:
+        encoded = self._staging.mirror(payload)
+        codec.encode(reply, encoded, state)
+        self._staging.download((payload, encoded))
+
+    def _upload(self, host: Tensor) -> Tensor:
+        moved = torch.empty_like(host, device=self._staging.device)
+        self._staging.upload(moved, host)
+        return moved

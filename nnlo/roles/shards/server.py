@@ -17,7 +17,7 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
 from nnlo.roles.server.send_buffers import SendBuffer
-from nnlo.roles.shards.links import link_to_worker
+from nnlo.roles.shards.channel import link_to_worker
 from nnlo.roles.shards.orders import LineReader, OrderKind, open_order_channel, send_lines
 from nnlo.roles.shards.store import SliceStore
 from nnlo.runtime.watchdog import add_stall_advice

@@ -19,8 +19,7 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError, TrainingError
 from nnlo.optim.module_optimizer import explain_inseparable
 from nnlo.roles.server.pipelined_worker import PipelinedWorker
-from nnlo.roles.shards.channel import ShardedChannel
-from nnlo.roles.shards.links import CopyingLink
+from nnlo.roles.shards.channel import CopyingLink, ShardedChannel
 from nnlo.storage.serialize import deserialize
 from tests.support.jobs import Built, Rows, Run, labelled, same_bits, train_here
 from tests.support.sliced_model import SGD, Network
