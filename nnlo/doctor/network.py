@@ -8,26 +8,20 @@ reads the memory of the other (cross-memory attach, CMA). Linux forbids CMA betw
 from __future__ import annotations
 
 import itertools
-import statistics
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
-
-from nnlo.doctor.hosts import RankInfo, ranks_by_host
-from nnlo.doctor.verdict import OK, WARN, Verdict
-
-if TYPE_CHECKING:
-    from nnlo.comm.base import Channel, Transport
 import os
 import random
-from collections.abc import Callable
+import statistics
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from nnlo.comm.sum_sizes import choose_bucket_bytes, suits_ring
-from nnlo.doctor.verdict import FAIL
+from nnlo.doctor.hosts import RankInfo, ranks_by_host
+from nnlo.doctor.verdict import FAIL, OK, WARN, Verdict
 from nnlo.runtime.launcher import MPICH
 from nnlo.runtime.mpi_library import MpiLibrary
 
 if TYPE_CHECKING:
+    from nnlo.comm.base import Channel, Transport
     from nnlo.comm.mpi.transport import MpiTransport
 
 SMALL = 64

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
 from nnlo.errors import OptionsError
-from nnlo.experiments.comparing import Setting, Spread, format_options, group_seeds
+from nnlo.experiments.comparing import OPTION, Setting, Spread, format_options, group_seeds
 from nnlo.experiments.plots.lines import RunLine, assign_dashes, has_metric, is_logarithmic
 from nnlo.experiments.results import (
     GRAPH_METRICS,
@@ -32,16 +33,6 @@ if TYPE_CHECKING:
     from matplotlib.axes import Axes
     from matplotlib.figure import Figure
     from matplotlib.legend import Legend
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
-from types import MappingProxyType
-from typing import TYPE_CHECKING, NamedTuple
-
-from nnlo.experiments.comparing import OPTION
-
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
-    from matplotlib.figure import Figure
 
 AXIS_LABELS = {
     "evaluations": "evaluations of loss and gradient",

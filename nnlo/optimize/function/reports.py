@@ -8,23 +8,19 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from nnlo.comm.base import run_coroutine
-from nnlo.errors import TrialAborted, TrialPruned
+from nnlo.errors import OptionsError, TrialAborted, TrialPruned
 from nnlo.logs import warn_once
+from nnlo.optimize.objective import SECONDS, UNNAMED, Values
 from nnlo.optimize.protocol import EpochDecision
 from nnlo.optimize.training.block import DispatcherLink
 from nnlo.runtime.clock import running_time
 
 if TYPE_CHECKING:
     from nnlo.comm.mpi.block.call import BlockCall
-from collections.abc import Mapping
-from typing import NamedTuple
-
-from nnlo.errors import OptionsError
-from nnlo.optimize.objective import SECONDS, UNNAMED, Values
 
 #: Subjects of notes, each with the number of a report: its verdict is known; it is the last; a rank waits for it.
 _JUDGED = "judged"

@@ -5,54 +5,45 @@ The function is interrupted when its time is up, or when a signal ends the job.
 
 from __future__ import annotations
 
+import math
+import os
 import shutil
+import signal
 import sys
+import threading
 import traceback
-from collections.abc import Callable
-from contextlib import AbstractContextManager, chdir
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, ExitStack, chdir, contextmanager
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
+from types import FrameType
 from typing import TYPE_CHECKING, Any
 
 from nnlo.comm import outside_job
 from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Transport
-from nnlo.errors import LauncherLost, NnloError, Preempted, TrialAborted, TrialPruned, describe_with_location
+from nnlo.errors import Cause, LauncherLost, NnloError, Preempted, TrialAborted, TrialPruned, describe_with_location
 from nnlo.io_errors import find_io_error
-from nnlo.logs import log_fatal_error, warn_once
+from nnlo.logs import EACH_TIME, LOG, log_fatal_error, warn_once
 from nnlo.optimize.files import function_folder
-from nnlo.optimize.function.reports import Reports, select_numbers
+from nnlo.optimize.function.reports import Figures, Reports, select_numbers
 from nnlo.optimize.function.trial import Trial
+from nnlo.optimize.objective import BEST, FigureOfMerit
 from nnlo.optimize.plan import SearchPlan
-from nnlo.optimize.protocol import TrialAssignment, TrialOutcome
+from nnlo.optimize.protocol import EpochDecision, EpochVerdict, TrialAssignment, TrialOutcome
 from nnlo.optimize.training.block import DispatcherLink, TrialTrainer
-from nnlo.optimize.trial import Status
+from nnlo.optimize.trial import TIMED_OUT, Status
 from nnlo.runtime.clock import running_time
+from nnlo.runtime.forks import EndForks, ParentOnly
 from nnlo.runtime.rng import RngState
 from nnlo.runtime.status import report_status
 from nnlo.runtime.trial_scope import TrialScope
+from nnlo.runtime.watchdog import MIN_SECONDS
 from nnlo.training.signals import SignalCatcher
 
 if TYPE_CHECKING:
     from nnlo.comm.mpi.block.call import BlockCall
-import math
-import os
-import signal
-import threading
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
-from dataclasses import field
-from types import FrameType
-
-from nnlo.errors import Cause
-from nnlo.logs import EACH_TIME, LOG
-from nnlo.optimize.function.reports import Figures
-from nnlo.optimize.objective import BEST, FigureOfMerit
-from nnlo.optimize.protocol import EpochDecision, EpochVerdict
-from nnlo.optimize.trial import TIMED_OUT
-from nnlo.runtime.forks import EndForks, ParentOnly
-from nnlo.runtime.watchdog import MIN_SECONDS
 
 #: Values of two ranks that differ by less than this share count as equal.
 _TOLERANCE = 1e-4

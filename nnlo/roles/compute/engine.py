@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import threading
+import weakref
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
@@ -32,9 +34,11 @@ from nnlo.roles.compute.norm_tracker import NormTracker
 from nnlo.roles.compute.prefetch import Prefetcher
 from nnlo.roles.compute.step_calls import StepCalls
 from nnlo.roles.context import RankContext
+from nnlo.roles.heartbeats import HeartbeatSender
 from nnlo.roles.plan import StepKind
 from nnlo.runtime.accelerator import device_generator
 from nnlo.runtime.rng import RngState
+from nnlo.runtime.watchdog import Watchdog
 from nnlo.runtime.worker_info import ModelContext
 from nnlo.tensors.flat import Arena, FlatModel
 from nnlo.tensors.gather.joining import Joined
@@ -46,11 +50,6 @@ from nnlo.training.plan.job_plan import JobPlan
 
 if TYPE_CHECKING:
     from nnlo.model.micro_batches.step import AccumulationPlan
-import threading
-import weakref
-
-from nnlo.roles.heartbeats import HeartbeatSender
-from nnlo.runtime.watchdog import Watchdog
 
 T = TypeVar("T")
 
