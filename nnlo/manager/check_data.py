@@ -27,7 +27,7 @@ from nnlo.data.partition import labels_to_classes, parse_classes
 from nnlo.data.plan import ProbeBatch
 from nnlo.data.schema import FileSummary, Schema
 from nnlo.errors import DataError, OptionsError
-from nnlo.manager.data_probe import SAMPLE_ROWS, inspect_files
+from nnlo.manager.data_probe import SAMPLE_ROWS, Inspection, inspect_files
 from nnlo.manager.data_setup import copy_for_worker, plan_training_data
 from nnlo.manager.setup.own_model import borrow_model
 from nnlo.manager.setup.probe import adapt_to_facts, probe_training
@@ -95,7 +95,7 @@ async def _check_files(
     transport: Transport, data: Data, files: list[str], names: list[str], flag: str, checker: _ModelFitCheck
 ) -> list[CheckReport]:
     """A report on each file of one list."""
-    summaries = await inspect_files(transport, data, files, flag)
+    summaries = await inspect_files(transport, data, files, flag, Inspection())
     originals = dict(zip(files, names, strict=True))
     own_files = list(zip(files, summaries, strict=True))[transport.rank :: transport.size]
     shares = await run_and_gather(

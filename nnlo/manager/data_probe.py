@@ -6,7 +6,6 @@ Each rank inspects its share of the files. The results are shared, so each fault
 from __future__ import annotations
 
 import copy
-import hashlib
 import os
 import socket
 from collections import Counter
@@ -42,7 +41,7 @@ from nnlo.data.schema import FileLayout, FileSummary, Schema
 from nnlo.errors import DataError, FileSystemError, NnloError, OptionsError
 from nnlo.io_errors import report_io_error, stat_file, suppress_bad_file, suppress_unless_io_error
 from nnlo.logs import LOG
-from nnlo.manager.order.file_lookup import look_up_files
+from nnlo.manager.order.file_lookup import digest_value, look_up_files
 from nnlo.manager.order.separate_files import list_compared_files, refuse_repeats
 from nnlo.manager.sharing import all_gather_tensors
 from nnlo.model import user_code
@@ -90,9 +89,6 @@ class Inspection:
     def of_validation(cls, job: JobPlan) -> Inspection:
         """The inspection of the files that a job scores."""
         return cls(known=job.find_inspected(job.val_data))
-
-
-_FORM_ONLY = Inspection()
 
 
 async def read_on_all(transport: Transport, read: Callable[[], T]) -> T:
@@ -153,7 +149,7 @@ async def count_files(
 
 
 async def inspect_files(
-    transport: Transport, data: Data, files: Sequence[str], flag: str, inspection: Inspection = _FORM_ONLY
+    transport: Transport, data: Data, files: Sequence[str], flag: str, inspection: Inspection
 ) -> list[FileSummary]:
     """Inspect the files of a list on all ranks, compare them, and set `data.schema` to what they have in common.
 
@@ -487,7 +483,7 @@ async def check_same_files(transport: Transport, files: Sequence[str], flag: str
     disks. `flag` names the option in the message.
     """
     names = [os.path.basename(file) for file in files]
-    by_rank = await all_gather_object(transport, [len(files), _digest(names), socket.gethostname()])
+    by_rank = await all_gather_object(transport, [len(files), digest_value(names), socket.gethostname()])
     counts, _, hosts = zip(*by_rank, strict=True)
     odd_rank = next((rank for rank, entry in enumerate(by_rank) if entry[:2] != by_rank[0][:2]), None)
     if odd_rank is not None:
@@ -511,7 +507,7 @@ async def check_same_sizes(transport: Transport, hosts: Sequence[str], files: Se
     local_rank = hosts[: transport.rank].count(host)
     own_files = files[local_rank::shares] if local_rank < shares else []
     sizes = [_file_size(file) for file in own_files]
-    local_ranks, digests = zip(*await all_gather_object(transport, [local_rank, _digest(sizes)]), strict=True)
+    local_ranks, digests = zip(*await all_gather_object(transport, [local_rank, digest_value(sizes)]), strict=True)
     first = [local_ranks.index(number) for number in local_ranks]
     odd_rank = next((rank for rank, digest in enumerate(digests) if digest != digests[first[rank]]), None)
     if odd_rank is None:
@@ -526,10 +522,6 @@ async def check_same_sizes(transport: Transport, hosts: Sequence[str], files: Se
             "give all hosts the same files"
         )
     await raise_on_all(transport, fault)
-
-
-def _digest(values: Sequence[object]) -> str:
-    return hashlib.sha256("\0".join(map(str, values)).encode(errors="replace")).hexdigest()[:16]
 
 
 def _file_size(file: str) -> int | None:

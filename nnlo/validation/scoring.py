@@ -143,7 +143,7 @@ class RankScoring:
         adapted = self.job.trying(adapt_to_facts(self.job, facts))
         self.job = self.job.add(probed_objective=plan_joining(adapted, [facts], facts.calls_gather))
         if self.transport.rank == 0:
-            warn_of_metrics(self.job, [], [facts])
+            warn_of_metrics(self.job, [facts])
 
     def _run_first_batch(self, data: BatchFallback) -> StepFacts:
         batch = read_first_batch(self.job, data.open_loader())

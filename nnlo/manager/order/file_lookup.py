@@ -68,14 +68,15 @@ async def _run_once_per_host(transport: Transport, describe: Callable[[], object
     folder = None
     with suppress(OSError):  # it may have been removed
         folder = os.getcwd()
-    keys = await run_and_gather(transport, lambda: _digest([socket.gethostname(), folder, describe()]))
+    keys = await run_and_gather(transport, lambda: digest_value([socket.gethostname(), folder, describe()]))
     first = keys.index(keys[transport.rank])
     result = await run_on_all(transport, work if transport.rank == first else lambda: None)
     # Hosts with a common file system have the same result, which only one of them sends.
-    digests = await all_gather_object(transport, _digest(result))
+    digests = await all_gather_object(transport, digest_value(result))
     sender = digests.index(digests[first])
     return (await all_gather_object(transport, result if transport.rank == sender else None))[sender]
 
 
-def _digest(value: object) -> str:
+def digest_value(value: object) -> str:
+    """A short text by which ranks can compare a plain value."""
     return hashlib.sha256(repr(value).encode()).hexdigest()[:16]

@@ -70,7 +70,7 @@ async def agree(
             split,
         )
     if transport.rank == 0:
-        warn_of_metrics(job, training, validation)
+        warn_of_metrics(job, [*training, *validation])
     layout = await _agree_on_layout(transport, job, plan, module, facts)
     if await _follows_batches(transport, job):
         layout = replace(layout, norms=tuple(slots for _, slots in find_norms(module, layout)))
@@ -87,10 +87,17 @@ async def _follows_batches(transport: Transport, job: JobPlan) -> bool:
     return job.algorithm.follows_batches
 
 
-def warn_of_metrics(job: JobPlan, training: Sequence[StepFacts], validation: Sequence[StepFacts]) -> None:
+def warn_of_metrics(job: JobPlan, steps: Sequence[StepFacts]) -> None:
     """Warn of metrics whose values may not be those that the user expects."""
-    if training or validation:
-        _warn_of_unseen_pairing(job, [*training, *validation])
+    names = [metric.name for metric in job.metrics if metric.tokens]
+    shown = max(steps, key=_rate_token_facts, default=None)
+    if names and shown and not shown.is_pairing_seen:
+        LOG.warning(
+            "nnlo cannot see how the loss pairs outputs and labels, and for %s it compares each output with %s: if the "
+            "loss pairs them otherwise or skips some, pass the metric as a function of (output, labels)",
+            " and ".join(names),
+            shown.pairing,
+        )
 
 
 def _adapt_to_all(job: JobPlan, training: Sequence[StepFacts], validation: Sequence[StepFacts]) -> StepObjective:
@@ -118,18 +125,6 @@ def _adapt_to_all(job: JobPlan, training: Sequence[StepFacts], validation: Seque
 def _rate_token_facts(step: StepFacts) -> tuple[bool, bool, bool]:
     """How much a trial has shown of how to read the labels: a step may return none, and shapes may be ambiguous."""
     return step.class_axis is not None, step.unscored_label != IGNORED_LABEL, step.is_pairing_seen
-
-
-def _warn_of_unseen_pairing(job: JobPlan, steps: Sequence[StepFacts]) -> None:
-    names = [metric.name for metric in job.metrics if metric.tokens]
-    shown = max(steps, key=_rate_token_facts)
-    if names and not shown.is_pairing_seen:
-        LOG.warning(
-            "nnlo cannot see how the loss pairs outputs and labels, and for %s it compares each output with %s: if the "
-            "loss pairs them otherwise or skips some, pass the metric as a function of (output, labels)",
-            " and ".join(names),
-            shown.pairing,
-        )
 
 
 async def _merge_changes(

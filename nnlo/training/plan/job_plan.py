@@ -75,7 +75,6 @@ class JobPlan(FindingHolder):
     train_files = FieldOf[list[str]](Files)
     val_files = FieldOf[list[str]](Files)
 
-    readers = ObjectOf(DataReaders)
     data = FieldOf[Data](DataReaders)
     val_data = FieldOf[Data](DataReaders)
 

@@ -88,7 +88,6 @@ def observe_joining(passes: TrialPasses, data: TrainingDataPlan, sample: ProbeBa
 
     That shows whether outputs can be all-gathered for it. Pass a full-size batch as `sample` if the loss fails on less.
     """
-    passes = replace(passes, fixed={"penalty": None})  # Keras' added terms stay with each part, and are tried apart
     dtype = parameter_dtype(passes.module)
     try:
         (batch,) = _make_usable(passes, [sample.to_batch(dtype) if sample else _read_batch(data, dtype)])

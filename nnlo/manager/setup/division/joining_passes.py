@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
@@ -76,7 +75,6 @@ class TrialPasses:
         state: The saved model.
         members: The saved values that the user's code reads.
         trains: Selects training mode instead of eval mode.
-        fixed: Overrides fields of the step's result.
         lists: What the passes have shown of the lists among the outputs and labels.
     """
 
@@ -84,7 +82,6 @@ class TrialPasses:
     state: SavedState
     members: SavedMembers
     trains: bool = False
-    fixed: Mapping[str, Any] = field(default_factory=dict)
     lists: ListMemory = field(default_factory=ListMemory)
 
     @property
@@ -118,7 +115,8 @@ class TrialPasses:
         loss = self.loss.with_step(replace(self.loss.step, defers_loss=True))
         statistics = _checksum_statistics(module)
         with GatherCalls(doubles * batch.samples) as in_step:
-            result = run_step(module, *batch_on_device(batch, module), loss)._replace(**self.fixed)
+            # Keras' added terms stay with each part, and are tried apart.
+            result = run_step(module, *batch_on_device(batch, module), loss)._replace(penalty=None)
         inputs = {} if result.loss is not None else get_loss_inputs(result)
         part = Part([Piece(inputs, [batch.samples], self.lists)])
         rows = [tensor.detach().to("cpu", copy=True) for tensor in part.tensors]
