@@ -6,7 +6,7 @@ rank's part of it. The global batch stays the first choice, since a summed or a 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from itertools import count
 from typing import Any, TypeVar
@@ -64,17 +64,13 @@ class Scorer:
             RngState.seed(self._seed + number)
         return move_batch(self._staging, (batch.x, batch.y))
 
-    def score(self, number: int, batch: Batch) -> Iterator[BatchScore]:
-        """Yield the score of a batch, or the scores of its micro-batches."""
+    def hand_scores(self, number: int, batch: Batch, take: Callable[[BatchScore], None]) -> None:
+        """Hand `take` the score of a batch, or of each micro-batch. None is kept: it may use the batch's memory."""
         x, y = self.begin_batch(number, batch)
         with self.watch_next():
-            yield from self.evaluation.score_parts(self.module, x, y, batch.samples)
+            for score in self.evaluation.score_parts(self.module, x, y, batch.samples):
+                take(score)
         self.watch_next = nullcontext
-
-    def hand_scores(self, number: int, batch: Batch, take: Callable[[BatchScore], None]) -> None:
-        """Hand each score of a batch to `take`, and keep none, since a score may refer to the batch's memory."""
-        for score in self.score(number, batch):
-            take(score)
 
     def finish(self, batches: Iterable[Batch], first: int = 0) -> dict[str, float]:
         """Add all remaining batches, which begin with number `first`; returns the loss and the metrics by name."""
