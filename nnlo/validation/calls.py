@@ -29,7 +29,7 @@ from nnlo.comm.base import Transport
 from nnlo.data import Data, names_files
 from nnlo.data.arrays.dataset import ArrayDataset, is_table, iterate_items, list_columns
 from nnlo.data.arrays.rows import StackedColumns, as_array, is_array_like, take_rows
-from nnlo.data.datasets.order_digest import fingerprint, to_numpy
+from nnlo.data.datasets.order_digest import fingerprint, spread_evenly, to_numpy
 from nnlo.data.datasets.sharded import ShardedLoader
 from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.lists import resolve_files
@@ -184,7 +184,7 @@ def _check_files(files: Any) -> list[_Check]:
         size = os.path.getsize(file)
         checks.append(_Check(size))
         with open(file, "rb") as stream:
-            for place in _spread(max(1, size - _PLACE_BYTES + 1)):
+            for place in spread_evenly(max(1, size - _PLACE_BYTES + 1), _PLACES).tolist():
                 stream.seek(place)
                 checks.append(_Check(zlib.crc32(stream.read(_PLACE_BYTES))))
     return checks
@@ -196,7 +196,7 @@ def _check_part(part: Any) -> Iterator[_Check]:
         yield from _check_array(np.array(part))
     elif (inner := _list_inner_parts(part)) is not None:
         yield _Check(len(inner))
-        for position in _spread(len(inner)) if len(inner) > _MOST_ITEMS else range(len(inner)):
+        for position in spread_evenly(len(inner), _PLACES).tolist() if len(inner) > _MOST_ITEMS else range(len(inner)):
             yield from _check_part(inner[position])
     elif isinstance(part, Tensor) and (part.layout is not torch.strided or part.is_nested or part.is_quantized):
         yield _Check(part.numel())
@@ -239,7 +239,7 @@ def _check_array(part: Any) -> Iterator[_Check]:
     is_numpy = isinstance(array, np.ndarray) and array.dtype.kind in "biufc" and not isinstance(array, np.memmap)
     if not (is_numpy or isinstance(array, Tensor)):
         with suppress_unless_io_error("reading the data"):  # likewise
-            yield from _check_sample(take_rows(array, np.array(_spread(len(array)), dtype=np.int64)))
+            yield from _check_sample(take_rows(array, spread_evenly(len(array), _PLACES)))
         return
     rows = max(1, _BLOCK * len(array) // max(1, int(np.prod(array.shape))))
     weights = np.empty(0)  # random, so that a change of the order moves the checksum too
@@ -270,7 +270,3 @@ def _open_dataset(data: Any) -> DatasetData | None:
     if not _is_dataset(dataset) or isinstance(dataset, (tuple, list, Mapping, TensorDataset)) or not len(dataset):
         return None
     return DatasetData(dataset, 1, loader if loader is not None and loader.worker_init_fn else None)
-
-
-def _spread(count: int) -> list[int]:
-    return [int(number) for number in np.linspace(0, count - 1, min(count, _PLACES))]

@@ -132,13 +132,18 @@ def _has_plain_numbers(array: Any) -> bool:
     return np.asarray(array).dtype.kind in "biufc"
 
 
+def spread_evenly(count: int, most: int) -> np.ndarray[Any, np.dtype[np.int64]]:
+    """The places that stand for `count` items: up to `most` numbers from 0 to `count` - 1, evenly spaced."""
+    return np.linspace(0, count - 1, min(count, most)).astype(np.int64)
+
+
 def _pick_numbers(array: Any) -> np.ndarray[Any, Any]:
     """Some numbers from all over an array, as doubles; floats are rounded."""
     if isinstance(array, torch.Tensor) and array.layout is not torch.strided:  # it may be too large to make dense
         entries = array.detach().to_sparse().coalesce()
         return np.concatenate([_pick_numbers(entries.indices()), _pick_numbers(entries.values())])
     array = to_numpy(array)
-    places = np.linspace(0, array.size - 1, min(array.size, _COMPARED_NUMBERS)).astype(int)
+    places = spread_evenly(array.size, _COMPARED_NUMBERS)
     numbers = np.asarray(array.flat[places].real, np.float64)
     if array.dtype.kind in "biu":
         return numbers

@@ -26,7 +26,7 @@ from nnlo.data.batches.stream_parts import PartCollation, StreamPart
 from nnlo.data.buffer import map_arrays
 from nnlo.data.datasets.collate import choose_collate, is_marking
 from nnlo.data.datasets.lengths import find_length
-from nnlo.data.datasets.order_digest import fingerprint, to_numpy
+from nnlo.data.datasets.order_digest import fingerprint, spread_evenly, to_numpy
 from nnlo.data.datasets.processes import LoaderProcesses
 from nnlo.data.datasets.reading import Collations, PartKeys
 from nnlo.data.datasets.samplers import SampledEpochs
@@ -300,9 +300,9 @@ class DatasetData(Data):
         """The `fingerprint` of a few samples from all over the dataset, to compare ranks by."""
         if self.sampler:
             batches = self.sampler.batches(0)
-            chosen = [batches[k][:1] for k in _spread(len(batches))]
+            chosen = [batches[k][:1] for k in spread_evenly(len(batches), _COMPARED_SAMPLES)]
         else:
-            chosen = list(_spread(len(self.dataset))[:, None])
+            chosen = list(spread_evenly(len(self.dataset), _COMPARED_SAMPLES)[:, None])
         return self.fingerprint_samples(chosen)
 
     def fingerprint_samples(self, chosen: list[Any]) -> list[list[float]]:
@@ -313,7 +313,7 @@ class DatasetData(Data):
 
     def choose_trial_rows(self, most: int) -> Any:
         """The keys of up to `most` samples for a trial: those of the sampler's first batch, or else evenly spread."""
-        return self.sampler.batches(0)[0][:most] if self.sampler else _spread(len(self.dataset), most)
+        return self.sampler.batches(0)[0][:most] if self.sampler else spread_evenly(len(self.dataset), most)
 
     def collate_parts(self, most: int, cut: Callable[[int], list[slice]]) -> list[tuple[Any, int]]:
         """The batch and the size of each part that `cut` makes of up to `most` samples, by a user's `collate_fn`."""
@@ -333,11 +333,6 @@ class DatasetData(Data):
         self._reader.io_error = None
         if self.sampler:
             self.sampler.reset()
-
-
-def _spread(count: int, most: int = _COMPARED_SAMPLES) -> Rows:
-    """A few numbers from 0 to `count` - 1, evenly spread."""
-    return np.linspace(0, count - 1, min(count, most)).astype(np.int64)
 
 
 def rows_of(spans: Sequence[Span]) -> Rows:

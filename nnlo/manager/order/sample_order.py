@@ -31,6 +31,7 @@ from nnlo.checkpoint.take_over import StoredOrder, read_order_entries, read_stor
 from nnlo.comm.agreement import run_and_broadcast, run_and_gather, run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport
 from nnlo.data.buffer import KEPT_WINDOWS, can_keep_all, storage_dtype
+from nnlo.data.datasets.order_digest import spread_evenly
 from nnlo.data.index import SampleIndex, SpanTable
 from nnlo.data.loader import IndexedLoader
 from nnlo.data.order.aligned_shuffle import AlignedShuffle
@@ -343,7 +344,7 @@ def _probe_skew(
             count = max(count, min(2 * order.num_windows, _PROBED_ALIGNED_WINDOWS) // order.streams)
             groups = _read_labels_in_use(source, order, count, classifies, joins_streams)
             return label_skew(groups, classifies) if groups else 0.0
-        labels = _read_labels(source, order, _spread(count, order.num_windows), classifies)
+        labels = _read_labels(source, order, spread_evenly(order.num_windows, count).tolist(), classifies)
         skew = label_skew(list(labels.values()), classifies) if labels else 0.0
         return skew / order.streams if joins_streams else skew  # these streams are independent
     except (DataError, OSError) as error:
@@ -355,7 +356,8 @@ def _read_labels_in_use(
     source: FileSource, order: WindowShuffle, count: int, classifies: bool, joins_streams: bool
 ) -> list[NDArray[Any]]:
     """Return the labels of the windows that are in use at `count` times of an epoch: of each time, or each window."""
-    times = [order.batch_pieces(0, k) for k in _spread(count, max(1, order.batches - 1))]  # the last batch is short
+    full_batches = max(1, order.batches - 1)  # the last batch is short
+    times = [order.batch_pieces(0, k) for k in spread_evenly(full_batches, count).tolist()]
     labels = _read_labels(source, order, sorted({piece.window for pieces in times for piece in pieces}), classifies)
     if not (joins_streams and labels):
         return list(labels.values())
@@ -383,11 +385,6 @@ def _read_labels(
     else:
         groups = read_label_groups(source.data, source.index, spans, classifies)
     return {window: values for window, values in zip(windows, groups, strict=True) if len(values)}
-
-
-def _spread(count: int, stop: int) -> list[int]:
-    """Return `count` evenly spaced numbers below `stop`, or all of them."""
-    return [int(number) for number in np.linspace(0, stop - 1, min(count, stop))]
 
 
 def _lengthen_stretches(choices: OrderChoices, usual: OrderChoice, is_judged: bool) -> OrderChoice | None:
