@@ -44,9 +44,9 @@ from nnlo.training.config.core import (
 from nnlo.training.config.devices import CPU, DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.legacy import LegacyArguments
+from nnlo.training.config.monitoring import TrackingArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
-from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.config.weights import ScoreArguments
 
 PROG = "OptimizationDriver"

@@ -35,9 +35,7 @@ from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.watchdog import SET_UP, watched
 from nnlo.text.formatting import pluralize
 from nnlo.training.config.checkpoint import CheckpointArguments
-from nnlo.training.config.core import (
-    OutputArguments,
-)
+from nnlo.training.config.core import OutputArguments
 from nnlo.training.config.devices import CPU
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.recorder import RESTORED_EPOCH

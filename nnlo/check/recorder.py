@@ -71,8 +71,7 @@ from nnlo.tensors.placement import copy_samples
 from nnlo.torch_compat import BATCH_NORMS, COMPILED_MODULE
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import OutputArguments, option_names
-from nnlo.training.config.monitoring import MonitoringArguments
-from nnlo.training.config.tracking import TrackingArguments
+from nnlo.training.config.monitoring import MonitoringArguments, TrackingArguments
 from nnlo.training.replay import ReplayArguments
 
 _SECTIONS = (CallbackArguments, CheckpointArguments, MonitoringArguments, OutputArguments, ReplayArguments)

@@ -23,15 +23,7 @@ from typing import Any, NoReturn, TextIO
 
 from nnlo.errors import MpiFault, NnloError, OptionsError
 from nnlo.logs import LOG, log_fatal_error
-from nnlo.options import (
-    Options,
-    default_of,
-    fields_of,
-    flag_of,
-    hints_of,
-    unique_dict,
-    unwrap_optional,
-)
+from nnlo.options import Options, default_of, fields_of, flag_of, hints_of, unique_dict, unwrap_optional
 from nnlo.resolve.option_set import OptionSet
 from nnlo.runtime.launcher import is_size_unknown, is_started_by_srun, launched_rank
 from nnlo.runtime.status import report_error, report_success

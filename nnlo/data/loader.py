@@ -21,14 +21,7 @@ import torch
 from torch import Tensor
 
 from nnlo.data.arrays.masks import fill_masked
-from nnlo.data.base import (
-    Arrays,
-    Data,
-    as_list,
-    count_batch,
-    count_rows,
-    split_batch,
-)
+from nnlo.data.base import Arrays, Data, as_list, count_batch, count_rows, split_batch
 from nnlo.data.batches.base import (
     EMPTY_PART,
     Batch,

@@ -25,9 +25,8 @@ from nnlo.training.config.core import (
     modes_with_option,
     option_names,
 )
-from nnlo.training.config.monitoring import MonitoringArguments
+from nnlo.training.config.monitoring import MonitoringArguments, TrackingArguments
 from nnlo.training.config.ranks import RanksArguments
-from nnlo.training.config.tracking import TrackingArguments
 
 _SECTIONS = (CheckpointArguments, OutputArguments, MonitoringArguments, TrackingArguments, CallbackArguments)
 _TAKEN = {

@@ -70,12 +70,7 @@ from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments, choose_start_timeout
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.history import History
-from nnlo.training.seeds import (
-    GeneratorState,
-    JobSeeds,
-    read_script_seed,
-    seed_construction,
-)
+from nnlo.training.seeds import GeneratorState, JobSeeds, read_script_seed, seed_construction
 
 T = TypeVar("T")
 

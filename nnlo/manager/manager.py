@@ -60,9 +60,9 @@ from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
 from nnlo.training.config.legacy import LegacyAttributes
 from nnlo.training.config.manager_keywords import explain_fit_keywords, name_manager_keywords
+from nnlo.training.config.monitoring import TrackingArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.run_config import RunConfig
-from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.default_mode import choose_downpour, settle_mode
 from nnlo.training.history import History
 from nnlo.training.job import Job

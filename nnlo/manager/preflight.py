@@ -34,15 +34,8 @@ from nnlo.manager.setup.division.replay import Recording, WholeGroup
 from nnlo.manager.setup.generator_setup import collate_stream_whole
 from nnlo.manager.setup.loss_rule import count_global_batch, pauses_for_gathers
 from nnlo.manager.setup.own_model import forbid_original
-from nnlo.manager.setup.probe import (
-    NO_FACTS,
-    ModelFacts,
-    StepFacts,
-    probe_training,
-    probe_validation,
-    repeat_samples,
-)
-from nnlo.manager.setup.step_kinds import shares_weights
+from nnlo.manager.setup.probe import NO_FACTS, ModelFacts, StepFacts, probe_training, probe_validation, repeat_samples
+from nnlo.manager.setup.step_kinds import list_fixes_for_pausing, shares_weights
 from nnlo.model import user_code
 from nnlo.model.checks import ModelError
 from nnlo.model.inspect.old_views import OLD_VIEW_WARNING, OldViews
@@ -50,13 +43,14 @@ from nnlo.model.inspect.state import SavedState, list_declared
 from nnlo.model.local_state import LocalState
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.sync_norm import SyncNorms, list_norms
+from nnlo.observer import Feature, Observer
 from nnlo.optim import OptimizerSpec, groups_of
 from nnlo.optim.flat_optimizer import can_share_state, state_bytes
 from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.module_optimizer import ModuleOptimizer, NeedsClosure
 from nnlo.roles.common_weights import CommonStepper, CommonWeights
 from nnlo.roles.context import Centre, RankContext, RankModel
-from nnlo.roles.plan import Backend, ExchangePlan
+from nnlo.roles.plan import Backend, ExchangePlan, StepKind
 from nnlo.roles.server.wire import WireFormat
 from nnlo.roles.shared_store import DeviceStoreMemory, SharedStoreMemory, StepBarrier
 from nnlo.runtime.memory import release_freed_memory
@@ -415,3 +409,12 @@ def _needs_unused_parameters(job: JobPlan) -> bool:
     if spec is None:
         return False
     return not job.algorithm.keeps_missing or (spec.is_flat and job.config.checkpoints.source is not None)
+
+
+def show_obstacles(observer: Observer, job: JobPlan, plan: ExchangePlan) -> None:
+    """Show the observer what the user has to change before this job can use each `Feature`."""
+    observer.see_obstacles(Feature.GATHER, list_fixes_for_pausing(plan))
+    if plan.step is StepKind.MANUAL:
+        observer.see_obstacles(Feature.MICRO_BATCH, ["let the step return its loss instead of calling optimizers"])
+    if job.config.sample_sizes is not None:
+        observer.see_obstacles(Feature.COLLATE_WHOLE, ["drop sample_sizes"])

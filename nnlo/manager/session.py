@@ -41,12 +41,8 @@ from nnlo.manager.order.file_lookup import share_file_list
 from nnlo.manager.order.separate_files import separate_files
 from nnlo.manager.outputs import record_late_warnings
 from nnlo.manager.rank_zero import Reporting, RunState, run_rank_zero
-from nnlo.manager.schedule_check import (
-    check_optimizer_schedule,
-    check_scheduler,
-)
+from nnlo.manager.schedule_check import check_optimizer_schedule, check_scheduler
 from nnlo.manager.setup.instances import keep_trained_state
-from nnlo.manager.setup.measured import record_measured
 from nnlo.manager.setup.own_model import collect_local_state
 from nnlo.manager.start_lines import announce_start
 from nnlo.optim.scheduler_length import SchedulerLength, find_length
@@ -76,6 +72,7 @@ from nnlo.training.callbacks import CallbackList
 from nnlo.training.default_mode import NeedsDownpour, find_stored_reason
 from nnlo.training.history import History, begin_history, describe_file_list
 from nnlo.training.job import Job
+from nnlo.training.metric_monitor import MeasuredNames, known_mode
 from nnlo.training.plan.findings import Files
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.replay import FOLLOWS_BATCHES, WHOLE_PIPELINE, flatten_settings
@@ -438,7 +435,7 @@ class Session:
             train_samples=context.train_data.samples if job.kind.has_dataset else 0,
             val_samples=context.val_data.samples if context.val_data else 0,
         )
-        record_measured(history, job, context.module)
+        _record_measured(history, job, context.module)
         if self.world.hosts_coordinator:
             history["processes"] = 1 if isinstance(self.world, LocalWorld) else len(hosts) - 1
         if attempts := self.state.guard.list_attempts():
@@ -483,3 +480,20 @@ def _close_if_refused(transport: Transport, group: TorchGroup) -> Iterator[None]
         if error.agreed or transport.is_starting:
             group.close()
         raise
+
+
+def _record_measured(history: History, job: JobPlan, module: nn.Module) -> None:
+    """Write into `history` the metrics that the run really measures, with their modes; drop an unused default loss."""
+    arguments = history["arguments"]
+    step = job.loss.step
+    if job.kind.own_loss or step.training or step.label_name or adapter_of(module).computes_loss(job):
+        arguments["loss"] = None
+    arguments["metrics"] = [metric.name for metric in job.metrics]
+    measured = MeasuredNames(job.metrics, True, step)
+    if names := [*step.list_measured(validates=False), *step.list_measured(validates=True)]:
+        modes = {name: known_mode(name, measured) for name in names}
+        arguments["metric_modes"] = arguments.get("metric_modes", {}) | modes
+    if step.tracker and step.tracker.aliases:
+        history["metric_aliases"] = list(step.tracker.aliases)
+    if (name := adapter_of(module).display_name(job.builder.name)) != job.builder.name:
+        history["model_class"] = name

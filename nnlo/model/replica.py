@@ -17,14 +17,7 @@ from nnlo.observer import Observer
 from nnlo.runtime.accelerator import use_device
 from nnlo.runtime.watchdog import watched_batches
 from nnlo.tensors.named import list_parts
-from nnlo.tensors.placement import (
-    HOST,
-    device_of,
-    list_attribute_tensors,
-    move_attributes,
-    move_module,
-    placed_on,
-)
+from nnlo.tensors.placement import HOST, device_of, list_attribute_tensors, move_attributes, move_module, placed_on
 from nnlo.tensors.staging import Staging
 
 T = TypeVar("T")

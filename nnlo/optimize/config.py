@@ -78,15 +78,10 @@ from nnlo.runtime.watchdog import Hung, interrupt_hangs, watched_build
 from nnlo.topology import Blocks
 from nnlo.training.algo import Algo
 from nnlo.training.config.checkpoint import CheckpointArguments
-from nnlo.training.config.core import (
-    ModelArguments,
-    OutputArguments,
-    model_option_names,
-    option_names,
-)
+from nnlo.training.config.core import ModelArguments, OutputArguments, model_option_names, option_names
 from nnlo.training.config.devices import DeviceArguments
+from nnlo.training.config.monitoring import TrackingArguments
 from nnlo.training.config.reading import DataLoadingArguments
-from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.config.weights import ScoreArguments
 from nnlo.training.metric_monitor import MeasuredNames, find_metric_name
 

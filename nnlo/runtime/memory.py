@@ -9,8 +9,11 @@ page of both.
 from __future__ import annotations
 
 import ctypes
+import errno
 import mmap
 import os
+import platform
+import sys
 from collections.abc import Mapping
 from contextlib import suppress
 
@@ -37,6 +40,9 @@ MAX_FREE_BYTES = 512 << 20
 #: Other threads, such as that of a step with synchronised BatchNorm, get their memory in heaps of this size. glibc
 #: returns an empty one whatever the threshold above, unless it is told to keep as much in reserve.
 THREAD_HEAP_BYTES = 64 << 20
+#: The number of Linux's system call memfd_create, by processor.
+_MEMFD_CREATE = {"x86_64": 319, "aarch64": 279, "ppc64le": 360}
+_MFD_CLOEXEC = 1
 
 
 def keep_freed_memory(environment: Mapping[str, str] = os.environ) -> bool:
@@ -78,3 +84,20 @@ def discard_shared_pages(memory: Tensor) -> None:
     pages = (memory.data_ptr() + memory.nbytes - start) // mmap.PAGESIZE
     if memory.is_cpu and memory.is_contiguous() and pages > 0 and hasattr(mmap, "MADV_REMOVE"):
         ctypes.CDLL(None).madvise(ctypes.c_void_p(start), ctypes.c_size_t(pages * mmap.PAGESIZE), mmap.MADV_REMOVE)
+
+
+def create_memory_file(name: str) -> int:
+    """The descriptor of a new anonymous file, which processes can share without room in /dev/shm. Raises OSError.
+
+    A Python that was built against an old C library, as conda's is, lacks `os.memfd_create` though the kernel has it.
+    """
+    if hasattr(os, "memfd_create"):
+        return os.memfd_create(name, _MFD_CLOEXEC)
+    number = _MEMFD_CREATE.get(platform.machine()) if sys.platform == "linux" else None
+    if number is None:
+        raise OSError(errno.ENOSYS, "this system has no memfd_create")
+    syscall = ctypes.CDLL(None, use_errno=True).syscall
+    descriptor: int = syscall(ctypes.c_long(number), name.encode(), ctypes.c_long(_MFD_CLOEXEC))
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), f"memfd_create: {os.strerror(ctypes.get_errno())}")
+    return descriptor

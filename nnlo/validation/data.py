@@ -24,14 +24,7 @@ from nnlo.data.sources import find_names, has_own_batches
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import raise_if_io_error, suppress_bad_file
 from nnlo.logs import LOG
-from nnlo.manager.data_probe import (
-    Inspection,
-    choose_reading,
-    count_dataset,
-    count_files,
-    read_first_rows,
-    read_on_all,
-)
+from nnlo.manager.data_probe import Inspection, choose_reading, count_dataset, count_files, read_first_rows, read_on_all
 from nnlo.manager.data_setup import (
     copy_for_worker,
     count_buffer_capacity,

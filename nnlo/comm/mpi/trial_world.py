@@ -24,14 +24,7 @@ from nnlo.comm.mpi.progress import ProgressEngine
 from nnlo.comm.mpi.recovery import FATAL, complete_collectives, count_collectives, drain, list_sends
 from nnlo.comm.mpi.transport import MpiTransport
 from nnlo.comm.mpi.world import HostingWorld, MpiFailures, MpiWorld
-from nnlo.errors import (
-    LauncherLost,
-    NnloError,
-    PeerLost,
-    TrialAborted,
-    TrialFailed,
-    describe_with_location,
-)
+from nnlo.errors import LauncherLost, NnloError, PeerLost, TrialAborted, TrialFailed, describe_with_location
 from nnlo.logs import log_fatal_error
 
 T = TypeVar("T")

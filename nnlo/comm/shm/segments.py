@@ -16,7 +16,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from nnlo.runtime.memory_file import create_memory_file
+from nnlo.runtime.memory import create_memory_file
 from nnlo.tensors.rows import Bytes
 
 #: A message: in shared memory, or as it came on a socket. For the latter, numpy would have to be loaded into the caches

@@ -29,7 +29,7 @@ import cloudpickle
 import torch
 from torch import Tensor, UntypedStorage
 
-from nnlo.runtime.memory_file import create_memory_file
+from nnlo.runtime.memory import create_memory_file
 
 #: Below so many bytes, copying through the pipe is cheaper than mapping a file.
 _LEAST_SHARED_BYTES = 256 << 10

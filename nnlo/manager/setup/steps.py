@@ -45,7 +45,6 @@ from nnlo.manager.setup.generator_setup import follow_torch_group
 from nnlo.manager.setup.lightning import attach_stand_ins, count_optimizer_steps, list_stand_ins, warn_of_hooks
 from nnlo.manager.setup.loss_rule import choose_loss_rule, read_as_one_batch
 from nnlo.manager.setup.norms import plan_norms
-from nnlo.manager.setup.obstacles import show_obstacles
 from nnlo.manager.setup.own_model import borrow_model, list_models, shape_and_place
 from nnlo.manager.setup.probe import refuse_unused_methods
 from nnlo.manager.setup.scale import fit_scale, warn_of_few_batches
@@ -195,7 +194,7 @@ async def set_up(
         method, protocol = await on_all(plan_steps, job, protocol, optimized, module, train_data, node)
         job = job.add(step_kind=method)
         if Observer.current:
-            show_obstacles(Observer.current, job, protocol)
+            preflight.show_obstacles(Observer.current, job, protocol)
         division, syncs_norms = await on_all(plan_norms, job, protocol, module, train_data, rank == 0)
         job = job.add(batch_norm=division)
         job = job.add(whole_batches=apply_whole(job, train_data, warns=rank == 0))

@@ -45,7 +45,7 @@ from nnlo.topology import Blocks
 from nnlo.training.config.core import OutputArguments, option_names
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
-from nnlo.training.config.tracking import TrackingArguments
+from nnlo.training.config.monitoring import TrackingArguments
 from nnlo.training.metric_monitor import known_mode
 from nnlo.training.seeds import read_script_seed
 from nnlo.training.signals import SignalCatcher

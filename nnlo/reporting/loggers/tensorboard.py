@@ -13,7 +13,7 @@ from nnlo.reporting.loggers.base import LogFile
 from nnlo.reporting.tracking.guard import TrackerGuard
 from nnlo.storage.io.files import file_stem
 from nnlo.training.callbacks import Logs, OutputCallback
-from nnlo.training.config.tracking import require_tracker
+from nnlo.training.config.monitoring import require_tracker
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.recorder import split_metrics
 

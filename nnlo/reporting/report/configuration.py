@@ -23,10 +23,9 @@ from nnlo.training.config.core import (
 )
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments
-from nnlo.training.config.monitoring import MonitoringArguments
+from nnlo.training.config.monitoring import MonitoringArguments, TrackingArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
-from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.config.weights import WeightsArguments
 from nnlo.training.replay import ReplayArguments
 

@@ -24,14 +24,7 @@ from nnlo.reporting.plots.series import (
     worker_rates,
 )
 from nnlo.reporting.traits import has_server
-from nnlo.text.formatting import (
-    format_count,
-    format_duration,
-    format_metric,
-    format_rate,
-    is_finite_number,
-    pluralize,
-)
+from nnlo.text.formatting import format_count, format_duration, format_metric, format_rate, is_finite_number, pluralize
 from nnlo.topology import Topology
 
 

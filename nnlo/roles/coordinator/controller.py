@@ -16,12 +16,7 @@ from typing import Any
 from nnlo.adapter import adapter_of
 from nnlo.checkpoint import fit_schedule
 from nnlo.checkpoint.restored import RestoredCheckpoint
-from nnlo.checkpoint.schedule_changes import (
-    Change,
-    describe_changes,
-    describe_start,
-    list_scheduled_keys,
-)
+from nnlo.checkpoint.schedule_changes import Change, describe_changes, describe_start, list_scheduled_keys
 from nnlo.checkpoint.scheduler_state import SchedulerState
 from nnlo.errors import OptionsError, TrainingError, describe_error
 from nnlo.logs import LOG

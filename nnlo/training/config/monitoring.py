@@ -1,11 +1,18 @@
-"""The options that record more of a run: its timeline, its load, and metrics within epochs."""
+"""The options that record more of a run: its timeline, its load, metrics within epochs, and trackers."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from importlib.metadata import version
+from importlib.util import find_spec
 from typing import Any
 
+from nnlo.errors import OptionsError
 from nnlo.options import Options, option
+
+TRACKER_NAMES = ("mlflow", "wandb")
+#: With an older wandb, `wandb sync` replaces the curves of a resumed offline run with those of its last job.
+_OLDEST_WANDB = (0, 31)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -32,3 +39,34 @@ class MonitoringArguments(Options):
 
     def recorded(self) -> dict[str, Any]:
         return {name: value for name, value in super().recorded().items() if value or name != "log_every"}
+
+
+@dataclass(frozen=True, kw_only=True)
+class TrackingArguments(Options):
+    """Tracking"""
+
+    track: tuple[str, ...] = option(
+        (),
+        help="record options, curves and final files in mlflow or wandb, which are configured by their own "
+        "environment variables",
+        metavar="TRACKER,...",
+    )
+
+    def check(self) -> None:
+        for name in self.track:
+            if name not in TRACKER_NAMES:
+                raise OptionsError(f"--track: unknown value {name!r}: choose one of {', '.join(TRACKER_NAMES)}")
+            require_tracker(name, f"--track {name}")
+        if "wandb" in self.track and tuple(map(int, version("wandb").split(".")[:2])) < _OLDEST_WANDB:
+            oldest = ".".join(map(str, _OLDEST_WANDB))
+            raise OptionsError(f"--track wandb needs wandb {oldest} or newer: pip install --upgrade wandb")
+
+    def recorded(self) -> dict[str, Any]:
+        return super().recorded() if self.track else {}
+
+
+def require_tracker(package: str, flag: str) -> None:
+    """Raises OptionsError if the package that `flag` needs is not installed. Does not import the package."""
+    spec = find_spec(package)
+    if spec is None or spec.origin is None:  # without the package, a folder of runs with its name is found
+        raise OptionsError(f"{flag} needs {package}: pip install {package}, or drop the flag")

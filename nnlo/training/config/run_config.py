@@ -24,11 +24,10 @@ from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import DataArguments, OutputArguments, ScheduleArguments, TrainingArguments
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments, choose_start_timeout
-from nnlo.training.config.monitoring import MonitoringArguments
+from nnlo.training.config.monitoring import MonitoringArguments, TrackingArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.scored_set import VALIDATION_SET, ScoredSet
-from nnlo.training.config.tracking import TrackingArguments
 from nnlo.training.config.weights import WeightsArguments
 from nnlo.training.replay import ReplayArguments
 from nnlo.training.stopping import EarlyStopping, StoppingRule, make_stopping_rules

@@ -17,8 +17,8 @@ from nnlo import Algo, Callback, MPIManager
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
-from nnlo.reporting.profiling import resources as monitor
-from nnlo.reporting.profiling.resources import ResourceMonitor, SampleSeries
+from nnlo.reporting.profiling import session as monitor
+from nnlo.reporting.profiling.session import ResourceMonitor, SampleSeries
 from tests.support.jobs import Built, Rows, labelled, train_here
 
 

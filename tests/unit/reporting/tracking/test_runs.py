@@ -102,7 +102,7 @@ def test_a_missing_tracker_is_refused_before_training(tmp_path, monkeypatch):
 
 @needs_wandb
 def test_a_wandb_that_cannot_resume_offline_is_refused(monkeypatch):
-    monkeypatch.setattr("nnlo.training.config.tracking.version", lambda _: "0.30.0")
+    monkeypatch.setattr("nnlo.training.config.monitoring.version", lambda _: "0.30.0")
     with pytest.raises(OptionsError, match=r"needs wandb 0\.31 or newer: pip install --upgrade wandb$"):
         fit(track="wandb")
 
