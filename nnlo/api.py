@@ -33,7 +33,7 @@ from nnlo.options import build_options
 from nnlo.prediction.inputs import DatasetInputs, FileInputs
 from nnlo.prediction.predictor import Predictor, ScriptNoise
 from nnlo.prediction.setup import align_batches, open_inputs, resolve_list
-from nnlo.resolve.evaluation import as_evaluation, build_evaluation_manager
+from nnlo.resolve.evaluation import as_evaluation, score_model
 from nnlo.resolve.fit import build_fit_manager, check_keywords, check_model, wrap_instances
 from nnlo.resolve.in_trial import adapt_to_trial
 from nnlo.resolve.keywords import name_keywords
@@ -262,10 +262,7 @@ def evaluate(
     # The lock, since a training may be reading ahead.
     with RNG_LOCK, RngState(), _keep_generators(data), as_evaluation(), keep_current_gpu(model):
         require_same_data(ranks, samples, "evaluate", reads_datasets=False)
-        manager = build_evaluation_manager(model, samples, keywords, ranks)
-        if keywords.get("seed") is None:
-            manager.job = replace(manager.job, seeds=seeds)
-        return manager.evaluate_in_place(model)
+        return score_model(model, samples, keywords, ranks, seeds)
 
 
 @name_keywords(training_options)

@@ -61,7 +61,7 @@ WHOLE_REPLIES = "synchronous steps with --compress-down topk or qsgd"
 WHOLE_STATE = "an optimizer whose class is not in torch.optim, or one with step hooks"
 KERAS_OPTIMIZER = "a Keras optimizer, in a mode that has --optimizer"
 SAMPLES = "'samples' in the result of the step, with several workers"
-UNSYNCED_NORMS = "--sync-batchnorm on whole batches: outside allreduce, with several teams, --micro-batch or a closure"
+UNSYNCED_NORMS = "sync_batchnorm on whole batches: outside allreduce, with several teams, micro_batch or a closure"
 
 # What --split-batches cannot cut.
 OWN_SHARDS = "data that shard themselves"

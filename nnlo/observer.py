@@ -87,7 +87,7 @@ class Observer(ABC):
 
         Args:
             loss: The loss.
-            samples: Its weight among the workers' losses; None for the samples of the part.
+            samples: Its weight among the workers' losses; None or NaN for the samples of the part.
             is_summed: Whether the workers' losses are added instead.
             is_of_fit: Whether `fit` has computed it, from the outputs and labels of the part.
         """

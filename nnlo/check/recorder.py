@@ -260,7 +260,7 @@ class Recorder(Observer):
             if isinstance(event, GatherCall):
                 event.has_derivative = any(rows.is_used and not rows.is_scalar for rows in event.gathered)
         rows, _ = self._draws.parts[-1]
-        weight = rows.stop - rows.start if samples is None else float(samples)
+        weight = rows.stop - rows.start if samples is None or math.isnan(samples) else float(samples)
         self._events.append(LossCall(float(read_values(loss).sum()), weight, is_summed, is_of_fit))
 
     def see_functions(self, step: Any, loss: Any) -> None:

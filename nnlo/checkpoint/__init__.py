@@ -21,7 +21,7 @@ Reading: the job may differ from the saved run, so rules say what must agree, wh
    is none, `--restore auto` begins a new run.
 3. `fingerprint.check_fingerprint` refuses the checkpoint of another job, such as one with another model, mode or batch
    size. The mode adds the options in its `must_agree`. Another loss or other files only give a warning, unless the run
-   is finished.
+   is finished. Other files are also refused within an epoch.
 4. Rank 0's `restored.RestoredCheckpoint` parses its part into the classes of `state`, after `nnlo.migrations` has
    upgraded what an earlier release stored. If `finished_reason` finds nothing left to train, the job writes any results
    that are missing, and ends. Otherwise, `load.run_hooks_on_all` runs the model's load hooks on every rank.

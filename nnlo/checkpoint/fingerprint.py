@@ -39,6 +39,10 @@ ORDER_SETTINGS = "order_settings"
 SEEDED_BATCHES = "seeded_batches"
 #: The key of `JobPlan.scheduler_intervals`. Runs without it have stepped by epoch, unless the user has said otherwise.
 SCHEDULER_INTERVALS = "scheduler_intervals"
+#: The key of `Files.listing`. Runs before 0.15.0 lack it.
+FILE_LISTING = "file_listing"
+#: The difference between two lists of files with as many samples.
+OTHER_FILES = "the saved run had other training files, or another order of them"
 #: A fingerprint has these options for every mode, also for a custom mode that declares nothing.
 OPTIONS_OF_ALL_MODES = (*Easgd.must_agree, *Gem.must_agree)
 
@@ -106,7 +110,8 @@ def fingerprint(
         # A full-batch step is a whole epoch, whose micro-batches may get another size.
         "grain": ANY if job.data.is_full_batch else data.batches_per_assignment,
         **job.seeds.recorded(),
-        "files": data.files_digest,  # a difference gives only a warning
+        "files": data.files_digest,  # which may differ at the end of an epoch
+        **({FILE_LISTING: job.files.listing} if job.files.listing else {}),
         **({"left_out": Path(job.files.left_out_files[0]).name} if job.files.left_out_files else {}),
         "order": data.order,  # which a job takes over from its checkpoint
         **({"generator": job.earlier.generator_state} if job.earlier.generator_state else {}),
@@ -156,8 +161,12 @@ def check_fingerprint(
             raise OptionsError(f"--restore {base}: {difference}: give the same settings, or train without --restore")
     provenance = current.get("provenance", {})
     differences = _compare_provenance(f"--restore {base}", saved.get("provenance", {}), provenance)
-    if current["files"] not in (saved.get("files", current["files"]), ANY):
-        differences.append("other training files or another order: samples of this epoch may count twice")
+    has_same_files = current["files"] in (saved.get("files", current["files"]), ANY)
+    before, now = saved.get(FILE_LISTING), current.get(FILE_LISTING)
+    if before and now and before["cached"] != now["cached"]:  # "files" has the names of the copies
+        has_same_files = before["names"] == now["names"]
+    if not has_same_files:
+        differences.append(OTHER_FILES)
     return differences
 
 

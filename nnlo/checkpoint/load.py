@@ -14,7 +14,7 @@ from typing import Any
 
 import torch
 
-from nnlo.checkpoint.fingerprint import check_fingerprint, fingerprint, has_other_validation
+from nnlo.checkpoint.fingerprint import FILE_LISTING, OTHER_FILES, check_fingerprint, fingerprint, has_other_validation
 from nnlo.checkpoint.restored import RestoredCheckpoint, catch_malformed_checkpoint
 from nnlo.checkpoint.schedule_changes import describe_changes, find_other_settings, refuse_finished
 from nnlo.checkpoint.store import CheckpointStore, find_latest_checkpoint, list_checkpoints
@@ -35,6 +35,7 @@ from nnlo.roles.context import RankContext, SavedRun
 from nnlo.roles.coordinator.controller import TrainingController
 from nnlo.runtime.status import read_status
 from nnlo.storage.io.atomic import merge_write_errors
+from nnlo.storage.io.files import check_writable
 from nnlo.tensors.loading.hooks import ENTRIES_KEY, has_load_hooks
 from nnlo.tensors.loading.pruning import list_pruned_layers
 from nnlo.tensors.module_state import keep_state, list_tensors, write_tensors
@@ -96,8 +97,8 @@ def load_checkpoint(
     Raises:
         DataError: If there is no checkpoint that can be read.
         Finished: In `fit`, if there is nothing left to train.
-        OptionsError: If the checkpoint is that of another job, or of a finished run with other data or settings; or
-            if the output files are those of another run.
+        OptionsError: If the checkpoint is that of another job, of a finished run with other data or settings, or of an
+            open epoch with other files; or if the output files are those of another run.
     """
     saved = find_latest_checkpoint(source)
     if saved is None and job.config.checkpoints.is_auto_restore:
@@ -121,7 +122,8 @@ def load_checkpoint(
             LOG.warning("--restore-best-weights has no effect, since the finished run has not kept its best weights")
         is_own = job.config.checkpoints.checkpoint == source
         lacks_files = files is not None and is_own and _has_missing_results(restored)
-        if lacks_files or state.keeps_result:
+        extras = _list_extra_files(files) if files else []
+        if lacks_files or extras or state.keeps_result:
             state.history = load_result(restored, context.module, context.layout)
             keep_finished_state(job, restored)
         if state.to_test and (changes := restored.master.attributes):
@@ -130,10 +132,25 @@ def load_checkpoint(
         if files and state.history and lacks_files:
             _write_missing_results(state.history, job, context, files)
             reason = f"{reason}; its results, which were missing, are now in {files.folder}"
+        elif files and state.history and extras:
+            if not overwrite and restored.history.get("trial") != files.trial_name:
+                check_writable(files.folder, extras, False, f"--output {files.folder}", "give another --trial-name")
+            if exports := prepare_exports(files, job, context):
+                files.mark_written(*exports.write(context.module))
+            if files.report in extras:
+                files.write_report(state.history)
+            reason = f"{reason}; wrote {', '.join(map(str, files.written))}"
         if is_own:
             state.guard.report(state=restored.record.outcome, checkpoint=saved.folder.name, exit_code=0)
         job.kind.end_finished_run(f"{saved.folder}: {reason}")
         return restored
+    # Without a listing, the difference may be only that of --cache-data, or of an order that nobody can give again.
+    has_listings = FILE_LISTING in saved.fingerprint and FILE_LISTING in own
+    if OTHER_FILES in differences and has_listings and restored.has_open_epoch:
+        raise OptionsError(
+            f"--restore {source}: {OTHER_FILES}, so its open epoch would repeat some samples and miss others: list the "
+            "files as in that run, or restore a checkpoint from the end of an epoch"
+        )
     for difference in differences:
         LOG.warning("--restore %s: %s", source, difference)
     if files and not overwrite and restored.history.get("trial") != files.trial_name:
@@ -174,6 +191,12 @@ def _has_missing_results(restored: RestoredCheckpoint) -> bool:
     """Whether the training wrote its last checkpoint, but not its output files."""
     folder = restored.checkpoint.folder
     return read_status(folder.parent).get("results") != folder.name and restored.is_over
+
+
+def _list_extra_files(files: OutputFiles) -> list[Path]:
+    """The files that a job can add to a finished training. An existing export may hold earlier weights."""
+    lacks_report = files.selection.report and not files.report.exists()
+    return [*files.exports.values(), *([files.report] if lacks_report else [])]
 
 
 def _write_missing_results(history: History, job: JobPlan, context: RankContext, files: OutputFiles) -> None:

@@ -12,7 +12,7 @@ from typing import Any
 from nnlo.checkpoint.state import MasterState, RunRecord, WorkerState
 from nnlo.checkpoint.store import MASTER_FILE, RECORD_FILE, SavedCheckpoint, worker_file
 from nnlo.data.order.replay_check import Orders
-from nnlo.errors import DataError
+from nnlo.errors import DataError, OptionsError
 from nnlo.migrations.chosen_steps import upgrade_version
 from nnlo.migrations.master_state import add_score_rules, upgrade_master
 from nnlo.storage.provenance import Provenance
@@ -83,13 +83,22 @@ class RestoredCheckpoint:
         samples_at_end = max((entry["samples"] for entry in self.history["epochs"]), default=0)
         return self.master.epochs_closed if self.master.samples_done > samples_at_end else None
 
+    @property
+    def has_open_epoch(self) -> bool:
+        """Whether an epoch has samples left, even if the history has closed that epoch because the run has ended."""
+        return bool(self.checkpoint.manifest["epoch"] % 1)
+
     def describe_place(self, step: int) -> str:
         """The checkpoint's folder, its epoch and `step`, for a message."""
         epoch = self.checkpoint.manifest["epoch"]  # 0 throughout a loop that only counts steps
         return f"{self.checkpoint.folder}: " + (f"epoch {epoch:.4g}, step {step}" if epoch else f"step {step}")
 
     def finished_reason(self, job: JobPlan) -> str | None:
-        """Why nothing is left to train with the job's epochs or rounds and its stopping rules; None if something is."""
+        """Why nothing is left to train with the job's epochs or rounds and its stopping rules; None if something is.
+
+        Raises:
+            OptionsError: If the job's last epoch has samples left, but the saved run's last round has closed it.
+        """
         epochs = job.epochs
         if job.kind.has_all_steps(self.master.loop_step):
             return "all steps are done: give run.steps() more to go on"
@@ -97,6 +106,12 @@ class RestoredCheckpoint:
             if job.is_last_step(self.rounds):
                 return f"all {job.rounds} rounds are done: ask for more --rounds to go on"
         elif self.master.epochs_closed >= epochs:
+            done = self.checkpoint.manifest["epoch"]
+            if done < epochs and self.history.get("arguments", {}).get("rounds"):
+                raise OptionsError(
+                    f"--restore: the saved run's last round has closed epoch {epochs} early, after {done:.4g} epochs: "
+                    f"to train the rest, give --rounds above {self.rounds} instead of --epochs"
+                )
             return f"all {epochs} epochs are done: ask for more --epochs to go on"
         elif self.last_started_epoch > epochs:
             return f"some of epoch {self.last_started_epoch} is done already: ask for more --epochs to go on"

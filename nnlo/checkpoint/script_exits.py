@@ -18,8 +18,10 @@ from torch.optim.lr_scheduler import LRScheduler
 
 from nnlo.errors import OptionsError
 from nnlo.loop.objects import copy_tree, sum_tensors
+from nnlo.loop.optimizers import read_rate
 from nnlo.loop.state import LoopState
 from nnlo.model.inspect.state import read_version
+from nnlo.optim.wrappers import drives_any
 from nnlo.storage.serialize import Tree
 from nnlo.tensors.sharded import local_part
 from nnlo.torch_compat import list_counting_schedulers
@@ -40,6 +42,7 @@ class StepWatch:
     """Counts what the script does in a step, to tell whether an exit has cut the step in half.
 
     A step is whole once it has all the optimizer steps, scheduler steps and validations that earlier steps have had.
+    A follower, which is a moving average or a scheduler that is not torch's, has stepped if it has changed.
 
     Attributes:
         has_loss: Whether a backward pass has begun in the current step.
@@ -50,6 +53,8 @@ class StepWatch:
         self._calls: Counter[object] = Counter()
         self._most_calls: Counter[object] | None = None  # of the earlier steps
         self._schedulers: list[tuple[LRScheduler, int]] = []  # each with its `last_epoch` when the step began
+        self._followers: dict[str, object] = {}  # as they were when the step began
+        self._untrained: list[list[nn.Parameter]] = []  # of each model that no optimizer trains
         self._buffers: list[Tensor] = []
         self._versions = 0
         self._has_prelude = False  # whether the script has changed something before it fetched the step's batch
@@ -57,7 +62,11 @@ class StepWatch:
 
     def begin_epoch(self) -> None:
         """Begin a step, and disregard what the script has done since the last step."""
-        self._buffers = [one for one in nn.ModuleList(self._state.objects.modules).buffers() if not is_lazy(one)]
+        objects = self._state.objects
+        trained = set(objects.list_optimized())
+        models = ([one for one in model.parameters() if not is_lazy(one)] for model in objects.modules)
+        self._untrained = list(filter(trained.isdisjoint, models))
+        self._buffers = [one for one in nn.ModuleList(objects.modules).buffers() if not is_lazy(one)]
         self._has_prelude = False
         self._restart()
 
@@ -78,6 +87,7 @@ class StepWatch:
 
     def release(self) -> None:
         """Stop keeping the script's objects alive."""
+        self._untrained = []
         self._buffers = []
         self._schedulers = []
         self._calls.clear()
@@ -91,7 +101,8 @@ class StepWatch:
 
     def is_whole(self, validates: bool = False) -> bool:
         """Return whether the step is done. `validates` says that the loop is known to validate after some steps."""
-        usual = self._count_schedulers() if self._most_calls is None else self._most_calls
+        each_once = self._count_schedulers() + Counter[object](self._followers.keys())
+        usual = each_once if self._most_calls is None else self._most_calls
         required: Counter[object] = Counter(self._state.objects.optimizers)
         required[_VALIDATION] = int(validates)
         expected = usual | required
@@ -107,9 +118,20 @@ class StepWatch:
     def _restart(self) -> None:
         schedulers = (one for part in self._state.objects.parts for one in list_counting_schedulers(part))
         self._schedulers = [(scheduler, scheduler.last_epoch) for scheduler in schedulers]
+        self._followers = dict(self._read_followers())
         self._versions = self._sum_versions()
         self._calls.clear()
         self.has_loss = False
+
+    def _read_followers(self) -> Iterator[tuple[str, object]]:
+        """Yield a name for each follower, and a value that its steps change."""
+        objects = self._state.objects
+        for number, parameters in enumerate(filter(None, self._untrained)):
+            yield f"model {number}", sum(map(read_version, parameters))
+        for number, item in enumerate(objects.others):
+            if not isinstance(item, LRScheduler) and drives_any(item, objects.optimizers):
+                counts = [value for value in getattr(item, "__dict__", {}).values() if isinstance(value, int)]
+                yield f"scheduler {number}", (counts, read_rate(item.optimizer))
 
     def _sum_versions(self) -> int:
         return sum(map(read_version, self._buffers))
@@ -118,8 +140,9 @@ class StepWatch:
         return Counter(range(len(self._schedulers)))
 
     def _count_calls(self) -> Counter[object]:
-        """Count the step's calls by their optimizer, or by the number of their scheduler."""
+        """Count the step's calls by their optimizer, by the number of their scheduler, or by their follower's name."""
         calls = self._calls.copy()
+        calls.update(name for name, value in self._read_followers() if value != self._followers.get(name, value))
         for number, (scheduler, count) in enumerate(self._schedulers):
             calls[number] = scheduler.last_epoch - count
         return +calls

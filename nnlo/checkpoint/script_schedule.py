@@ -246,6 +246,8 @@ class _Schedule:
             return 0
         if not self._saved_schedulers and all(start["position"] for start in self._starts):
             return 0  # the script has stepped its new schedulers itself
+        if not (self._saved_schedulers or epochs or self._saved.step):
+            return 0
         if not self._saved_schedulers:
             self._refuse(
                 "nnlo cannot tell how often the loop steps a new scheduler: before run.prepare(), step it as the loop "

@@ -15,7 +15,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from nnlo.checkpoint.constants import describe_constants, find_other_constants, read_constants, write_constants
-from nnlo.checkpoint.fingerprint import ORDER_SETTINGS, SEEDED_BATCHES
+from nnlo.checkpoint.fingerprint import FILE_LISTING, ORDER_SETTINGS, SEEDED_BATCHES
 from nnlo.checkpoint.restored import catch_malformed_checkpoint
 from nnlo.checkpoint.store import SavedCheckpoint, list_checkpoints
 from nnlo.comm.agreement import all_gather_object, run_and_broadcast, run_on_all, run_on_rank_zero
@@ -26,12 +26,13 @@ from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.order.shuffle import MixingLevel
 from nnlo.errors import DataError
 from nnlo.io_errors import suppress_bad_file
+from nnlo.manager.order.file_lookup import digest_value
 from nnlo.manager.order.order_choices import OrderChoice
 from nnlo.migrations.chosen_steps import keep_recorded_steps, upgrade_steps
 from nnlo.model.global_batch.gathered_loss import Division
 from nnlo.roles.broadcast import broadcast_state
 from nnlo.roles.context import RankContext
-from nnlo.training.plan.findings import BatchDivision, EarlierRun, Method
+from nnlo.training.plan.findings import BatchDivision, EarlierRun, Files, Method
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.replay import WHOLE_PIPELINE, read_recorded_run
 from nnlo.training.seeds import JobSeeds
@@ -87,6 +88,31 @@ async def follow_earlier_run(
     generator_state = await _align_generators(transport, job, earlier, cleanup)
     method = await run_on_all(transport, partial(job.choose_scale, earlier))
     return EarlierRun(digest, keeps_pipeline, is_unseeded, has_separate_parts, generator_state), seeds, method, division
+
+
+async def follow_file_order(transport: Transport, job: JobPlan) -> Files:
+    """Return the files with their `listing`, and in the order of the run that the job resumes.
+
+    A script's own listing of a folder may come in another order in each job, and the shuffle depends on that order.
+    The given order stays if it has a meaning: without shuffling, and if the samples' sizes come as an array.
+    The listing has a digest of the names in their order, and, for an unsorted list, each file's sorted place.
+    """
+    files = job.train_files
+    if not files or job.data.makes_batches or job.config.replay.record or job.config.replay.replay:
+        return job.files
+    by_name = sorted(files, key=lambda file: Path(file).parts[::-1])  # each host may have them in another folder
+    source = job.config.checkpoints.source
+    if source and not job.config.keeps_order and isinstance(job.config.sample_sizes, str | None):
+        saved = await run_and_broadcast(transport, lambda: (earlier_fingerprint(source, None) or {}).get(FILE_LISTING))
+        if saved and len(saved["places"]) in (0, len(files)):
+            files = [by_name[place] for place in saved["places"]] or by_name
+    places = {file: place for place, file in enumerate(by_name)}
+    listing = {
+        "names": digest_value([Path(file).name for file in files]),
+        "places": [] if files == by_name else [places[file] for file in files],
+        "cached": job.data.cached is not None,
+    }
+    return replace(job.files, train_files=files, listing=listing)
 
 
 async def take_over_constants(transport: Transport, job: JobPlan, module: nn.Module) -> str | None:

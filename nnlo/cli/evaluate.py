@@ -5,7 +5,6 @@ from __future__ import annotations
 import itertools
 from collections.abc import Mapping
 from dataclasses import asdict
-from pathlib import Path
 from typing import Any
 
 from nnlo.checkpoint.take_over import earlier_fingerprint
@@ -22,7 +21,6 @@ from nnlo.resolve.evaluation import require_class_labels
 from nnlo.resolve.held_out import HeldOutFiles
 from nnlo.resolve.option_set import Values
 from nnlo.resolve.stored_model import StoredModel
-from nnlo.storage.io.atomic import WriteError
 from nnlo.storage.io.export import list_export_files
 from nnlo.storage.io.files import check_writable, write_history
 from nnlo.text.formatting import format_metric_short
@@ -105,21 +103,16 @@ def evaluate(manager: MPIManager, user_options: Values, test_files: HeldOutFiles
         tested = {name.removeprefix("val_"): value for name, value in metrics.items()}
         metrics = {}
     metrics |= {f"test_{name}": value for name, value in (tested or {}).items()}
-    paths = list_export_files(paths)
-    if "output" in user_options:
-        paths += _write_metrics(files, {"model": builder.name, "weights": str(builder.origin), **metrics})
-    for path in paths:
-        announce(f"wrote {path}", verbose=True)
     print(f"{builder.name}: {format_metrics(metrics)} ({builder.origin})", flush=True)
+    for path in list_export_files(paths):
+        announce(f"wrote {path}", verbose=True)
+    if "output" in user_options:
+        _write_metrics(files, {"model": builder.name, "weights": str(builder.origin), **metrics})
 
 
-def _write_metrics(files: OutputFiles, document: Mapping[str, Any]) -> list[Path]:
-    """Write the JSON file, beside those of earlier evaluations unless they may be overwritten. A failure is logged."""
+def _write_metrics(files: OutputFiles, document: Mapping[str, Any]) -> None:
+    """Write the JSON file, beside those of earlier evaluations unless they may be overwritten. Raises WriteError."""
     endings = itertools.chain(["evaluation.json"], (f"evaluation-{number}.json" for number in itertools.count(2)))
     path = next(path for path in map(files.path_for, endings) if files.overwrite or not path.exists())
-    try:
-        write_history(path, document)
-    except WriteError as error:
-        LOG.warning("%s", error)
-        return []
-    return [path]
+    write_history(path, document)
+    announce(f"wrote {path}", verbose=True)

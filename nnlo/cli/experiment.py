@@ -127,7 +127,7 @@ def load_planner(arguments: ExperimentArguments, warns: bool = True) -> Experime
     if is_dinno_file(document):
         document, ignored = translate_dinno_file(document)
     if ignored and warns and launched_rank() == 0:
-        LOG.warning("%s: without meaning here: %s", arguments.file, ", ".join(ignored))
+        LOG.warning("%s: these settings have no effect in nnlo: %s", arguments.file, ", ".join(ignored))
     overrides = {"folder": arguments.folder, "virtual": arguments.virtual, "verbose": arguments.verbose}
     experiment = Experiment.read(document, factory).with_options(
         **{name: value for name, value in overrides.items() if value}

@@ -27,7 +27,13 @@ from nnlo.resolve.defaults import resolve_layers
 from nnlo.resolve.model_params import read_model_params
 from nnlo.resolve.option_set import Values
 from nnlo.resolve.overrides import log_overrides
-from nnlo.resolve.readers import configure_reader, find_prediction_reader, name_files, require_training_inputs
+from nnlo.resolve.readers import (
+    PREDICT_STEP_FIX,
+    configure_reader,
+    find_prediction_reader,
+    name_files,
+    require_training_inputs,
+)
 from nnlo.resolve.stored_model import make_builder
 from nnlo.resolve.training import ResolvedConfig, choose_dataset
 from nnlo.storage.provenance import spell_params
@@ -85,8 +91,7 @@ def _prepare(
 ) -> tuple[Predictor, list[Path], list[dict[str, str]]]:
     if source.training_step and not source.predict_step:
         raise OptionsError(
-            f"--predict cannot tell what the training_step of {source.what} gives the model: add a "
-            "predict_step(model, features) that prepares the features likewise, and returns the model's outputs"
+            f"--predict cannot tell what the training_step of {source.what} gives the model: {PREDICT_STEP_FIX}"
         )
     weights = build_options(WeightsArguments, user_options)
     output = build_options(OutputArguments, user_options)
@@ -106,7 +111,10 @@ def _prepare(
     params = found | build_options(ModelArguments, *layers).model_params
     builder = make_builder(None, source, user_options, params)
     if builder.origin is None and source.weights_file is None:
-        raise OptionsError("--predict needs trained weights: give --weights FILE, or --restore FOLDER for a checkpoint")
+        raise OptionsError(
+            "--predict needs trained weights: give --weights FILE, or --restore FOLDER for a checkpoint; if "
+            "get_model() loads trained weights itself, save the model's state_dict as that file"
+        )
     if own_reader is None:
         require_training_inputs(source, builder.read_provenance() or {})
     devices = build_options(DeviceArguments, user_options)

@@ -38,7 +38,7 @@ def _resume_test(manager: MPIManager) -> bool:
     checkpoints = manager.job.config.checkpoints
     if files is None or history is None or checkpoints.checkpoint != checkpoints.source:
         return False
-    if not files.written:  # a time stamp in the names is that of the job that has trained
+    if files.history not in files.written:  # a time stamp in the names is that of the job that has trained
         files = OutputFiles(files.folder, manager.job.builder.name, history["trial"], True, files.selection)
     written = read_json(files.history, retries=True)
     if "test" in written:

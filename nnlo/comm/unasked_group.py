@@ -64,7 +64,8 @@ class UnaskedGroup:
     """Watches the default group that nnlo has just started for itself. Call `close` before the group is destroyed.
 
     A thread does the looking, since a collective that only one rank makes never returns. It reads a counter on the
-    host, and so never waits for a device.
+    host, and so never waits for a device. The counter is private to torch, and only gloo and NCCL are known to have it.
+    gloo also counts `send` and `recv`, so with these a slow callback can be mistaken for a hang.
 
     Args:
         warning: What the first rank that sees a collective logs; empty to stay silent.

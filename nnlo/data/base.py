@@ -79,7 +79,7 @@ class Data:
     reaches the model as that of a dataset does. All files need the same keys, in any order.
 
     Args:
-        batch_size: The number of samples in a batch of one worker, or with `split_batches` in the global batch; "all"
+        batch_size: The number of samples in the global batch, or in a named mode in a batch of one worker; "all"
             if each step is to take all samples.
         cache: A folder into which the listed files are copied before training, once on each host; the copies are
             deleted when the run ends. None for the environment's DATA_CACHE.

@@ -318,7 +318,8 @@ class H5Data(Data):
         with self.__open_files.use_layout(file, self.schema) as handle:
             try:
                 selections = self.__select_stored(file, handle)
-                layout = replace(describe_layout(handle, selections), chunk_rows=_find_largest(selections).chunk_rows)
+                layout = describe_layout(handle, selections, self.reads_stored_rows)
+                layout = replace(layout, chunk_rows=_find_largest(selections).chunk_rows)
                 if len(selections) == 1:
                     contents = describe_contents(file, handle, self.__labels_spec)
                     layout.missing_labels.extend([self.labels_name, contents, self.__labels_spec.name_flag])

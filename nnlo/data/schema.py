@@ -33,7 +33,7 @@ class FileLayout:
         enums: For each dataset or column of an enum type, the number of each name.
         categories: The same for each that holds the codes of categories.
         unwritten: A text on each dataset with rows that were never written.
-        unwritten_end: That text for features whose last rows were never written.
+        empty_rows: That text for features that have a row of which nothing was written.
         hint: Which option may help if the samples do not fit the model.
         sources: The real paths of the files that hold its features, if these are virtual or an external link.
         missing_labels: If the file has no labels: their name, what the file has instead, and the flag to name others.
@@ -54,7 +54,7 @@ class FileLayout:
     categories: dict[str, dict[str, int]] = field(default_factory=dict)
     names: DataNames = field(default_factory=dict)
     input_keys: list[str] = field(default_factory=list)
-    unwritten_end: str = ""
+    empty_rows: str = ""
     chunk_rows: int = 0
     is_self_contained: bool = False
 

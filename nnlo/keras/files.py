@@ -98,8 +98,6 @@ def _read_document(source: Path | str) -> dict[str, Any]:
         with h5py.File(source) as file:
             if "model_config" not in file.attrs:
                 raise OptionsError("it holds no whole model: give weights as --weights, and data as --train-data")
-            if "training_config" in file.attrs:
-                LOG.warning("%s: its compile() is not read from an .h5 file: give --loss and --optimizer", source)
             version = file.attrs.get("keras_version", "1.0")
             document = json.loads(file.attrs["model_config"])
             document["keras_version"] = version.decode() if isinstance(version, bytes) else version
@@ -108,6 +106,14 @@ def _read_document(source: Path | str) -> dict[str, Any]:
     if not isinstance(document, dict) or not {"class_name", "config"} <= document.keys():
         raise OptionsError("it holds no Keras model: write it with model.to_json() or model.save()")
     return document
+
+
+def has_unread_compile(path: Path) -> bool:
+    """Whether the file of a whole model holds the arguments of a `compile()` that `read_model` leaves out."""
+    if path.suffix == ".keras":
+        return False
+    with h5py.File(path) as file:
+        return "training_config" in file.attrs
 
 
 def _refuse_code(value: Any, layer: str = "") -> None:

@@ -14,6 +14,7 @@ from nnlo.adapter import is_keras
 from nnlo.data.plan import ProbeBatch
 from nnlo.errors import OptionsError
 from nnlo.keras.backend import import_keras
+from nnlo.keras.files import has_unread_compile
 from nnlo.keras.metrics import KerasMetrics
 from nnlo.keras.module import KerasModule, name_outputs
 from nnlo.keras.optimizer import CompiledOptimizer, ConstrainedSpec
@@ -21,6 +22,7 @@ from nnlo.keras.step import KerasStep, find_ignored_class
 from nnlo.logs import LOG
 from nnlo.model import LOSSES, METRICS, Loss, Metric, get_metrics
 from nnlo.model.batch_step import BatchStep, StepResult
+from nnlo.model.builder import ModelPytorch
 from nnlo.model.checks import run_step, with_input_names
 from nnlo.model.global_batch.reductions import LossReduction, combine_reductions, find_reduction
 from nnlo.model.inspect.state import preserve_state
@@ -70,6 +72,7 @@ def adapt_to_keras(job: JobPlan, module: KerasModule, sample: ProbeBatch, warns:
     adapted = job.trying(StepObjective(_name_loss(loss, step).with_step(step), metrics, has_default_metrics))
     adapted = adapted.trying(_choose_optimizers(adapted, model))
     if warns:
+        _warn_of_unread_compile(job)
         _warn_of_other_loss(job.loss, model, step)
         _warn_of_unused(adapted, model, step)
     return adapted
@@ -274,12 +277,24 @@ def _choose_optimizers(job: JobPlan, model: Any) -> Method:
     return replace(job.method, algorithm=algorithm, optimizer=job.optimizer and ConstrainedSpec(**vars(job.optimizer)))
 
 
+def _warn_of_unread_compile(job: JobPlan) -> None:
+    path = job.builder.source.weights_file if isinstance(job.builder, ModelPytorch) else None
+    step = job.loss.step
+    lacks = {
+        "--loss": step.prefers_model_loss and not step.training,
+        "--optimizer": job.trains and not job.method.is_optimizer_chosen,
+    }
+    flags = " and ".join(flag for flag, is_lacking in lacks.items() if is_lacking)
+    if path and flags and has_unread_compile(path):
+        LOG.warning("%s: its compile() is not read from an .h5 file: give %s", path, flags)
+
+
 def _warn_of_other_loss(loss: Loss, model: Any, step: KerasStep) -> None:
     if step.is_compiled or not _has_compiled_loss(model):
         return
     if step.training or not _is_compiled_loss(loss, model):
-        used = "the step's" if step.training else loss.name
-        LOG.warning("the loss of the model's compile() is not used, but %s: choose with --loss", used)
+        used = "the step's loss" if step.training else loss.name
+        LOG.warning("the loss of the model's compile() is not used, since nnlo trains %s: choose with --loss", used)
 
 
 def _warn_of_unused(job: JobPlan, model: Any, step: KerasStep) -> None:
@@ -293,7 +308,10 @@ def _warn_of_unused(job: JobPlan, model: Any, step: KerasStep) -> None:
             advice = f"but {spec.name}: to use it, give {flag} {MODEL_OPTIMIZER}"
         LOG.warning("the optimizer of the model's compile() is not used, %s", advice)
     if model._compile_metrics is not None and step.tracker is None:
-        LOG.warning("the metrics of the model's compile() are not recorded beside --metrics, a step or such weights")
+        LOG.warning(
+            "the metrics of the model's compile() are not recorded if the run has --metrics, a step, or weighted "
+            "labels with a loss of nnlo's: name them in --metrics"
+        )
 
 
 def _has_compiled_loss(model: Any) -> bool:

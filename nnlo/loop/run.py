@@ -426,7 +426,7 @@ class Run:
         if "micro_batch" in self._options and "_accumulator" not in vars(self):
             self._progress.warnings.warn("micro_batch has no effect on run.backward(): call run.accumulate() instead")
         reads_divisor = self._stepping.divides_batches and samples is None and reduction == "mean"
-        divisor = found.weight if reads_divisor and (found := read_divisor(loss)) else None
+        divisor = found.part_weight if reads_divisor and (found := read_divisor(loss)) else None
         if Observer.current:
             Observer.current.see_loss(loss, samples if divisor is None else divisor, is_summed=reduction == "sum")
         weight = None if samples is None else float(samples)
@@ -667,8 +667,8 @@ class Run:
             The history, on every worker; None if nothing was trained.
         """
         error = sys.exc_info()[1]  # as in a `finally` clause
-        if isinstance(error, SystemExit) and self._driver.handover.is_training:
-            self._note_exit(error.code)
+        if error is not None and self._driver.handover.is_training:  # the next job must not skip the epoch's rest
+            self._note_exit(error.code if isinstance(error, SystemExit) else 0)
         self._end_training()
         self._late_logs.publish(self._keywords["verbose"])
         if isinstance(self._world, LocalWorld):

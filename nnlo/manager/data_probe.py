@@ -22,7 +22,7 @@ from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_broadca
 from nnlo.comm.base import Transport
 from nnlo.comm.virtual.local import LocalTransport
 from nnlo.comm.virtual.transport import VirtualTransport
-from nnlo.data.arrays.names import check_names
+from nnlo.data.arrays.names import check_names, find_transposed
 from nnlo.data.base import Arrays, Data, are_empty_labels, check_batches, count_batch, split_batch
 from nnlo.data.cut import Shares, choose_probe_rows
 from nnlo.data.datasets.batches import PyDatasetData
@@ -74,11 +74,13 @@ class Inspection:
         takes_labels: Whether the reader is to keep the labels of many small HDF5 files.
         takes_contents: Whether to take the digests by which later trainings recognize the files.
         known: The summaries of files that need no inspection, since they have had one.
+        has_own_reader: Whether the files are scored by another reader than the training's, which may transpose them.
     """
 
     takes_labels: bool = False
     takes_contents: bool = False
     known: Mapping[str, FileSummary] = field(default_factory=dict)
+    has_own_reader: bool = False
 
     @classmethod
     def of_training(cls, job: JobPlan) -> Inspection:
@@ -88,7 +90,7 @@ class Inspection:
     @classmethod
     def of_validation(cls, job: JobPlan) -> Inspection:
         """The inspection of the files that a job scores."""
-        return cls(known=job.find_inspected(job.val_data))
+        return cls(known=job.find_inspected(job.val_data), has_own_reader=job.val_data is not job.data)
 
 
 async def read_on_all(transport: Transport, read: Callable[[], T]) -> T:
@@ -132,18 +134,22 @@ async def count_files(
     if any(summary.fault for summary in summaries):
         await raise_on_all(transport, DataError(_describe_faults(summaries, flag)))
     layouts = {file: summary.layout for file, summary in zip(files, summaries, strict=True)}
-    if ends := [f"{file}: {layout.unwritten_end}" for file, layout in layouts.items() if layout.unwritten_end]:
-        await raise_on_all(transport, DataError(f"{_join_first(ends)}: {UNWRITTEN_FIX} ({flag})"))
+    if empty := [f"{file}: {layout.empty_rows}" for file, layout in layouts.items() if layout.empty_rows]:
+        await raise_on_all(transport, DataError(f"{_join_first(empty)}: {UNWRITTEN_FIX} ({flag})"))
     plain = {file: each.identity for file, each in zip(files, summaries, strict=True) if not each.layout.sources}
     if len(plain) < len(layouts):
         await run_and_broadcast(transport, partial(refuse_repeats, files, data, plain, flag))
     unwritten = {file: layout.unwritten for file, layout in layouts.items() if layout.unwritten}
     if warns and unwritten and transport.rank == 0:
         texts = _join_first([f"{file}: {', '.join(texts)}" for file, texts in unwritten.items()])
-        LOG.warning("%s: they are read as zeros: complete the files, or drop them (%s)", texts, flag)
-    if warns and transport.rank == 0 and data.schema:
+        LOG.warning("%s: they are read as zeros: %s (%s)", texts, UNWRITTEN_FIX, flag)
+    if data.schema:
         named = [(file, each.layout.names) for file, each in zip(files, summaries, strict=True) if each.samples]
-        check_names(named, data.schema.names, data.schema.named_file)
+        are_read_alike = isinstance(data, H5Data) and data.reads_stored_rows and not inspection.has_own_reader
+        if are_read_alike and (fault := find_transposed(named, data.schema.names, data.schema.named_file)):
+            await raise_on_all(transport, DataError(f"{fault} ({flag})"))
+        if warns and transport.rank == 0:
+            check_names(named, data.schema.names, data.schema.named_file)
     index = SampleIndex.of(files, [summary.samples for summary in summaries])
     return replace(index, real_paths=tuple(summary.real_path for summary in summaries))
 

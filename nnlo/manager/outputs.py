@@ -21,7 +21,7 @@ from nnlo.reporting.files import OutputFiles
 from nnlo.reporting.plots.curves import add_heading
 from nnlo.reporting.plots.style import open_figure, try_drawing
 from nnlo.reporting.profiling.timeline import RankSpans, write_timeline
-from nnlo.reporting.traits import has_server
+from nnlo.reporting.traits import has_master, has_server
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Coordinator
 from nnlo.runtime.rng import isolated_rng
@@ -64,7 +64,8 @@ class ResultWriter:
             if files.selection.samples:
                 writers.append(self._write_samples)
         if spans:
-            writers.append(lambda: files.mark_written(write_timeline(files.timeline, spans, has_server(history))))
+            timeline = partial(write_timeline, files.timeline, spans, has_server(history), has_master(history))
+            writers.append(lambda: files.mark_written(timeline()))
         return [try_overwrite(write) for write in writers]
 
     def _write_samples(self) -> None:

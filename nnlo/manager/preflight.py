@@ -17,14 +17,13 @@ from torch import nn
 from nnlo.adapter import WrappedOptimizer, adapter_of
 from nnlo.algos import Pattern
 from nnlo.combinations import GPU, GROUPS, TORCH_OPTIMIZER
-from nnlo.comm.agreement import all_gather_object, run_on_all
+from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
 from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.comm.virtual.local import LocalTransport
 from nnlo.data.arrays.names import check_names
 from nnlo.data.plan import ProbeBatch, TrainingDataPlan, ValidationDataPlan
 from nnlo.data.sources import find_names
 from nnlo.errors import OptionsError
-from nnlo.logs import LOG
 from nnlo.manager.data_probe import read_first_batch
 from nnlo.manager.data_setup import plan_training_data, unsharded_copy
 from nnlo.manager.facts import check_facts
@@ -38,7 +37,7 @@ from nnlo.manager.setup.probe import NO_FACTS, ModelFacts, StepFacts, probe_trai
 from nnlo.manager.setup.step_kinds import list_fixes_for_pausing, shares_weights
 from nnlo.model import user_code
 from nnlo.model.checks import ModelError
-from nnlo.model.inspect.old_views import OLD_VIEW_WARNING, OldViews
+from nnlo.model.inspect.old_views import OLD_VIEW_FAULT, OldViews
 from nnlo.model.inspect.state import SavedState, list_declared
 from nnlo.model.local_state import LocalState
 from nnlo.model.manual.trial import TrialStep
@@ -134,7 +133,11 @@ async def probe(
     val: ValidationDataPlan | None,
     old_views: OldViews,
 ) -> ModelFacts:
-    """Try the model: the training step on workers, and the validation step on rank 0."""
+    """Try the model: the training step on workers, and the validation step on rank 0.
+
+    Raises:
+        OptionsError: On every rank, if a step fails, or uses a view of a weight from before the training.
+    """
     is_worker = job.topology.nodes[transport.rank].worker > 0
 
     def try_training() -> ModelFacts:
@@ -159,11 +162,10 @@ async def probe(
             raise OptionsError(f"--val-data: {error}") from error
 
     facts = await run_on_all(transport, try_training)
-    found = await all_gather_object(transport, [facts.training and facts.training.label_name, old_views.is_any_used])
-    label_name = next((name for name, _ in found if name is not None), None)
+    names = await all_gather_object(transport, facts.training and facts.training.label_name)
+    label_name = next((name for name in names if name is not None), None)
     validation = await run_on_all(transport, partial(try_validation, label_name))
-    if transport.rank == 0 and (old_views.is_any_used or any(uses_view for _, uses_view in found)):
-        LOG.warning(OLD_VIEW_WARNING)
+    await raise_on_all(transport, OptionsError(OLD_VIEW_FAULT) if old_views.is_any_used else None)
     return replace(facts, validation=validation)
 
 

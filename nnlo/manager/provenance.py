@@ -120,6 +120,8 @@ def _describe_split(job: JobPlan, plan: TrainingDataPlan, data: DataFingerprint)
 def check_held_out(job: JobPlan, plan: TrainingDataPlan, data: DataFingerprint) -> list[FileEntry]:
     """Describe the training files. Raises OptionsError if the weights were trained on samples that are held out."""
     files = describe_files(job, plan)
+    if isinstance(job.data, DatasetData):
+        files = [entry | {"data": data} for entry in files]
     if plan.held_out and job.earlier_split:
         refuse_trained_rows(job, files, plan.held_out.samples, _fingerprint_as_trained(job, plan, data))
     return files
@@ -173,12 +175,14 @@ def describe_loss(job: JobPlan) -> str:
 def fingerprint_training_data(transport: Transport, job: JobPlan, plan: TrainingDataPlan) -> DataFingerprint:
     """On rank 0, the fingerprint of all training data, whatever the number of workers. Every rank must call this.
 
-    Samples are read only in a run that writes files or has to compare them, and under a custom loop only from arrays.
+    Samples are read only in a run that writes files, splits a `Dataset` or has to compare them, and under a custom loop
+    only from arrays.
     """
     has_arrays = isinstance(job.data, DatasetData) and job.data.indexes_arrays
     has_data = job.kind.has_dataset and (has_arrays or not job.kind.is_loop)
     reads = transport.rank == 0 if has_arrays or plan.source else reads_with_rank_zero(transport)
-    is_needed = job.stores_provenance or (job.earlier_split.get("data") and plan.held_out)
+    is_compared = job.earlier_split.get("data") or (isinstance(job.data, DatasetData) and not has_arrays)
+    is_needed = job.stores_provenance or (is_compared and plan.held_out)
     if not (is_needed and has_data and reads):
         return []
     return _fingerprint_samples(job, plan)

@@ -132,6 +132,8 @@ async def _train(
     best = next((callback for callback in reporting.callbacks if isinstance(callback, BestWeightsRestorer)), None)
     if best:
         best.select_tensors(model, context.layout)
+        if job.splits_batches or transport.shares_process:  # else this model misses late changes until the end
+            best.watch_frozen(model, context.local_state.list_constants())
     with coordinator.controller.follow_callbacks():
         callbacks.on_train_begin({})
         if context.restored is not None:

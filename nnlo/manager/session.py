@@ -27,7 +27,7 @@ from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_broadca
 from nnlo.comm.base import Transport, World
 from nnlo.comm.torch_group import TorchGroup
 from nnlo.comm.unasked_group import UnaskedGroup
-from nnlo.comm.virtual.local import LocalWorld
+from nnlo.comm.virtual.local import LocalWorld, has_virtual_clock
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.data.lists import FileList
 from nnlo.errors import NnloError, OptionsError
@@ -438,6 +438,8 @@ class Session:
         _record_measured(history, job, context.module)
         if self.world.hosts_coordinator:
             history["processes"] = 1 if isinstance(self.world, LocalWorld) else len(hosts) - 1
+        if has_virtual_clock(self.world):
+            history["virtual"] = True
         if attempts := self.state.guard.list_attempts():
             history["attempts"] = attempts
         if job.scale:

@@ -17,6 +17,7 @@ from nnlo.checkpoint.schedule_changes import (
     describe_settings,
     find_other_rate,
     is_torchs,
+    read_position,
     spell_state,
 )
 from nnlo.logs import LOG
@@ -66,6 +67,9 @@ def upgrade_fit_schedule(
             else name_start("another scheduler")
             for state, config, own in zip(states, configs, schedule["schedulers"], strict=True)
         ]
+        for start, state in zip(starts, states, strict=True):
+            if read_position(state) == restored.master.epochs_closed < restored.rounds:
+                start["settings"] = start["settings"] | spell_state({"interval": "epoch"})
     control["schedule"] = {"rates": rates, "schedulers": starts, "in_optimizer": schedule["in_optimizer"]}
 
 

@@ -101,7 +101,8 @@ def check_metric_inputs(result: StepResult, loss: Loss, metrics: Sequence[Metric
             fix = metric.advise(output)
             if isinstance(metric, CustomMetric):
                 _check_broadcasting(subject, metric.function, output, y)
-                if validates:
+                if validates:  # so that outputs which cannot be joined are refused before any training
+                    MetricAccumulators([metric.for_validation()], loss).update(output, result.labels)
                     continue
                 fix = f"if it needs more samples than a batch has, give nnlo.model.WholeSetMetric(function); else {fix}"
             else:

@@ -42,7 +42,7 @@ class LocalState:
     """Watches the tensors that are taken for constant or may outgrow their place in a message, and the extra state.
 
     A worker keeps its own copy of one that changes. It is part of the worker's checkpoint, and rank 0 gets it when
-    training ends. `validation/worker_state.py` gives rank 0 the extra state and new buffers at sync points too.
+    training ends. `validation/worker_state.py` gives rank 0 most of that state at sync points too.
 
     Args:
         module: the model, before training.
@@ -87,6 +87,15 @@ class LocalState:
                 self._warn(name, changed[name])
         return changed
 
+    def list_constants(self) -> list[str]:
+        """The names of the plain dense tensors that no message carries; caches are left out."""
+        return [
+            name
+            for name, tensor in named_tensors(self._module).items()
+            if type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided and not tensor.is_quantized
+            if saved_name(name) not in self._sent and is_persistent(self._module, name)
+        ]
+
     def _is_new(self, name: str, tensor: Tensor) -> bool:
         if tensor.shape != self._shapes.get(name):
             return True
@@ -96,8 +105,8 @@ class LocalState:
         fits = tensor.shape == self._shapes.get(name) and tensor.layout is torch.strided
         if fits:
             LOG.warning(
-                "'%s' of the model has changed, and is not exchanged: each worker keeps its own, which the final"
-                " weights have, but validation and --save-best do not: list it in the model's attribute %s",
+                "'%s' of the model has changed, and is not exchanged: each worker keeps its own, and the scores and"
+                " the best weights may miss the change: list it in the model's attribute %s",
                 name,
                 DECLARATION,
             )

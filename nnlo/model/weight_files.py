@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import pickle
 import textwrap
@@ -10,6 +11,7 @@ from collections import OrderedDict
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -78,14 +80,22 @@ def get_trained_loss(module: nn.Module) -> TrainedLoss:
 def set_trained_loss(module: nn.Module, loss: TrainedLoss) -> None:
     """Note the loss that a model's weights are from.
 
-    Only the latest function of the user's is kept, since each may refer to its model, which would never be freed.
+    An earlier function of the user's is dropped if it may refer to its model, which would never be freed.
     """
     if loss.function is not None:
         for model, other in list(_TRAINED_LOSSES.items()):
-            is_torchs = type(other.function).__module__.startswith("torch.nn.modules.loss")
-            if other.function is not loss.function and not is_torchs:
+            if other.function is not loss.function and _may_hold_model(other.function):
                 _TRAINED_LOSSES[model] = replace(other, function=None)
     _TRAINED_LOSSES[unwrap_model(module)] = loss
+
+
+def _may_hold_model(function: Any) -> bool:
+    """False for a function at the top of its module, a loss module without parameters, and a `partial` of these."""
+    if isinstance(function, partial):
+        return _may_hold_model(function.func) or any(map(callable, (*function.args, *function.keywords.values())))
+    if isinstance(function, nn.Module):
+        return bool(list(function.parameters()))
+    return not inspect.isfunction(function) or "<locals>" in function.__qualname__
 
 
 def unwrap_model(module: nn.Module) -> object:

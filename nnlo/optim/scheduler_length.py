@@ -33,6 +33,8 @@ _LENGTH_ARGUMENTS: dict[type[lr_scheduler.LRScheduler], str] = {
 }
 #: A longer warm-up that outlasts the run is unlikely to count epochs.
 _LONGEST_EPOCH_WARM_UP = 40
+#: A longer schedule is unlikely to count epochs.
+_MOST_EPOCHS = 300
 #: A `LambdaLR` has ended if its factor has fallen to this share of the factor in the middle of the run.
 _FINAL_SHARE = 1e-9
 
@@ -122,6 +124,9 @@ class RunLength:
 
     def has_steps_of(self, length: SchedulerLength) -> bool:
         """Whether `length` equals the run's number of steps or of batches."""
+        if self.epochs == 1 and length.start + length.value <= _MOST_EPOCHS:
+            # A script may call `fit` once for each epoch, and have about as many epochs as batches by chance.
+            return not {self.steps, self.batches}.isdisjoint({length.remaining, length.value - length.taken})
         return length.fits(self.steps, self.rounding) or length.fits(self.batches, self.epochs)
 
 

@@ -57,6 +57,7 @@ from nnlo.optimize.training.stored import (
     PRUNER_EPOCHS,
     SEED_OF_BUILD,
     SHARES_BATCHES,
+    check_stored_files,
     describe_provenance,
     summarize_data_files,
 )
@@ -430,7 +431,13 @@ class SearchConfig:
             overrides["output"] = to_plain_value(self._options["output"])
         if self._has_downpour_trials and "split_batches" not in self._options:
             overrides["split_batches"] = False
-        return build_trial_command(trial, self.trial_options, self._stored_options(), overrides, ranks)
+        command = build_trial_command(trial, self.trial_options, self._stored_options(), overrides, ranks)
+        resolved = self.trial_options.resolve(options)
+        splits = build_options(DataLoadingArguments, *resolved.layers).train_split is not None
+        if splits and resolved.training.seed != self._choose_split_seed():
+            note = "all trials shared one --train-split, but this command holds out rows by its own --seed"
+            return f"echo '{note}' >&2; {command}"
+        return command
 
     # The whole search.
 
@@ -507,13 +514,14 @@ class SearchConfig:
         )
         if self.rank == 0:
             self._check_trials(plan)
-            self._check_ranking()
+            check_objectives(self.objective, self._names, self._list_compiled_losses())
             self._check_held_out()
         return plan
 
     def _check_held_out(self) -> None:
         """Raises OptionsError or DataError if the trials at all probe points would score rows that are trained on."""
         if self._has_stored_trials():  # whose results must stay within reach
+            check_stored_files(self.resolved, self._resumed_settings or {})
             return
         refusals = []
         for point in list_probe_points(self.space):
@@ -547,16 +555,6 @@ class SearchConfig:
         """Whether the search goes on from a journal that holds work."""
         stored = read_trial_journal(self.folder) if self.folder and self.search.opt_restore else None
         return stored is not None and holds_work(stored)
-
-    def _check_ranking(self) -> None:
-        """Raises OptionsError if the searched values change the meaning of an objective."""
-        try:
-            check_objectives(self.objective, self._names, self._list_compiled_losses())
-        except OptionsError as error:
-            if not self._has_stored_trials():
-                raise
-            # A stored search cannot change its objectives, so a refusal would cut off its trials.
-            LOG.warning("%s goes on, but its winner cannot be trusted. For a new search: %s", self.folder, error)
 
     def _list_compiled_losses(self) -> list[str]:
         """The different losses that a Keras model is compiled with across the space; empty if none matters."""

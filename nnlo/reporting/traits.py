@@ -1,4 +1,4 @@
-"""Reads from a history whether its run had a parameter server, so that nothing is shown that it did not have."""
+"""Reads from a history what kind of run it was, so that nothing is shown that the run did not have."""
 
 from __future__ import annotations
 
@@ -18,6 +18,17 @@ def has_server(history: Mapping[str, Any]) -> bool:
         return False
     mode = arguments.get("mode") or ""
     return mode not in MODES or getattr(MODES[mode].build, "pattern", Pattern.SERVER) is Pattern.SERVER
+
+
+def has_master(history: Mapping[str, Any]) -> bool:
+    """Whether rank 0 was a parameter server, or the master of workers that shared each batch without it."""
+    shares_batches = bool((history.get("arguments") or {}).get("split_batches"))
+    return has_server(history) or (shares_batches and "processes" not in history)
+
+
+def describe_clock(history: Mapping[str, Any]) -> str:
+    """What a heading says of a run on the virtual clock; "" for any other run."""
+    return "simulated times" if history.get("virtual") else ""
 
 
 def shown_arguments(history: Mapping[str, Any]) -> dict[str, Any]:

@@ -32,6 +32,7 @@ from nnlo.resolve.training import ResolvedConfig, make_data, report_batching, tr
 from nnlo.training.config.run_config import RunConfig
 from nnlo.training.config.scored_set import GIVEN_SET
 from nnlo.training.job import Job
+from nnlo.training.seeds import JobSeeds
 
 EVALUATION_OPTIONS = (
     *("loss", "metrics", "output_kind", "class_axis", "class_weights", "ignore_label", "batch", "micro_batch"),
@@ -60,26 +61,38 @@ def _agree_on_trained_loss(model: nn.Module, comm: Any) -> TrainedLoss:
 
 def _select_trained_loss(trained: TrainedLoss) -> Values:
     """The keyword by which `evaluate` scores as the training did. Raises OptionsError if the user's code is missing."""
-    keyword = "step" if trained.kind is LossKind.STEP else "loss"
     if trained.function is not None:
-        return {keyword: trained.function}
+        return {trained.keyword: trained.function}
     if trained.is_users:
-        raise trained.make_error(f"give evaluate() the {keyword} to score by, as {keyword}=")
-    return {keyword: trained.name} if trained.kind is LossKind.NAMED else {}
+        raise trained.make_error("give evaluate() a loss to score by, as loss=, or a step(model, batch), as step=")
+    return {"loss": trained.name} if trained.kind is LossKind.NAMED else {}
 
 
-def build_evaluation_manager(model: nn.Module, data: Any, keywords: Values, comm: Any) -> MPIManager:
-    """Build the manager that scores `data`, and has nothing to train on. Raises OptionsError."""
+def score_model(model: nn.Module, data: Any, keywords: Values, comm: Any, seeds: JobSeeds) -> dict[str, float]:
+    """Return the scores of `data`; `seeds` apply without the keyword `seed`. Raises OptionsError."""
     if unknown := sorted(keywords.keys() - {*EVALUATION_OPTIONS, *_OTHER_KEYWORDS}):
         raise OptionsError(f"evaluate() has no option '{unknown[0]}': it has step, {', '.join(EVALUATION_OPTIONS)}")
     if data is None:
         raise OptionsError("evaluate() needs data, and has got None")
-    option_set = training_options()
-    values = adapt_to_trial(check_keywords(option_set, keywords, "evaluate()", adapter_of(model).is_keras))
+    values = adapt_to_trial(check_keywords(training_options(), keywords, "evaluate()", adapter_of(model).is_keras))
     trained = None
     if values.get("loss") is None and values.get("step") is None:
         trained = _agree_on_trained_loss(model, comm)
         values = {**values, **_select_trained_loss(trained)}
+    try:
+        manager = _build_manager(model, data, values, comm, trained)
+        if keywords.get("seed") is None:
+            manager.job = replace(manager.job, seeds=seeds)
+        return manager.evaluate_in_place(model)
+    except OptionsError as error:
+        if trained and trained.is_users:  # the message may blame code that this call does not show
+            origin = f"evaluate() has taken the {trained.keyword} '{trained.name}' from fit()"
+            error.args = (f"{error} ({origin}: to score without it, give loss=)",)
+        raise
+
+
+def _build_manager(model: nn.Module, data: Any, values: Values, comm: Any, trained: TrainedLoss | None) -> MPIManager:
+    """Build the manager that scores `data`, and has nothing to train on; `trained` if `values` had named no loss."""
     source = ModelSpec(type(model).__name__, "evaluate()", lambda: model, training_step=values.get("step"))
     part = find_given_part(data)
     options = plain_options(values)

@@ -6,7 +6,7 @@ Both are done in a manager of their own, which shares no state with the training
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -116,12 +116,13 @@ class HeldOutFiles:
             else:
                 val_files = _list_files(resolved.val_list)
                 _inspect_files(job, as_validation.trying(Files(val_files=[*val_files, *train_files][:1])))
+        named = find_test_names(self.options)
         if not isinstance(job.val_data, H5Data):
-            for name in find_test_names(self.options):
+            for name in named:
                 LOG.warning("%s has no effect, since no HDF5 file is read to test: drop it", flag_of(f"test_{name}"))
-        overlap = _describe_overlap(job, "validation", as_validation.val_data, val_files)
+        overlap = _check_overlap(job, "validation", as_validation.val_data, val_files, named)
         if not overlap and isinstance(job.data, H5Data):
-            overlap = _describe_overlap(job, "training", job.data, train_files)
+            overlap = _check_overlap(job, "training", job.data, train_files, named)
         if overlap:
             LOG.warning("%s %s", TEST_SET.flag, overlap)
 
@@ -246,8 +247,12 @@ def _inspect_files(job: JobPlan, known: JobPlan) -> None:
         LocalWorld(2).run(inspect)
 
 
-def _describe_overlap(job: JobPlan, kind: str, reader: Data, files: list[str]) -> str:
-    """What the test has in common with the set of this `kind`, which `reader` reads from `files`; else ""."""
+def _check_overlap(job: JobPlan, kind: str, reader: Data, files: list[str], named: Collection[str]) -> str:
+    """What the test has in common with the set of this `kind`, which `reader` reads from `files`; else "".
+
+    Raises:
+        OptionsError: If the test pairs its own features with labels or weights of that set, which are not `named`.
+    """
     paths = set(map(os.path.realpath, files))
     common = next((file for file in job.val_files if os.path.realpath(file) in paths), None)
     if common is None:
@@ -257,8 +262,14 @@ def _describe_overlap(job: JobPlan, kind: str, reader: Data, files: list[str]) -
     shared = find_shared_datasets(reader, job.val_data, [common])
     if not shared:
         return ""
-    flags = " and ".join(flag_of(f"test_{name}") for name in shared)
     if "features_name" in shared:
+        flags = " and ".join(flag_of(f"test_{name}") for name in shared)
         return f"scores the {kind} rows of {common}: name other files, or the datasets of the test set by {flags}"
-    what = shared[0].removesuffix("_name").replace("_", " ")
-    return f"reads the {what} of the {kind} rows of {common}: name its own by {flags}"
+    unnamed = [name for name in shared if name not in named]
+    if not unnamed:
+        return ""
+    what = unnamed[0].removesuffix("_name").replace("_", " ")
+    fault = f"reads the {what} of the {kind} rows of {common}: name its own by {flag_of(f'test_{unnamed[0]}')}"
+    if reader.reads_stored_rows:  # a subclass may find the samples in its own way
+        raise OptionsError(f"{TEST_SET.flag} {fault}, even if they are the same")
+    return fault

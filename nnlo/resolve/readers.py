@@ -48,6 +48,10 @@ VAL_NAME_OPTIONS = {f"val_{name}": name for name in NAME_OPTIONS}
 HDF5_OPTIONS = (*NAME_OPTIONS, "feature_columns", "label_columns", "sample_axis", "read_threads")
 #: The suffixes of text files that hold samples, and so are no lists of files.
 _TEXT_DATA_SUFFIXES = (".csv", ".tsv", ".json", ".jsonl")
+PREDICT_STEP_FIX = (
+    "add a predict_step(model, features) that prepares the features likewise, and returns the model's outputs "
+    "(return model(features), if the model takes them as they are stored)"
+)
 _GET_FEATURES_FIX = "add a get_features() that returns the name of the HDF5 dataset, with any function to apply"
 
 
@@ -108,16 +112,16 @@ def find_datasets(
 
 
 def find_given_part(given: Any) -> DataPart:
-    """The part for the data of `nnlo.evaluate`, with the files of a `Data` that reads files."""
+    """The part for the data of `nnlo.evaluate`, with the files of a `Data` that reads files. Raises DataError."""
     files = list_own_files(given)
     if reads_files(given, files):
         return _with_files(given, files)
     # An override may keep the names elsewhere.
     can_tell = files and type(given).set_file_names is Data.set_file_names and type(given).file_names is Data.file_names
-    if can_tell and given.has_unread_names and launched_rank() == 0:
-        warn_once(
-            f"generate_data() of {type(given).__name__} does not read self.file_names, so set_file_names() has no "
-            "effect, and the scores are those of whatever it yields: read self.file_names there"
+    if can_tell and given.has_unread_names:
+        raise DataError(
+            f"generate_data() of {type(given).__name__} does not read self.file_names, so the scores would not be "
+            "those of the files of set_file_names(): read self.file_names there, or drop that call"
         )
     return DataPart.of(given)
 
@@ -231,8 +235,7 @@ def find_prediction_reader(source: ModelSpec, files: FileList, seed: int) -> Dat
     if source.predict_step is None:
         raise OptionsError(
             f"--predict does not run generate_data() of {type(reader).__name__}, which need not keep the order of the "
-            "rows: add a predict_step(model, features) that prepares the features likewise, and returns the model's "
-            "outputs"
+            f"rows: {PREDICT_STEP_FIX}"
         )
     return None if type(reader).load_data is Data.load_data else reader
 
@@ -248,8 +251,8 @@ def require_training_inputs(source: ModelSpec, provenance: Mapping[str, Any]) ->
         return
     if not provenance.get("split", {}).get("is_of_files"):
         raise OptionsError(
-            f"--predict cannot tell how get_datasets() of {source.what} prepares the features: add a "
-            f"predict_step(model, features) that does the same and returns the model's outputs, or {_GET_FEATURES_FIX}"
+            f"--predict cannot tell how get_datasets() of {source.what} prepares the features: {PREDICT_STEP_FIX}, or "
+            f"{_GET_FEATURES_FIX}"
         )
 
 

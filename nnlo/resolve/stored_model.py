@@ -38,7 +38,7 @@ from nnlo.storage.provenance import (
 from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.flat import Layout, StateChanges
 from nnlo.tensors.named import named_tensors, saved_name
-from nnlo.text.redaction import is_redacted, to_snake_case
+from nnlo.text.redaction import is_from_environment, is_redacted, to_snake_case
 from nnlo.training.best_weights import find_saved_best
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.weights import FROM_CHECKPOINT, WeightsArguments
@@ -184,18 +184,26 @@ def _take_params(builder: StoredModel, stored: Mapping[str, str], given: Mapping
     """The stored arguments that get_model() needs to build the trained model, without those that the user has given.
 
     Raises:
-        OptionsError: If the model needs a value of which only a digest is stored.
+        OptionsError: If the model needs a value of which only a digest is stored, or a value that holds a permission.
     """
     current = describe_params(builder)
     wanted = set(find_changed_params(stored, current))
     wanted |= {name for name in stored if name not in current and builder.source.takes_param(name)}
-    left_out = set(find_changed_secrets(stored, current)) - given.keys()
+    secrets = set(find_changed_secrets(stored, current)) - given.keys()
+    # A default from the environment is a credential, which may have been replaced. Another may be a model's setting.
+    defaults = {**builder.source.default_params, **builder.params}
+    left_out = {name for name in secrets if is_from_environment(defaults.get(name))}
+    wanted |= secrets - left_out
     taken = {}
     for name, value in read_literals({name: stored[name] for name in sorted(wanted - given.keys())}).items():
         if is_redacted(value):
             raise OptionsError(
                 f"{builder.origin} has only a digest of {name}, which is a secret or was a default of get_model(): "
-                f"add {name} to --model-params"
+                f"add {name} to --model-params, with any value if the model does not depend on it"
+            )
+        if _has_permission(value):
+            raise OptionsError(
+                f"{builder.origin} does not set {name}, since that holds a permission: add {name} to --model-params"
             )
         if _has_permission({name: value}):
             left_out.add(name)

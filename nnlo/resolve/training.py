@@ -308,8 +308,8 @@ class ResolvedConfig:
             val_reader = data if val_data is None else val_data
             if isinstance(val_reader, H5Data) and self.val_list is not None:
                 val_data = adopt_own_names(val_reader, self.val_names, self.scored_set.prefix)
-            if warns and self.scored_set is VALIDATION_SET:
-                self._warn_of_val_names(data, val_data)
+            if self.scored_set is VALIDATION_SET:
+                self._check_val_names(data, val_data, warns)
         if self.sample_weights:
             data = add_sample_weights(data, self.sample_weights)
             if val_data is not None and not val_data.has_sample_weights:
@@ -338,30 +338,38 @@ class ResolvedConfig:
         scored = [ScoredFiles(self.scored_set, self.val_list, val_data), self.find_test_files(data, val_data)]
         return list_training_files(self.train_list, data, scored)
 
-    def _warn_of_val_names(self, data: Data, val_data: Data | None) -> None:
-        """Warn of names that have no effect, and of a dataset that the training and the validation then share."""
+    def _check_val_names(self, data: Data, val_data: Data | None, warns: bool) -> None:
+        """Warn of names without effect. Raises OptionsError if a missing name makes both sets share a dataset."""
         unread = list(self.val_names)
         if isinstance(val_data, H5Data):
             unread = []
         elif self.val_set is not None and self.val_list is None:
             unread = [name for name in unread if name == "sample_weights_name"]
-        for name in unread:
+        for name in unread if warns else ():
             LOG.warning("%s has no effect, since no HDF5 file is read to validate: drop it", flag_of(f"val_{name}"))
         has_own_source = self.val_set is not None and self.val_set is not self.train_set
         if unread or has_own_source or self.val_list != self.train_list:
             return
         shared = ["features_name"]
+        is_certain = True
         if isinstance(data, H5Data) and isinstance(val_data, H5Data):
             shared = find_shared_datasets(data, val_data, self.train_list)
             if "features_name" in shared and not data.whole_files:
                 return  # the manager refuses it
-        elif any("labels_name" in layer for layer in self.layers) or not self._has_step:
+            is_certain = data.reads_stored_rows  # a subclass may find the samples in its own way
+        elif any("labels_name" in layer for layer in self.layers):
             shared.append("labels_name")
+        elif not self._has_step:
+            shared.append("labels_name")
+            is_certain = False  # the samples may have no labels
         for name in shared:
             if name not in self.val_names:
                 what = name.removesuffix("_name").replace("_", " ")
-                flag = flag_of(f"val_{name}")
-                LOG.warning("validation reads the %s of the training samples: name its own by %s", what, flag)
+                fault = f"validation reads the {what} of the training samples: name its own by {flag_of(f'val_{name}')}"
+                if is_certain:
+                    raise OptionsError(f"{fault}, even if they are the same")
+                if warns:
+                    LOG.warning("%s", fault)
 
 
 def load_config(option_set: OptionSet, user_options: Values, comm: Any) -> ResolvedConfig:

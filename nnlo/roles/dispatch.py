@@ -63,7 +63,7 @@ async def run_role(transport: Transport, job: JobPlan, context: RankContext) -> 
     if group is not None and group.id in list_assistants(group, job, context):
         assistant = ValidationAssistant(group, job, context)
         context = context.add(assistant=Waiting(assistant.wait))
-    giver = None if group is None else open_giver(group, job, context.module)
+    giver = None if group is None else open_giver(group, job, context)
     if giver:
         context = context.add(offer_state=giver.offer_if_needed)
     waited = await _run_training(transport, job, context)

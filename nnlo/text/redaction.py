@@ -142,11 +142,16 @@ def redact_default(value: Any, name: str) -> Any:
     def redact_leaf(leaf: Any, name: str) -> Any:
         if not isinstance(leaf, str | bytes) or not leaf:
             return redact(leaf, name)
-        if _is_secret_name(name) or (len(leaf) >= _MIN_LENGTH and leaf in os.environ.values()):
+        if _is_secret_name(name) or is_from_environment(leaf):
             return redact(leaf, "secret")
         return _mark_default(leaf)
 
     return _map_leaves(redact_leaf, value, name)
+
+
+def is_from_environment(value: Any) -> bool:
+    """Whether a value is that of an environment variable, and too long to equal it by chance."""
+    return isinstance(value, str) and len(value) >= _MIN_LENGTH and value in os.environ.values()
 
 
 def _mark_default(value: Any) -> str:

@@ -14,14 +14,14 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 
 from nnlo.logs import LOG, warn_once
 from nnlo.storage.io.atomic import atomic_write, catch_write_errors
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.loading.hooks import ENTRIES_KEY, describe_entries, run_load_hooks
 from nnlo.tensors.module_state import encode_extra, list_tensors, read_extra, write_changed_tensors, write_encoded_extra
-from nnlo.tensors.named import list_persistent_buffers, saved_name
+from nnlo.tensors.named import are_identical, list_persistent_buffers, saved_name
 from nnlo.tensors.structure import map_tensors
 from nnlo.training.callbacks import Callback, Logs
 from nnlo.training.history import History
@@ -31,6 +31,8 @@ from nnlo.training.score_rules import BestWeights, ScoreKeeper
 from nnlo.training.stopping import EarlyStopping, TargetMetric
 
 FLAG = "--restore-best-weights"
+#: Of frozen parameters, as many bytes are copied as of trained ones, or up to so many.
+_FROZEN_BYTES = 64 << 20
 
 
 class BestWeightsRestorer(ScoreKeeper):
@@ -52,6 +54,7 @@ class BestWeightsRestorer(ScoreKeeper):
         self._min_delta = rule.get_run_min_delta() if rule else 0.0
         self._names: Collection[str] = ()
         self._changing: Collection[str] = ()
+        self._frozen: dict[str, Tensor] = {}
         self._state: dict[str, Any] = {}
         self._is_latest_best = False
 
@@ -79,11 +82,38 @@ class BestWeightsRestorer(ScoreKeeper):
         if self.manager.job.kind.is_loop:  # a script may change or unfreeze any parameter
             self._names = {*self._names, *list_tensors(model)}
 
+    def watch_frozen(self, model: nn.Module, constants: Iterable[str]) -> None:
+        """After `select_tensors`, copy the frozen parameters among `constants`, since training may yet change some.
+
+        Not all of a large frozen model are copied. A target network comes first, as it has the trained shapes.
+        """
+        tensors = list_tensors(model)
+        trained = [tensor for name, tensor in tensors.items() if name in self._changing]
+        shapes = {tensor.shape for tensor in trained}
+        room = max(_FROZEN_BYTES, sum(tensor.nbytes for tensor in trained))
+        names = (tensors.keys() & map(saved_name, constants)).difference(self._names)
+        for name in sorted(names, key=lambda name: (tensors[name].shape not in shapes, tensors[name].nbytes, name)):
+            room -= tensors[name].nbytes
+            if room >= 0:
+                self._frozen[name] = tensors[name].to("cpu", copy=True)
+
+    def _find_changed_frozen(self, model: nn.Module) -> dict[str, Tensor]:
+        """The first values of the frozen parameters that have changed."""
+        tensors = list_tensors(model) if self._frozen else {}
+        first = {name: value for name, value in self._frozen.items() if name in tensors}
+        return {name: value for name, value in first.items() if not are_identical(tensors[name], value)}
+
+    def _complete_state(self) -> None:
+        """Add the frozen parameters that have first changed after the best weights were copied."""
+        if self._state and self._frozen:
+            self._state["tensors"] = self._find_changed_frozen(self.manager.model) | self._state["tensors"]
+
     def on_train_begin(self, logs: Logs) -> None:
         self._state = {}
         self._is_latest_best = False
 
     def state_dict(self) -> dict[str, Any]:
+        self._complete_state()
         return self._state
 
     def resume(self, states: Sequence[tuple[str, Any]], has_epochs: bool) -> None:
@@ -134,6 +164,7 @@ class BestWeightsRestorer(ScoreKeeper):
             return
         model = self.manager.model
         names = {*self._names, *list_persistent_buffers(model)}  # training may have created some
+        names.update(self._find_changed_frozen(model))
         weights = _read_weights(model, names)
         if self.untrained:
             weights["untrained"] = _read_weights(self.untrained, list_tensors(self.untrained))
@@ -143,6 +174,7 @@ class BestWeightsRestorer(ScoreKeeper):
 
     def restore(self, model: nn.Module, history: History) -> None:
         """Give the model the best weights, and name them in the history."""
+        self._complete_state()
         if self._state:
             restore_best(self._state, model, history, self._changing, self.untrained)
         else:
@@ -150,6 +182,7 @@ class BestWeightsRestorer(ScoreKeeper):
 
     def close(self) -> None:
         self._state = {}
+        self._frozen = {}
 
 
 def find_saved_best(callbacks: Sequence[tuple[str, Any]]) -> dict[str, Any]:

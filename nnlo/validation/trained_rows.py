@@ -3,7 +3,7 @@
 A training notes which rows of which files it holds out (`describe_files`). A later job takes the split of its weights
 over (`keep_split`), and holds out the same rows of the files that it recognizes. Where that is not possible, as for a
 file that was trained on whole, `refuse_trained_rows` ends the job. Arrays are recognized by their first rows, files by
-their first rows or their paths, and a `Dataset` by its length or its first sample.
+their first rows or their paths, and a `Dataset` by its length and a few samples, or by its first sample.
 
 The entry "split" of a provenance lists, as "files", what all trainings of the weights have read. A dataset counts as
 one file. Each entry of that list has:
@@ -12,6 +12,7 @@ one file. Each entry of that list has:
 - `rows`, `trained`, `classes`: the number of its samples, the number that were trained on, and the option `classes`.
 - `held_out`: a digest of the rows that were held out; None if there were none.
 - `share`, `stream`: with `--train-split`, its value and the file's `FileSplit.stream`; otherwise None.
+- `data`: optional, and only for a dataset: its fingerprint; empty if none was taken.
 """
 
 from __future__ import annotations
@@ -91,13 +92,38 @@ def refuse_trained_rows(
     resplit = _find_resplit_files(earlier["files"], files)
     certain = [pair for pair in resplit if _has_same(*pair, "content") or _has_same(*pair, "path")]
     # Otherwise only a name or a length agrees, which is common among the data of a pretraining without a split.
-    if certain or (resplit and _has_same_samples(earlier, fingerprints, default=bool(resplit[0][0]["held_out"]))):
-        old, new = (certain or resplit)[0]
+    if resplit and not certain:
+        fingerprints = list(fingerprints)
+        certain = [(old, new) for old, new in resplit if _may_be_same_data(old, new, earlier, fingerprints)]
+    if certain:
+        old, new = certain[0]
         raise _make_error(job, old, _advise(old, new))
     if not (earlier["is_of_files"] or job.train_files) and files:
         old, new = earlier["files"][0], files[0]
         if old["name"] != new["name"] and _has_common_class(old, new) and _begins_alike(earlier, fingerprints):
             raise _make_error(job, old, _advise(old, new))
+
+
+def _may_be_same_data(
+    old: FileEntry, new: FileEntry, earlier: Provenance, fingerprints: Sequence[DataFingerprint]
+) -> bool:
+    """Whether two entries of one name and length have the same samples. In doubt, they do if `old` was split."""
+    was_split = bool(old["held_out"])
+    if "data" not in old:
+        return _has_same_samples(earlier, fingerprints, default=was_split)
+    if was_split and bool(old["content"]) != bool(new["content"]):  # arrays are read at other places than a `Dataset`
+        return True
+    if not (was_split and old["data"] and old["data"][0][0] is not None):
+        return _has_same_samples(old, fingerprints, default=was_split)
+
+    def is_same(part: slice) -> bool:
+        saved, *current = ([sample[part] for sample in samples] for samples in (old["data"], *fingerprints))
+        return _has_same_samples({"data": saved}, current, default=True)
+
+    # The same samples may have new labels, or their features another transform.
+    features, labels = slice(1), slice(1, None)
+    has_labels = any(sample[labels] != old["data"][0][labels] for sample in old["data"])
+    return is_same(features) or (has_labels and is_same(labels))
 
 
 def _begins_alike(earlier: Provenance, fingerprints: Iterable[DataFingerprint]) -> bool:
@@ -122,7 +148,8 @@ def _advise(old: FileEntry, new: FileEntry) -> str:
     if old["classes"] != new["classes"]:
         return f"give --classes {old['classes']}" if old["classes"] else "drop --classes"
     if old["rows"] != new["rows"]:
-        return f"give the {old['rows']} rows of that training as they were, and further rows in a file of their own"
+        further = ", and further rows in a file of their own" if new["path"] else ""
+        return f"give the {old['rows']} rows of that training as they were{further}"
     if old["share"] != new["share"]:
         return f"give --train-split {old['share']}"
     if old["stream"] is None:
@@ -187,7 +214,7 @@ def merge_files(current: Sequence[FileEntry], earlier: Sequence[FileEntry]) -> l
     for entry in (*current, *earlier):
         key = entry["content"] or entry["path"], entry["name"], entry["rows"], entry["classes"], entry["held_out"]
         if entry["rows"]:
-            merged.setdefault(key, entry)
+            merged.setdefault((*key, str(entry.get("data"))), entry)
     return list(merged.values())
 
 

@@ -1,6 +1,9 @@
 """Gives a rank 0 that does not train what no update carries: the first worker's extra state, and its new buffers.
 
 A buffer is *new* if training has created or resized it. Caches (`persistent=False`) and sparse buffers do not count.
+With split batches, rank 0 also gets the tensors that the set-up has taken for constants, once they have changed. A
+model with any constant makes the offer, since a look at the constants after each update would take too long.
+
 The messages have channels of their own, so records and the order of updates know nothing of them:
 
 1. After an update, a worker whose model has such state *offers* it, once. Any other model causes no message.
@@ -16,6 +19,7 @@ If the worker is lost, rank 0 keeps the last state and warns. If rank 0 is lost,
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from contextlib import suppress
 from functools import cached_property
 
@@ -36,9 +40,11 @@ from nnlo.storage.serialize import SerializedTree, Tree, deserialize, serialize
 from nnlo.tensors.extra_state import EXTRA_KEY
 from nnlo.tensors.flat import HEADER_BYTES
 from nnlo.tensors.module_state import describe_entry, encode_extra, read_extra
-from nnlo.tensors.named import are_identical, list_persistent_buffers, saved_name
+from nnlo.tensors.named import are_identical, compute_checksum, list_persistent_buffers, named_tensors, saved_name
 from nnlo.torch_compat import non_persistent_buffers, own_buffers
 from nnlo.training.plan.job_plan import JobPlan
+
+_SPOT_ELEMENTS = 4096
 
 
 def _find_giver(transport: Transport, job: JobPlan) -> int | None:
@@ -48,14 +54,31 @@ def _find_giver(transport: Transport, job: JobPlan) -> int | None:
     return transport.peers[job.topology.exchange_group.leads[0]]
 
 
+def _list_constants(job: JobPlan, context: RankContext) -> list[str]:
+    """The constants that rank 0 follows. In other modes, a request at each sync point would hold up the workers."""
+    return context.local_state.list_constants() if job.splits_batches else []
+
+
+def _compute_spot_checksum(tensor: Tensor) -> int:
+    """A checksum of evenly spread elements: to read all frozen weights at each sync point could take minutes."""
+    return compute_checksum(tensor.detach().flatten()[:: 1 + tensor.numel() // _SPOT_ELEMENTS])
+
+
 class StateReader:
-    """Finds the extra state that has changed in a worker's model, and the new buffers.
+    """Finds the extra state and the constants that have changed in a worker's model, and the new buffers.
 
     What has changed once is read ever after, since rank 0 also has to follow a return to the first value.
+
+    Args:
+        module: The worker's model, before it trains.
+        constants: The names of the tensors that no update carries, and that are to be read if they change after all.
     """
 
-    def __init__(self, module: nn.Module) -> None:
+    def __init__(self, module: nn.Module, constants: Collection[str]) -> None:
         self._module = module
+        tensors = named_tensors(module)
+        self._checksums = {name: _compute_spot_checksum(tensors[name]) for name in constants}
+        self._changed_constants: set[str] = set()
         self._first_extra = {name: describe_entry(value) for name, value in read_extra(module).items()}
         self._changed_extra: set[str] = set()
         # Lists of the modules, since to walk the model after each update would slow down a small one.
@@ -76,9 +99,16 @@ class StateReader:
                     new[saved_name(f"{path}.{leaf}".lstrip("."))] = buffer
         return new
 
+    def _find_changed_constants(self) -> dict[str, Tensor]:
+        tensors = named_tensors(self._module) if self._checksums else {}
+        for name in self._checksums.keys() & tensors.keys():
+            if _compute_spot_checksum(tensors[name]) != self._checksums[name]:
+                self._changed_constants.add(name)
+        return {name: tensor for name, tensor in tensors.items() if name in self._changed_constants}
+
     def read(self) -> Tree:
         """The state, in the form of `LocalState.state_dict`; empty if nothing has changed."""
-        state = encode_tensors(self.find_new_buffers())
+        state = encode_tensors(self._find_changed_constants() | self.find_new_buffers())
         extra = read_extra(self._module)
         for name in extra.keys() - self._changed_extra:
             if describe_entry(extra[name]) != self._first_extra.get(name):
@@ -94,12 +124,14 @@ class StateGiver:
     Args:
         transport: The group of rank 0 and the workers.
         module: The worker's model, before it trains.
+        constants: As for `StateReader`.
     """
 
-    def __init__(self, transport: Transport, module: nn.Module) -> None:
+    def __init__(self, transport: Transport, module: nn.Module, constants: Collection[str]) -> None:
         self._transport = transport
         self._module = module
-        self._reader = StateReader(module)
+        self._reader = StateReader(module, constants)
+        self._has_constants = bool(constants)
         self._requests = transport.channel(transport.peers[tags.MASTER], tags.STATE_REQUESTS, HEADER_BYTES)
         self._has_offered = False
 
@@ -113,7 +145,7 @@ class StateGiver:
 
     async def offer_if_needed(self) -> None:
         """Offer the state, once the model has any. Call this after each update is computed, and before it is sent."""
-        if self._has_offered or not (self._has_extra_state or self._reader.find_new_buffers()):
+        if self._has_offered or not (self._has_constants or self._has_extra_state or self._reader.find_new_buffers()):
             return
         self._has_offered = True
         self._requests.post_recv()
@@ -134,14 +166,15 @@ class StateGiver:
         await wait(self._transport, [Condition(lambda: self._transport.listener is None)])
 
 
-def open_giver(transport: Transport, job: JobPlan, module: nn.Module) -> StateGiver | None:
+def open_giver(transport: Transport, job: JobPlan, context: RankContext) -> StateGiver | None:
     """Before a rank trains, make its state available to rank 0 if it is the first worker; a virtual one gets None."""
     if transport.id != _find_giver(transport, job):
         return None
+    constants = _list_constants(job, context)
     if isinstance(transport, VirtualTransport):
-        transport.group.handed[tags.WORKER_STATE] = StateReader(module)
+        transport.group.handed[tags.WORKER_STATE] = StateReader(context.module, constants)
         return None
-    return StateGiver(transport, module)
+    return StateGiver(transport, context.module, constants)
 
 
 class StateReceiver:
@@ -175,13 +208,13 @@ class StateReceiver:
             self._requests = transport.channel(self._giver, tags.STATE_REQUESTS, HEADER_BYTES)
             self._requests.post_recv()
         if context.restored:
-            self._resume(context.restored)
+            self._resume(context.restored, _list_constants(job, context))
 
-    def _resume(self, restored: RestoredCheckpoint) -> None:
+    def _resume(self, restored: RestoredCheckpoint, constants: Collection[str]) -> None:
         """Load the worker's saved state, for a sync point that comes before its first update."""
         if restored.has_local_state():
             saved = restored.read_local_state()
-            names = {EXTRA_KEY, *list_persistent_buffers(self._module)}
+            names = {EXTRA_KEY, *list_persistent_buffers(self._module), *map(saved_name, constants)}
             self.load({name: value for name, value in saved.items() if name in names})
 
     async def fetch(self) -> None:

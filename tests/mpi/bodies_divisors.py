@@ -5,6 +5,7 @@ from functools import partial
 
 import pytest
 import torch
+import torch.nn.functional as F
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
@@ -70,6 +71,48 @@ def body_a_loop_accumulates_batches(comm, syncs):
 @pytest.mark.parametrize("micro_batch", [None, 2, 8])
 def body_micro_batches_of_a_loop_count_by_their_divisors(comm, micro_batch):
     assert_loop_as_plain(comm, "class weights", accumulate, micro_batch=micro_batch)
+
+
+def mean_of_terms(model, x, lengths):
+    """One cross entropy for each sample, over its first `lengths` tokens."""
+    rows = (tokens[:length] for tokens, length in zip(x, lengths, strict=True))
+    return sum(F.cross_entropy(model(tokens), tokens[:, :3].argmax(1)) for tokens in rows) / len(x)
+
+
+def with_replay(model, x, lengths):
+    memory = make_data()[0][:3, 1]
+    return sum(F.cross_entropy(model(rows), rows[:, :3].argmax(1)) for rows in (x[:, 0], memory))
+
+
+MEANS_OVER_SAMPLES = {
+    "equal terms": lambda model, x, lengths: mean_of_terms(model, x, [2] * len(x)),
+    "unequal terms": mean_of_terms,
+    "replay": with_replay,
+}
+
+
+@pytest.mark.parametrize("way", ["backward", "accumulate", "no_sync"])
+@pytest.mark.parametrize("name", ["equal terms", "unequal terms", "replay"])
+def body_several_cross_entropies_stay_a_mean_over_samples(comm, name, way):
+    """In the last batch, only the first worker has terms of unequal sizes, and the third has a padding batch."""
+    add_gradient = {"backward": backward, "accumulate": accumulate, "no_sync": backward_without_sync}[way]
+    data = TensorDataset(make_data()[0][:14], torch.tensor([1, 2, 3, 4, 4, 1, 2, 3, 3, 3, 1, 4, 2, 2]))
+    model, plain = Tagger(), Tagger()
+    loss = 0.0
+    for batch in DataLoader(data, BATCH):
+        term = MEANS_OVER_SAMPLES[name](plain, *batch)
+        term.backward()
+        loss += term.item() * len(batch[0]) / len(data)
+    torch.optim.SGD(plain.parameters(), 0.1).step()
+    with running(comm, split_batches=True) as run:
+        model, optimizer, loader = run.prepare(model, torch.optim.SGD(model.parameters(), 0.1), DataLoader(data, BATCH))
+        for _ in run.epochs(1):
+            for number, batch in enumerate(loader):
+                add_gradient(run, lambda batch: MEANS_OVER_SAMPLES[name](model, *batch), batch, number == 1)
+            optimizer.step()
+        history = run.finish()
+    torch.testing.assert_close(as_vector(model), as_vector(plain), rtol=0, atol=1e-10)
+    assert history["epochs"][0]["loss"] == pytest.approx(loss, abs=1e-10)
 
 
 def body_a_loop_has_batch_norm(comm):

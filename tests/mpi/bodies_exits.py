@@ -11,6 +11,7 @@ import pytest
 import torch
 
 import nnlo
+from nnlo.errors import OptionsError
 from nnlo.runtime.status import read_status
 from tests.mpi.bodies import bodies_test
 from tests.support import loops
@@ -177,6 +178,48 @@ def body_half_a_step_or_an_epoch_of_unknown_length_is_not_saved(comm, kind, batc
         assert list_checkpoints(comm, folder) == []
 
 
+class Countdown:
+    """A scheduler that is not torch's."""
+
+    def __init__(self, optimizer):
+        self.optimizer = optimizer
+
+    def step(self):
+        self.optimizer.param_groups[0]["lr"] *= 0.9
+
+    def state_dict(self):
+        return {}
+
+    def load_state_dict(self, state):
+        pass
+
+
+def train_with_followers(run, place, order):
+    model = loops.network()
+    optimizer = loops.plain_sgd(model)
+    average = torch.optim.swa_utils.AveragedModel(model)
+    teacher = loops.network()
+    loader, scheduler, *_ = run.prepare(loops.batches(2, 36), Countdown(optimizer), model, optimizer, average, teacher)
+    updates = [scheduler.step, lambda: average.update_parameters(model)][::order]
+    for _ in run.epochs(1):
+        for batch in loader:
+            loops.take_step(run, model, optimizer, batch)
+            for done, update in enumerate(updates, 1):
+                update()
+                if done == place and run.step == 2:
+                    raise SystemExit(85)
+
+
+@pytest.mark.parametrize(("place", "order"), [(1, 1), (1, -1), (2, 1)])
+def body_a_step_is_whole_once_a_moving_average_and_any_scheduler_have_followed(comm, place, order):
+    with shared_folder(comm) as folder:
+        run = nnlo.init(comm=comm, verbose=False, checkpoint=folder)
+        with pytest.raises(SystemExit), run:
+            train_with_followers(run, place, order)
+        run._disconnect()
+        assert bool(list_checkpoints(comm, folder)) == (place == 2)
+
+
 def train_two_models(run, place):
     """Take steps with two optimizers, a scheduler and BatchNorm, and exit at `place` in the third step."""
 
@@ -241,6 +284,44 @@ def body_a_finish_during_an_exit_leaves_the_epoch_open(comm):
         comm.barrier()
         assert read_status(folder)["state"] == "preempted"
         assert Job(comm, "whole", checkpoint=folder, restore="auto").batches == 6 * EPOCHS - 8
+
+
+def body_a_finish_during_an_error_leaves_the_epoch_open(comm):
+    def visit(job, place):
+        if place == "step" and job.batches == 8:
+            try:
+                raise MemoryError
+            finally:
+                job.run.finish()
+
+    with shared_folder(comm) as folder:
+        with pytest.raises(MemoryError):
+            Job(comm, "whole", visit, checkpoint=folder)
+        assert Job(comm, "whole", checkpoint=folder, restore="auto").batches == 6 * EPOCHS - 8
+
+
+def body_a_scheduler_may_be_prepared_after_a_job_that_was_refused_for_it(comm):
+    def train(folder, prepares_scheduler):
+        run = nnlo.init(comm=comm, verbose=False, checkpoint=folder, restore="auto")
+        model = loops.network()
+        optimizer = loops.plain_sgd(model)
+        scheduler = loops.halving(optimizer)
+        loader, *_ = run.prepare(loops.batches(12), model, optimizer, scheduler if prepares_scheduler else None)
+        first_rate = optimizer.param_groups[0]["lr"]
+        try:
+            for _ in run.epochs(2):
+                for batch in loader:
+                    loops.take_step(run, model, optimizer, batch)
+                scheduler.step()
+        finally:
+            run.finish()
+            run._disconnect()
+        return optimizer.param_groups[0]["lr"] / first_rate
+
+    with shared_folder(comm) as folder:
+        with pytest.raises(OptionsError, match="a scheduler is not prepared"):
+            train(folder, prepares_scheduler=False)
+        assert train(folder, prepares_scheduler=True) == 0.25
 
 
 def body_an_exit_after_the_last_step_of_a_pass_leaves_the_next_job_no_empty_pass(comm):

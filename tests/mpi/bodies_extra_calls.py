@@ -23,6 +23,8 @@ test = bodies_test(ranks=(2,), seconds=60, others=())
 
 BATCH = 8
 BATCHES = 3
+#: With as many features as a part has samples, the shapes would not show that none was dropped.
+FEATURES = 5
 #: A line for each call. A trial undoes what the step does to a list or a counter, but not to a file.
 CALLS = io.StringIO()
 
@@ -33,7 +35,7 @@ def count(name):
 
 class Samples(Dataset):
     def __init__(self, is_binary=False):
-        self.x = torch.randn(BATCH * BATCHES, 4, generator=torch.Generator().manual_seed(0))
+        self.x = torch.randn(BATCH * BATCHES, FEATURES, generator=torch.Generator().manual_seed(0))
         self.y = (self.x[:, :1] > 0).float() if is_binary else self.x[:, :3].argmax(1)
 
     def __len__(self):
@@ -79,19 +81,19 @@ def step(model, batch):
 OWN_BATCHES = {"split_batches": False, "mode": "allreduce", "master_trains": True}
 #: The options of `fit`, and the most extra forward passes, backward passes, samples and collations on a rank.
 FITS = {
-    "named loss": ({"loss": "CrossEntropyLoss"}, (4, 3, 36, 4)),
+    "named loss": ({"loss": "CrossEntropyLoss"}, (4, 3, 44, 6)),
     "named loss, parameter server": ({"loss": "CrossEntropyLoss", "split_batches": False}, (1, 0, 24, 1)),
-    "named loss, micro-batches": ({"loss": "CrossEntropyLoss", "micro_batch": 2}, (4, 3, 22, 4)),
-    "loss function": ({"loss": loss_function}, (10, 3, 40, 8)),
+    "named loss, micro-batches": ({"loss": "CrossEntropyLoss", "micro_batch": 2}, (4, 3, 24, 6)),
+    "loss function": ({"loss": loss_function}, (10, 3, 48, 10)),
     "loss function, not tried": ({"loss": loss_function, "gather_loss": False}, (1, 0, 20, 1)),
-    "loss function, micro-batches": ({"loss": loss_function, "micro_batch": 2}, (11, 3, 26, 8)),
-    "step": ({"step": step}, (4, 3, 36, 4)),
+    "loss function, micro-batches": ({"loss": loss_function, "micro_batch": 2}, (11, 3, 28, 10)),
+    "step": ({"step": step}, (4, 3, 44, 6)),
     "step, not tried": ({"step": step, "gather_loss": False}, (1, 0, 20, 1)),
     "step, own batches, not tried": ({"step": step, "gather_loss": False, **OWN_BATCHES}, (1, 0, 24, 1)),
-    "own loss": ({}, (4, 3, 36, 4)),
+    "own loss": ({}, (4, 3, 44, 6)),
     "own loss, not tried": ({"gather_loss": False}, (1, 0, 20, 1)),
-    "probabilities": ({"loss": dice, "metrics": ["acc"]}, (27, 3, 40, 8)),
-    "declared probabilities": ({"loss": dice, "metrics": ["acc"], "output_kind": "probabilities"}, (10, 3, 40, 8)),
+    "probabilities": ({"loss": dice, "metrics": ["acc"]}, (27, 3, 48, 10)),
+    "declared probabilities": ({"loss": dice, "metrics": ["acc"], "output_kind": "probabilities"}, (10, 3, 48, 10)),
 }
 #: The same for the options of `nnlo.init`.
 LOOPS = {
@@ -123,7 +125,7 @@ def body_extra_calls_of_fit(comm, kind):
     options = {"split_batches": True, "verbose": False, "comm": comm, **options}
 
     def train(epochs):
-        nnlo.fit(Classifier(4, 1 if is_binary else 3), loader, epochs=epochs, **options)
+        nnlo.fit(Classifier(FEATURES, 1 if is_binary else 3), loader, epochs=epochs, **options)
 
     extra = count_calls(comm, train)
     assert extra == expected, f"extra calls: {extra}"
@@ -134,7 +136,7 @@ def body_extra_calls_of_a_loop(comm, kind):
     options, expected = LOOPS[kind]
 
     def train(epochs):
-        model = Classifier(4, 3)
+        model = Classifier(FEATURES, 3)
         loader = DataLoader(Samples(), BATCH, collate_fn=collate)
         with running(comm, **options) as run:
             model, optimizer, loader = run.prepare(model, torch.optim.SGD(model.parameters(), 0.1), loader)

@@ -9,6 +9,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from tests.mpi.bodies import bodies_test
+from tests.support import unjoinable
 from tests.support.batch_losses import SAMPLES, Centred, assert_same_model, build, cox, dice, fit, train_plainly
 from tests.support.rank_files import shared_folder
 
@@ -77,3 +78,9 @@ def body_a_run_of_one_process_is_resumed_on_all(comm, batch):
         assert fit(comm, model, restore=folder, **options)["restored"]
     train_plainly(plain, dice, DataLoader(SAMPLES, 33 if batch == "all" else batch))
     assert_same_model(model, plain)
+
+
+@pytest.mark.parametrize("transport", ["auto", "mpi"])
+@pytest.mark.parametrize("name", list(unjoinable.CASES))
+def body_a_later_batch_that_cannot_be_joined_is_computed_whole(comm, name, transport):
+    unjoinable.assert_exact(comm, name, transport=transport)

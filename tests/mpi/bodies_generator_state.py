@@ -8,6 +8,7 @@ import numpy as np
 import pytest
 import torch
 
+from nnlo.errors import DataError
 from tests.mpi.bodies import bodies_test
 from tests.support import stateful_generators as kinds
 from tests.support.rank_files import shared_folder
@@ -122,11 +123,9 @@ def body_a_worker_with_one_class_is_named_once(comm: MPI.Intracomm, case) -> Non
     assert sum("only class 0" in text and "leave out `synchronous`" in text for text in gather(comm, texts)) == warns
 
 
-def body_unread_validation_files_are_named_once(comm: MPI.Intracomm) -> None:
-    with record_warnings() as texts:
-        manager = kinds.make_manager(comm, kinds.OwnList(), ["5"])
-        manager.train()
-    assert sum("does not read self.file_names" in text for text in gather(comm, texts)) == 1
+def body_unread_validation_files_are_refused(comm: MPI.Intracomm) -> None:
+    with pytest.raises(DataError, match=r"does not read self\.file_names"):
+        kinds.make_manager(comm, kinds.OwnList(), ["5"]).train()
 
 
 def body_a_counter_is_not_taken_for_a_shard_by_rank(comm: MPI.Intracomm) -> None:

@@ -394,7 +394,7 @@ def body_update_bn_follows_the_training(comm):
         assert "forward" not in vars(average.module[1])
         return copy.deepcopy(average.state_dict())
 
-    compare(comm, script, warning="has not combined the results")
+    compare(comm, script)
 
 
 @pytest.mark.parametrize("way", ["loader", "split"])

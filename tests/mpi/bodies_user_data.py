@@ -174,13 +174,14 @@ def count_visits(comm, dataset) -> tuple[list[float], list[str]]:
 def body_the_first_epoch_of_a_py_dataset_has_each_sample_once(comm: MPI.Intracomm, is_seeded) -> None:
     visits, warnings = count_visits(comm, ShuffledBatches(0 if is_seeded else comm.rank))
     assert visits == [1.0] * 16
-    assert len(warnings) == (not is_seeded)
+    assert warnings == []
 
 
-def body_a_py_dataset_whose_orders_stay_apart_is_told_to_seed(comm: MPI.Intracomm) -> None:
-    _, (warning,) = count_visits(comm, ShuffledBatches(comm.rank, in_place=True))
-    assert "each epoch misses some samples" in warning
-    assert "np.random.seed(0)" in warning
+@pytest.mark.parametrize("mode", [None, "allreduce"])
+def body_a_py_dataset_whose_orders_stay_apart_is_refused(comm: MPI.Intracomm, mode) -> None:
+    data = PyDatasetData(ShuffledBatches(comm.rank, in_place=True), "data")
+    with pytest.raises(DataError, match=r"would miss some samples.*np.random.seed\(0\)"):
+        nnlo.fit(torch.nn.Linear(16, 1), data, loss="mse", mode=mode, comm=comm, verbose=False)
 
 
 @pytest.mark.sampled(3)

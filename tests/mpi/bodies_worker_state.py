@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 import torch
 from torch import nn
@@ -10,7 +12,7 @@ from nnlo.comm import tags
 from nnlo.comm.mpi.transport import MpiTransport
 from tests.mpi.bodies import bodies_test
 from tests.support.rank_files import shared_folder
-from tests.support.stateful import FLIPPED, LAYERS, InAttribute, InExtraState, build, fit, score
+from tests.support.stateful import FLIPPED, LAYERS, InAttribute, InExtraState, InLateConstants, build, fit, score
 
 test = bodies_test(ranks=(5,), seconds=120, others=(), sampled=True)
 
@@ -48,6 +50,32 @@ def body_the_last_validation_scores_the_weights_of_an_undisturbed_training(comm,
     fit(plain, comm=comm, **LAYOUTS[layout])
     assert torch.equal(model[1].weight, plain[1].weight)
     assert history["epochs"][-1]["val_loss"] == pytest.approx(score(model), rel=1e-5)
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"share_validation": True}, {"transport": "mpi"}], ids=["default", "shared", "mpi"]
+)
+def body_validation_follows_constants_that_change_late(comm, options):
+    alone = build(InLateConstants)
+    fit(alone, comm=comm.Split(comm.rank))
+    history = fit(build(InLateConstants), comm=comm, **options)
+    assert history["epochs"][-1]["val_loss"] == pytest.approx(score(alone), rel=1e-4)
+
+
+@pytest.mark.parametrize(("start", "drift"), [(5, 0.05), (50, -0.3)])  # before and after the best validation
+@pytest.mark.parametrize("options", [{}, {"transport": "mpi"}], ids=["default", "mpi"])
+def body_the_best_weights_have_the_constants_of_their_validation(comm, options, start, drift):
+    unbroken = build(partial(InLateConstants, start, drift))
+    fit(unbroken, FLIPPED, 4, comm=comm, **options)
+    with shared_folder(comm) as folder:
+        options = {**options, "restore_best_weights": True, "checkpoint": folder, "restore": "auto"}
+        for epochs in (3, 4):
+            model = build(partial(InLateConstants, start, drift))
+            history = fit(model, FLIPPED, epochs, comm=comm, **options)
+    assert history["epochs"][-1]["val_loss"] == pytest.approx(score(unbroken, FLIPPED), rel=1e-4)
+    best = history["best_weights"]
+    assert best["epoch"] < 3
+    assert score(model, FLIPPED) == pytest.approx(best["value"], rel=1e-5)
 
 
 @pytest.mark.parametrize("transport", ["auto", "mpi"])

@@ -59,16 +59,16 @@ def test_a_cure_includes_the_options_that_stand_in_its_way(words, cure, tmp_path
 
 
 WEIGHT_AS_OUTPUT = """
-import nnlo, torch
+import nnlo, numpy, torch
 
 class Net(torch.nn.Linear):
     def forward(self, x):
         return super().forward(x), self.weight.clone()
 
-factors = iter([1] * 1000)  # with an iterator, fit makes no trial, and divides the batches
+store = numpy.memmap(f"store{nnlo.rank()}", mode="w+", shape=1)  # so fit makes no trial, and divides the batches
 
 def loss(outputs, y):
-    return next(factors) * (outputs[0] - y).norm() + outputs[1].norm()
+    return int(store[0]) + (outputs[0] - y).norm() + outputs[1].norm()
 
 torch.manual_seed(0)
 nnlo.fit(Net(6, 3), (torch.randn(32, 6), torch.randn(32, 3)), loss=loss, batch=16, split_batches=True)

@@ -207,6 +207,16 @@ def mix(samples):
     return 0.7 * x + 0.3 * x.roll(1, 0), y
 
 
+def sort(samples):
+    return default_collate(sorted(samples, key=lambda sample: float(sample[0][0])))
+
+
+def cox(output, labels):
+    """The partial likelihood of survival times, which needs the rows in their order."""
+    risk = output[:, 0]
+    return ((risk.logcumsumexp(0) - risk) * (labels > 0)).mean()
+
+
 def pool_all(model, batch):
     return F.cross_entropy(model(batch[0]).mean(1), batch[1])
 
@@ -246,6 +256,11 @@ PROGRAMS = {
     "padding that counts": Program("collated", step=pool_all, collate=pad),
     "mixing collate_fn": Program("collated", collate=mix),
     "collate_fn for full batches": Program("collated", collate=collate_full),
+    "sorting for the loss": Program("collated", loss=cox, collate=sort),
+    "sorting, gathered loss": Program("divided", model=with_layer(nn.BatchNorm1d), loss=dice, collate=sort),
+    "sorting, two gathers": Program(
+        "divided", step=lambda net, xy: contrastive(nnlo.gather(net(xy[0])), nnlo.gather(xy[1])), collate=sort
+    ),
     "padding that is ignored": Program("divided", step=pool_first, collate=pad),
     "BatchNorm": Program("divided", model=with_layer(nn.BatchNorm1d)),
     "BatchNorm on single samples": Program("divided", model=with_layer(nn.BatchNorm1d), samples=SAMPLES[:12], batch=4),

@@ -72,6 +72,23 @@ class InCreatedBuffer(nn.Module):
         return x - getattr(self, "mean", 0.0)
 
 
+class InLateConstants(nn.Module):
+    """Changes a frozen parameter and a buffer from step `start` on, so that the set-up takes them for constants."""
+
+    def __init__(self, start=5, drift=0.05):
+        super().__init__()
+        self.start = start
+        self.drift = drift
+        self.shift = nn.Parameter(torch.zeros(8), requires_grad=False)
+        self.register_buffer("scale", torch.ones(10_000))
+
+    def forward(self, x):
+        if self.training and nnlo.get_worker_info().step >= self.start:
+            self.shift.data.add_(self.drift)
+            self.scale.data.mul_(0.99)
+        return (x - self.shift) * self.scale[:8]
+
+
 LAYERS = [InExtraState, InGrowingBuffer, InCreatedBuffer]
 
 

@@ -24,7 +24,7 @@ from nnlo.data.arrays.rows import (
     count_array_rows,
     is_array_like,
     is_column,
-    require_written_end,
+    require_written_rows,
 )
 from nnlo.data.base import is_pair
 from nnlo.data.datasets.keys import SampleKeys, find_entry
@@ -59,7 +59,7 @@ class ArrayDataset:
         other_fix = ", or name the arrays to use (--features-name, --labels-name)" if _is_mapping(source) else ""
         self._length = common_length(list_leaves(self.arrays), name, other_fix)
         for features in list_leaves(self.arrays[0] if isinstance(self.arrays, (tuple, list)) else self.arrays):
-            require_written_end(features)
+            require_written_rows(features)
 
     def __len__(self) -> int:
         return self._length

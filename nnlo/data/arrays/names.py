@@ -7,7 +7,8 @@ texts. Other numbers in the same direction get none, nor does another name for t
 without names. Numbered columns get a warning if the training data have names.
 
 If your own `load_data`, or a function from a model file's `get_features()` or `get_labels()`, transforms an array, nnlo
-compares the names as they are stored. So it warns even if your code corrects the order.
+compares the names as they are stored. So it warns even if your code corrects the order. Files that are read alike
+are refused if they have the same dimensions in different orders: only a `load_data` could tell them apart.
 
 The same columns in another order are read in the order of the training: by a validation, an evaluation, a prediction,
 and a further training of the model. This holds for tables, for the columns that an option picks, for the blocks of a
@@ -192,6 +193,22 @@ def check_names(sets: Sequence[tuple[str, DataNames]], known: DataNames, source:
         warn_once(difference.message)
 
 
+def find_transposed(files: Sequence[tuple[str, DataNames]], known: DataNames, source: str) -> str:
+    """The message for the first file that has the `known` dimensions in another order; empty if there is none."""
+    for file, names in files:
+        for key, own in names.items():
+            dimensions, wanted = own.get("dimensions", []), known.get(key, {}).get("dimensions", [])
+            if all(dimensions + wanted) and _is_transposed(dimensions, wanted):
+                finding = f"{file}: the dimensions are {_list(dimensions)}, but {_list(wanted)} in {source}"
+                return f"{finding}: store them in one order, or transpose them in the load_data() of an H5Data"
+    return ""
+
+
+def _is_transposed(dimensions: list[str], known: list[str]) -> bool:
+    """Whether the same dimensions are in another order. That of the samples often has another name in each set."""
+    return dimensions[1:] != known[1:] and any(sorted(dimensions[first:]) == sorted(known[first:]) for first in (0, 1))
+
+
 def _choose_gravest(differences: Iterable[Difference]) -> Difference | None:
     return max(differences, key=lambda difference: difference.is_reordered, default=None)
 
@@ -205,9 +222,8 @@ def _compare(own: ArrayNames, other: ArrayNames) -> Iterator[tuple[str, str, str
         yield "columns", _list(columns), _list(other_columns), fix, _have_same_names(columns, other_columns)
     dimensions = own.get("dimensions", [])
     other_dimensions = other.get("dimensions", [])
-    # The dimension of the samples often has another name in each set.
     if dimensions and other_dimensions and dimensions[1:] != other_dimensions[1:]:
-        is_reordered = any(sorted(dimensions[first:]) == sorted(other_dimensions[first:]) for first in (0, 1))
+        is_reordered = _is_transposed(dimensions, other_dimensions)
         fix = "give both the same dimensions in the same order (xarray has transpose for that)"
         yield "dimensions", _list(dimensions), _list(other_dimensions), fix, is_reordered
     for name, coordinate in own.get("coordinates", {}).items():

@@ -18,7 +18,7 @@ from torch import Tensor
 
 from nnlo.data.arrays.names import ArrayNames, find_order
 from nnlo.data.hdf5.netcdf import read_dimensions
-from nnlo.data.hdf5.unwritten import UNWRITTEN_FIX, describe_unwritten, ends_unwritten
+from nnlo.data.hdf5.unwritten import UNWRITTEN_FIX, describe_unwritten, find_empty_rows
 from nnlo.data.hdf5.virtual import VirtualDataset
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import suppress_unless_io_error
@@ -46,13 +46,13 @@ class LazyArray(ABC):
         """The rows with these numbers, as a numpy array or a tensor."""
 
 
-def require_written_end(array: Any) -> None:
-    """Raises DataError if a result of `as_array` reads a dataset of h5py whose last rows were never written."""
+def require_written_rows(array: Any) -> None:
+    """Raises DataError if a result of `as_array` reads a dataset of h5py with a row that was never written."""
     for part in array.columns if isinstance(array, StackedColumns) else [array]:
         if isinstance(part, _IndexedArray | _VirtualArray) and type(part.stored) is h5py.Dataset:
             dataset: h5py.Dataset = part.stored
             with _READ_LOCK:
-                if (text := describe_unwritten(dataset, axis=0)) and ends_unwritten(dataset, axis=0):
+                if (text := describe_unwritten(dataset, axis=0)) and find_empty_rows(dataset, axis=0).any():
                     raise DataError(f"{dataset.file.filename}: {text}: {UNWRITTEN_FIX}")
 
 
@@ -96,7 +96,7 @@ class _VirtualArray(LazyArray):
         with _READ_LOCK:
             if self._unchecked is not None and (text := describe_unwritten(self._unchecked, axis=0)):
                 file = self._unchecked.file.filename
-                warn_once(f"{file}: {text}: they are read as zeros: complete its sources")
+                warn_once(f"{file}: {text}: they are read as zeros: {UNWRITTEN_FIX}")
             self._unchecked = None
             return self._dataset.take(rows)
 

@@ -29,7 +29,7 @@ from nnlo.data.hdf5.files import (
 )
 from nnlo.data.hdf5.netcdf import read_dimensions, read_packing
 from nnlo.data.hdf5.tables import block_columns, is_data_frame, is_series, open_series, open_table, read_categories
-from nnlo.data.hdf5.unwritten import describe_unwritten, ends_unwritten
+from nnlo.data.hdf5.unwritten import describe_unwritten, find_empty_rows
 from nnlo.data.hdf5.virtual import VirtualDataset
 from nnlo.data.schema import FileLayout, Schema
 from nnlo.errors import DataError, OptionsError
@@ -421,8 +421,11 @@ class _ArrayFinder:
         )
 
 
-def describe_layout(handle: h5py.File, selections: Sequence[ArraySelection]) -> FileLayout:
-    """What the selected arrays of a file mean, to compare with other files, and which were not written in full."""
+def describe_layout(handle: h5py.File, selections: Sequence[ArraySelection], reads_all_rows: bool = True) -> FileLayout:
+    """What the selected arrays of a file mean, to compare with other files, and which were not written in full.
+
+    Unless the reader `reads_all_rows`, it may skip empty rows between the others.
+    """
     names = dict.fromkeys(f"'{selection.spec.name}'" for selection in selections)
     layout = FileLayout(" and ".join(names), hint="; ".join(dict.fromkeys(filter(None, map(_hint, selections)))))
     layout.names.update(_read_names(selections[:2]))
@@ -446,8 +449,9 @@ def describe_layout(handle: h5py.File, selections: Sequence[ArraySelection]) -> 
     for dataset, axis in {array.dataset: array.axis for selection in selections for array in selection.arrays}.items():
         if text := describe_unwritten(dataset, axis):
             layout.unwritten.append(text)
-            if dataset in feature_datasets and ends_unwritten(dataset, axis):
-                layout = replace(layout, unwritten_end=text)
+            rows = slice(None) if reads_all_rows else slice(-1, None)
+            if dataset in feature_datasets and find_empty_rows(dataset, axis)[rows].any():
+                layout = replace(layout, empty_rows=text)
     features = selections[0].arrays[0].dataset
     paths = [path for _, path, _ in find_sources(features) if path]
     if features.file != handle:

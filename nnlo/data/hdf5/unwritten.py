@@ -10,8 +10,9 @@ from typing import TypeAlias
 import h5py
 import numpy as np
 from h5py import h5d
+from numpy.typing import NDArray
 
-from nnlo.data.hdf5.regions import Region, Runs
+from nnlo.data.hdf5.regions import Indices, Region, Runs
 from nnlo.data.hdf5.sources import MappedSource, list_sources, open_source
 from nnlo.io_errors import find_io_error
 
@@ -39,28 +40,41 @@ def has_own_fill(dataset: h5py.Dataset) -> bool:
     return bool(dataset.id.get_create_plist().fill_value_defined() == h5d.FILL_VALUE_USER_DEFINED)
 
 
-def ends_unwritten(dataset: h5py.Dataset, axis: int) -> bool:
-    """Whether nothing of the last sample along `axis` was written, and no fill value stands for it."""
-    return bool(dataset.size) and _lacks_last_row(dataset, tuple(size - 1 for size in dataset.shape), axis)
+def find_empty_rows(dataset: h5py.Dataset, axis: int) -> NDArray[np.bool_]:
+    """For each row along `axis`, whether none of it was written and no fill value stands for it.
 
-
-def _lacks_last_row(dataset: h5py.Dataset, last: Point, axis: int | None) -> bool:
-    """Whether the sample with the point `last` has no storage. An `axis` of None makes the dataset one sample."""
-    if has_own_fill(dataset):
-        return False
-    if axis is not None and last[axis] >= dataset.shape[axis]:  # a source that has yet to grow
-        return True
+    A row that was written in part is not empty: sparse data leave out their chunks of zeros.
+    """
+    length = dataset.shape[axis]
+    is_empty = np.full(length, not has_own_fill(dataset))
+    if not is_empty.any():
+        return is_empty
     if dataset.is_virtual:
         for source in list_sources(dataset):
-            if axis is None or source.target.axes[axis].overlaps(Runs(last[axis], last[axis] + 1)):
-                with open_source(dataset, source.file, source.name) as stored:
-                    end = tuple(int(runs.stops[-1]) - 1 for runs in source.find_cells(dataset, stored).axes)
-                    if not _lacks_last_row(stored, end, axis if len(end) == dataset.ndim else None):
-                        return False
-        return True
-    if dataset.chunks and axis is not None:
-        return not any(0 <= last[axis] - offset[axis] < dataset.chunks[axis] for offset in _list_chunks(dataset))
-    return not (dataset.id.get_storage_size() or dataset.external)
+            rows = _list_indices(source.target.axes[axis])
+            is_inside = rows < length
+            is_empty[rows[is_inside]] &= _find_empty_targets(dataset, source, axis)[is_inside]
+    elif dataset.chunks:
+        for start in {offset[axis] for offset in _list_chunks(dataset)}:
+            is_empty[start : start + dataset.chunks[axis]] = False
+    elif dataset.id.get_storage_size() or dataset.external:
+        is_empty[:] = False
+    return is_empty
+
+
+def _find_empty_targets(virtual: h5py.Dataset, source: MappedSource, axis: int) -> NDArray[np.bool_]:
+    """For each row that a source is mapped to, whether the source has nothing for it."""
+    count = len(source.target.axes[axis])
+    with open_source(virtual, source.file, source.name) as stored:
+        cells = source.find_cells(virtual, stored)
+        if cells.shape != source.target.shape:  # its rows are not those of the virtual dataset
+            return np.full(count, bool(cells.axes) and find_empty_rows(stored, 0).all())
+        is_empty = np.append(find_empty_rows(stored, axis), not has_own_fill(stored))  # for rows that it has yet to get
+    return is_empty[np.minimum(_list_indices(cells.axes[axis]), len(is_empty) - 1)]
+
+
+def _list_indices(runs: Runs) -> Indices:
+    return runs.indices_at(np.arange(len(runs)))
 
 
 def _list_chunks(dataset: h5py.Dataset) -> list[Point]:

@@ -197,7 +197,8 @@ class LossBatches(NamedTuple):
         weight: The weight of the loss in means over the workers.
         is_known: Whether the batches are from a prepared loader or from `Run.split`.
         is_summed: Whether the workers' losses are added, instead of averaged by `weight`.
-        divisor: With split batches, that of the loss's cross entropy. It replaces `weight` among a batch's parts.
+        divisor: With split batches, that of the loss's cross entropy. It replaces `weight` among a batch's parts,
+            unless it is NaN on some worker.
     """
 
     new: dict[LoaderIterator, FetchedBatch]

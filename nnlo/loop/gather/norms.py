@@ -18,6 +18,7 @@ from nnlo.errors import TrainingError
 from nnlo.loop.collectives import Collectives
 from nnlo.loop.data.iterators import IteratorState
 from nnlo.loop.gather.held_part import HeldPart
+from nnlo.loop.handover import Stage
 from nnlo.loop.rendezvous import name_loader
 from nnlo.loop.roles.norm_names import CURES, NormNames
 from nnlo.loop.roles.step_rendezvous import RECORD, Rows
@@ -139,6 +140,8 @@ class _LoopStepGroup:
         self._state.has_gathered = True
         call = self._state.norm_names.describe(place, len(vector))
         iterator = collectives.begin_call(call)
+        if iterator and iterator.source.trains and driver.handover.stage is Stage.DONE:
+            iterator.is_joined = True  # as in `update_bn`, these statistics are the result of the pass
         total: Tensor | None
         if worker := driver.allreduce:
             worker.rendezvous.loader = name_loader(iterator)

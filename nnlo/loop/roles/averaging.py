@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from nnlo.comm.base import CollectiveTransport, Waitable
 from nnlo.errors import PeerLost
-from nnlo.loop.roles.step_rendezvous import RECORD, UNWEIGHED, WEIGHT, Call, StepRendezvous
+from nnlo.loop.roles.step_rendezvous import RECORD, UNWEIGHED, WEIGHT, Call, Rows, StepRendezvous
 from nnlo.model.backward.gradient_tracker import GradientTracker, split_into_runs
 from nnlo.roles.compute.buckets import BucketQueue
 from nnlo.roles.compute.device_link import DeviceLink, DirectLink
@@ -53,6 +53,7 @@ class GradientMean(Exchange):
         total_weight: The sum of the weights of the workers' losses, as of the last `weigh` or `begin`.
         recorded_weight: The weight of this worker's loss in the history, which these calls tell the others.
         total_recorded_weight: Its sum over the workers.
+        counts_samples: Whether some worker has given these calls the weight NaN, so that the recorded weights count.
     """
 
     def __init__(
@@ -84,6 +85,7 @@ class GradientMean(Exchange):
         self.parameters: dict[nn.Parameter, None] = {}
         self.is_needed = transport.size > 1 or codec is not None
         self.total_weight = self.recorded_weight = self.total_recorded_weight = 0.0
+        self.counts_samples = False
         self.bytes_up = self.bytes_down = 0
 
     def add_parameters(self, added: Sequence[nn.Parameter]) -> None:
@@ -180,7 +182,8 @@ class GradientMean(Exchange):
         if rows is None:
             return 1.0
         are_foreseen = rows[:, UNWEIGHED] > 0
-        weights = rows[:, RECORD].tolist()
+        weights = self._read_weights(rows, RECORD)
+        weight = weights[self._transport.rank]
         if not are_foreseen.any():
             total = self.total_weight = float(sum(weights))
             self.total_recorded_weight = sum(rows[:, RECORD + 1].tolist())
@@ -190,6 +193,11 @@ class GradientMean(Exchange):
         # The correction must leave alone what `.grad` had before. Only the workers here have not yet added to that.
         self._scale_gradients(1 + (self.total_weight / self._assumed_total - 1) / float((~are_foreseen).mean()))
         return weight * len(rows) / self._assumed_total
+
+    def _read_weights(self, rows: Rows, column: int) -> list[float]:
+        weights: list[float] = rows[:, column].tolist()
+        self.counts_samples = math.isnan(sum(weights))
+        return rows[:, RECORD + 1].tolist() if self.counts_samples else weights
 
     def forget_weights(self) -> None:
         """Call this after each backward pass and its `finish`, also if they have failed."""
@@ -212,12 +220,12 @@ class GradientMean(Exchange):
             self._buckets[0].pack()
             message = [self._short_bytes]
         rows = await self._rendezvous.call(Call.AVERAGE, share, [weight, self.recorded_weight], message)
-        self.total_weight = weight if rows is None else sum(rows[:, RECORD].tolist())
+        self._weights = [] if rows is None else self._read_weights(rows, WEIGHT)
+        self.total_weight = weight if rows is None else sum(self._read_weights(rows, RECORD))
         self.total_recorded_weight = self.recorded_weight if rows is None else sum(rows[:, RECORD + 1].tolist())
-        self._weights = [] if rows is None else rows[:, WEIGHT].tolist()
         self._queue.started = 0
         if isinstance(self._codec, BucketedCast):
-            self._codec.weight = share
+            self._codec.weight = self._weights[self._transport.rank] if self._weights else 0.0
         if loss is not None and self._weights and share:
             self._is_tracking = True
             self.release(loss)

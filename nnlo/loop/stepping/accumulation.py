@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing, nullcontext
 from enum import IntEnum
@@ -72,6 +73,8 @@ class _Score(NamedTuple):
     @classmethod
     def of(cls, result: StepResult, samples: int) -> _Score:
         stated = result.terms if result.weight is None else result.weight
+        if stated is not None and math.isnan(stated):
+            return cls(result.numbers, Entries(result.output, samples, samples, samples))
         weight = samples if stated is None or not samples else stated
         counted = weight if result.counted is None or not samples else result.counted
         return cls(result.numbers, Entries(result.output, samples, weight, counted))
@@ -146,7 +149,8 @@ class Accumulator:
             returned = {name: value for name, value in returned.items() if not has_rows(entries[name])}
         result = read_result(returned, "the function of run.accumulate()")
         if divisor := self._find_divisor(result):
-            result = result._replace(terms=divisor.weight, counted=divisor.labels)
+            terms = divisor.weight if self._most else divisor.part_weight
+            result = result._replace(terms=terms, counted=divisor.labels)
         return result._replace(output=entries, labels=None, numbers={**logged, **result.numbers})
 
     def _find_divisor(self, result: StepResult) -> Divisor | None:

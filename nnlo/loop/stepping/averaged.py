@@ -157,7 +157,7 @@ class AveragedStepping(Stepping):
                 worker.mean.forget_weights()
             if micro_step.loss is None:
                 micro_step.total_weight = worker.mean.total_recorded_weight
-            if batches.divisor is not None and worker.mean.total_weight:
+            if batches.divisor is not None and worker.mean.total_weight and not worker.mean.counts_samples:
                 self._loss_share = batches.divisor / worker.mean.total_weight
         elif batches.weight:
             self.call_backward(differentiate, **keywords)

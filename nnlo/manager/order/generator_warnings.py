@@ -1,4 +1,4 @@
-"""Sets up the warnings about what a user's `generate_data` reads and yields."""
+"""Sets up the checks of what a user's `generate_data` reads and yields."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from nnlo.data.loader import join_sides
 from nnlo.data.order.first_pass import ClassWatcher, CountWatcher, PassWatcher, list_classes
 from nnlo.data.plan import ProbeBatch
 from nnlo.data.sources import list_own_files
+from nnlo.errors import DataError
 from nnlo.logs import warn_once
 from nnlo.manager.order.generator_state import has_own_generator
 from nnlo.tensors.structure import list_arrays
@@ -30,7 +31,7 @@ def warn_of_nested_lists(data: Data, sample: ProbeBatch) -> None:
     are_lists = all(type(side) in (list, tuple) for side in (x, y))
     if are_lists and len(x) == len(y) != data.batch_size:
         warn_once(
-            f"--split-batches takes the {len(x)} lists in a batch's x for inputs with {data.batch_size} samples each: "
+            f"nnlo takes the {len(x)} lists in a batch's x for inputs with {data.batch_size} samples each: "
             "if each list is a sample, yield tensors with the samples along the first axis"
         )
 
@@ -69,8 +70,8 @@ async def watch_classes(
     return [ClassWatcher(type(data).__name__, [by_rank[lead] for lead in others], job.splitting_advice)]
 
 
-def warn_of_unread_files(job: JobPlan, data: Data) -> None:
-    """Warn if `data`, which was given the files to score, has made its first batch without them."""
+def refuse_unread_files(job: JobPlan, data: Data) -> None:
+    """Raise DataError if `data`, which was given the files to score, has made its first batch without them."""
     can_tell = has_own_generator(data) and type(data).file_names is Data.file_names
     if not can_tell or data.reads_files or not job.val_files:
         return
@@ -81,8 +82,7 @@ def warn_of_unread_files(job: JobPlan, data: Data) -> None:
         own_files = list_own_files(job.val_data) or own_files
     if job.val_files != own_files:
         flag = "val_list (--val-data)" if job.config.scored_set is VALIDATION_SET else job.config.scored_set.flag
-        warn_once(
-            f"generate_data() of {type(data).__name__} does not read self.file_names, so the files of {flag} are not "
-            "read, and the scores are those of whatever it yields: read self.file_names there, or give an object with "
-            "these samples as val_data"
+        raise DataError(
+            f"generate_data() of {type(data).__name__} does not read self.file_names, so the scores would not be those "
+            f"of the files of {flag}: read self.file_names there, or give an object with these samples as val_data"
         )

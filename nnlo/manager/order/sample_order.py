@@ -113,7 +113,8 @@ async def choose_order(
             _warn(transport, job, "this run goes on in the order it began in: train anew to have the samples mixed")
         return context.train_data
     plan = await _mix(transport, job, context, stored, cleanup)
-    if stored and stored.name != plan.order and context.restored and len(plan.epoch_batches) == 1:
+    is_within_epoch = context.restored is not None and context.restored.has_open_epoch
+    if stored and stored.name != plan.order and is_within_epoch and len(plan.epoch_batches) == 1:
         LOG.warning("--restore: the training files have other chunks: samples of this epoch may count twice")
     if job.config.data.shuffle_shards and plan.reading == _READ_ONCE and transport.rank == 0:
         LOG.warning("--shuffle-shards has no effect, since each worker keeps all samples in memory: drop it")

@@ -22,7 +22,7 @@ from nnlo.data.lists import FileList, MatchedFile, resolve_files
 from nnlo.errors import DataError
 from nnlo.io_errors import suppress_bad_file
 from nnlo.logs import LOG
-from nnlo.training.config.scored_set import ScoredFiles
+from nnlo.training.config.scored_set import VALIDATION_SET, ScoredFiles
 from nnlo.training.plan.findings import Files
 from nnlo.training.plan.job_plan import JobPlan
 
@@ -168,6 +168,8 @@ def _refuse_shared_rows(train: _Files, names: Sequence[str], scored: _Files, giv
             fix = "name other files"
             if twin == name and train.shows_places:
                 fix += f", or other datasets by {given.words.prefix}features-name and {given.words.prefix}labels-name"
+            if given.words is VALIDATION_SET:
+                fix += f"; or drop {given.words.flag}, and validate by --train-split or not at all"
             raise DataError(f"{given.words.flag} has {twin}, {what} trained on: {fix}")
 
 

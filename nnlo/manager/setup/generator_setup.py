@@ -48,8 +48,8 @@ from nnlo.manager.data_probe import (
 from nnlo.manager.order.generator_state import copy_with_own_list, has_own_generator, share_object, watch_loader
 from nnlo.manager.order.generator_warnings import (
     has_own_count,
+    refuse_unread_files,
     warn_of_nested_lists,
-    warn_of_unread_files,
     watch_classes,
     watch_count,
 )
@@ -117,11 +117,11 @@ async def plan_generator(
     if job.splits_batches:
         return await _plan_split_generator(transport, job, unsharded, data.worker, checks_balance)
     data.file_names = job.train_files[data.worker :: data.num_workers]
-    has_warned = await _begin_first_epoch(transport, job, data)
+    await _begin_first_epoch(transport, job, data)
     data, starts = await share_object(transport, job, data)
     unread = HeldStates(find_generators({"data": data}).values())
-    if not has_warned:  # before the probe, which may shuffle in place, and which rank 0 does not make
-        await _warn_of_rank_shards(transport, job, copy_with_own_list(data))
+    # Before the probe, which may shuffle in place, and which rank 0 does not make.
+    await _warn_of_rank_shards(transport, job, copy_with_own_list(data))
     is_worker = job.topology.nodes[transport.rank].worker
     probe = await _probe_on_workers(transport, job, data)
     await watch_loader(transport, job, starts)
@@ -392,28 +392,25 @@ def _fingerprint_first_batch(data: Data, worker: int) -> list[float]:
     return fingerprint(sample and (sample.x, sample.y))
 
 
-async def _begin_first_epoch(transport: Transport, job: JobPlan, data: Data) -> bool:
-    """Set the dataset to epoch 0. Return True, after a warning, if a Keras `PyDataset` differs between ranks."""
+async def _begin_first_epoch(transport: Transport, job: JobPlan, data: Data) -> None:
+    """Set the dataset to epoch 0. Raise DataError on every rank if a Keras `PyDataset` then differs between ranks."""
     if isinstance(data, PyDatasetData) and not job.earlier.has_unseeded_order:
         data.seed = derive_seed(job.seed, SeedPurpose.SHUFFLE)
     if hasattr(data, "set_epoch") and not has_own_generator(data):  # else `share_object` does so, once in a process
         await run_on_all(transport, partial(data.set_epoch, 0))
     if not isinstance(data, PyDatasetData):
-        return False
+        return
     first = await all_gather_object(transport, data.first_fingerprint)
     compare = partial(compare_samples, transport, data, data.class_name)
     differs = job.topology.workers > 1 and not np.allclose(first, first[0]) and await compare() > 0
     if differs or not job.earlier.has_unseeded_order:  # Keras too calls on_epoch_end before the first epoch
         await run_on_all(transport, data.reshuffle)
-    if not differs:
-        return False
-    outcome = "nnlo relies on its on_epoch_end(), which it has called with one seed"
-    if await compare():
-        outcome = "each epoch misses some samples and repeats others"
-    if transport.rank == 0:
-        fault = f"{data.class_name} has other batches on each rank, as after a shuffle without a seed"
-        LOG.warning("%s, so %s: give every rank all samples, and %s", fault, outcome, _SEED_ADVICE)
-    return True
+    if differs and await compare():  # an on_epoch_end that makes the order anew has made it the same on all ranks
+        fault = (
+            f"{data.class_name} has other batches on each rank, as after a shuffle without a seed, so each epoch would "
+            f"miss some samples and repeat others: give every rank all samples, and {_SEED_ADVICE}"
+        )
+        await raise_on_all(transport, DataError(fault))
 
 
 async def _probe_on_workers(transport: Transport, job: JobPlan, data: Data) -> _GeneratorProbe:
@@ -686,7 +683,7 @@ async def plan_generator_validation(
         if sample is None:
             raise DataError(f"generate_data() of {type(data).__name__} yields no sample to validate on")
         _require_rows(job, data, sample)
-        warn_of_unread_files(job, data)
+        refuse_unread_files(job, data)
 
     draws = await run_on_all(transport, lambda: transport.rank == 0 and has_random_draws(require_batch))
     seed = derive_seed(job.split_seed, SeedPurpose.SPLIT)

@@ -5,9 +5,9 @@ micro-batches for gradient accumulation. The mean over the parts is right only i
 itself, and its loss is a mean. Two trials before training (`division/`) choose among the other ways:
 
 1. A loss function that is no known mean gets the gathered outputs and labels, if it works on them. If the parts of a
-   later batch cannot be joined, the loss of that batch is called on each part, and nnlo warns once. With
-   `gather_loss=True`, such a batch ends the job with an error. A Keras loss does not count as a known mean if the model
-   has several outputs and also uses a mask, `ignore_class` or the reduction `mean_with_sample_weight`.
+   later batch cannot be joined, one worker computes that batch whole, and nnlo warns once. With `gather_loss=True`,
+   such a batch ends the job with an error. A Keras loss does not count as a known mean if the model has several outputs
+   and also uses a mask, `ignore_class` or the reduction `mean_with_sample_weight`.
 2. A batch is compared with its parts. Its parts are then averaged or added, or it is collated or computed whole.
    Where the user has asked for a mean, as over micro-batches or in a named mode, a difference gets a warning.
 
@@ -76,6 +76,7 @@ _GATHER_IN_STEP = "compute the loss from output, labels = nnlo.gather((output, l
 _IN_FORWARD = "let the model take what depends on the batch from nnlo.gather(x)"
 _IN_LAYER = "in a layer, compute add_loss from rows = nnlo.gather(x), and a regulariser as its value / len(rows)"
 _FOR_MASKS = "for a masked mean, a step can return {'loss': loss, 'samples': mask.sum()} instead"
+_FOR_PADDING = "build masks from x.size(1), not lengths.max(), and pass total_length=x.size(1) to pad_packed_sequence"
 _GATHER_INPUTS = "or return model(**nnlo.gather(batch)).loss, for which each worker computes the whole batch"
 
 
@@ -132,11 +133,18 @@ async def choose_loss_rule(
     gathering = await _choose_gathering(transport, job, state, data, facts)
     verdict = await compare(gathering)
     collates_whole = False
-    if verdict.needs_whole_collation and _can_compute_whole(job, state) and _can_collate_whole(job):
+    may_help = verdict.needs_whole_collation or verdict.chooses_samples
+    if may_help and _can_compute_whole(job, state) and _can_collate_whole(job):
         collated = await _choose_gathering(transport, _with_whole_collation(job), state, data, facts)
-        verdict = await compare(collated)
-        if collates_whole := not verdict.is_fault:
-            gathering = collated
+        second = await compare(collated)
+        if second.relation is Relation.FAILURE and verdict.relation is not Relation.FAILURE:
+            second = second._replace(relation=Relation.PADDING)
+        if verdict.needs_whole_collation or second.is_exact:  # a mere doubt must not stop a program that works
+            verdict = second
+            if collates_whole := not second.is_fault:
+                gathering = collated
+    if verdict.has_unequal_rows and verdict.relation is Relation.MEAN:
+        gathering = _stay_local(gathering)
     conclude = partial(_conclude, gathering, verdict, collates_whole, state, warns=transport.rank == 0)
     job = await run_on_all(transport, conclude)
     rule = job.loss_rule
@@ -158,6 +166,14 @@ async def _choose_gathering(
     rule = await run_on_all(transport, partial(_decide, job, data, steps, findings, warns=transport.rank == 0))
     rule = replace(rule, most_bytes=rule.most_bytes * growth)
     return _Gathering(job.trying(replace(job.batch_division, loss_rule=rule)), steps, findings)
+
+
+def _stay_local(gathering: _Gathering) -> _Gathering:
+    """Give the loss each part. It is a mean, and a gather in vain would have one worker compute the batch whole."""
+    job = gathering.job
+    summary = "the loss gets each part: it is a mean over samples, whose outputs differ in length"
+    rule = replace(job.loss_rule, most_bytes=0, summary=summary, decision="part")
+    return gathering._replace(job=job.trying(replace(job.batch_division, loss_rule=rule)))
 
 
 async def _compare_parts(
@@ -192,6 +208,7 @@ async def _compare_parts(
     verdict = min(
         verdicts, key=lambda one: (list(Relation).index(one.relation), not one.has_unequal_rows, not one.detail)
     )
+    verdict = verdict._replace(chooses_samples=not verdict.is_fault and any(one.chooses_samples for one in verdicts))
     return PartsVerdict(Relation.FAILURE, failure) if failure and verdict.relation is Relation.UNKNOWN else verdict
 
 
@@ -218,8 +235,13 @@ def _conclude(
         is_sum = job.loss.reduction is LossReduction.SUM
         check_facts(job, {SUMMED_LOSS: is_sum, AVERAGING: _averages(job), "loss": job.loss.name})
     is_no_mean = verdict.relation in (Relation.LOSS, Relation.GRADIENT, Relation.SUM)
-    is_no_mean |= job.loss.reduction is LossReduction.SEVERAL_MEANS and not (gathering.sees_batch or _divides(job))
-    if warns and is_no_mean and not (is_whole or job.loss_rule.adds_parts):
+    has_several_means = job.loss.reduction is LossReduction.SEVERAL_MEANS
+    if job.step_batches > 1 and not job.data.is_full_batch:  # to gather, add or compute whole cures only one batch
+        is_no_mean |= has_several_means or any(found.is_no_mean for found in findings)
+    else:
+        is_no_mean |= has_several_means and not (gathering.sees_batch or _divides(job))
+        is_no_mean &= not (is_whole or job.loss_rule.adds_parts)
+    if warns and is_no_mean:
         fault = "so nnlo trains the mean of the batches' losses, not that of the global batch"
         LOG.warning("the loss is not a mean over samples, %s: %s; %s", fault, cure or _IN_FORWARD, _FOR_MASKS)
     return job
@@ -242,10 +264,18 @@ def _divide(gathering: _Gathering, division: Division) -> JobPlan:
 def _describe_fault(gathering: _Gathering, verdict: PartsVerdict, loss_cure: str) -> str:
     """Return why batches are computed whole, and the cure."""
     job, steps, _ = gathering
+    if verdict.relation is Relation.PADDING:
+        return f"the step fails on a part of a batch that is collated whole ({verdict.detail}): {_FOR_PADDING}"
     if verdict.relation is Relation.FAILURE:
-        return f"the step fails on a part of a batch ({verdict.detail}): let it take any number of samples"
+        cure = f"; {_FOR_PADDING}" if job.collates_whole else ""
+        return f"the step fails on a part of a batch ({verdict.detail}): let it take any number of samples{cure}"
     if verdict.relation is Relation.RANDOM_COLLATION:
         return "collate_fn draws random numbers: draw them in the dataset's __getitem__"
+    if verdict.relation is Relation.ITERATOR:
+        return (
+            f"the iterator {verdict.detail} keeps nnlo from comparing a batch with its parts: put its items into the "
+            "batches, or give --no-gather-loss if the loss is a mean over samples"
+        )
     if verdict.relation is Relation.BUFFER:
         return (
             f"the model's buffer '{verdict.detail}' depends on which samples are computed together: {_IN_FORWARD}, or "
@@ -257,6 +287,8 @@ def _describe_fault(gathering: _Gathering, verdict: PartsVerdict, loss_cure: str
     cure = f"{loss_cure}; {_FOR_MASKS}" if loss_cure and not is_loss_right else _IN_FORWARD
     if job.loss.step.reduction is not None and is_loss_right:  # of Keras
         cure = _IN_LAYER
+    if verdict.may_be_collation and job.config.sample_sizes is not None:  # which rules out collating whole
+        cure = f"if the model depends on its padding, mask the padding or drop sample_sizes; if not, {cure}"
     if verdict.relation is Relation.GRADIENT:
         is_manual = isinstance(job.loss.step.training, TrialStep)
         clip = "call nnlo.average_gradients(optimizer) first" if is_manual else "give clip_norm or clip_value instead"
@@ -425,7 +457,7 @@ def _name_cure(job: JobPlan, facts: StepFacts, findings: Sequence[LossFindings],
     cures = ["drop --sync-every, and raise the batch size"] if job.algorithm.sync_every > 1 else []
     if not _can_read_one_batch(job):
         cures = [*filter(None, [_advise_splitting(job)]), "give the number of samples as the batch size"]
-    elif not (job.divides_batches or job.data.is_full_batch or job.topology.workers == 1):
+    elif not (job.divides_batches or job.data.is_full_batch or job.topology.workers == 1) or _averages_teams(job):
         cures.append(job.splitting_advice)
     if job.loss.step.reduction is LossReduction.MEAN:  # of Keras, so only an added term can be at fault
         cures.append(_IN_LAYER)
@@ -484,6 +516,10 @@ def _check_idle_option(job: JobPlan, facts: StepFacts, warns: bool) -> None:
 
 def _averages(job: JobPlan) -> bool:
     return job.averages_batches or job.batch_parts > 1 or _accumulates(job)
+
+
+def _averages_teams(job: JobPlan) -> bool:
+    return job.has_teams and job.step_batches > job.algorithm.sync_every
 
 
 def _accumulates(job: JobPlan) -> bool:

@@ -65,13 +65,19 @@ def list_generators(members: Sequence[Member]) -> list[Any]:
     return [member.value for member in _select_values(members) if isinstance(member.value, kinds)]
 
 
+def find_iterator(members: Sequence[Member]) -> str:
+    """Return the path of the first iterator among `members`, files aside; "" if there is none."""
+    iterators = (member for member in _select_values(members) if isinstance(member.value, Iterator))
+    return next((member.path for member in iterators if not isinstance(member.value, io.IOBase)), "")
+
+
 def find_irreversible(members: Sequence[Member], module: nn.Module) -> str:
     """Describe the first of `members` whose changes by a trial step could not be undone; "" if there is none."""
+    if iterator := find_iterator(members):
+        return f"the iterator {iterator}"
     counted = set(map(id, named_tensors(module).values()))
     total = 0
     for path, _owner, _key, value, _writer in _select_values(members):
-        if isinstance(value, Iterator) and not isinstance(value, io.IOBase):
-            return f"the iterator {path}"
         if isinstance(value, np.memmap) and value.flags.writeable:
             return f"the mapped file {path}"
         if _has_too_many_arrays(value):

@@ -78,12 +78,13 @@ def _choose_intervals(job: JobPlan, context: RankContext) -> list[list[Any]]:
     """Build the schedulers on trial, and return the entries of `Schedulers.scheduler_intervals`."""
     run = measure_run(job, context.train_data)
     earlier = earlier_fingerprint(job.config.checkpoints.source, job.config.replay.replay)
+    is_replay = job.config.replay.replay is not None
     with isolated_rng(job.seed):
         configs = build_schedulers(job, context, IdleOptimizer(job, context))
         unstated = [config for config in configs if config.interval is None]
         try:
             for number, config in enumerate(configs):
-                config.interval = config.interval or _choose_interval(config, number, run, earlier)
+                config.interval = config.interval or _choose_interval(config, number, run, earlier, is_replay)
             for config in configs:
                 config.interval = config.interval or _check_ordinary(config, configs, unstated)
         except UnclearInterval as reason:
@@ -99,21 +100,19 @@ def _choose_intervals(job: JobPlan, context: RankContext) -> list[list[Any]]:
 
 
 def _choose_interval(
-    config: SchedulerConfig, number: int, run: RunLength, earlier: Mapping[str, Any] | None
+    config: SchedulerConfig, number: int, run: RunLength, earlier: Mapping[str, Any] | None, is_replay: bool
 ) -> str | None:
     """The result of `find_interval`, except that a resumed or replayed run keeps the interval of the same scheduler.
 
-    `number` is the scheduler's place among those of the job, and `earlier` is the fingerprint of that run.
+    `number` is the scheduler's place among those of the job, and `earlier` is the fingerprint of that run. A run
+    that has stored no intervals has stepped by epoch whatever its scheduler counts, which only a replay repeats.
     """
     if config.is_plateau or config.frequency > 1:
         return "epoch"
     name, length = describe_scheduler(config.scheduler)
     if earlier is not None and SCHEDULER_INTERVALS not in earlier:
-        with suppress(UnclearInterval):
-            if find_interval(config.scheduler, run) == "step":
-                LOG.warning(
-                    "%s counts steps, but goes on by epoch as in the saved run: give --scheduler-interval step", name
-                )
+        with suppress(UnclearInterval):  # a resumed run steps its scheduler to the saved step if the interval changes
+            return (None if is_replay else find_interval(config.scheduler, run)) or "epoch"
         return "epoch"
     saved = earlier[SCHEDULER_INTERVALS][number:] if earlier else []
     if not saved or saved[0][0] != name:

@@ -4,7 +4,8 @@ Every rank takes the same steps, since most steps are collectives, and an error 
 A rank here is a role: if every process trains, process 0 takes the steps twice, as the coordinator and as rank 1.
 
 To add a step, write a function that returns what it finds, name the finding in `JobFindings`
-(`training/plan/findings.py`) or `RankFindings` (`roles/context.py`), and call the function in `set_up`.
+(`training/plan/findings.py`) or `RankFindings` (`roles/context.py`), and call the function in `set_up`, as in
+`job = job.add(name=await on_all(function, job))`. A plain value also needs a `FoundByStep` attribute in its holder.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import ParamSpec, TypeVar
 import torch
 
 from nnlo.adapter import adapter_of
-from nnlo.checkpoint.take_over import follow_earlier_run, take_over_constants
+from nnlo.checkpoint.take_over import follow_earlier_run, follow_file_order, take_over_constants
 from nnlo.comm.agreement import run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport
 from nnlo.data.h5 import H5Data
@@ -122,6 +123,7 @@ async def set_up(
 
     # 1. Find the files, and follow the run that this job resumes or replays.
     job = job.add(files=await session.find_files(transport, job, needs_val_files=rank == 0))
+    job = job.add(file_order=await follow_file_order(transport, job))
     cache = copies.enter_context(CachedFiles(job))
     if is_fit and (rank == 0 or node.worker):
         loan.enter_context(redirect_default_device(device))

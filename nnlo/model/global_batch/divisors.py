@@ -4,8 +4,8 @@ The parts of a batch give its gradient if each counts by that divisor. torch kee
 `read_divisor` takes it from the graph of the loss. Where there is no graph to read, as in validation and in compiled
 code, a `DivisorRecorder` computes it from the arguments of the cross entropy.
 
-The loss may be scaled, and have further terms. Several cross entropies count by the mean of their divisors, which is
-exact as long as these keep their ratio from part to part.
+The loss may be scaled, and have further terms. Several cross entropies count by the sum of their divisors. That is
+exact if the divisors keep their ratio from part to part, and for the mean of one equally long term for each sample.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from nnlo.model.global_batch.backflow import is_gather, walk_graph
-from nnlo.torch_compat import has_nll_weights, is_in_func_transform, is_mean_nll, read_nll_divisor
+from nnlo.torch_compat import has_nll_weights, is_in_func_transform, is_mean_nll, read_nll_divisor, saved_argument
 
 #: The autograd nodes of a cross entropy with class numbers, and those by which programs add up the terms of a loss.
 _CROSS_ENTROPIES = ("NllLossBackward", "NllLoss2DBackward")
@@ -35,10 +35,18 @@ class Divisor(NamedTuple):
     Attributes:
         weight: The sum of the class weights of the labels that are not ignored.
         labels: The number of these labels.
+        is_common: False for cross entropies that count all their labels, and have unequally many. Such a loss has a
+            term for each sample, or a term over other rows than the batch's, and is a mean over samples if anything.
     """
 
     weight: float
     labels: float
+    is_common: bool = True
+
+    @property
+    def part_weight(self) -> float:
+        """What a worker of a custom loop tells the others: `weight`, or NaN if all have to count by their samples."""
+        return self.weight if self.is_common else math.nan
 
 
 def read_divisor(loss: Tensor) -> Divisor | None:
@@ -46,7 +54,12 @@ def read_divisor(loss: Tensor) -> Divisor | None:
 
     If there is one, this waits for the device.
     """
-    return _average([read_nll_divisor(node) for node in _list_cross_entropies(loss)])
+    nodes = _list_cross_entropies(loss)
+    divisor = _add_up([read_nll_divisor(node) for node in nodes])
+    if divisor is None or len(nodes) == 1 or any(map(has_nll_weights, nodes)):
+        return divisor
+    sizes = [saved_argument(node, "target").numel() for node in nodes]
+    return divisor._replace(is_common=len(set(sizes)) == 1 or sum(sizes) != divisor.labels)
 
 
 def has_divisor(loss: Tensor) -> bool:
@@ -70,7 +83,7 @@ def _reads_own_rows(node: Any) -> bool:
     return any(hasattr(earlier, "variable") for earlier in walk_graph([node], is_gather))
 
 
-def _average(terms: Sequence[tuple[Tensor, Tensor]]) -> Divisor | None:
+def _add_up(terms: Sequence[tuple[Tensor, Tensor]]) -> Divisor | None:
     if not terms:
         return None
     first = terms[0][0]
@@ -78,7 +91,7 @@ def _average(terms: Sequence[tuple[Tensor, Tensor]]) -> Divisor | None:
     if not first.is_cpu:  # one wait for all
         numbers = list(torch.stack([number.to(first.device) for number in numbers]).cpu())
     values = [number.item() for number in numbers]
-    divisor = Divisor(sum(values[::2]) / len(terms), sum(values[1::2]) / len(terms))
+    divisor = Divisor(sum(values[::2]), sum(values[1::2]))
     return divisor if 0 <= divisor.weight < math.inf else None
 
 
@@ -92,7 +105,7 @@ class DivisorRecorder(TorchFunctionMode):
 
     def read(self) -> Divisor | None:
         """As `read_divisor`."""
-        return _average(self._terms)
+        return _add_up(self._terms)
 
     def __torch_function__(
         self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None

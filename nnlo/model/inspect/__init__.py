@@ -24,7 +24,7 @@ Only these places outside `check/` look into the interpreter, or at the identity
 - `optim/use.py` reads an optimizer's count of steps, the learning rate of its constructor, and the order of its groups'
   keys, which `load_state_dict` changes. A resume tells a decayed learning rate from an edited one.
 - `model/inspect/old_views.py` reads which tensors the probed step uses, and which of them outlive it, if a weight's
-  memory is shared. An old view of a weight would silently keep its first values. It only warns.
+  memory is shared. An old view of a weight would silently keep its first values.
 - `loop/distributed/adoption.py` reads all modules, by `gc`, if there is a process group. A DDP wrapper that is made
   after `prepare` would silently average too, and a model does not know its wrapper.
 - `loop/diagnostics/steps.py` reads all plateau schedulers, by `gc`, once in a loop with checkpoints. One that is

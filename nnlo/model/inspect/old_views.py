@@ -18,9 +18,9 @@ from torch.utils.weak import WeakTensorKeyDictionary
 
 from nnlo.torch_compat import has_storage, may_share_storage
 
-OLD_VIEW_WARNING = (
+OLD_VIEW_FAULT = (
     "the step, the loss or the model uses a view of a weight that was taken before training, such as weight.detach(), "
-    "and does not follow the weight: take the view where it is used, or clone() it to keep the values"
+    "which would not follow the weight: take the view where it is used, or clone() it to keep the values"
 )
 #: Functions that read no values of their arguments. `detach` is how a trial saves the model's attributes.
 _READ_NONE = {

@@ -9,12 +9,16 @@ appears. So a mean needs `_LEAST_EVIDENCE` agreements between unequal values. An
 the function is no mean, so outputs are kept until there is that evidence, and `_TRIAL_BYTES` of them have agreed.
 Outputs that are still kept at the end must also agree in batches that mix samples from all over the pass. A function
 that turns out to be no mean after the outputs were dropped is refused.
+
+Samples of unequal size are joined only with a padding that changes no batch's value. If there is none, a function that
+has got each sample alone, such as the PSNR of an image, is averaged over the samples.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import chain
 from typing import Any
@@ -25,10 +29,11 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from nnlo.errors import OptionsError, describe_with_location
+from nnlo.model.inspect.walker import SCALARS
 from nnlo.model.labels import Tensors, first_tensor
 from nnlo.model.scores.whole_set import join_padded
 from nnlo.tensors.placement import HOST
-from nnlo.tensors.structure import list_arrays, map_leaves
+from nnlo.tensors.structure import is_array, list_arrays, list_children, map_leaves
 
 #: The bytes of outputs and labels that are kept of a function that looks like a mean, and of any other function.
 _TRIAL_BYTES = 32 << 20
@@ -81,7 +86,8 @@ class FunctionScore:
         batch = _BatchRows.of(output, labels, self._reference)
         if not len(batch):
             return
-        if list_arrays(batch.form) or (self._reference and self._reference.axes != batch.axes):
+        has_other_axes = self._reference and self._reference.axes != batch.axes
+        if list_arrays(batch.form) or has_other_axes or self._needs_dropped_parts(batch, output, labels):
             raise self._make_error("gets outputs or labels that are not tensors with an axis of samples", _WRITE_OBJECT)
         if self._reference is None:
             few = batch.take(slice(max(1, len(batch) // 4)))
@@ -116,9 +122,20 @@ class FunctionScore:
                     fault += ", with None for each tensor that has no axis of samples"
                 raise self._make_error(fault, f"correct it, or {_WRITE_OBJECT}") from None
         if self._kept and not means:
-            fix = f"let it skip the label {self._ignored_label}, or {_WRITE_OBJECT}"
+            if all(len(batch) == 1 for batch in self._kept):
+                return np.mean(list(map(self._try_function, self._kept)))
+            fix = f"let it skip the label {self._ignored_label}, give --val-batch 1 to average it, or {_WRITE_OBJECT}"
             raise self._make_error("is no mean over samples, and would count the padding of shorter batches", fix)
         return means[0] if means else math.nan
+
+    def _needs_dropped_parts(self, batch: _BatchRows, output: Any, labels: Tensors) -> bool:
+        """Whether the function works on a first batch only with what cannot be regrouped, such as a `Distribution`."""
+        has_dropped_parts = any(leaf is None for leaf in batch.leaves)
+        if self._reference or not has_dropped_parts or not math.isnan(self._try_function(batch)):
+            return False
+        with suppress(Exception):  # it may need more samples
+            return not math.isnan(float(self._function(output, labels)))
+        return False
 
     def _list_kinds(self) -> list[int]:
         """The kinds of mean that the function may still be, the likeliest first."""
@@ -186,7 +203,10 @@ class FunctionScore:
             return join_rows(batches)
         values = list(map(self._try_function, batches))
         ends = np.cumsum(list(map(len, batches))).tolist()
-        for padding in (self._ignored_label, 0):
+        paddings: list[float] = [self._ignored_label, 0, -1]
+        if all(labels.is_floating_point() for labels in list_arrays(batches[0].as_arguments()[1])):
+            paddings.append(math.nan)
+        for padding in paddings:
             whole = join_rows(batches, padding)
             padded = [self._try_function(whole.take(rows)) for rows in map(slice, [0, *ends], ends)]
             if np.allclose(padded, values, rtol=_TOLERANCE, atol=0, equal_nan=True):
@@ -204,7 +224,7 @@ class _BatchRows:
     Attributes:
         form: The pair of output and labels, with a number in place of each leaf.
         leaves: Tensors with the samples on axis 0, lists with an item for each sample, and single numbers as tensors.
-            None stands for any other tensor, since it would be wrong for other samples.
+            None stands for any other tensor or object, since it would be wrong for other samples.
         axes: For each leaf, the axis on which the model has the samples; None if there is no such axis.
         first_label: The position in `leaves` at which the labels begin.
     """
@@ -222,10 +242,10 @@ class _BatchRows:
 
         def is_leaf(part: Any) -> bool:
             is_plain_list = type(part) in (list, tuple) and len(part) == samples and not list_arrays(part)
-            return is_plain_list or isinstance(part, Tensor)
+            return is_plain_list or isinstance(part, Tensor) or _is_opaque(part)
 
         def number(leaf: Any) -> _Place:
-            found.append(leaf)
+            found.append(None if _is_opaque(leaf) else leaf)
             return _Place(len(found) - 1)
 
         if isinstance(output, Tensor) and not output.dim() and samples == 1:  # a model may squeeze a batch of one
@@ -288,7 +308,7 @@ class _Place(int):
     """The position of a leaf."""
 
 
-def join_rows(batches: Sequence[_BatchRows], label_padding: int = 0) -> _BatchRows:
+def join_rows(batches: Sequence[_BatchRows], label_padding: float = 0) -> _BatchRows:
     """A copy of the samples of all batches. Shorter outputs are padded with 0, and single numbers are averaged."""
     first = batches[0]
     samples = list(map(len, batches))
@@ -305,11 +325,18 @@ def join_rows(batches: Sequence[_BatchRows], label_padding: int = 0) -> _BatchRo
     return replace(first, leaves=leaves)
 
 
+def _is_opaque(part: Any) -> bool:
+    """Whether `part` is an object that may hide the values of its batch."""
+    return not (isinstance(part, SCALARS) or is_array(part)) and list_children(part) is None
+
+
 def _has_rows(leaf: Any) -> bool:
     return isinstance(leaf, Tensor) and leaf.dim() > 0
 
 
 def _find_axis(leaf: Any, samples: int) -> int | None:
+    if leaf is None:
+        return None
     shape = tuple(leaf.shape) if isinstance(leaf, Tensor) else (samples,)
     return shape.index(samples) if samples in shape else None
 

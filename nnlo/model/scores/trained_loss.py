@@ -41,7 +41,8 @@ class TrainedLoss:
         """The record of a training with this loss, as the user has given it."""
         if training := loss.step.training:
             step = loss.step.function(validates=True)
-            name = getattr(training, "__name__", type(training).__name__)
+            given = training.function if isinstance(training, TrialStep) else training
+            name = getattr(given, "__name__", type(given).__name__)
             return cls(LossKind.STEP, name, None if isinstance(step, TrialStep) else step)
         if loss.step.prefers_model_loss:
             return cls(LossKind.DEFAULT)
@@ -75,10 +76,16 @@ class TrainedLoss:
         """Whether the loss is code of the user's, which no file of weights holds."""
         return self.kind in (LossKind.FUNCTION, LossKind.STEP)
 
+    @property
+    def keyword(self) -> str:
+        """The keyword of `evaluate` that takes such a loss."""
+        return "step" if self.kind is LossKind.STEP else "loss"
+
     def make_error(self, fix: str) -> OptionsError:
         """The refusal to score without the user's code."""
-        what = "step" if self.kind is LossKind.STEP else "loss"
-        return OptionsError(f"the model was trained with the {what} '{self.name}', which its weights lack: {fix}")
+        return OptionsError(
+            f"the model was trained with the {self.keyword} '{self.name}', which its weights lack: {fix}"
+        )
 
 
 def _is_built_in(name: str) -> bool:

@@ -73,7 +73,7 @@ class UnpaddedMetric(WholeSetMetric):
         return self.function(torch.cat(self._outputs), torch.cat(self._labels))
 
 
-def join_padded(batches: list[Tensor], padding: int) -> Tensor:
+def join_padded(batches: list[Tensor], padding: float) -> Tensor:
     """The batches as one tensor, in which each further axis has its largest size."""
     shapes = {batch.shape[1:] for batch in batches}
     if len(shapes) < 2 or len(set(map(len, shapes))) > 1:

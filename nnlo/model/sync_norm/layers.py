@@ -124,7 +124,8 @@ class SyncForward:
     def __call__(self, *arguments: Any, **keywords: Any) -> Any:
         if is_frozen(self._layer) or is_exporting():
             return self.__wrapped__(*arguments, **keywords)
-        return self._run_with_statistics(*arguments, **keywords)
+        # The compiler's error quotes the next line, and in a custom loop nnlo cannot catch that error.
+        return self._run_with_statistics(*arguments, **keywords)  # drop fullgraph=True, or give sync_batchnorm=False
 
     @property
     def _is_in_step(self) -> bool:

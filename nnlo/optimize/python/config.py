@@ -22,6 +22,8 @@ from nnlo.errors import OptionsError, describe_error
 from nnlo.logs import LOG
 from nnlo.manager import MPIManager
 from nnlo.model.losses import LOSSES
+from nnlo.model.manual.trial import takes_optimizers
+from nnlo.model.scores.trained_loss import LossKind
 from nnlo.model.spec import ModelSpec
 from nnlo.model.weight_files import (
     find_provenance,
@@ -365,6 +367,11 @@ class PythonSearchConfig(SearchConfig):
         buffers = list_persistent_buffers(module)  # files from before 0.14.0 do not name the resized ones
         load_stored_state(module, weights, Path("best_weights.pt"), varying=buffers)
         remember_training(module, find_provenance(weights))
+        if (trained := get_trained_loss(module)).is_users:  # the weights know only its name
+            step = options.get("validation_step") or options.get("step")
+            function = step if trained.kind is LossKind.STEP else options.get("loss")
+            if not takes_optimizers(step):  # an evaluation has no optimizers to give it
+                set_trained_loss(module, replace(trained, function=function))
         if adapter_of(module).is_keras:
             algo = self.trial_options.resolve(options).algo()
             optimizer = algo.algorithm.worker_optimizer or algo.optimizer

@@ -230,7 +230,10 @@ def check_objectives(objectives: FigureOfMerit, names: SearchedNames, compiled_l
         if objective.name not in LOSSES:
             continue
         if name := next(_find_names_of_loss(objective.name, names), None):
-            raise OptionsError(_explain_refusal(objective, f"the searched {name} changes the loss"))
+            refusal = _explain_refusal(objective, f"the searched {name} changes the loss")
+            if objective.name == "val_loss":  # a step may use the value only to train, as for noise or a penalty
+                refusal += f"; or compute val_loss in one validation_step that does not take {name}"
+            raise OptionsError(refusal)
         if len(compiled_losses) > 1 and _uses_compiled_loss(objective.name, names):
             first, second, *_ = compiled_losses
             raise OptionsError(_explain_refusal(objective, f"the model is compiled with {first} or {second}"))

@@ -10,6 +10,7 @@ from nnlo.data.datasets.lengths import find_length
 from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.lists import resolve_files, summarize_files
 from nnlo.data.sources import open_data
+from nnlo.errors import OptionsError
 from nnlo.manager.provenance import fingerprint_data
 from nnlo.optimize.arguments import ExampleArguments, SearchArguments
 from nnlo.optimize.space import Space
@@ -45,6 +46,17 @@ def summarize_data_files(resolved: ResolvedConfig) -> dict[str, str]:
     """Summaries of the data files, to notice changes on resuming."""
     lists = {"--train-data": resolved.list_training_files(), "--val-data": resolved.val_list}
     return {flag: summarize_files(files, flag) for flag, files in lists.items()}
+
+
+def check_stored_files(resolved: ResolvedConfig, settings: Mapping[str, Any]) -> None:
+    """Raises OptionsError if a journal's `settings` show that its trials have trained on files that are left out."""
+    lists = resolved.train_list, resolved.list_training_files()
+    whole, kept = (summarize_files(files, "--train-data") for files in lists)
+    if settings.get("--train-data") == whole and kept != whole:
+        raise OptionsError(
+            "--opt-restore: the stored trials have trained on files that --train-data leaves out, since they are "
+            "validated, tested or read by way of another file: begin a new search in another folder"
+        )
 
 
 def describe_provenance(resolved: ResolvedConfig, space: Space, options: Mapping[str, Any]) -> dict[str, Any]:

@@ -29,6 +29,7 @@ from nnlo.reporting.plots.series import (
     vote_shares,
 )
 from nnlo.reporting.plots.style import has_matplotlib, measure_width, open_figure, set_height
+from nnlo.reporting.traits import describe_clock
 from nnlo.storage.io.atomic import atomic_write
 
 if TYPE_CHECKING:
@@ -130,7 +131,7 @@ def _run_details(history: History) -> str:
         parts.append("one process" if ranks == 1 else f"{ranks:,} ranks")
     if history.get("seconds") is not None:
         parts.append(f"{history['seconds']:,.1f} s")
-    return "   ·   ".join(filter(None, parts))
+    return "   ·   ".join(filter(None, [*parts, describe_clock(history)]))
 
 
 def describe_mode(arguments: Any) -> str:

@@ -87,7 +87,7 @@ class ProfilingSession:
         if isinstance(trace, RecordingTrace) and all(rank["is_recording"] for rank in gathered):
             return entries, _log_dropped_spans(await gather_spans(transport, trace))
         if trace.is_recording:
-            LOG.warning("no timeline: it was asked for on some ranks alone: --timeline goes to all of them")
+            LOG.warning("no timeline is written, since only some ranks have --timeline: give it to all ranks")
         return entries, []
 
     def _series(self, transport: Transport) -> dict[str, list[float]] | None:

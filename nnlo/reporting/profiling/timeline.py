@@ -104,7 +104,7 @@ def _to_nanoseconds(seconds: float) -> int:
     return round(1e9 * seconds)
 
 
-def write_timeline(path: Path, ranks: Sequence[RankSpans], has_server: bool = True) -> Path:
+def write_timeline(path: Path, ranks: Sequence[RankSpans], has_server: bool = True, has_master: bool = False) -> Path:
     """Write one event per line, with times from 0; returns the path. Raises DataError if the file cannot be written."""
     zero = min((start for rank_spans in ranks for _, start, *_ in rank_spans.spans), default=0)
     processes: dict[int, list[RankSpans]] = {}
@@ -118,23 +118,29 @@ def write_timeline(path: Path, ranks: Sequence[RankSpans], has_server: bool = Tr
         file.write(f'{{"displayTimeUnit": "ms", "otherData": {json.dumps(notes)}, "traceEvents": [')
         separator = "\n"
         for roles in processes.values():
-            for event in _rank_events(roles, min(0, zero), has_server, is_first=roles[0] is ranks[0]):
+            kind = _name_role(roles, has_server, has_master, is_first=roles[0] is ranks[0])
+            for event in _rank_events(roles, min(0, zero), kind):
                 file.write(separator + json.dumps(event, separators=(",", ":")))
                 separator = ",\n"
         file.write("\n]}\n")
     return path
 
 
-def _rank_events(roles: Sequence[RankSpans], zero: int, has_server: bool, is_first: bool) -> Iterator[Event]:
+def _name_role(roles: Sequence[RankSpans], has_server: bool, has_master: bool, is_first: bool) -> str:
+    *guests, main = roles
+    if has_server:
+        return "worker" if any(span[0] == "compute" for span in main.spans) else "master"
+    if guests or not is_first:
+        return "worker"
+    return "master" if has_master else "coordinator"
+
+
+def _rank_events(roles: Sequence[RankSpans], zero: int, kind: str) -> Iterator[Event]:
     """A rank's events: the rank is a process, and each of its threads a row. `zero` is the nanosecond of time 0.
 
     A coordinator that takes turns with the rank's worker gets a row of its own.
     """
     *guests, main = roles
-    if has_server:
-        kind = "worker" if any(span[0] == "compute" for span in main.spans) else "master"
-    else:
-        kind = "coordinator" if is_first and not guests else "worker"
     yield _metadata_event("process_name", main.rank, 0, name=f"rank {main.rank} {kind} {main.host}")
     yield _metadata_event("process_sort_index", main.rank, 0, sort_index=main.rank)
     rows = {_MAIN_ROW: 0}

@@ -29,7 +29,7 @@ from nnlo.reporting.plots.series import (
 )
 from nnlo.reporting.report import svg
 from nnlo.reporting.report.tables import host_of
-from nnlo.reporting.traits import has_server
+from nnlo.reporting.traits import has_master
 from nnlo.text.formatting import is_finite_number, size_unit
 
 #: With more workers than this, they have no lines of their own in a chart.
@@ -111,7 +111,7 @@ def staleness_charts(history: History) -> list[Chart]:
 def load_charts(history: History) -> list[Chart]:
     """Charts of CPU load and memory by rank and by GPU; none if nothing was sampled."""
     by_rank: Mapping[str, _SampledColumns] = history.get("monitor") or {}
-    role = " (master)" if has_server(history) else " (coordinator)"
+    role = " (master)" if has_master(history) else " (coordinator)"
     ranks = {f"rank {rank}{role * (rank == '0')}": by_rank[rank] for rank in sorted(by_rank, key=rank_sort_key)}
     panels = [
         ("CPU", _quantity_curves(ranks, "cpu_percent"), "ranks"),

@@ -23,7 +23,7 @@ from nnlo.reporting.plots.series import (
     training_set_curve,
     worker_rates,
 )
-from nnlo.reporting.traits import has_server
+from nnlo.reporting.traits import describe_clock, has_master
 from nnlo.text.formatting import format_count, format_duration, format_metric, format_rate, is_finite_number, pluralize
 from nnlo.topology import Topology
 
@@ -38,7 +38,8 @@ class Tile(NamedTuple):
 
 def headline(history: History) -> dict[str, str]:
     """Model, trial, outcome, the reason for stopping early if there is one, and one line of details."""
-    parts = [describe_mode(history.get("arguments") or {}), _describe_workers(history), _format_start_time(history)]
+    mode = describe_mode(history.get("arguments") or {})
+    parts = [mode, _describe_workers(history), describe_clock(history), _format_start_time(history)]
     outcome = str(history.get("outcome") or "unknown")
     kind = {"done": "good", "stopped": "plain"}.get(outcome, "bad")
     trial = str(history.get("trial") or "")
@@ -63,7 +64,7 @@ def _describe_workers(history: History) -> str:
     arguments = history.get("arguments") or {}
     topology = Topology.of_arguments(ranks, arguments)
     where = f" on {pluralize(hosts, 'host')}" if hosts else ""
-    if not has_server(history):
+    if not has_master(history):
         return topology.describe(has_master=False, all_train="processes" in history) + where
     masters = pluralize(topology.masters, "master") if topology.masters > 1 else "master"
     masters = pluralize(topology.servers, "server") if topology.servers > 1 else masters

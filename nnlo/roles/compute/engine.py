@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import weakref
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
@@ -15,7 +15,7 @@ from torch import Tensor
 
 from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.data.datasets.wrappers import has_lists_of_fields
-from nnlo.data.loader import Batch
+from nnlo.data.loader import EMPTY_PART, Batch
 from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import TrainingError
 from nnlo.logs import LOG
@@ -29,7 +29,7 @@ from nnlo.model.metric_sums import update_weight
 from nnlo.model.replica import place_objective
 from nnlo.observer import Observer
 from nnlo.roles.compute.compiled import CompiledGradient
-from nnlo.roles.compute.loss_joiner import LossJoiner
+from nnlo.roles.compute.loss_joiner import LossJoiner, UnjoinableParts
 from nnlo.roles.compute.norm_tracker import NormTracker
 from nnlo.roles.compute.prefetch import Prefetcher
 from nnlo.roles.compute.step_calls import StepCalls
@@ -40,7 +40,7 @@ from nnlo.runtime.accelerator import device_generator
 from nnlo.runtime.rng import RngState
 from nnlo.runtime.watchdog import Watchdog
 from nnlo.runtime.worker_info import ModelContext
-from nnlo.tensors.flat import Arena, FlatModel
+from nnlo.tensors.flat import Arena, FlatModel, count_elements
 from nnlo.tensors.gather.joining import Joined
 from nnlo.tensors.gather.parts import ListMemory
 from nnlo.tensors.placement import HOST
@@ -182,6 +182,7 @@ class GradientEngine:
         self._loss: Tensor | float = 0.0  # that of the last batch, as it was differentiated
         loader = context.train_data.make_loader(context.layout.input_dtype)
         loader.cut = context.train_data.cut
+        loader.keeps_whole = self._joiner is not None
         loader.pin_for(context.device)
         self.prefetcher = Prefetcher(transport, loader, self._skips_bad_batches)
         prefetcher = self.prefetcher  # a cycle would hold the engine's memory
@@ -339,7 +340,7 @@ class GradientEngine:
         if not batch.samples:
             await self._skip_part()
         elif self._joiner:
-            await self._compute_with_all_rows(self._joiner, batch, before, after)
+            return await self._compute_with_loss_of_all(self._joiner, batch, before, after)
         else:
             await self._run(partial(self._forward_backward, batch, before, after), batch.samples)
         return batch
@@ -352,6 +353,44 @@ class GradientEngine:
         """Take part in what the other workers exchange within a batch that has no samples for this worker."""
         if self._joiner:
             await self._wait(self.calls.follow_one)
+
+    async def _compute_with_loss_of_all(
+        self, joiner: LossJoiner, part: Batch, before: BatchHook, after: BatchHook
+    ) -> Batch:
+        """Compute a part for a loss that needs all rows; returns the samples that count as this rank's.
+
+        If the parts cannot be joined, the first worker with samples computes the whole batch. The others go on as if
+        their parts were empty, so workers whose parts are empty need not be told.
+        """
+        counters = self._read_counters()
+        buffers = self.flat.buffers.clone()
+        with suppress(UnjoinableParts):
+            await self._compute_with_all_rows(joiner, part, before, after)
+            return part
+        self._read_counters()  # the step may have replaced a float buffer by a new tensor
+        self.flat.buffers.copy_(buffers)
+        self.flat.write_counters(counters)
+        self.batch_gradient.gradients.abandon()
+        batch = await self._replace_part(part)
+        if batch.samples:
+            joiner.is_alone = True
+            await self._run(partial(self._forward_backward, batch, before, after), batch.samples)
+        else:
+            before(0)
+        return replace(batch, missing=part.missing)
+
+    async def _replace_part(self, part: Batch) -> Batch:
+        """After a gather in vain, return the whole batch on the first worker with samples, and nothing on others."""
+        if self._accumulation:
+            self._accumulation.first_row = 0
+        is_first = self.calls.rank == self.calls.list_callers()[0]
+        return await self.prefetcher.read_whole(part) if is_first else EMPTY_PART
+
+    def _read_counters(self) -> Tensor:
+        """A copy of the integer buffers. This also brings `flat.buffers` up to date."""
+        counters = torch.zeros(count_elements(self.flat.layout.counters), dtype=torch.int64, device=self._device)
+        self.flat.gather(counters)
+        return counters
 
     async def _compute_with_all_rows(
         self, joiner: LossJoiner, batch: Batch, before: BatchHook, after: BatchHook
@@ -369,6 +408,7 @@ class GradientEngine:
             joiner.samples = batch.samples
             joiner.parts = None  # frees the rows of the last batch before the new ones arrive
             joiner.parts = await self._wait(partial(self.calls.gather, part, weight, joiner.most_bytes))
+            joiner.is_alone = len(self.calls.list_callers()) == 1
             self._loss = await self._run(partial(self._run_step, x, y, sums, batch.samples), 0)
         weight = self._settle(sums, batch.samples)
         self.metric_sums.add_(sums)

@@ -1,10 +1,11 @@
-"""Gives a worker's loss the rows of the global batch, or only its own where that cannot be done."""
+"""Gives a worker's loss the rows of the global batch, or finds that the batch has to be computed whole."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import NoReturn
 
-from torch import Tensor
+from torch import OutOfMemoryError, Tensor
 
 from nnlo.errors import TrainingError, describe_error
 from nnlo.logs import LOG
@@ -30,6 +31,10 @@ def describe_unequal_parts(own: Sequence[Tensor], rule: LossRule) -> str:
     )
 
 
+class UnjoinableParts(TrainingError):
+    """The parts of a batch give no loss. All workers with samples have the same parts, and so all get this error."""
+
+
 class LossJoiner:
     """Completes the result of each forward pass. Set-up has tried only a first batch, and later ones may differ.
 
@@ -37,6 +42,7 @@ class LossJoiner:
         parts: What the workers have exchanged for the current batch, or None if that is too large. A step that fp16
             repeats uses them again.
         samples: The size of this worker's part of that batch.
+        is_alone: Whether this worker has all samples of that batch, so that there is nothing to join.
     """
 
     def __init__(self, rule: LossRule, loss: Loss, warns: bool) -> None:
@@ -44,46 +50,52 @@ class LossJoiner:
         self._loss = loss
         self._warns = warns
         self._given: set[str] = set()
-        self._has_fallen_back = False
+        self._has_given_up = False
         self.most_bytes = rule.most_bytes
         self.parts: Parts | None = None
         self.samples = 0
+        self.is_alone = False
 
     def __call__(self, result: StepResult) -> StepResult:
         """The result with its loss.
 
         Raises:
-            TrainingError: If the user has asked for a gathered loss, and the parts cannot be joined.
+            UnjoinableParts: If the batch has to be computed whole.
+            TrainingError: Instead, if the user has asked for a gathered loss.
         """
-        rule = self._rule
-        if self.parts and not self.parts.can_join and rule.ignored_label is not None:
-            self.parts = pad_parts(self.parts, rule.ignored_label, rule.compared_inputs, rule.pads_at_start)
-        if self.parts is None:
-            self._fall_back(
-                f"the tensors of the global batch are too large, here {describe_shapes(list_loss_rows(result))}: give "
-                "--gather-loss (gather_loss=True) to join them all the same"
-            )
-        elif not self.parts.can_join:
-            self._fall_back(describe_unequal_parts(list_loss_rows(result), rule))
-        else:
-            for doubt in self.parts.joining.doubts:
-                self._warn(doubt)
-            try:
-                result = join_result(self._loss, result, self.samples, self.parts, rule.pads_at_start)
-            except Exception as error:
-                if rule.is_required:
-                    raise
-                self._fall_back(f"it fails on the joined rows ({describe_error(error)})")
+        if not self.is_alone:
+            result = self._join(result)
         if result.loss is None and result.criterion:
             return result._replace(loss=result.criterion.function(*result.criterion.arguments))
         return result
 
-    def _fall_back(self, reason: str) -> None:
+    def _join(self, result: StepResult) -> StepResult:
+        rule = self._rule
+        if self.parts and not self.parts.can_join and rule.ignored_label is not None:
+            self.parts = pad_parts(self.parts, rule.ignored_label, rule.compared_inputs, rule.pads_at_start)
+        if self.parts is None:
+            self._give_up(
+                f"the tensors of the global batch are too large, here {describe_shapes(list_loss_rows(result))}: give "
+                "--gather-loss (gather_loss=True) to join them all the same"
+            )
+        if not self.parts.can_join:
+            self._give_up(describe_unequal_parts(list_loss_rows(result), rule))
+        for doubt in self.parts.joining.doubts:
+            self._warn(doubt)
+        try:
+            return join_result(self._loss, result, self.samples, self.parts, rule.pads_at_start)
+        except Exception as error:
+            if rule.is_required or isinstance(error, OutOfMemoryError):  # which the other workers need not share
+                raise
+            self._give_up(f"the loss fails on the joined rows ({describe_error(error)})")
+
+    def _give_up(self, reason: str) -> NoReturn:
         if self._rule.is_required:
             raise TrainingError(f"--gather-loss: {reason}")
-        if not self._has_fallen_back:
-            self._warn(f"for some batches, the loss gets only a worker's part, since {reason}; {FOR_MEAN}")
-        self._has_fallen_back = True
+        if not self._has_given_up:
+            self._warn(f"one worker computes some batches whole, since {reason}; {FOR_MEAN}")
+        self._has_given_up = True
+        raise UnjoinableParts(reason)
 
     def _warn(self, text: str) -> None:
         if self._warns and text not in self._given:

@@ -96,11 +96,17 @@ class PausingEngine(GradientEngine):
         self.step_samples = batch.samples
         self._holds_buckets = False
         if batch.samples:
-            await super().compute_part(batch, before, after)
+            batch = await super().compute_part(batch, before, after)
         elif self._follows_batches:
             before(0)
         if self._follows_batches and not self.follows_later:
             await self._wait(self._end_batch)
+        return batch
+
+    async def _replace_part(self, part: Batch) -> Batch:
+        batch = await super()._replace_part(part)
+        self.step_samples = batch.samples
+        self.calls.has_followers = True
         return batch
 
     async def _end_batch(self) -> None:

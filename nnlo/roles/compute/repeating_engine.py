@@ -9,6 +9,7 @@ from typing import Any
 from nnlo.comm.base import Transport
 from nnlo.data.loader import Batch
 from nnlo.data.scheduler import BatchSpan
+from nnlo.errors import TrainingError
 from nnlo.roles.compute.engine import BatchHook, ComputeResult, GradientEngine
 from nnlo.tensors.structure import clone_batch, list_arrays
 from nnlo.training.plan.job_plan import JobPlan
@@ -27,6 +28,7 @@ class RepeatingEngine(GradientEngine):
     def __init__(self, transport: Transport, job: JobPlan, *arguments: Any) -> None:
         super().__init__(transport, job, *arguments)
         self.loss_sum = 0.0
+        self._has_several_batches = job.step_batches > 1
         self._kept: list[Batch] = []
         self._capacity = math.inf if job.data.makes_batches else KEPT_BYTES  # a generator may not repeat itself
         self._room = self._capacity
@@ -41,16 +43,21 @@ class RepeatingEngine(GradientEngine):
         self._room -= sum(array.nbytes for array in list_arrays([batch.x, batch.y]))
         if self._room >= 0 or not self._kept:
             self._kept.append(_clone(batch))
-        await self._evaluate(batch, before, after)
-        return batch
+        return await self._evaluate(batch, before, after)
 
-    async def _evaluate(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
+    async def _evaluate(self, batch: Batch, before: BatchHook, after: BatchHook) -> Batch:
         def add_loss(weight: float) -> None:
             self.loss_sum += float(self._loss) * weight
             after(weight)
 
-        await super().compute_part(batch, before, add_loss)
+        batch = await super().compute_part(batch, before, add_loss)
         self._note_progress()
+        return batch
+
+    async def _replace_part(self, part: Batch) -> Batch:
+        if self._has_several_batches:  # only the batch that was taken last can be read whole
+            raise TrainingError("an optimizer with a closure cannot compute several batches whole: drop --sync-every")
+        return _clone(await super()._replace_part(part))
 
     async def repeat(self, result: ComputeResult, before: BatchHook, after: BatchHook) -> None:
         """Compute the batches of `result` again, at the current weights, and add the time to `result.busy`."""

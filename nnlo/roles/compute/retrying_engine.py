@@ -28,7 +28,6 @@ from nnlo.roles.compute.step_calls import CallsDiffer, NormCalls
 from nnlo.roles.context import RankContext
 from nnlo.runtime.rng import RngState
 from nnlo.storage.serialize import deserialize, serialize
-from nnlo.tensors.flat import count_elements
 from nnlo.tensors.gather.joining import Joined
 from nnlo.tensors.structure import map_tensors
 from nnlo.training.plan.job_plan import JobPlan
@@ -85,7 +84,7 @@ class RetryingEngine(PausingEngine):
     def connect(self, workers: CollectiveTransport) -> None:
         super().connect(workers)
         self._workers = workers
-        self.prefetcher.loader.keeps_whole = workers.rank == 0
+        self.prefetcher.loader.keeps_whole = workers.rank == 0 or self._joiner is not None
 
     async def compute(
         self, max_batches: int, before: BatchHook, after: BatchHook, refill: Callable[[], None] | None = None
@@ -97,38 +96,38 @@ class RetryingEngine(PausingEngine):
         self._batches += 1
         start = self._save_start()
         with suppress(CallsDiffer):
-            await self._attempt_in_any_graph(batch, before, after, start)
-            return batch
+            return await self._attempt_in_any_graph(batch, before, after, start)
         await self._wait(self._note_difference)
         await self._wait(self.undo_exchange)
         self._restore(start)
         return await self._compute_whole(batch, before, after)
 
-    async def _attempt_in_any_graph(self, batch: Batch, before: BatchHook, after: BatchHook, start: _Start) -> None:
+    async def _attempt_in_any_graph(self, batch: Batch, before: BatchHook, after: BatchHook, start: _Start) -> Batch:
         """Attempt a batch. If the user's code has to compile into one graph, run it uncompiled from now on.
 
         The workers need not agree on that: if the repetition gives them different calls, the batch is computed whole.
         """
         try:
-            await self._attempt(batch, before, after)
+            return await self._attempt(batch, before, after)
         except FullGraphError as error:
             if self._is_eager or isinstance(self._step, ManualStep):  # whose optimizers may have stepped
                 raise
             self._is_eager = True
             self._warn(f"the step runs uncompiled, since {error}")
             self._restore(start)
-            await self._attempt(batch, before, after)
+            return await self._attempt(batch, before, after)
 
     def _run_with_norms(self, work: Callable[[], T]) -> T:
         with torch.compiler.set_stance("force_eager") if self._is_eager else nullcontext():
             return super()._run_with_norms(work)
 
-    async def _attempt(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
+    async def _attempt(self, batch: Batch, before: BatchHook, after: BatchHook) -> Batch:
         """Compute a batch. Its gradient reaches `after` only once it is known that all workers made the same calls."""
         weights: list[Any] = []
-        await super().compute_part(batch, before, weights.append)
+        batch = await super().compute_part(batch, before, weights.append)
         for weight in weights:
             after(weight)
+        return batch
 
     async def _end_batch(self) -> None:
         """Tell the others that this worker's calls are over. A worker without samples gets the layers' counts."""
@@ -148,12 +147,6 @@ class RetryingEngine(PausingEngine):
             step=map_tensors(self._step.state_dict(), Tensor.clone),
             random=RngState() if self._workers.rank == 0 else None,
         )
-
-    def _read_counters(self) -> Tensor:
-        """A copy of the integer buffers. This also brings `flat.buffers` up to date."""
-        counters = torch.zeros(count_elements(self.flat.layout.counters), dtype=torch.int64, device=self._device)
-        self.flat.gather(counters)
-        return counters
 
     def _restore(self, start: _Start) -> None:
         self._read_counters()  # the step may have replaced a float buffer by a new tensor
@@ -234,9 +227,10 @@ class RetryingManualEngine(RetryingEngine):
         super().connect(workers)
         self.prefetcher.loader.keeps_whole = True
 
-    async def _attempt(self, batch: Batch, before: BatchHook, after: BatchHook) -> None:
+    async def _attempt(self, batch: Batch, before: BatchHook, after: BatchHook) -> Batch:
         await super()._attempt(batch, before, after)
         await self.end_step()
+        return batch
 
     async def _compute_whole(self, part: Batch, before: BatchHook, after: BatchHook) -> Batch:
         whole = await self.prefetcher.read_whole(part)

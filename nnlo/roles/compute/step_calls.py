@@ -78,9 +78,14 @@ class StepCalls:
 
     def __init__(self, workers: CollectiveTransport, most_bytes: int = MOST_GATHERED_BYTES) -> None:
         self._workers = workers
+        self.rank = workers.rank
         self._meeting = open_meeting(workers, _MOST_BYTES + 1, most_bytes)
         self._are_callers: list[bool] = []
         self.has_followers = False
+
+    def list_callers(self) -> list[int]:
+        """The ranks that have made the last gather, and not only followed it."""
+        return list(compress(range(self._workers.size), self._are_callers))
 
     async def add_up(self, call: float, vector: Tensor) -> Tensor:
         """The sum of the workers' vectors, in float64. Raises CallsDiffer on all of them if their calls differ."""

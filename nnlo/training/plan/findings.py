@@ -34,6 +34,7 @@ class Files:
         scored_files: The validation and test files, which the training files must not overlap with.
         inspected: Readers, each with the summaries of the files that it has inspected already.
         inspector: The copy of the training reader that holds the inspected files open.
+        listing: What a checkpoint keeps of the names and the order of `train_files`; see `follow_file_order`.
     """
 
     train_files: list[str] = field(default_factory=list)
@@ -42,6 +43,7 @@ class Files:
     scored_files: tuple[ScoredFiles, ...] = ()
     inspected: tuple[tuple[Data, Mapping[str, FileSummary]], ...] = ()
     inspector: H5Data | None = None
+    listing: Mapping[str, Any] | None = None
 
 
 @dataclass(frozen=True)
@@ -180,6 +182,7 @@ class JobFindings(TypedDict, total=False):
     """
 
     files: Files
+    file_order: Files
     cached_files: Files
     common_seeds: JobSeeds  # only in an evaluation
     earlier_run: tuple[EarlierRun, JobSeeds, Method, BatchDivision]

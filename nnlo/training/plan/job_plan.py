@@ -170,7 +170,8 @@ class JobPlan(FindingHolder):
     @property
     def has_master(self) -> bool:
         """Whether the log marks the lines of rank 0 with "master", and not with "rank"."""
-        return self.has_server or self.is_mode_open
+        ranks = self.config.ranks
+        return self.has_server or self.is_mode_open or (bool(ranks.split_batches) and not ranks.master_trains)
 
     @property
     def downpour_reason(self) -> str:

@@ -178,12 +178,11 @@ def test_the_same_samples_in_another_order_or_container_keep_the_best_weights(fo
     assert "saved run" not in caplog.text
 
 
-def test_a_split_does_not_hide_reordered_files(caplog):
+def test_a_split_resumes_with_moved_and_reordered_files(caplog):
     fit(None, 1, write_files("one"), train_split=0.8)
     fit(None, 2, write_files("two"), train_split=0.8)
-    assert "saved run" not in caplog.text
     fit(None, 3, write_files("two")[::-1], train_split=0.8)
-    assert caplog.text.count("another order: samples of this epoch may count twice\n") == 1
+    assert "saved run" not in caplog.text
 
 
 def test_another_val_batch_changes_the_score_of_a_summed_loss(caplog):

@@ -241,7 +241,8 @@ def test_results_that_were_not_written_are_written_when_it_is_run_again(
         return found
 
     train("first")
-    with pytest.raises(Finished, match=r"drop that rule to go on$" if rule else r"ask for more --epochs to go on$"):
+    advice = "drop that rule" if rule else "ask for more --epochs"
+    with pytest.raises(Finished, match=rf"{advice} to go on; wrote \S*second/Built_t_report.html$"):
         train("second")
     status = tmp_path / "kept" / "status.json"
     status.write_text('{"state": "running"}')

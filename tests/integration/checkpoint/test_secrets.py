@@ -60,8 +60,8 @@ def test_a_secret_of_the_environment_is_hidden_under_any_name(monkeypatch, caplo
     assert train("token=1,extra=madeup-value", epochs=2)["restored"]
     assert "one value of" not in caplog.text
     assert find_leaks() == []
-    rebuild()
-    assert "had another extra" in caplog.text
+    with pytest.raises(OptionsError, match="add extra to --model-params"):
+        rebuild()
     assert rebuild(extra="madeup-value")["extra"] == "madeup-value"
     assert "NNLO_EXTRA" in build_command({}, {"extra": "madeup-value"}, ["extra"])
 
@@ -72,10 +72,19 @@ def test_predicting_asks_for_a_secret():
         rebuild()
 
 
+def test_predicting_takes_a_rotated_secret_from_the_environment(monkeypatch, caplog):
+    train("token=1")
+    monkeypatch.setenv("HUB", "madeup-other")
+    assert rebuild() == {"token": 1}
+    assert "had another hub" in caplog.text
+
+
 def test_weights_give_no_permission(caplog):
     train('{"token": "a", "tokenizer": "b", "trust_remote_code": true, "extra": {"weights_only": false}}')
-    assert rebuild(token="c") == {"token": "c", "tokenizer": "b"}
-    assert "another extra, trust_remote_code" in caplog.text
+    with pytest.raises(OptionsError, match="holds a permission: add extra to --model-params"):
+        rebuild(token="c")
+    assert rebuild(token="c", extra={}) == {"token": "c", "tokenizer": "b", "extra": {}}
+    assert "another trust_remote_code" in caplog.text
 
 
 @pytest.mark.slow

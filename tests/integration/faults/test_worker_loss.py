@@ -245,7 +245,7 @@ def test_a_worker_may_die_at_any_moment_of_the_start(way: dict[str, Any], restor
     if restores:
         one_hot(VirtualWorld(4), manager={"checkpoint": tmp_path}, **way)
     outcomes = []
-    for moment in np.linspace(0, 1.5e-3, 12):
+    for moment in np.linspace(0, 2e-3, 16):
         try:
             run = one_hot(Doomed(4, 2, float(moment)), epochs=2, manager=restored, **way)
         except TrainingError as error:

@@ -212,7 +212,7 @@ def test_the_driver_trains_evaluates_and_predicts(tmp_path, monkeypatch, capsys)
 
 
 @pytest.mark.parametrize("version", ["2.2.4", keras.__version__])
-def test_a_whole_model_in_h5(version, caplog):
+def test_a_whole_model_in_h5(version):
     model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(2, "tanh", name="dense")])
     model.compile("sgd", "mse")
     model.save("whole.h5")
@@ -223,10 +223,29 @@ def test_a_whole_model_in_h5(version, caplog):
             file.attrs.update(keras_version=np.bytes_(version), model_config=np.bytes_(config))
     x = torch.randn(3, 4)
     assert torch.equal(nnlo.ModelPytorch(None, "whole.h5").build_model()(x), model(x))
-    assert "its compile() is not read" in caplog.text
     model.save_weights("only.weights.h5")
     with pytest.raises(OptionsError, match="holds no whole model: give weights as --weights"):
         nnlo.ModelPytorch(None, "only.weights.h5").build_model()
+
+
+@pytest.mark.parametrize(
+    ("given", "asked"),
+    [
+        ([], ["--loss and --optimizer"]),
+        (["--loss", "mse"], ["--optimizer"]),
+        (["--loss", "mse", "--optimizer", "adam"], []),
+    ],
+)
+def test_the_compile_of_an_h5_file_is_asked_for_unless_it_is_given(given, asked, capsys):
+    model = keras.Sequential([keras.Input((4,)), keras.layers.Dense(2, "softmax")])
+    model.compile("sgd", "mse")
+    model.save("whole.h5")
+    with h5py.File("data.h5", "w") as file:
+        file["features"] = np.ones((8, 4), np.float32)
+        file["labels"] = np.eye(2, dtype=np.float32).repeat(4, 0)
+    TrainingDriver.train(["--model", "whole.h5", "--train-data", "data.h5", "--epochs", "1", "--batch", "4", *given])
+    lines = capsys.readouterr().err.splitlines()
+    assert [line.partition(": give ")[2] for line in lines if "compile() is not read" in line] == asked
 
 
 @pytest.mark.skipif(not PUBLIC.is_dir(), reason="no public Keras files")

@@ -144,7 +144,7 @@ def test_what_is_given_in_vain_is_warned_of(monkeypatch):
     ]
 
 
-def test_an_old_view_of_a_weight_gets_a_warning_only_if_it_is_used(caplog):
+def test_an_old_view_of_a_weight_is_refused_only_if_it_is_used():
     model, plain = make_model(), make_model()
     for own in (model, plain):
         nn.utils.spectral_norm(own[0])  # whose `weight` is such a view, until the first forward pass
@@ -152,6 +152,5 @@ def test_an_old_view_of_a_weight_gets_a_warning_only_if_it_is_used(caplog):
     view = model[2].weight.detach()
     fit(model)
     torch.testing.assert_close(view, train_plainly(plain, sgd(plain))["2.weight"])
-    assert "view of a weight" not in caplog.text
-    fit(model, loss=lambda output, y: F.cross_entropy(output + view[:, 0], y))
-    assert "view of a weight" in caplog.text
+    with pytest.raises(OptionsError, match="view of a weight"):
+        fit(model, loss=lambda output, y: F.cross_entropy(output + view[:, 0], y))

@@ -17,6 +17,7 @@ import nnlo
 from nnlo import landscape
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.drivers import TrainingDriver
+from nnlo.errors import DataError
 from nnlo.logs import WARNED_ONCE
 from tests.support.hdf5 import import_netcdf, write
 from tests.support.jobs import Built
@@ -266,7 +267,7 @@ def make_grid_model():
     ],
 )
 @pytest.mark.parametrize("use", ["validation", "training", "open file", "netCDF4", "xarray", "prediction"])
-def test_dimensions_and_coordinates_in_another_order_get_a_warning(use, changes, orders, caplog):
+def test_dimensions_and_coordinates_in_another_order_are_noticed(use, changes, orders, caplog):
     model = make_grid_model()
     first = write_grids("a.nc")
     other = write_grids("b.nc", **changes)
@@ -278,6 +279,10 @@ def test_dimensions_and_coordinates_in_another_order_get_a_warning(use, changes,
     with open_file(other) as file:
         if use == "prediction":
             nnlo.predict(model, other)
+        elif "dimensions" in changes and use in ("training", "validation"):
+            with pytest.raises(DataError, match=f"{orders} in a.nc: store them in one order"):
+                nnlo.fit(model, *([[first, other]] if use == "training" else [first, other]), **OPTIONS)
+            return
         elif use == "training":
             nnlo.fit(model, [first, other], **OPTIONS)
         else:
@@ -313,3 +318,12 @@ def test_a_subclass_may_correct_the_order_itself(caplog):
     manager = nnlo.MPIManager(None, Flipping(12), nnlo.Algo("sgd"), Built(make_grid_model), 1, files, None, output=None)
     assert manager.train()["epochs"][0]["samples"] == 48
     assert caplog.text.count("matched by position") == 1
+
+
+@pytest.mark.slow
+def test_a_function_may_transpose_the_validation_files():
+    val = nnlo.H5Data(12, ("features", lambda x: x.transpose(0, 2, 1)))
+    val.set_file_names([write_grids("b.nc", ("time", "lon", "lat"))])
+    train = nnlo.H5Data(12)
+    train.set_file_names([write_grids("a.nc")])
+    assert nnlo.fit(make_grid_model(), train, val, **OPTIONS)["val_samples"] == 24

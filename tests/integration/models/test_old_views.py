@@ -1,4 +1,4 @@
-"""A step or loss that uses a view of a weight from before `fit` gets a warning, and no other program does."""
+"""A step or loss that uses a view of a weight from before `fit` is refused, and no other program is."""
 
 from __future__ import annotations
 
@@ -12,26 +12,34 @@ from torch.nn import functional as F
 
 import nnlo
 from nnlo.comm.virtual.world import VirtualWorld
+from nnlo.errors import OptionsError
 
 X = torch.linspace(-1, 1, 64).reshape(16, 4)
 OPTIONS = {"optimizer": "sgd", "lr": 0.1, "batch": 8, "epochs": 1, "verbose": False}
-WARNING = "view of a weight"
+FAULT = "view of a weight"
 SCRIPT = f"""
-import gc, sys, nnlo, torch
+import gc, nnlo.errors, torch
 model = torch.nn.Linear(4, 4)
 view = model.weight.detach()
 x = torch.ones(16, 4)
 for name in ("first", "second", "frozen"):
     if name == "frozen":
         gc.freeze()
-    print("fit", name, file=sys.stderr, flush=True)
-    nnlo.fit(model, (x, x), loss=lambda output, y: (output @ view - y).square().mean(), **{OPTIONS})
+    try:
+        nnlo.fit(model, (x, x), loss=lambda output, y: (output @ view - y).square().mean(), **{OPTIONS})
+    except nnlo.errors.OptionsError as error:
+        print(error)
 """
 
 
-def count_warnings(model, **options):
-    history = nnlo.fit(model, (X, X), (X, X), **OPTIONS, **options)
-    return sum(WARNING in text for text in history.get("warnings", ()))
+def is_refused(model, **options):
+    try:
+        nnlo.fit(model, (X, X), (X, X), **OPTIONS, **options)
+    except OptionsError as error:
+        if FAULT in str(error):
+            return True
+        raise
+    return False
 
 
 def plain_step(model, batch):
@@ -42,7 +50,7 @@ def plain_step(model, batch):
 @pytest.mark.parametrize(
     "take", [torch.detach, lambda weight: weight.data[:], lambda weight: nn.Parameter(weight.data)]
 )
-def test_an_old_view_gets_one_warning_wherever_it_is_used(place, take):
+def test_an_old_view_is_refused_wherever_it_is_used(place, take):
     model = nn.Linear(4, 4)
     view = take(model.weight)
     options = {"loss": "mse"}
@@ -52,27 +60,27 @@ def test_an_old_view_gets_one_warning_wherever_it_is_used(place, take):
         options = {"loss": lambda output, y: F.mse_loss(output @ view, y)}
     else:
         options = {"step": plain_step, place: lambda model, batch: F.mse_loss(model(batch[0]) @ view.T, batch[1])}
-    assert count_warnings(model, **options) == 1
+    assert is_refused(model, **options)
 
 
-def test_a_buffer_that_is_a_view_gets_a_warning():
+def test_a_buffer_that_is_a_view_is_refused():
     model = nn.Linear(4, 4)
     model.register_buffer("target", model.weight.detach())
-    assert count_warnings(model, step=lambda model, batch: (model(batch[0]) @ model.target).square().mean()) == 1
+    assert is_refused(model, step=lambda model, batch: (model(batch[0]) @ model.target).square().mean())
 
 
-def test_a_constant_beside_a_weight_in_one_storage_gets_no_warning():
+def test_a_constant_beside_a_weight_in_one_storage_is_accepted():
     model = nn.Linear(4, 4)
     before, model.weight.data, after = torch.ones(3, 4, 4)
-    assert count_warnings(model, loss=lambda output, y: F.mse_loss(output @ before, y @ after)) == 0
+    assert not is_refused(model, loss=lambda output, y: F.mse_loss(output @ before, y @ after))
 
 
 @pytest.mark.parametrize("split_batches", [False, True])
-def test_virtual_ranks_warn_of_a_view_of_the_original(split_batches):
+def test_virtual_ranks_refuse_a_view_of_the_original(split_batches):
     model = nn.Linear(4, 4)
     view = model.weight.detach()
     options = {"comm": VirtualWorld(3), "split_batches": split_batches, "validation_step": plain_step}
-    assert count_warnings(model, step=lambda model, batch: (model(batch[0]) @ view).square().mean(), **options) == 1
+    assert is_refused(model, step=lambda model, batch: (model(batch[0]) @ view).square().mean(), **options)
 
 
 class StraightThrough(torch.autograd.Function):
@@ -102,7 +110,7 @@ def keep_view(model):
         keep_view,
     ],
 )
-def test_new_views_and_unused_old_ones_get_no_warning(take):
+def test_new_views_and_unused_old_ones_are_accepted(take):
     model = nn.Linear(4, 4)
     model.unused = model.weight.detach()
     held = {"state": model.state_dict(), "copy": model.weight.detach().clone(), "norms": []}
@@ -114,13 +122,13 @@ def test_new_views_and_unused_old_ones_get_no_warning(take):
     def step(model, batch):
         return F.mse_loss(model(batch[0]) @ take(model) @ held["copy"], batch[1])
 
-    assert count_warnings(model, step=step, callbacks=[Watcher()]) == 0
-    assert count_warnings(model, loss=lambda output, y: F.mse_loss(output @ held["copy"], y), split_batches=True) == 0
+    assert not is_refused(model, step=step, callbacks=[Watcher()])
+    assert not is_refused(model, loss=lambda output, y: F.mse_loss(output @ held["copy"], y), split_batches=True)
     assert len(held["norms"]) == 1
 
 
 @pytest.mark.slow
-def test_every_fit_of_a_fresh_process_warns(tmp_path):
+def test_every_fit_of_a_fresh_process_refuses_the_view(tmp_path):
     result = subprocess.run([sys.executable, "-c", SCRIPT], cwd=tmp_path, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
-    assert [part.count(WARNING) for part in ("\n" + result.stderr).split("\nfit ")[1:]] == [1, 1, 1]
+    assert result.stdout.count(FAULT) == 3

@@ -15,6 +15,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, IterableDataset
 
+import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.manager.setup import loss_rule
 from nnlo.manager.setup.division import samples
@@ -117,6 +118,50 @@ def test_a_stream_is_tried_too(name, log):
     model, _ = PROGRAMS[name]._replace(samples=Stream()).fit(VirtualWorld(4))
     assert read_way(log) == PROGRAMS[name].way
     assert_same_model(model, PROGRAMS[name].train_plainly()[0])
+
+
+def pad_with_lengths(rows):
+    x, y = pad(rows)
+    return x, y, x.any(2).sum(1)
+
+
+def mask_by_longest(model, batch):
+    """It fails on rows whose longest sample does not fill the padding."""
+    x, y, lengths = batch
+    mask = torch.arange(lengths.max()) < lengths[:, None]
+    return pool_all(model, (x.where(mask[..., None].expand_as(x), 0), y))
+
+
+def test_the_cure_for_a_mask_that_is_too_short_is_named():
+    program = Program("whole", step=mask_by_longest, collate=pad_with_lengths)
+    model, history = program.fit(VirtualWorld(4))
+    assert_same_model(model, program.train_plainly()[0])
+    [warning] = history["warnings"]
+    assert "from x.size(1), not lengths.max()" in warning
+    assert "any number of samples" not in warning
+
+
+def test_the_cure_for_padding_that_counts_with_sample_sizes_is_named():
+    sizes = [len(pad([sample])[0][0]) for sample in SAMPLES]
+    _, history = PROGRAMS["padding that counts"].fit(VirtualWorld(4), sample_sizes=sizes)
+    [warning] = history["warnings"]
+    assert "mask the padding or drop sample_sizes" in warning
+
+
+def test_a_collate_fn_that_needs_two_samples_stays_divided_if_the_step_fails_on_a_whole_collation(log):
+    def collate(rows):
+        assert len(rows) > 1
+        return pad_with_lengths(rows)
+
+    def step(model, batch):
+        x, y, lengths = batch
+        assert x.size(1) == lengths.max()
+        return plain_step(model, (x[:, 0], y))
+
+    program = Program("divided", step=step, collate=collate)
+    model, _ = program.fit(VirtualWorld(3))
+    assert read_way(log) == "divided"
+    assert_same_model(model, program.train_plainly()[0])
 
 
 def test_a_random_collate_fn_gives_the_batches_of_one_worker(log):
@@ -274,13 +319,18 @@ def test_a_batch_that_does_not_fit_is_tried_with_fewer_samples(log):
     assert read_way(log) == "added"
 
 
-def test_a_step_that_cannot_be_undone_is_divided_without_a_trial(log):
+@pytest.mark.parametrize("gathers", [False, True])
+def test_a_step_with_an_iterator_is_computed_whole_unless_it_gathers(gathers):
     factors = itertools.repeat(1.0)
-    program = Program("divided", step=lambda model, batch: plain_step(model, batch) * next(factors))
+
+    def step(model, batch):
+        pair = model(batch[0]), batch[1]
+        return dice(*(nnlo.gather(pair) if gathers else pair)) * next(factors)
+
+    program = Program("divided" if gathers else "whole", step=step)
     model, history = program.fit(VirtualWorld(4))
     assert_same_model(model, program.train_plainly()[0])
-    assert "the iterator step.factors could not be undone" in log.text
-    assert "warnings" not in history
+    assert ["the iterator step.factors" in text for text in history.get("warnings", [])] == [True] * (not gathers)
 
 
 @pytest.mark.slow

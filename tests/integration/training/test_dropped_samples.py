@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from typing import Any
 
 import pytest
@@ -12,6 +13,7 @@ import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
 from tests.support.dropping import BATCH, FORMS, Filter, build_model, compute_loss, load, make_samples
+from tests.support.split_cases import Stream
 
 
 def check_against_plain_loop(loader: Any, workers: int, **options: Any) -> None:
@@ -65,6 +67,40 @@ def test_a_choice_among_the_samples_of_a_later_batch_is_refused() -> None:
     with pytest.raises(OptionsError, match="leaves 2 of 4 samples, but 4 if it gets each alone"):
         check_against_plain_loop(loader, 2)
     check_against_plain_loop(loader, 2, collate_whole=True)
+
+
+def drop_outliers(samples: list[Any]) -> list[Any]:
+    """Keep no sample alone. Only a batch of 6 or more samples can have an outlier."""
+    values = torch.stack([x[0] for x, _ in samples])
+    limit = values.mean() + 2.2 * (values - values.mean()).square().mean().sqrt()
+    return [sample for sample, value in zip(samples, values, strict=True) if value < limit]
+
+
+CHOICES = {
+    "even number": lambda samples: samples[: len(samples) // 2 * 2],
+    "multiple of 4, or all": lambda samples: samples[: len(samples) // 4 * 4] or samples,
+    "outliers": drop_outliers,
+}
+
+
+@pytest.mark.parametrize(("workers", "is_stream"), [(2, False), (3, False), (2, True)])
+@pytest.mark.parametrize("choice", CHOICES)
+def test_a_choice_that_the_first_batches_hide_is_collated_whole(choice: str, workers: int, is_stream: bool) -> None:
+    samples = make_samples()[:38]
+    samples[36][0][0] = 100  # in the short last batch
+    data = Stream(samples) if is_stream else samples
+    loader = DataLoader(data, BATCH, collate_fn=lambda own: default_collate(CHOICES[choice](own)))
+    check_against_plain_loop(loader, workers)
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_a_filter_that_drops_first_samples_stays_divided(form: str, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "nnlo")
+    samples = make_samples()[:40]
+    for x, _ in samples[::5]:
+        x[0] = torch.nan
+    check_against_plain_loop(DataLoader(samples, BATCH, collate_fn=Filter(form)), 2)
+    assert "whole" not in caplog.text
 
 
 def test_an_error_of_collate_fn_is_not_taken_for_a_dropped_part() -> None:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import itertools
 import logging
+import tempfile
 from functools import partial
 from types import SimpleNamespace
 
+import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
@@ -287,6 +289,12 @@ class WithExtras(WithTemperature):
         return super().forward(x) | {"task": "pairs", "margin": 0.5}
 
 
+def map_file():
+    """Something whose changes a trial could not undo."""
+    with tempfile.TemporaryFile() as file:
+        return np.memmap(file, mode="w+", shape=1)
+
+
 def with_extras(samples):
     x, y = default_collate(samples)
     return x, {"classes": y, "source": "web", "smoothing": 0.1, "factor": torch.tensor(2.0), "mask": None}
@@ -299,7 +307,7 @@ def test_scalars_strings_and_none_pass_through(can_be_tried):
 
     loader = DataLoader(SAMPLES, 10, collate_fn=with_extras)
     model, plain = WithExtras(), WithExtras()
-    model.names = [] if can_be_tried else iter([])
+    model.table = None if can_be_tried else map_file()
     assert "warnings" not in fit(3, model, loader, loss=loss)
     train_plainly(plain, loss, loader)
     assert_same_model(model, plain)
@@ -312,7 +320,7 @@ def test_a_temperature_with_an_axis_gets_its_cure(can_be_tried):
 
     model = WithTemperature()
     model.temperature.data = model.temperature.data.reshape(1)
-    model.names = [] if can_be_tried else iter([])
+    model.table = None if can_be_tried else map_file()
     warnings = fit(3, model, loss=loss).get("warnings", [])
     assert [WHOLE in text and "as a scalar, by .squeeze()" in text for text in warnings] == [True] * can_be_tried
     with pytest.raises(OptionsError, match=r"as a scalar, by \.squeeze"):
@@ -407,7 +415,7 @@ def test_labels_that_belong_to_their_part_are_not_joined(name, can_be_tried, log
     collate, loss = COLLATED[name]
     loader = DataLoader(SAMPLES, 10, collate_fn=collate)
     model, plain = build(), build()
-    model.names = [] if can_be_tried else iter([])
+    model.table = None if can_be_tried else map_file()
     fit(3, model, loader, loss=loss)
     train_plainly(plain, loss, loader)
     assert_same_model(model, plain)

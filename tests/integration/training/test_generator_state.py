@@ -1,5 +1,7 @@
 """What the passes of a `generate_data` leave on its object, and the warnings of its first pass, in one process."""
 
+from contextlib import nullcontext
+
 import numpy as np
 import pytest
 import torch
@@ -8,6 +10,7 @@ import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.data.datasets.self_sharding import depends_on_worker
 from nnlo.data.order.first_pass import ClassWatcher, EndlessWatcher, list_classes
+from nnlo.errors import DataError
 from tests.support import stateful_generators as kinds
 from tests.support.stateful_generators import FILES, KINDS, SAMPLES, interrupt, make_counted, record_warnings, train
 
@@ -72,7 +75,7 @@ class KeepsNames(kinds.OwnList):
 
 
 @pytest.mark.parametrize(
-    ("kind", "val_list", "val_kind", "warns"),
+    ("kind", "val_list", "val_kind", "is_refused"),
     [
         (kinds.OwnList, ["5"], None, True),
         (KeepsNames, ["5"], None, True),
@@ -82,10 +85,11 @@ class KeepsNames(kinds.OwnList):
         (kinds.OwnList, ["5"], kinds.OwnList, False),
     ],
 )
-def test_validation_files_that_are_not_read_are_named(kind, val_list, val_kind, warns):
-    with record_warnings() as texts:
+def test_validation_files_that_are_not_read_are_refused(kind, val_list, val_kind, is_refused):
+    refusal = pytest.raises(DataError, match=r"files of val_list .* as val_data")
+    with record_warnings() as texts, refusal if is_refused else nullcontext():
         kinds.make_manager(None, kind(), val_list, val_data=val_kind and val_kind()).train()
-    assert ["`val_list` are not read" in text and "as val_data" in text for text in texts] == [True] * warns
+    assert texts == []
 
 
 def test_a_generator_that_was_given_its_own_files_gets_no_warning():
@@ -97,12 +101,11 @@ def test_a_generator_that_was_given_its_own_files_gets_no_warning():
     assert texts == []
 
 
-def test_a_list_that_was_set_on_the_training_object_is_named_too():
+def test_a_list_that_was_set_on_the_training_object_is_refused_too():
     data = kinds.OwnList()
     data.set_file_names(["5"])
-    with record_warnings() as texts:
+    with pytest.raises(DataError, match="files of val_list"):
         kinds.make_manager(None, data, ["5"]).train()
-    assert ["`val_list` are not read" in text for text in texts] == [True]
 
 
 class NamesOfTheClass(kinds.Rows):
@@ -110,7 +113,7 @@ class NamesOfTheClass(kinds.Rows):
 
 
 @pytest.mark.parametrize(
-    ("kind", "lists", "is_read", "warns"),
+    ("kind", "lists", "is_read", "is_refused"),
     [
         (kinds.OwnList, [FILES, ["5"]], False, True),
         (kinds.OwnList, [FILES, ["5"]], True, False),
@@ -118,15 +121,14 @@ class NamesOfTheClass(kinds.Rows):
         (NamesOfTheClass, [FILES, ["5"]], False, False),
     ],
 )
-def test_test_files_that_are_never_read_are_named(kind, lists, is_read, warns):
+def test_test_files_that_are_never_read_are_refused(kind, lists, is_read, is_refused):
     data = kind()
     for names in lists:
         data.set_file_names(names)
     if is_read:
         data.names = list(data.file_names)
-    with record_warnings() as texts:
-        nnlo.evaluate(kinds.make_model(), data, loss="cross_entropy")
-    assert ["set_file_names() has no effect" in text for text in texts] == [True] * warns
+    with pytest.raises(DataError, match=r"does not read self\.file_names") if is_refused else nullcontext():
+        assert nnlo.evaluate(kinds.make_model(), data, loss="cross_entropy")["loss"] > 0
 
 
 def test_a_setter_of_the_file_names_gets_each_name_once():

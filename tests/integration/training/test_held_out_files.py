@@ -164,6 +164,16 @@ def test_a_run_that_has_trained_on_the_validation_files_does_not_resume():
         list_trained_rows("data", "data/val.h5", restore="cp", epochs=2)
 
 
+@pytest.mark.slow
+def test_a_search_that_has_trained_on_the_test_files_does_not_resume():
+    Path("space.json").write_text('{"batch": [4, 5]}')
+    split = FLAGS.replace("--val-data data/val.h5", "--train-split 0.5")
+    flags = f"{split} --search-space space.json --num-iterations 1 --opt-restore".split()
+    OptimizationDriver.search(flags)
+    with pytest.raises(OptionsError, match="the stored trials have trained on files that --train-data leaves out"):
+        OptimizationDriver.search([*flags, "--test-data", "data/test.h5"])
+
+
 def write_first_rows(written, **storage):
     with h5py.File("a.h5", "w") as handle:
         features = handle.create_dataset("features", X.shape, "f4", **storage)
@@ -185,6 +195,53 @@ def test_features_that_end_unwritten_are_refused(kind, written, storage):
     write_first_rows(written, **storage)
     with pytest.raises(DataError, match=r"'features' of shape \(40, 1\) has rows that were never written.*fillvalue"):
         count_samples(kind)
+
+
+def write_without(columns):
+    """Features of which these columns of the rows 10 to 19 were never written."""
+    with h5py.File("a.h5", "w") as handle:
+        features = handle.create_dataset("features", (40, 2), "f4", chunks=(10, 1))
+        for chunk in features.iter_chunks():
+            if chunk[0].start != 10 or chunk[1].start not in columns:
+                features[chunk] = 1
+        handle["labels"] = X
+    with h5py.File("virtual.h5", "w") as handle:
+        layout = h5py.VirtualLayout((40, 2), "f4")
+        source = h5py.VirtualSource("a.h5", "features", (40, 2))
+        layout[:20], layout[20:] = source[20:], source[:20]
+        handle.create_virtual_dataset("features", layout)
+        handle["labels"] = X
+
+
+def fit_two_columns(kind, **options):
+    with h5py.File("a.h5") as handle:
+        data = (handle["features"], X) if kind == "h5py" else kind
+        return nnlo.fit(nn.Linear(2, 1), data, loss="mse", epochs=1, verbose=False, **options)
+
+
+@pytest.mark.parametrize("kind", ["a.h5", "virtual.h5", "h5py"])
+def test_features_with_empty_rows_in_the_middle_are_refused(kind):
+    write_without([0, 1])
+    with pytest.raises(DataError, match=r"has rows that were never written.*fillvalue"):
+        fit_two_columns(kind, comm=VirtualWorld(4))
+
+
+@pytest.mark.parametrize("kind", ["a.h5", "virtual.h5", "h5py"])
+def test_sparse_features_are_trained_on(kind):
+    write_without([1])
+    assert fit_two_columns(kind)["train_samples"] == 40
+
+
+def test_a_subclass_may_skip_empty_rows():
+    class Skipping(nnlo.H5Data):
+        def load_data(self, file):
+            x, y = super().load_data(file)
+            return x[x.any(axis=1)], y[x.any(axis=1)]
+
+    write_without([0, 1])
+    reader = Skipping(10)
+    reader.set_file_names(["a.h5"])
+    assert fit_two_columns(reader)["train_samples"] == 30
 
 
 @pytest.mark.parametrize("kind", ["a.h5", "virtual.h5", "h5py"])

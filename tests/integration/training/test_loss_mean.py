@@ -58,6 +58,23 @@ def test_no_mean_gets_one_warning(options, caplog):
     assert caplog.text.count(WARNING) == 1
 
 
+@pytest.mark.parametrize(
+    ("options", "is_warned"),
+    [
+        ({"loss": cox}, True),
+        ({"step": lambda model, batch: cox(model(batch[0]), batch[1])}, True),
+        ({"step": lambda model, batch: (model(batch[0]) - batch[1]).abs().sum()}, True),
+        ({"loss": mse}, False),
+        ({"loss": cox, "ranks": 3}, False),
+    ],
+    ids=["gathered", "whole", "added", "mean", "one team"],
+)
+def test_the_mean_over_several_teams_gets_the_warning(options, is_warned, caplog):
+    train(**{"ranks": 5, "n_processes": 2} | options)
+    assert caplog.text.count(WARNING) == is_warned
+    assert ("leave out `synchronous` and `n_processes`" in caplog.text) == is_warned
+
+
 def test_a_mask_is_seen_beyond_the_first_rows_of_a_file(tmp_path, caplog):
     with h5py.File(tmp_path / "a.h5", "w") as file:
         file["features"] = X.numpy()

@@ -88,6 +88,18 @@ def test_more_rounds_go_on_where_fewer_ended(what: str, first: int, tmp_path: Pa
     assert same_bits(more.state, plain.state)
 
 
+def test_an_epoch_that_rounds_have_cut_is_not_taken_for_done(tmp_path: Path) -> None:
+    size, options = EXACT["one worker"]
+    resuming = {"checkpoint": tmp_path, "restore": "auto"}
+    learn(size, algo_of(options), rounds=5, **resuming)
+    with pytest.raises(OptionsError, match=r"closed epoch 1 early, .* give --rounds above 5 "):
+        learn(size, algo_of(options), epochs=1, **resuming)
+    rest = learn(size, algo_of(options), rounds=SAMPLES // BATCH, **resuming)
+    assert same_bits(rest.state, learn(size, algo_of(options), epochs=1).state)
+    with pytest.raises(Finished, match="all 1 epochs are done"):
+        learn(size, algo_of(options), epochs=1, **resuming)
+
+
 def test_updates_that_are_refused_are_no_rounds() -> None:
     run = learn(5, Algo("sgd", lr=0.05, max_staleness=0), rounds=40)
     assert updates(run) == 40 and run.history["epochs"][-1]["samples"] > 2 * 40 * BATCH

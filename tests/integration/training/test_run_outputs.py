@@ -32,7 +32,7 @@ class Calling(nnlo.Callback):
     ("ranks", "options", "words"),
     [
         (1, {"split_batches": True}, []),
-        (3, {"split_batches": True}, []),
+        (3, {"split_batches": True}, ["master"]),  # on the virtual clock, rank 0 is no worker
         (3, {"mode": "dsgd"}, []),
         (3, {"mode": "sign", "exchange": "collective"}, []),
         (3, {"mode": "sign", "exchange": "server", "timeline": False}, ["master"]),

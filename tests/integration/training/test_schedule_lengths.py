@@ -94,6 +94,16 @@ def test_the_advised_number_is_that_of_the_steps_taken(options, caplog):
     assert read_advice(caplog) == f"write T_max={made[-1].last_epoch}"
 
 
+@pytest.mark.parametrize(("length", "calls", "steps"), [(11, 3, 3), (12, 1, 12)])
+def test_a_fit_of_one_epoch_counts_steps_only_if_the_length_is_exact(length, calls, steps):
+    model = build()
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    scheduler = cosine(length)(optimizer)
+    for _ in range(calls):
+        nnlo.fit(model, DATA, optimizer=optimizer, scheduler=scheduler, epochs=1, batch=2, verbose=False)
+    assert scheduler.last_epoch == steps
+
+
 def test_no_number_is_advised_where_timing_decides_the_steps(caplog):
     fit(cosine(36), mode="downpour", n_masters=3, comm=VirtualWorld(7))
     assert not read_advice(caplog)

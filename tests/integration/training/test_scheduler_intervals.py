@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from functools import partial
 
 import pytest
@@ -14,6 +15,7 @@ import nnlo
 from nnlo.checkpoint.fingerprint import SCHEDULER_INTERVALS, fingerprint
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
+from nnlo.roles.coordinator.controller import TrainingController
 
 # Each training has 3 epochs of 8 batches.
 X = torch.linspace(-1, 1, 160, dtype=torch.float64).view(40, 4).sin()
@@ -139,7 +141,14 @@ def test_an_extended_run_keeps_its_interval(tmp_path):
     torch.testing.assert_close(extended, train_plainly(cosine(8), "step", 8))
 
 
-def test_a_run_that_has_stored_no_interval_goes_on_by_epoch(tmp_path, monkeypatch, caplog):
+@pytest.mark.parametrize("has_schedule", [True, False], ids=["0.14.0", "0.6.0"])
+@pytest.mark.parametrize("interval", ["epoch", "step"])
+def test_a_run_that_has_stored_no_interval_goes_on_from_the_saved_step(interval, has_schedule, tmp_path, monkeypatch):
+    save = TrainingController.state_dict
+
+    def without_schedule(controller):
+        return {key: value for key, value in save(controller).items() if has_schedule or key != "schedule"}
+
     def without_intervals(*arguments, **keywords):
         stored = fingerprint(*arguments, **keywords)
         del stored[SCHEDULER_INTERVALS]
@@ -147,7 +156,10 @@ def test_a_run_that_has_stored_no_interval_goes_on_by_epoch(tmp_path, monkeypatc
 
     with monkeypatch.context() as patch:
         patch.setattr("nnlo.checkpoint.checkpointer.fingerprint", without_intervals)
-        fit(one_cycle(24), epochs=1, checkpoint=tmp_path, scheduler_interval="epoch")
-    resumed = fit(one_cycle(24), checkpoint=tmp_path, restore="auto")
-    torch.testing.assert_close(resumed, train_plainly(one_cycle(24), "epoch"))
-    assert "goes on by epoch as in the saved run" in caplog.text
+        patch.setattr(TrainingController, "state_dict", without_schedule)
+        fit(cosine(24), epochs=1, checkpoint=tmp_path, scheduler_interval=interval)
+    resumed = fit(cosine(24), checkpoint=tmp_path, restore="auto")
+    # A scheduler that is stepped by epoch keeps its first rate throughout the first epoch.
+    first_steps = 8 if interval == "epoch" else 0
+    plain = by_function(lambda step: 1 if step < first_steps else (1 + math.cos(math.pi * step / 24)) / 2)
+    torch.testing.assert_close(resumed, train_plainly(plain, "step"))

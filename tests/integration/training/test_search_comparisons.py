@@ -73,6 +73,7 @@ def test_an_objective_that_searched_values_change_is_refused_before_the_work(spa
         (SMOOTHING, SMOOTHED | {"figure_of_merit": "val_acc", "metrics": ["acc"]}),
         ({"label_smoothing": 0.3, "lr": [0.1, 0.2]}, SMOOTHED),
         (SCALES, {"step": scaled_step, "validation_step": plain_step}),
+        (SMOOTHING, SMOOTHED | {"validation_step": plain_step}),
         ({"step": [plain_step, functools.partial(scaled_step, scale=2)]}, {"validation_step": plain_step}),
     ],
 )
@@ -87,13 +88,12 @@ def test_the_driver_refuses_too(tmp_path, monkeypatch, capsys):
     assert code == 2 and "the searched scale changes the loss" in err and "--figure-of-merit" in err
 
 
-def test_a_stored_search_that_ranks_by_such_a_loss_goes_on(tmp_path):
+def test_a_stored_search_that_ranks_by_such_a_loss_is_refused(tmp_path):
     options = SMOOTHED | {"checkpoint": tmp_path, "opt_restore": True}
     with patch.object(config, "check_objectives"):
         search(build, SMOOTHING, trials=1, **options)
-    with patch.object(config.LOG, "warning") as warning:
-        assert column(search(build, SMOOTHING, **options), "status") == ["done", "done"]
-    assert "its winner cannot be trusted" in warning.call_args_list[0].args[0]
+    with pytest.raises(OptionsError, match="cannot compare the trials"):
+        search(build, SMOOTHING, **options)
 
 
 class Network(nnlo.ModelBuilder):

@@ -97,6 +97,21 @@ def test_a_dataset_keeps_its_rows(kind):
     assert fit(kind(make_rows(1, count=70)), weights=find_weights(), **SPLIT)[1]
 
 
+def test_later_fits_tell_datasets_of_one_length_apart():
+    model = build()
+    first, second = (list(zip(*make_rows(number), strict=True)) for number in range(2))
+    second = [(x, (y + 1) % 4) for x, y in second]  # with the same labels, it may be the first under another transform
+    fit(first, model, train_split=0.9)
+    assert fit(second, model, **SPLIT) == fit(second, model, **SPLIT)
+    relabelled = [(x, 3 - y) for x, y in first]
+    transformed = [(2 * x + 1, y) for x, y in first]
+    for same in (first, relabelled, transformed, make_rows(0)):
+        with pytest.raises(OptionsError, match="with another split"):
+            fit(same, copy.deepcopy(model), **SPLIT)
+    with pytest.raises(OptionsError, match=r"give train_split=0\.8"):
+        fit(second, model, train_split=0.9)
+
+
 def test_a_later_fit_of_the_model_keeps_the_rows():
     model = build()
     first = fit(FILES, model, **SPLIT)

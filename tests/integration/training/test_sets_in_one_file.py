@@ -118,25 +118,32 @@ def test_folds_divide_the_training_set_alone(caplog):
     assert named.best_value == alone.best_value
 
 
-def test_labels_that_both_sets_share_get_a_warning():
-    history = nnlo.fit(build(), "all.h5", **NAMES | {"val_labels_name": None}, **RECIPE)
-    [warning] = history["warnings"]
-    assert warning == "validation reads the labels of the training samples: name its own by `val_labels_name`"
+@pytest.mark.parametrize("data", ["all.h5", ARRAYS])
+def test_the_validation_does_not_get_the_labels_of_the_training_by_default(data):
+    with pytest.raises(OptionsError, match="reads the labels of the training samples: name its own by `val_labels_n"):
+        nnlo.fit(build(), data, **NAMES | {"val_labels_name": None}, **RECIPE)
 
 
-@pytest.mark.parametrize(
-    ("options", "shared"),
-    [
-        ({}, []),
-        ({"sample_weights_name": "w"}, []),
-        ({"labels_name": "train"}, ["val_labels_name"]),
-        ({"sample_weights_name": "train/w"}, ["val_sample_weights_name"]),
-    ],
-)
-def test_a_table_warns_of_what_lies_outside_it_and_has_no_name_for_validation(options, shared):
-    tables = {"features_name": "train", "val_features_name": "val", "feature_columns": "x", "label_columns": "y"}
-    history = nnlo.fit(build(), "all.h5", **tables, **options, **RECIPE)
-    assert [warning.split("`")[1] for warning in history.get("warnings", [])] == shared
+def test_both_sets_may_name_the_same_labels():
+    model = build()
+    history = nnlo.fit(model, "all.h5", **NAMES | {"val_labels_name": "y_train"}, **RECIPE)
+    loss = torch.nn.functional.mse_loss(model(torch.tensor(X[8:])), torch.tensor(Y[:8])).item()
+    assert history["epochs"][-1]["val_loss"] == pytest.approx(loss, rel=1e-5)
+    assert "warnings" not in history
+
+
+TABLES = {"features_name": "train", "val_features_name": "val", "feature_columns": "x", "label_columns": "y"}
+
+
+@pytest.mark.parametrize("options", [{}, {"sample_weights_name": "w"}])
+def test_the_columns_of_a_table_need_no_name_for_validation(options):
+    assert "warnings" not in nnlo.fit(build(), "all.h5", **TABLES, **options, **RECIPE)
+
+
+@pytest.mark.parametrize(("option", "name"), [("labels_name", "train"), ("sample_weights_name", "train/w")])
+def test_what_lies_outside_a_table_needs_a_name_for_validation(option, name):
+    with pytest.raises(OptionsError, match=f"name its own by `val_{option}`"):
+        nnlo.fit(build(), "all.h5", **TABLES, **{option: name}, **RECIPE)
 
 
 @pytest.mark.parametrize(

@@ -23,6 +23,7 @@ from tests.support.stateful import (
     InCreatedBuffer,
     InExtraState,
     InGrowingBuffer,
+    InLateConstants,
     X,
     Y,
     build,
@@ -64,6 +65,16 @@ def test_one_worker_gives_the_history_of_one_process(layer):
     assert list_losses(fit(build(layer), comm=VirtualWorld(2))) == pytest.approx(list_losses(fit(build(layer))))
 
 
+def test_validation_follows_constants_that_change_late(tmp_path):
+    alone = build(InLateConstants)
+    expected = list_losses(fit(alone))
+    assert expected[-1] == pytest.approx(score(alone), rel=1e-5)
+    options = {"checkpoint": tmp_path, "restore": "auto"}
+    fit(build(InLateConstants), epochs=2, comm=VirtualWorld(4), **options)
+    history = fit(build(InLateConstants), comm=VirtualWorld(4), **options)
+    assert list_losses(history) == pytest.approx(expected, rel=1e-4)
+
+
 @pytest.mark.parametrize("ranks", [1, 4])
 @pytest.mark.parametrize("layer", LAYERS)
 def test_the_best_weights_score_what_the_history_says(layer, ranks, tmp_path):
@@ -78,6 +89,24 @@ def test_the_best_weights_score_what_the_history_says(layer, ranks, tmp_path):
         state = torch.load(path)
         assert state.keys() == model.state_dict().keys()
         torch.testing.assert_close(state, model.state_dict(), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("ranks", [1, 4])
+@pytest.mark.parametrize("resumes", [False, True])
+@pytest.mark.parametrize(("start", "drift"), [(5, 0.05), (50, -0.3)])  # before and after the best validation
+def test_the_best_weights_have_the_constants_of_their_validation(start, drift, resumes, ranks, tmp_path):
+    def train(epochs, **options):
+        model = build(partial(InLateConstants, start, drift))
+        comm = {"comm": VirtualWorld(ranks)} if ranks > 1 else {}
+        return model, fit(model, FLIPPED, epochs, **options, **comm)
+
+    options = {"restore_best_weights": True, "checkpoint": tmp_path, "restore": "auto"}
+    if resumes:
+        train(3, **options)
+    model, history = train(4, **options)
+    assert list_losses(history) == pytest.approx(list_losses(train(4)[1]), rel=1e-4)
+    assert history["best_weights"]["epoch"] < 3
+    torch.testing.assert_close(model.state_dict(), train(history["best_weights"]["epoch"])[0].state_dict())
 
 
 def test_a_buffer_that_the_best_weights_lack_is_named(caplog):

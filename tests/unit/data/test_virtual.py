@@ -211,7 +211,7 @@ def write_growing(kind, lengths):
         file["labels"] = np.arange(len(file.create_virtual_dataset("features", layout)))
 
 
-def assert_warns_of_first_empty_row(row, caplog):
+def assert_refuses_first_empty_row(row, caplog):
     empty = np.flatnonzero(~assert_reads_as_hdf5().any(axis=(1, 2)))
     assert empty[:1].tolist() == ([] if row is None else [row])
     texts = H5Data(4, labels_name="features").describe_file("whole.h5").unwritten
@@ -219,13 +219,12 @@ def assert_warns_of_first_empty_row(row, caplog):
         f"has rows that were never written, from row {first} or later" for first in empty[:1]
     ]
     with h5py.File(os.path.abspath("whole.h5")) as file:
-        if not file["features"][-1].any():
+        if row is None:
+            as_data(file["features"]).read_batch([0])
+        else:
             with pytest.raises(DataError, match=f"never written, from row {row} or later"):
                 as_data(file["features"])
-            return
-        as_data(file["features"]).read_batch([0])
-    assert len(caplog.records) == len(texts)
-    assert all(text in caplog.text for text in texts)
+    assert not caplog.records
 
 
 @pytest.mark.parametrize(
@@ -238,13 +237,13 @@ def assert_warns_of_first_empty_row(row, caplog):
         ("joined", (12, 12), None),
     ],
 )
-def test_rows_that_a_growing_source_lacks_are_warned_of(kind, lengths, row, caplog):
+def test_rows_that_a_growing_source_lacks_are_refused(kind, lengths, row, caplog):
     write_growing(kind, lengths)
-    assert_warns_of_first_empty_row(row, caplog)
+    assert_refuses_first_empty_row(row, caplog)
 
 
 @pytest.mark.parametrize(("files", "row"), [(["a0", "a1", "b0", "b1"], None), (["a0", "a1", "a2", "b0"], 36)])
-def test_rows_that_a_pattern_of_sources_lacks_are_warned_of(files, row, caplog):
+def test_rows_that_a_pattern_of_sources_lacks_are_refused(files, row, caplog):
     properties = h5py.h5p.create(h5py.h5p.DATASET_CREATE)
     space = h5s.create_simple((0, 4, 6), (h5s.UNLIMITED, 4, 6))
     for start, pattern in ((0, b"a%b.h5"), (12, b"b%b.h5")):
@@ -254,7 +253,7 @@ def test_rows_that_a_pattern_of_sources_lacks_are_warned_of(files, row, caplog):
         write(f"{name}.h5", features=X)
     with h5py.File("whole.h5", "w") as file:
         h5py.h5d.create(file.id, b"features", h5py.h5t.NATIVE_FLOAT, space, properties)
-    assert_warns_of_first_empty_row(row, caplog)
+    assert_refuses_first_empty_row(row, caplog)
     write("a1.h5", features=X[:5])
     with pytest.raises(DataError, match=r"a1\.h5 \('features'\), which has the shape \(5, 4, 6\)"):
         H5Data(4, labels_name="features").describe_file("whole.h5")

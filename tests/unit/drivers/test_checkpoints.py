@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
 
 from nnlo.checkpoint.store import CheckpointDraft
 from nnlo.drivers import TrainingDriver
@@ -91,6 +92,17 @@ def test_a_training_that_is_done_ends_well_and_says_so(capsys: pytest.CaptureFix
     )
 
 
+@pytest.mark.slow
+def test_a_training_that_is_done_is_exported(capsys: pytest.CaptureFixture[str]) -> None:
+    auto = ["--checkpoint", "cp", "--restore", "auto"]
+    for epochs in ("1", "2"):  # the second export replaces the first
+        history = run_driver("--epochs", epochs, *auto)
+        assert run_driver("--epochs", epochs, *auto, "--export", "torch-export") == history
+        assert capsys.readouterr().err.endswith("; wrote mlp_t_model.pt2\n")
+        exported = torch.export.load("mlp_t_model.pt2").state_dict
+        torch.testing.assert_close(dict(exported), dict(torch.load("mlp_t_weights.pt")))
+
+
 @pytest.mark.sampled(3)
 @pytest.mark.parametrize(
     ("flags", "said"),
@@ -114,19 +126,29 @@ def test_a_job_does_not_resume_from_another_one(
     assert said in refused("--epochs", "5", "--seed", "3", "--restore", "cp", *flags.split())
 
 
-def test_other_files_are_warned_of(capsys: pytest.CaptureFixture[str]) -> None:
-    """As many samples in another order; the same files in another folder are the same."""
-    run_driver("--epochs", "2", "--seed", "3", "--checkpoint", "cp")
+@pytest.mark.parametrize(("first", "second"), [("a.h5,b.h5", "b.h5,a.h5"), ("b.h5,a.h5", "moved/a.h5,moved/b.h5")])
+def test_a_resume_keeps_the_order_of_the_files(first: str, second: str) -> None:
     Path("moved").mkdir()
     for name in ("a.h5", "b.h5"):
         shutil.copy(name, "moved")
-    Path("moved.list").write_text("moved/a.h5\nmoved/b.h5\n")
-    Path("turned.list").write_text("b.h5\na.h5\n")
-    said = "other training files or another order: samples of this epoch may count twice"
-    for files, warned in {"moved.list": False, "turned.list": True}.items():
-        capsys.readouterr()
-        run_driver(*EPOCHS, "--restore", "cp", "--train-data", files)
-        assert (said in capsys.readouterr().err) is warned
+    run_driver(*EPOCHS, "--train-data", first)
+    whole = torch.load("mlp_t_weights.pt")
+    run_driver("--rounds", "2", "--seed", "3", "--checkpoint", "cp", "--train-data", first)
+    resumed = run_driver(*EPOCHS, "--restore", "cp", "--train-data", second, "--cache-data", "cache")
+    torch.testing.assert_close(torch.load("mlp_t_weights.pt"), whole)
+    assert "warnings" not in resumed
+
+
+def test_other_files_are_refused_within_an_epoch(
+    refused: Callable[..., str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    shutil.copy("a.h5", "c.h5")
+    other = [*EPOCHS, "--train-data", "c.h5,b.h5"]
+    run_driver("--epochs", "1", "--seed", "3", "--checkpoint", "closed")
+    assert "other training files" in str(run_driver(*other, "--restore", "closed")["warnings"])
+    run_driver("--rounds", "2", "--seed", "3", "--checkpoint", "open")
+    capsys.readouterr()
+    assert "its open epoch would repeat some samples" in refused(*other, "--restore", "open")
 
 
 @pytest.mark.parametrize(

@@ -14,9 +14,10 @@ from torch.utils.data import TensorDataset
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.drivers import OptimizationDriver, TrainingDriver
-from nnlo.errors import DataError, OptionsError
+from nnlo.errors import DataError, OptionsError, StorageError
 from nnlo.keras.backend import import_keras
 from nnlo.model.weight_files import load_weights
+from tests.support.disks import small_files
 from tests.support.driving import COMMON, prepare_folder, refusal, run_driver, write_h5
 from tests.support.jobs import labelled
 
@@ -219,6 +220,14 @@ def test_the_metrics_are_the_only_line_of_an_evaluation_that_writes_files(capsys
     (line,) = printed.out.splitlines()
     assert line.startswith(f"mlp: {kind}_loss ")
     assert "scores/mlp_t_evaluation.json" in printed.err
+
+
+def test_an_evaluation_that_cannot_write_its_file_fails_after_showing_the_scores(capsys):
+    run_driver("--epochs", "1")
+    capsys.readouterr()
+    with small_files(20), pytest.raises(StorageError, match=r"evaluation\.json: cannot write"):
+        evaluate("mlp_t_weights.pt", "--val-data", "val.list")
+    assert capsys.readouterr().out.startswith("mlp: val_loss ")
 
 
 def test_saved_weights_are_exported(capsys):

@@ -10,7 +10,7 @@ import torch.nn.functional as F
 
 import nnlo
 from nnlo.drivers import OptimizationDriver, TrainingDriver
-from nnlo.errors import DataError
+from nnlo.errors import DataError, OptionsError
 from tests.support.driving import write_h5
 from tests.support.scored import X, Y, build
 
@@ -26,6 +26,7 @@ def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("net.py").write_text("from tests.support.scored import build as get_model")
     features = {f"x_{name}": X[rows].numpy() for name, rows in ROWS.items()}
+    features["x_noisy"] = features["x_val"] + np.float32(1e-7)
     labels = {f"y_{name}": Y[rows].numpy() for name, rows in ROWS.items()}
     write_h5("all.h5", **features, **labels, x_nan=np.full((30, 5), np.nan, "f4"), x_narrow=np.ones((30, 2), "f4"))
 
@@ -57,6 +58,15 @@ def test_three_sets_in_one_file(files, capsys):
 def test_the_training_rows_are_refused(flags, further):
     with pytest.raises(DataError, match=r"trained on: .* by --test-features-name and --test-labels-name"):
         TrainingDriver.train([*COMMON, *flags, "--test-data", "all.h5", *further])
+
+
+def test_the_test_features_do_not_get_the_labels_of_the_validation():
+    with pytest.raises(OptionsError, match=r"reads the labels of the validation rows .* --test-labels-name"):
+        TrainingDriver.train([*COMMON, *VALIDATION, "--test-features-name", "x_noisy"])
+    TrainingDriver.train([*COMMON, *VALIDATION, "--test-features-name", "x_noisy", "--test-labels-name", "y_val"])
+    history = read("net_t_history.json")
+    assert history["test"]["loss"] == pytest.approx(history["epochs"][-1]["val_loss"], rel=1e-5)
+    assert "warnings" not in history
 
 
 def test_the_validation_rows_get_a_warning(capsys):

@@ -140,7 +140,7 @@ def test_it_runs(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch
     path = tmp_path / "theirs.yaml"
     path.write_text(yaml.safe_dump(content))
     code, out, err = drive(ExperimentDriver, capsys, path, "--virtual")
-    assert code == 0 and "without meaning here: profile, use_cuda" in err, err
+    assert code == 0 and "no effect in nnlo: profile, use_cuda" in err, err
     (folder,) = (tmp_path / "results").iterdir()
     assert "forward_passes 96" in out and "own_epochs" in out
     for name, steps in (("dinno", 2), ("dsgt", 1), ("dsgd", 1)):

@@ -114,6 +114,31 @@ def test_batches_of_unequal_length_are_padded_only_if_that_changes_nothing():
         score(FUNCTIONS["rmse"], batches)
 
 
+@pytest.mark.parametrize("padding", [-1, torch.nan])
+def test_labels_may_be_padded_with_what_the_function_skips(padding):
+    def rmse(output, labels):
+        is_real = ~(labels.isnan() if padding != -1 else labels == -1)
+        return F.mse_loss(output[is_real], labels[is_real]).sqrt()
+
+    batches = [(X[:40].view(4, 10), Y[:40].view(4, 10)), (X[40:100].view(3, 20), Y[40:100].view(3, 20))]
+    assert score(rmse, batches) == pytest.approx(float(rmse(X[:100], Y[:100])))
+
+
+def test_single_samples_that_cannot_be_joined_are_averaged():
+    def psnr(output, labels):
+        return -10 * F.mse_loss(output, labels).log10()
+
+    images = [(x[None], y[None]) for x, y in zip(X.split([50, 70, 83]), Y.split([50, 70, 83]), strict=True)]
+    assert score(psnr, images) == pytest.approx(float(sum(psnr(*image) for image in images) / 3))
+
+
+def test_an_object_among_the_outputs_is_refused_at_once_if_the_function_reads_it():
+    batches = [((x, torch.distributions.Normal(x, 1)), y) for x, y in in_batches(1)]
+    assert score(lambda output, labels: F.l1_loss(output[0], labels), batches) == pytest.approx(float(F.l1_loss(X, Y)))
+    with pytest.raises(OptionsError, match="not tensors with an axis of samples"):
+        score(lambda output, labels: (output[1].mean - labels).abs().mean(), batches[:1])
+
+
 def test_a_mean_over_tokens_needs_no_room(monkeypatch):
     def error(output, labels):
         return (output - labels)[labels != -100].abs().mean()
@@ -141,3 +166,16 @@ def test_the_error_of_a_function_is_reported(monkeypatch, most):
     monkeypatch.setattr(function_score, "_MOST_BYTES", most)
     with pytest.raises(OptionsError, match=r"'own' fails on .*no attribute 'typo'"):
         score(lambda output, labels: output.typo, in_batches())
+
+
+def test_outputs_that_cannot_be_joined_are_refused_before_the_training():
+    class Gaussian(nn.Linear):
+        def forward(self, x):
+            return torch.distributions.Normal(super().forward(x), 1)
+
+    model = Gaussian(1, 1).double()
+    before = model.weight.item()
+    metrics = {"error": lambda output, labels: (output.mean - labels).abs().mean()}
+    with pytest.raises(OptionsError, match="not tensors with an axis of samples"):
+        nnlo.fit(model, (X, Y), (X, Y), loss=lambda output, y: -output.log_prob(y).mean(), metrics=metrics)
+    assert model.weight.item() == before

@@ -165,6 +165,15 @@ def test_the_command_has_as_many_ranks_as_the_block_of_the_trial(block: int, ran
     assert command.startswith(f"mpirun -np {ranks} ")
 
 
+@pytest.mark.parametrize(("split", "seed", "differs"), [("0.8", 3, True), ("0.8", 0, False), ("1", 3, False)])
+def test_the_command_says_if_it_holds_out_other_rows_than_its_trial(split: str, seed: int, differs: bool) -> None:
+    config = make_config("--train-split", split)
+    config.space = as_space({"seed": [0, 3]}, "the test")
+    command = config.trial_command(Trial(0, {"seed": seed}, Status.DONE))
+    assert command.endswith(f"--seed {seed}")
+    assert command.startswith("echo 'all trials shared one --train-split") == differs
+
+
 def make_config(*words: str, block_size: int = 2) -> SearchConfig:
     """The configuration that rank 0 of a search with one block would have."""
     parser = OptimizationDriver.command()

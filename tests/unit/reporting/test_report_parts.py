@@ -8,12 +8,17 @@ import re
 from typing import Any
 
 import pytest
+import torch
 
+import nnlo
 from nnlo.algos import MODES
+from nnlo.comm.virtual import VirtualWorld
 from nnlo.drivers import TrainingDriver
 from nnlo.options import to_plain_value
+from nnlo.reporting.plots.curves import draw_curves
 from nnlo.reporting.report.charts import load_charts
 from nnlo.reporting.report.configuration import default_options, environment_list, option_lists
+from nnlo.reporting.report.content import headline
 from nnlo.reporting.report.page import render_page
 from tests.support.reports import EVIL, full, read, rows
 
@@ -184,3 +189,16 @@ def test_seeds_are_folded_and_plain() -> None:
 def test_names_of_these_parts_are_escaped(change: dict[str, Any]) -> None:
     seen = read(full(**change))
     assert "script" not in seen.tags and any(EVIL in said for said in seen.texts)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("options", "role"), [({}, "master"), ({"mode": "allreduce"}, "coordinator")])
+def test_the_files_of_a_simulation_say_so_and_name_rank_zero_as_the_log_does(options, role, tmp_path) -> None:
+    data = torch.randn(24, 4), torch.arange(24) % 2
+    options = {"batch": 6, "epochs": 1, "timeline": True, "output": tmp_path, **options}
+    history = nnlo.fit(torch.nn.Linear(4, 2), data, comm=VirtualWorld(4), **options)
+    assert re.search(f"{role} and 3 workers.*simulated times", headline(history)["details"])
+    assert f"rank 0 {role}" in next(tmp_path.glob("*timeline.json")).read_text()
+    draw_curves(history, tmp_path / "curves.svg")
+    assert "simulated times" in (tmp_path / "curves.svg").read_text()
+    assert "simulated" not in headline(nnlo.fit(torch.nn.Linear(4, 2), data, epochs=1))["details"]

@@ -223,7 +223,7 @@ def test_a_timeline_that_some_ranks_alone_want_is_given_up(lines: list[str]) -> 
 
     VirtualWorld(3).run(main)
     assert [spans for _, spans in found] == [[], [], []]
-    assert len([line for line in lines if "on some ranks alone" in line]) == 2
+    assert len([line for line in lines if "only some ranks have" in line]) == 2
 
 
 # Clocks.

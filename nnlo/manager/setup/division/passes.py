@@ -65,6 +65,7 @@ class Passes:
         buffers: The names of the tensors that training changes apart from the optimizer's steps.
         syncs_norms: Whether BatchNorm layers get the statistics of the whole batch. If the user has chosen otherwise,
             they still do, so that the trial judges the rest of the program.
+        may_reorder: Whether the user's code collates each part, and may thereby change the order of the rows.
         shift: The relative change of the weights before each pass.
         draws_anew: Whether the random numbers are to differ from those of the passes without this setting.
     """
@@ -76,6 +77,7 @@ class Passes:
     generators: Sequence[Any]
     buffers: Collection[str]
     syncs_norms: bool
+    may_reorder: bool
     shift: float = 0.0
     draws_anew: bool = False
 
@@ -101,6 +103,14 @@ class Passes:
 
     def run_parts(self, whole: WholePass, parts: Sequence[Batch]) -> Deviations:
         """Run the step on each part, and return how these compare with the whole batch."""
+        deviations = self._run_round(whole, parts)
+        if self.may_reorder and whole.recording.gathers and not deviations.is_close:
+            for _ in range(2):  # one round brings the rows into the parts' order, and the next their gradients
+                whole = replace(whole, recording=whole.recording.adopt_parts())
+                deviations = self._run_round(whole, parts)
+        return deviations
+
+    def _run_round(self, whole: WholePass, parts: Sequence[Batch]) -> Deviations:
         outcomes = self._run_parts(whole.recording, parts, whole.outcome.weight)
         total = sum(outcome.weight for outcome in outcomes)
         if total and not math.isclose(total, whole.outcome.weight, rel_tol=1e-5):  # as after a gather

@@ -3,12 +3,15 @@
 The pass over the whole batch records what workers would exchange: the sums of BatchNorm, the gathered rows, and the
 gradients of both. Each part then gets these recorded values as the answers to its own calls. If the program can be
 divided, they are the answers that it would get in training, and the parts add up to the whole batch.
+
+A `collate_fn` may sort its samples, as for a packed sequence. The parts' rows then come in another order than those of
+the whole batch, so further rounds answer with what the parts themselves have given.
 """
 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
@@ -49,6 +52,10 @@ class GatheredTensor:
     gradient_of_parts: Tensor | None = None
     filled: int = 0
 
+    def adopt_parts(self) -> GatheredTensor:
+        """Return the tensor that the parts have made."""
+        return GatheredTensor(self.rows if self.rows_of_parts is None else self.rows_of_parts, self.gradient_of_parts)
+
 
 @dataclass
 class Recording:
@@ -74,6 +81,11 @@ class Recording:
         for tensor in self.tensors:
             tensor.rows_of_parts = tensor.gradient_of_parts = None
             tensor.filled = 0
+
+    def adopt_parts(self) -> Recording:
+        """Return a recording whose gathers answer with what the parts have given in the last round."""
+        gathers = [([tensor.adopt_parts() for tensor in tensors], others) for tensors, others in self.gathers]
+        return replace(self, gathers=gathers)
 
 
 class WholeGroup:

@@ -16,6 +16,7 @@ import numpy as np
 from torch import nn
 
 from nnlo.data.base import check_batches, split_batch
+from nnlo.data.batches.kept_samples import is_empty
 from nnlo.data.batches.stream_parts import PartCollation
 from nnlo.data.cut import LEAST_PART, choose_probe_rows, cut_global_batch
 from nnlo.data.datasets.layout import BatchLayout
@@ -32,7 +33,7 @@ from nnlo.manager.setup.probe import repeat_samples
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.placement import copy_samples
-from nnlo.tensors.structure import is_array, list_arrays, list_children
+from nnlo.tensors.structure import count_samples, is_array, list_arrays, list_children
 from nnlo.training.plan.job_plan import JobPlan
 
 #: The number of workers that make a trial, side by side.
@@ -123,6 +124,32 @@ class TrialSamples:
             collated = (self._collate(keys, slice(0, len(keys)), seed) for seed in range(_COLLATIONS))
             batches = [(batch.x, batch.y) for batch in collated]
         return len({repr(fingerprint(batch)) for batch in batches}) > 1
+
+    def chooses_samples(self, batch: Batch, size: int) -> bool:
+        """Return whether the `collate_fn` that made `batch` keeps other samples than it keeps alone, or none alone.
+
+        The parts of one batch may hide that, if they happen to have even sizes or the same outliers as the batch.
+        """
+        keys = self._choose_keys(size)
+        kept = count_samples(join_sides(batch.x, batch.y))
+        if not (1 < kept == batch.samples and self.can_cut(batch)):
+            return False
+        if kept == len(keys):  # one sample less shows whether batches are trimmed to a multiple of some number
+            keys = keys[:-1]
+            kept = self._count_kept(keys)
+        singles = (self._count_kept(keys[row : row + 1]) for row in range(len(keys)))
+        if kept == len(keys):  # an ordinary collate_fn ends this with its first sample
+            return not any(singles)
+        alone = list(singles)
+        return max(alone) <= 1 and not 0 < kept == sum(alone)  # several rows of one sample are no count of samples
+
+    def _count_kept(self, keys: Any) -> int:
+        """Return the rows that `collate_fn` makes of these samples; 0 if it fails."""
+        with suppress_unless_io_error("--train-data"):
+            batch = self._collate(keys, slice(0, len(keys)))
+            sides = join_sides(batch.x, batch.y)
+            return 0 if is_empty(sides) else count_samples(sides)
+        return 0
 
     @property
     def has_own_collation(self) -> bool:

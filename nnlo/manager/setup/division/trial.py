@@ -6,7 +6,8 @@ and the variables that the user's code reads are as before.
 
 The trial cannot tell if the step fails on the whole batch, if its loss is not finite, if it differentiates through
 `nnlo.gather` or gathers lists of samples, or if the batches of a stream have no row for each sample. It is not made if
-the user's code refers to a value that could not be restored; see `find_irreversible`.
+the user's code refers to a value that could not be restored; see `find_irreversible`. An iterator, as over
+a second loader, then counts as a fault, unless the loss gets the whole batch anyway.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from nnlo.manager.setup.division.passes import Passes, WholePass
 from nnlo.manager.setup.division.replay import UnequalRowsError, UntestableError
 from nnlo.manager.setup.division.samples import TrialSamples
 from nnlo.manager.setup.non_finite import replace_spoiling_values
-from nnlo.manager.setup.reachable import SavedMembers, find_irreversible, list_generators, list_reachable
+from nnlo.manager.setup.reachable import SavedMembers, find_irreversible, find_iterator, list_generators, list_reachable
 from nnlo.model.inspect.state import SavedState
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.sync_norm import list_norms
@@ -38,10 +39,12 @@ class Relation(StrEnum):
     """How the parts relate to their batch. Of several workers' findings, the one that is listed first counts."""
 
     FAILURE = auto()  # the step or the `collate_fn` fails on a part
+    PADDING = auto()  # the step fails on a part only if the batch is collated whole
     BUFFER = auto()  # a buffer differs
     LOSS = auto()  # the loss differs, and so does the gradient
     GRADIENT = auto()  # only the gradient differs
     RANDOM_COLLATION = auto()  # the parts cannot be compared, and get other random numbers than the batch
+    ITERATOR = auto()  # the parts cannot be compared, and each would take an item of an iterator
     SUM = auto()
     MEAN = auto()
     UNKNOWN = auto()
@@ -55,12 +58,14 @@ class PartsVerdict(NamedTuple):
         detail: The error, the name of the tensor that differs, or why the trial cannot tell.
         may_be_collation: Whether each part was collated by itself, although the batch can be cut by its rows.
         has_unequal_rows: Whether the loss has got each part, since the parts' outputs could not be gathered for it.
+        chooses_samples: Whether `collate_fn` may keep other samples of a later batch than of its parts.
     """
 
     relation: Relation = Relation.UNKNOWN
     detail: str = ""
     may_be_collation: bool = False
     has_unequal_rows: bool = False
+    chooses_samples: bool = False
 
     @property
     def needs_whole_collation(self) -> bool:
@@ -69,9 +74,14 @@ class PartsVerdict(NamedTuple):
         return self.may_be_collation and (self.is_fault or is_local_mean)
 
     @property
+    def is_exact(self) -> bool:
+        """Whether the parts are known to give the result of the batch."""
+        return self.relation in (Relation.SUM, Relation.MEAN)
+
+    @property
     def is_fault(self) -> bool:
         """Whether the parts are known not to give the result of the batch."""
-        return self.relation not in (Relation.SUM, Relation.MEAN, Relation.UNKNOWN)
+        return not (self.is_exact or self.relation is Relation.UNKNOWN)
 
 
 def try_parts(job: JobPlan, state: SavedState, samples: TrialSamples, buffers: Collection[str]) -> PartsVerdict:
@@ -85,12 +95,15 @@ def try_parts(job: JobPlan, state: SavedState, samples: TrialSamples, buffers: C
     """
     members = list_reachable(job, state.module)
     with warnings.catch_warnings(action="ignore"):
+        is_gathered = job.loss_rule.gathers or job.loss_rule.calls_gather
+        if job.batch_parts > 1 and not is_gathered and (iterator := find_iterator(members)):
+            return PartsVerdict(Relation.ITERATOR, iterator)
         if irreversible := find_irreversible(members, state.module):
             return PartsVerdict(detail=f"a change to {irreversible} could not be undone")
         generators = [one for one in list_generators(members) if not isinstance(one, torch.Generator)]
         saved = SavedMembers(members, state.module)
         has_norms = bool(list_norms(state.module, includes_plain=True))
-        passes = Passes(job.loss, job.loss_rule, state, saved, generators, buffers, has_norms)
+        passes = Passes(job.loss, job.loss_rule, state, saved, generators, buffers, has_norms, samples.collates_parts)
         try:
             verdict = PartsVerdict(detail="a pass takes a single sample")
             for size in samples.list_sizes():
@@ -113,6 +126,8 @@ def _try_size(passes: Passes, samples: TrialSamples, size: int) -> PartsVerdict:
             if samples.has_random_collation(size):
                 relation = Relation.RANDOM_COLLATION if verdict.may_be_collation else Relation.UNKNOWN
                 return verdict._replace(relation=relation, detail="collate_fn draws random numbers")
+        if samples.collates_parts and not verdict.is_fault:
+            verdict = verdict._replace(chooses_samples=samples.chooses_samples(batch, size))
     except Exception as error:
         raise_if_io_error("--train-data", error)
         if batch is None and size < samples.most and samples.has_own_collation:  # collate_fn may need a full batch
@@ -154,7 +169,7 @@ def _judge(passes: Passes, batch: Batch, parts: list[Batch]) -> PartsVerdict:
     except UnequalRowsError as error:
         if passes.rule.calls_gather or passes.rule.is_required:
             raise _PartError(str(error)) from error
-        # Training then calls the loss on each part.
+        # If the loss is a mean, training calls it on each part.
         verdict = _judge(replace(passes, rule=replace(passes.rule, most_bytes=0)), batch, parts)
         return verdict._replace(has_unequal_rows=True)
     can_add = not (passes.rule.adds_parts or isinstance(passes.loss.step.training, TrialStep))
