@@ -117,7 +117,7 @@ nav:
       - Jobs: reference/jobs.md
   - Algorithms:
       - Modes: reference/modes.md
-      - Steps without split batches: reference/rates.md
+      - Learning rate scaling: reference/rates.md
       - Communication: reference/communication.md
   - Options and formats:
       - Options: reference/options.md

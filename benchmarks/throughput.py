@@ -6,6 +6,7 @@ All train the same networks (`helpers/workloads.py`) with the same optimizer and
 turns: while one computes, all processes of the others are stopped (`helpers/turns.py`). The others have their data in
 memory; nnlo reads HDF5 files during training, and measures the loss and accuracy of every batch. The limit for
 asynchronous modes is two independent loops, that for the others two loops that meet after every step.
+In `default`, the two workers share each batch. In all other programs, each worker has a batch of its own.
 
 With `--device cuda`, each process has a GPU, of which there must be two, and DDP uses NCCL. A batch counts once its GPU
 has finished it. Turns are long, since a GPU goes on with its queue while its process is stopped.
@@ -45,6 +46,7 @@ PEERS = {
 }
 #: The flags of `TrainingDriver`, and the number of workers. A workload with another optimizer replaces SGD by that.
 MODES = {
+    "default": (SGD, 2),
     "downpour": (DOWNPOUR, 2),
     "downpour --transport mpi": (f"{DOWNPOUR} --transport mpi", 2),
     "downpour --transport shm": (f"{DOWNPOUR} --transport shm", 2),

@@ -1,4 +1,4 @@
-# Every mode side by side, with the same samples, the same first weights and four workers.
+# Most modes side by side, with the same samples, the same first weights and four workers.
 #
 #   ExperimentDriver examples/experiments/modes.yaml --virtual
 #   mpirun -np 5 ExperimentDriver examples/experiments/modes.yaml

@@ -24,7 +24,7 @@ def read_section(title):
 
 def test_the_manual_with_the_readme_stays_within_its_limit_of_words():
     pages = [README, *(path.read_text() for path in (ROOT / "docs").rglob("*.md"))]
-    assert sum(len(page.split()) for page in pages) <= 98_000
+    assert sum(len(page.split()) for page in pages) <= 90_000
 
 
 def test_it_says_what_has_never_run_before_any_speed():
@@ -82,7 +82,10 @@ def test_the_speeds_are_those_of_the_benchmarks():
     expected += [("", read_benchmark(row)[0]) for row in others]
     expected.append(("", read_benchmark("8 hosts at 100 Mbit/s, fp16")[0]))
     expected.insert(3, tuple(read_benchmark("`fit` with a torch model")))
-    (one_server,) = re.findall(r"That is ([\d.]+) of DDP's", (ROOT / "docs" / "benchmarks.md").read_text())
+    benchmarks = (ROOT / "docs" / "benchmarks.md").read_text()
+    (default,) = re.findall(r"global batch, the default has ([\d.]+) of DDP's", benchmarks)
+    expected.insert(0, ("", default))
+    (one_server,) = re.findall(r"That is ([\d.]+) of DDP's", benchmarks)
     expected.append(("", one_server))
     expected.append(("", read_benchmark("24 MB, 4 hosts at 500 Mbit/s, a server on each")[0]))
     expected.append(tuple(read_benchmark("`nnlo.search`")))
