@@ -29,6 +29,7 @@ from nnlo.manager.checks import choose_masterless_world
 from nnlo.manager.setup.held_generators import save_loop_generators
 from nnlo.manager.setup.instances import load_trained_state, warn_of_lost_progress
 from nnlo.manager.sharing import lend_model
+from nnlo.model import get_amp
 from nnlo.options import build_options
 from nnlo.prediction.inputs import DatasetInputs, FileInputs
 from nnlo.prediction.predictor import Predictor, ScriptNoise
@@ -70,6 +71,7 @@ PREDICTION_OPTIONS = (
     "device",
     "max_gpus",
     "deterministic",
+    "amp",
     "features_name",
     "labels_name",
     "feature_columns",
@@ -234,7 +236,8 @@ def evaluate(
         comm: As for `fit`.
         **options: `loss`, `metrics`, `batch`, `micro_batch` and `device`, as for `fit` and with the same defaults.
             So are `val_batch`, `output_kind`, `class_axis`, `class_weights`, `ignore_label`, `classes`, `seed`,
-            `max_gpus`, `deterministic`, and the options that name datasets and columns. `val_batch` replaces `batch`.
+            `max_gpus`, `deterministic`, `amp`, and the options that name datasets and columns. `val_batch` replaces
+            `batch`.
             Without `loss` and `step`, the model is scored by the loss or the step that `fit` has trained it with.
 
     Returns:
@@ -290,9 +293,9 @@ def predict(
             unless the data are files.
         verbose: Shows progress.
         comm: As for `fit`.
-        **options: `batch`, `micro_batch`, `device`, `max_gpus`, `deterministic`, `features_name`, `labels_name`,
-            `feature_columns`, `label_columns`, `sample_axis` and `read_threads`, as for `fit`. Labels that are named
-            may be missing.
+        **options: `batch`, `micro_batch`, `device`, `max_gpus`, `deterministic`, `amp`, `features_name`,
+            `labels_name`, `feature_columns`, `label_columns`, `sample_axis` and `read_threads`, as for `fit`. Labels
+            that are named may be missing. With `amp`, outputs of 16 bits are returned as float32.
 
     Returns:
         On every rank, a tensor on the CPU with the rows in the order of the data. If the output is not one tensor, a
@@ -383,7 +386,8 @@ def _make_predictor(
     else:
         keys = SampleKeys.of(options, needs_labels=False, warns=launched_rank() == 0)
         sources = [DatasetInputs(resolve_list(model, data), keys, batch)]
-    return Predictor(model, sources, batch, build_options(DeviceArguments, options), verbose, step, micro_batch)
+    devices = build_options(DeviceArguments, options)
+    return Predictor(model, sources, batch, devices, verbose, step, micro_batch, get_amp(options.get("amp")))
 
 
 def __getattr__(name: str) -> Any:

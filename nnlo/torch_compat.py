@@ -312,6 +312,11 @@ def find_dispatch_mode() -> Any:
     return _read(_find("torch.utils._python_dispatch:"), "TorchDispatchMode")
 
 
+def find_eager_dispatch_mode() -> Any:
+    """A TorchDispatchMode for code that is never compiled. Its subclasses do not import torch's compiler."""
+    return type("EagerDispatchMode", (find_dispatch_mode(),), {"_should_skip_dynamo": classmethod(lambda _: False)})
+
+
 def operator_schema(operator: Any) -> Any:
     """The name, arguments and results of an operator that a dispatch mode is given."""
     return _read(operator, "_schema")

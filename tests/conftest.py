@@ -145,9 +145,10 @@ def freeze_survivors() -> None:
 
 @pytest.fixture(autouse=True)
 def forget_standin_use(request: pytest.FixtureRequest) -> None:
-    """Each test has to choose the stand-in anew before nnlo's commands may use it."""
+    """Each test has to choose the stand-in anew before nnlo's commands may use it, and finds it unspoiled."""
     if request.config.getoption("--device") == "standin":
         importlib.import_module("tests.support.standin.first_use").forget_use()
+        importlib.import_module("tests.support.standin.asserts").forget_assert()
 
 
 @pytest.fixture(autouse=True, scope="session")

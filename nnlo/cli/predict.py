@@ -18,7 +18,7 @@ from nnlo.logs import LOG
 from nnlo.manager.checks import choose_masterless_world
 from nnlo.manager.devices import take_devices
 from nnlo.manager.provenance import describe_params
-from nnlo.model import load_model
+from nnlo.model import get_amp, load_model
 from nnlo.model.spec import ModelSpec
 from nnlo.options import build_options
 from nnlo.prediction.predictor import Predictor, command_noise, prediction_paths
@@ -123,8 +123,9 @@ def _prepare(
         LOG.info("--predict runs %s", description)
     micro_batch = build_options(RanksArguments, *layers).micro_batch
     batch = count_at_once(reader.requested_batch, micro_batch)
+    amp = get_amp(build_options(TrainingArguments, *layers).amp)
     predictor = Predictor(
-        model, inputs, batch, devices, verbose=True, step=source.predict_step, micro_batch=micro_batch
+        model, inputs, batch, devices, verbose=True, step=source.predict_step, micro_batch=micro_batch, amp=amp
     )
     chosen_outputs = {key: value for key, value in params.items() if key in source.output_params}
     used = describe_params(builder) | spell_params({}, chosen_outputs)

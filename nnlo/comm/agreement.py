@@ -10,6 +10,7 @@ from nnlo import errors
 from nnlo.comm.base import Main, Transport, World
 from nnlo.errors import NnloError
 from nnlo.runtime.forks import EndForks
+from nnlo.runtime.out_of_memory import OutOfDeviceMemory
 from nnlo.runtime.watchdog import SET_UP, watched
 
 T = TypeVar("T")
@@ -17,6 +18,7 @@ T = TypeVar("T")
 MAX_MESSAGE_LENGTH = 4000
 #: The classes of errors that all ranks can raise together, subclasses first.
 _ERROR_CLASSES = (
+    OutOfDeviceMemory,
     errors.MpiFault,
     errors.OptionsError,
     errors.StorageError,
@@ -59,13 +61,14 @@ async def raise_on_all(transport: Transport, error: Exception | None) -> None:
         await transport.all_gather_bytes(b"")  # never returns: the error of that rank ends this one too
     name, _ = failures[0]
     messages = list(dict.fromkeys(message for other, message in failures if other == name))
-    agreed: NnloError = getattr(errors, name)("; ".join(messages)[:MAX_MESSAGE_LENGTH])
+    kind = next(kind for kind in _ERROR_CLASSES if kind.__name__ == name)
+    agreed = kind("; ".join(messages)[:MAX_MESSAGE_LENGTH])
     agreed.agreed = True
     raise agreed from error
 
 
 def _error_class_name(error: Exception) -> str | None:
-    """The name of the class in `nnlo.errors` that all ranks raise for `error`; None if it is not of this library."""
+    """The name of the class that all ranks raise for `error`; None if it is not of this library."""
     return next((kind.__name__ for kind in _ERROR_CLASSES if isinstance(error, kind)), None)
 
 

@@ -18,7 +18,7 @@ import torch
 
 from nnlo.comm.base import Task
 from nnlo.runtime.forks import EndForks
-from nnlo.tensors.default_device import with_default_device
+from nnlo.tensors.default_device import for_other_thread
 
 T = TypeVar("T")
 
@@ -73,7 +73,7 @@ class BackgroundExecutor:
             _threads[thread] = self._queues[name]
             thread.start()
         future: Future[T] = Future()
-        self._queues[name].put((with_default_device(work), future))
+        self._queues[name].put((for_other_thread(work), future))
         return future
 
     def close(self) -> None:

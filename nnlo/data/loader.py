@@ -43,7 +43,7 @@ from nnlo.data.order.replay_check import ReplayCheck
 from nnlo.data.scheduler import BatchLocator, BatchSpan
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
-from nnlo.runtime.rng import RNG_LOCK, RngState, derive_numpy_seed, isolated_rng
+from nnlo.runtime.rng import RNG_LOCK, DataRngState, derive_numpy_seed, isolated_rng
 from nnlo.tensors.structure import clone_batch, count_samples, is_array, isolate_batch, map_leaves
 
 __all__ = [
@@ -319,14 +319,14 @@ def cast_numpy_floats(batch: Batch, dtype: torch.dtype) -> Batch:
 
 def iterate_isolated(batches: Iterable[Any], seed: int, *, as_stored: bool = False) -> Iterator[Any]:
     """Iterate with a random stream that starts from `seed`, and neither disturbs the caller's nor depends on it."""
-    with isolated_rng(seed, as_stored=as_stored):
+    with isolated_rng(seed, as_stored=as_stored, for_data=True):
         iterator = iter(batches)
-        state = RngState()
+        state = DataRngState()
     while True:
-        with isolated_rng(seed):
+        with isolated_rng(seed, for_data=True):
             state.restore()
             taken = list(islice(iterator, 1))
-            state = RngState()
+            state = DataRngState()
         if not taken:
             return
         yield taken[0]

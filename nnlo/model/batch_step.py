@@ -5,7 +5,7 @@ from __future__ import annotations
 import operator
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
 from enum import StrEnum
 from functools import partial
@@ -20,9 +20,10 @@ from nnlo.model.backward.derivatives import call_with_derivatives
 from nnlo.model.global_batch.divisors import Divisor, DivisorRecorder, read_divisor
 from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.inputs import forward, split_labels
+from nnlo.model.inspect.kernel_asserts import catch_kernel_asserts
 from nnlo.runtime.forks import EndForks
-from nnlo.tensors.placement import forget_host_values
-from nnlo.tensors.structure import count_samples, get_entry
+from nnlo.tensors.placement import HOST, device_of, forget_host_values
+from nnlo.tensors.structure import count_samples, get_entry, map_tensors
 
 #: A user's step: (model, batch) -> the loss, or a mapping with "loss".
 StepFunction = Callable[[Any, Any], Any]
@@ -99,6 +100,18 @@ class StepResult(NamedTuple):
         """The output that the loss function gets."""
         return self.output if self.squeezed is None else self.squeezed
 
+    def widen(self, needs_output: bool = True) -> StepResult:
+        """After autocast, the result in float32; its output only if the loss or the caller needs that."""
+        result = self if self.loss is None else self._replace(loss=self.loss.float())
+        if self.loss is None or needs_output:
+            result = result._replace(output=map_tensors(self.output, widen_16_bits))
+        return result
+
+
+def widen_16_bits(tensor: Tensor) -> Tensor:
+    """The tensor in float32 if it has floats of 16 bits; else the tensor itself."""
+    return tensor.float() if tensor.dtype in (torch.float16, torch.bfloat16) else tensor
+
 
 class MicroBatching(Protocol):
     """Cuts batches for `micro_batch`."""
@@ -153,6 +166,8 @@ class BatchStep:
         reads_divisor: In training, a result has the divisor of its loss's cross entropy as its weight.
         hides_graph: The step is compiled, so that this divisor has to be recorded while the step runs.
         micro_batching: With `micro_batch`, what cuts the batches for `run_in_micro_batches`, and for training.
+        amp: The 16-bit type of autocast in `run_with_amp`, and so in validations and probes; None for no autocast.
+        widens_inputs: Floats of 16 bits in a batch become float32, for a trial of such a step without autocast.
     """
 
     training: StepFunction | None = None
@@ -176,6 +191,8 @@ class BatchStep:
     reads_divisor: bool = False
     hides_graph: bool = False
     micro_batching: MicroBatching | None = None
+    amp: torch.dtype | None = None
+    widens_inputs: bool = False
 
     def __post_init__(self) -> None:
         for name, function in (("step", self.training), ("validation_step", self.validation)):
@@ -200,17 +217,26 @@ class BatchStep:
             return result
         return result._replace(output=output, squeezed=None if self.takes_logits else result.output)
 
+    def run_with_amp(self, module: nn.Module, x: Any, y: Any, validates: bool = False) -> StepResult:
+        """As a call, but under autocast if the job has `amp`. The loss and the output are float32 even then."""
+        if self.amp is None:
+            return self(module, x, y, validates)
+        with torch.autocast(device_of(module).type, self.amp):
+            return self(module, x, y, validates).widen()
+
     def run_in_micro_batches(
         self, module: nn.Module, x: Any, y: Any, validates: bool = False, samples: int | None = None
     ) -> StepResult:
-        """As a call, but the model gets at most `micro_batch` samples at once. The result is not one to train with."""
+        """As `run_with_amp`, but the model gets at most `micro_batch` samples at once. Not for training."""
+        run = partial(self.run_with_amp, module, validates=validates)
         if self.micro_batching is None:
-            return self(module, x, y, validates)
+            return run(x, y)
         parts = self.micro_batching.cut(x, y, samples)
         if len(parts) == 1:
-            return self(module, *parts[0][:2], validates)
+            return run(*parts[0][:2])
         try:
-            return self.micro_batching.run_merged(partial(self, module, validates=validates), module, parts)
+            with self.before_fallback(module, x, samples):
+                return self.micro_batching.run_merged(run, module, parts)
         except Exception:
             if (result := self.run_apart(module, x, validates, samples)) is None:
                 raise
@@ -220,7 +246,13 @@ class BatchStep:
         """As `run_in_micro_batches`, on micro-batches that were collated apart; None unless `x` has them too."""
         if not (self.micro_batching and (fallback := self.micro_batching.cut_fallback(x, samples))):
             return None
-        return self.micro_batching.run_merged(partial(self, module, validates=validates), module, fallback)
+        return self.micro_batching.run_merged(partial(self.run_with_amp, module, validates=validates), module, fallback)
+
+    def before_fallback(self, module: nn.Module, x: Any, samples: int | None) -> AbstractContextManager[None]:
+        """A context for code after whose failure `run_apart` takes over, so that a GPU has to stay usable."""
+        if self.micro_batching and device_of(module) != HOST and self.micro_batching.cut_fallback(x, samples):
+            return catch_kernel_asserts(module)
+        return nullcontext()
 
     def _run_with_divisor(self, module: nn.Module, x: Any, y: Any) -> StepResult:
         recorder = DivisorRecorder() if self.hides_graph or not torch.is_grad_enabled() else None
@@ -234,6 +266,8 @@ class BatchStep:
         return result if divisor is None else result._replace(weight=divisor.weight, counted=divisor.labels)
 
     def _run(self, module: nn.Module, x: Any, y: Any, validates: bool) -> StepResult:
+        if self.widens_inputs:
+            x, y = map_tensors((x, y), widen_16_bits)
         if self.input_names:
             x = self.name_inputs(x)
         if function := self.function(validates):

@@ -32,6 +32,7 @@ from nnlo.model.metrics import CustomMetric, Metric, batch_metrics
 from nnlo.model.scores.dataset_metrics import MetricAccumulators
 from nnlo.model.step import eval_mode, training_mode
 from nnlo.model.weighted_loss import WeightedLoss
+from nnlo.runtime.out_of_memory import OutOfDeviceMemory
 from nnlo.tensors.structure import copy_trial_batch, list_arrays, map_tensors
 
 _AnyLoss = TypeVar("_AnyLoss", bound=Loss)
@@ -153,6 +154,8 @@ def run_step(
             return loss.step.run_in_micro_batches(module, x, y, validates, samples)
     except NnloError:
         raise
+    except torch.OutOfMemoryError as error:
+        raise OutOfDeviceMemory.in_step(error) from error
     except Exception as error:
         if function is None and y is None and isinstance(x, Tensor) and x.dim() == 2:
             hint = "the batch has no labels: if a column of a table holds them, name it (--label-columns)"

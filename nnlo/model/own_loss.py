@@ -32,7 +32,7 @@ def find_label_name(step: BatchStep, state: SavedState, x: Any, y: Any) -> str:
 
     def has_loss(name: str) -> bool:
         with suppress(Exception), state.undoing(), torch.random.fork_rng(devices=[]), eval_without_grad(module):
-            return replace(step, label_name=name)(module, *clone_batch((x, y))).loss is not None
+            return replace(step, label_name=name).run_with_amp(module, *clone_batch((x, y))).loss is not None
         return False
 
     names = list_label_keywords(module, x)

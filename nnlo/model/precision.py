@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from nnlo.errors import OptionsError
 from nnlo.model.step import GradientStep, eval_mode, training_mode
 from nnlo.registry import Registry
+from nnlo.runtime.out_of_memory import OutOfDeviceMemory
 from nnlo.tensors.ops import flag_finite
 
 AMP: Registry[torch.dtype] = Registry("mixed precision (--amp)")
@@ -118,6 +119,8 @@ def check_amp(step: GradientStep, x: Any, y: Any) -> None:
         raise OptionsError("--amp needs a model of float32: drop --amp, or build the model in torch.float32")
     try:
         _try_backward(step, x, y)
+    except torch.OutOfMemoryError as error:
+        raise OutOfDeviceMemory.in_step(error) from error
     except RuntimeError as error:
         reason = str(error).partition("\n")[0]
         raise OptionsError(

@@ -171,14 +171,9 @@ class GradientStep:
             if self._amp is None:
                 return self.loss.step(self.module, x, y)
             with torch.autocast(self._device, self._amp):
-                result = self.loss.step(self.module, x, y)
+                return self.loss.step(self.module, x, y).widen(needs_output=bool(self.metrics))
         finally:
             self.is_in_forward = False
-        if result.loss is not None:
-            result = result._replace(loss=result.loss.float())
-        if result.loss is None or self.metrics:
-            result = result._replace(output=map_tensors(result.output, _widen))
-        return result
 
 
 class BatchScore(NamedTuple):
@@ -230,7 +225,8 @@ class Evaluation:
             _, sums = loss.measure_result(result, self._metrics)
             return BatchScore(result, weight, sums, 1 if isinstance(result.output, Tensor) else len(result.output))
         try:
-            value = loss.of(result)
+            with loss.step.before_fallback(module, x, samples):
+                value = loss.of(result)
         except Exception:  # the model may go by indices that collate_fn has numbered through the whole batch
             if (apart := loss.step.run_apart(module, x, True, samples)) is None:
                 raise
@@ -388,10 +384,6 @@ def training_mode(module: nn.Module) -> Iterator[None]:
     """Training mode; afterwards modes and all state, such as BatchNorm's statistics, are as they were."""
     with preserve_state(module), in_mode(module, training=True):
         yield
-
-
-def _widen(tensor: Tensor) -> Tensor:
-    return tensor.float() if tensor.is_floating_point() else tensor
 
 
 def _weight_of(result: StepResult, x: Any, y: Any, samples: int | None = None) -> float:

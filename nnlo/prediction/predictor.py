@@ -8,7 +8,7 @@ import random
 import sys
 from collections import deque
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -35,8 +35,9 @@ from nnlo.manager.devices import assign_devices
 from nnlo.manager.sharing import all_gather_tensors
 from nnlo.model import user_code
 from nnlo.model.backward.derivatives import call_with_derivatives
-from nnlo.model.batch_step import StepFunction
+from nnlo.model.batch_step import StepFunction, widen_16_bits
 from nnlo.model.inputs import forward, match_input_names, name_array_parameter, split_labels
+from nnlo.model.inspect.kernel_asserts import catch_kernel_asserts
 from nnlo.model.inspect.state import SavedState
 from nnlo.model.replica import place_model
 from nnlo.model.step import eval_without_grad
@@ -82,6 +83,7 @@ class Predictor:
         verbose: Whether rank 0 shows progress.
         step: Returns the outputs for the model and a batch; None to call the model with the inputs of the batch.
         micro_batch: Batches that the data make themselves are cut to so many samples; None to leave them.
+        amp: The 16-bit type of autocast; None for none. Outputs of 16 bits then become float32.
 
     Raises:
         DataError: If the features are groups with different members.
@@ -94,6 +96,7 @@ class Predictor:
     verbose: bool
     step: StepFunction | None = None
     micro_batch: int | None = None
+    amp: torch.dtype | None = None
 
     def __post_init__(self) -> None:
         if len({source.members for source in self.sources}) > 1:
@@ -202,11 +205,12 @@ class Predictor:
         """As in training, tensors that the model has not registered follow it only if it fails without them."""
         x = to_device(x, device)
         call = partial(call_with_derivatives, self.step or forward)
-        try:
-            return call(self.model, x)
-        except RuntimeError:
-            move_attributes(self.model, torch.device(device))
-            return call(self.model, x)
+        with torch.autocast(torch.device(device).type, self.amp) if self.amp else nullcontext():
+            try:
+                return call(self.model, x)
+            except RuntimeError:
+                move_attributes(self.model, torch.device(device))
+                return call(self.model, x)
 
     def _compute(self, device: str, chunk: Chunk) -> Outputs:
         model = self.model
@@ -313,7 +317,7 @@ class Predictor:
             if name in outputs:
                 raise OptionsError(f"the output of the model has two tensors at {name}: rename the key with a slash")
             if isinstance(part, Tensor):
-                outputs[name] = part.cpu()
+                outputs[name] = widen_16_bits(part.cpu()) if self.amp else part.cpu()
             elif isinstance(part, np.ndarray) and part.dtype.kind in "biufc":
                 outputs[name] = torch.from_numpy(part.copy())
             elif self._keeps_lists and isinstance(part, list):
@@ -331,7 +335,8 @@ class Predictor:
         can_grow = len(source) > samples and (samples == 1 or samples != self.micro_batch)
         size = samples + 1 if can_grow else samples - 1
         self._tried_sizes.add(samples)
-        with suppress_unless_io_error("reading the data"):  # the model may take batches of one size only
+        # The model may take batches of one size only.
+        with suppress_unless_io_error("reading the data"), catch_kernel_asserts(self.model):
             next(self._run(device, source, 0, size, size))
 
 

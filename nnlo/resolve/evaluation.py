@@ -37,7 +37,7 @@ from nnlo.training.seeds import JobSeeds
 EVALUATION_OPTIONS = (
     *("loss", "metrics", "output_kind", "class_axis", "class_weights", "ignore_label", "batch", "micro_batch"),
     *("features_name", "labels_name", "sample_weights_name", "feature_columns", "label_columns", "sample_axis"),
-    *("classes", "seed", "device", "max_gpus", "deterministic", "val_batch", "read_threads"),
+    *("classes", "seed", "device", "max_gpus", "deterministic", "val_batch", "read_threads", "amp"),
 )
 _OTHER_KEYWORDS = ("step", "sample_weights", "batch_size", "class_weight", "sample_weight")
 

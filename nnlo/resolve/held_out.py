@@ -52,6 +52,7 @@ _EVALUATION_OPTIONS = {
         "micro_batch",
         "device",
         "deterministic",
+        "amp",
         "evaluate",
         "weights",
         "restore",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import cache
 from pathlib import Path
 from typing import Any, Protocol
@@ -134,6 +134,25 @@ def has_streams(device: torch.device) -> bool:
     return device.type != "cpu" and all(hasattr(module, name) for name in ("Stream", "stream", "current_stream"))
 
 
+def find_side_stream() -> Any:
+    """This thread's current stream, if that is not the default one; else None. This never starts a device."""
+    kind = accelerator_type()
+    module = torch.get_device_module(kind or "cpu")
+    if not (hasattr(module, "default_stream") and module.is_initialized()):
+        return None
+    stream = module.current_stream()
+    return None if stream == module.default_stream() else stream
+
+
+def use_stream(stream: Any) -> AbstractContextManager[object]:
+    """A context in which `stream`, unless it is None, is this thread's current one. Its device stays current."""
+    if stream is None:
+        return nullcontext()
+    use_device(stream.device)  # else the end of the context would return to the first device, and start that
+    context: AbstractContextManager[object] = torch.get_device_module(stream.device).stream(stream)
+    return context
+
+
 class RandomGenerator(Protocol):
     """The methods of `torch.Generator` that save, restore and seed it."""
 
@@ -156,6 +175,20 @@ class _ModuleGenerator:
 def global_generators() -> list[RandomGenerator]:
     """torch's global generators: the CPU's, and then those of the devices."""
     return [torch.default_generator, *_device_generators()]
+
+
+def quiet_generators() -> list[RandomGenerator]:
+    """As `global_generators`, but to seed or restore these leaves the dropout of cuDNN's recurrent layers alone.
+
+    cuDNN has a random state of its own, which it builds anew, with a wait for the GPU, whenever the default generator
+    has been set. A second generator with the same state in memory does not count as that.
+    """
+    generators = global_generators()
+    return [one.graphsafe_get_state() if _is_of_cuda(one) else one for one in generators]  # type: ignore[attr-defined]
+
+
+def _is_of_cuda(generator: RandomGenerator) -> bool:
+    return isinstance(generator, torch.Generator) and generator.device.type == "cuda"
 
 
 def device_generator(device: str | torch.device) -> RandomGenerator | None:

@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from nnlo.runtime.accelerator import global_generators
+from nnlo.runtime.accelerator import accelerator_type, device_generator, global_generators, quiet_generators
 from nnlo.runtime.forks import EndForks, reset_in_children
 
 #: Held while the global generators are swapped. A background thread holds it to draw from the stream of training.
@@ -30,6 +30,8 @@ _GOLDEN_RATIO = 0x9E3779B97F4A7C15
 
 #: The seed that nnlo has chosen for NumPy's global generator. Snapshots save and restore it along with that generator.
 _own_numpy_seed: int | None = None
+#: The seed that nnlo has left for the devices that start later. Snapshots save and restore it too.
+_later_seed: int | None = None
 
 
 class RngState:
@@ -39,8 +41,12 @@ class RngState:
     Those that cover torch do ask whether there is a device, which starts CUDA's driver.
     """
 
+    _list_generators = staticmethod(global_generators)
+
     def __init__(self) -> None:
-        self._torch = [(generator, generator.get_state()) for generator in global_generators()]
+        self._torch = [(generator, generator.get_state()) for generator in self._list_generators()]
+        self._has_devices = len(self._torch) > 1
+        self._later_seed = _later_seed
         self._numpy: Any = np.random.get_state(legacy=False)
         self._own_numpy_seed = _own_numpy_seed
         self._python = random.getstate()
@@ -56,6 +62,8 @@ class RngState:
         global _own_numpy_seed
         for generator, state in self._torch:
             generator.set_state(state)
+        if not self._has_devices:
+            self._restore_later_devices()
         numpy = self._numpy
         if numpy["bit_generator"] == "MT19937":  # NumPy reads the key word by word, which is slow with its own arrays
             key = array("I", numpy["state"]["key"].tobytes())
@@ -64,17 +72,24 @@ class RngState:
         _own_numpy_seed = self._own_numpy_seed
         random.setstate(self._python)
 
-    @staticmethod
-    def seed(seed: int, *, later_devices: bool = False, as_stored: bool = False) -> None:
+    def _restore_later_devices(self) -> None:
+        """A device that had not started has no saved state. It gets the seed that `torch.manual_seed` has left."""
+        global _later_seed
+        if (_later_seed != self._later_seed or len(global_generators()) > 1) and (kind := accelerator_type()):
+            torch.get_device_module(kind).manual_seed_all(torch.initial_seed())
+        _later_seed = self._later_seed
+
+    @classmethod
+    def seed(cls, seed: int, *, later_devices: bool = False, as_stored: bool = False) -> None:
         """Seed all generators, each with a stream of its own. torch gets `seed` itself; its CPU uses the low 32 bits.
 
         Args:
             seed: A number from 0 to 2**64 - 1.
-            later_devices: Also seed the devices that start later. This is slow, and `restore` does not undo it.
+            later_devices: Also seed the devices that start later. This is slow.
             as_stored: Give NumPy `seed` itself, and so torch's stream. Stored runs need this to get the same frozen
                 weights, datasets, orders and fingerprints again.
         """
-        RngState.seed_torch(seed, later_devices=later_devices)
+        cls.seed_torch(seed, later_devices=later_devices)
         RngState.seed_numpy_and_python(seed, as_stored=as_stored)
 
     @staticmethod
@@ -87,12 +102,14 @@ class RngState:
         _own_numpy_seed = None if numpy_seed == seed else numpy_seed
         random.seed(seed)
 
-    @staticmethod
-    def seed_torch(seed: int, *, later_devices: bool = False) -> None:
+    @classmethod
+    def seed_torch(cls, seed: int, *, later_devices: bool = False) -> None:
         """Seed only torch's generators, as `seed` does."""
+        global _later_seed
         if later_devices and torch.accelerator.is_available():
             torch.manual_seed(seed)
-        for generator in global_generators():
+            _later_seed = seed
+        for generator in cls._list_generators():
             generator.manual_seed(seed)
 
     def state_dict(self, *, with_devices: bool = False) -> dict[str, Any]:
@@ -119,6 +136,21 @@ class RngState:
         version, words, gauss = state["python"]
         snapshot._python = (version, tuple(words.tolist()), gauss)
         return snapshot
+
+
+class DataRngState(RngState):
+    """An `RngState` for reading samples. That happens between any two steps, and so must not disturb cuDNN."""
+
+    _list_generators = staticmethod(quiet_generators)
+
+
+def restart_rnn_dropout(device: torch.device) -> None:
+    """Have cuDNN's recurrent layers seed their dropout anew from the device's generator, at their next call.
+
+    Their own random state is in no checkpoint. Only a run that does this before each step resumes to the same bits.
+    """
+    if generator := device_generator(device):
+        generator.set_state(generator.get_state())
 
 
 def derive_numpy_seed(seed: int) -> int:
@@ -157,10 +189,14 @@ def _decode_numpy_state(stored: Any) -> Any:
 
 
 @contextmanager
-def isolated_rng(seed: int, *, as_stored: bool = False) -> Iterator[None]:
-    """A context in which the global generators start from `seed`; afterwards they go on as if it had not been."""
-    with RNG_LOCK, RngState(), EndForks():
-        RngState.seed(seed, as_stored=as_stored)
+def isolated_rng(seed: int, *, as_stored: bool = False, for_data: bool = False) -> Iterator[None]:
+    """A context in which the global generators start from `seed`; afterwards they go on as if it had not been.
+
+    Code that reads samples during the training passes `for_data`; see `DataRngState`.
+    """
+    kind = DataRngState if for_data else RngState
+    with RNG_LOCK, kind(), EndForks():
+        kind.seed(seed, as_stored=as_stored)
         yield
 
 

@@ -353,6 +353,7 @@ class EvaluateKeywords(TypedDict, total=False):
     deterministic: Switch
     val_batch: Integer
     read_threads: Integer
+    amp: Name
     batch_size: Integer
     class_weight: ClassWeights
     sample_weight: Any
@@ -366,6 +367,7 @@ class PredictKeywords(TypedDict, total=False):
     device: Text
     max_gpus: Integer
     deterministic: Switch
+    amp: Name
     features_name: Text | Words
     labels_name: Text | Words
     feature_columns: Words

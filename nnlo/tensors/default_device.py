@@ -1,4 +1,4 @@
-"""Follows `torch.set_default_device`, which holds for one thread, in the user's code that nnlo runs.
+"""Follows the script's default device and its current stream, which hold for one thread, in the code that nnlo runs.
 
 A default device slows every call of torch, so nothing here sets one unless the script has.
 """
@@ -13,6 +13,8 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
+from nnlo.runtime.accelerator import find_side_stream, use_stream
+
 T = TypeVar("T")
 
 
@@ -21,15 +23,19 @@ def default_device() -> torch.device:
     return torch.empty(0, device=None).device
 
 
-def with_default_device(work: Callable[[], T]) -> Callable[[], T]:
-    """`work` for another thread, where it runs with the default device that this thread has now."""
+def for_other_thread(work: Callable[[], T]) -> Callable[[], T]:
+    """`work` for another thread, where it runs with the default device and the stream that this thread has now.
+
+    On another stream, its kernels would race with those that this thread queues before and after it.
+    """
     device = default_device()
+    stream = find_side_stream()
 
     def run() -> T:
-        with device:
+        with nullcontext() if device.type == "cpu" else device, use_stream(stream):
             return work()
 
-    return work if device.type == "cpu" else run
+    return work if device.type == "cpu" and stream is None else run
 
 
 def redirect_default_device(device: torch.device | str) -> AbstractContextManager[object]:

@@ -6,7 +6,7 @@ whatever an algorithm sends). All are views of one piece of memory, so a message
 vector, an update may also have the effect of its batches on the statistics (`model/running_statistics.py`).
 
 A custom loop's model may enlarge a buffer with `resize_`. For that, each buffer that nnlo averages is copied twice in a
-step, except the statistics of normalisation layers.
+step, except the statistics of normalisation layers. On a device, so is any buffer that would be misaligned as a view.
 """
 
 from __future__ import annotations
@@ -33,16 +33,18 @@ from nnlo.tensors.named import (
     as_real,
     find_owner,
     is_plain_dense,
+    list_recurrent_weights,
     named_tensors,
     parameter_dtype,
     saved_name,
     view_memory,
 )
 from nnlo.tensors.sharded import is_sharded
+from nnlo.torch_compat import copy_all
 
 HEADER_BYTES = 64
 ALIGNMENT = 64
-#: A device's fast kernels need weights at multiples of so many bytes.
+#: A device's fast kernels need parameters and buffers at multiples of so many bytes.
 PARAMETER_ALIGNMENT = 16
 #: The numbers that the effect of an update has for each normalisation layer, apart from one for each statistic.
 EFFECT_ROWS = 4
@@ -130,6 +132,7 @@ class Layout:
         earlier_digest: the digest of the same model in the run that is resumed or repeated, if that is another.
         shapes_digest: as `digest`, but of only the shapes of those constants that checkpoints hold.
         norms: the normalisation layers whose statistics follow the batches of all workers.
+        keeps_addresses: whether this rank's tensors must stay in their memory, since a CUDA graph may read it.
     """
 
     dtype: torch.dtype
@@ -145,6 +148,7 @@ class Layout:
     earlier_digest: str | None = None
     shapes_digest: str = ""
     norms: tuple[NormSlots, ...] = ()
+    keeps_addresses: bool = False
 
     @property
     def numel(self) -> int:
@@ -422,9 +426,15 @@ def align_up(nbytes: int) -> int:
 class FlatModel:
     """Turns the parameters and float buffers of a module into views of two flat vectors, which get their values.
 
-    A parameter of another type than the vector keeps its own memory, to which `cast_parameters` copies. On a
-    device, so does one that would be misaligned or lose its memory format, and one that the model moves elsewhere, as
-    recurrent layers do. A buffer is neither read nor written while it has another shape than in the layout.
+    Some tensors cannot be views, and have memory of their own: `cast_parameters` copies to such parameters, and
+    `lend_buffers` to and from such buffers. These are:
+
+    - a parameter of another type than the vector;
+    - on a device, a tensor that would be misaligned, or a parameter that would lose its memory format;
+    - a parameter that the model moves elsewhere, as recurrent layers do;
+    - all tensors, if the layout `keeps_addresses`.
+
+    A buffer is neither read nor written while it has another shape than in the layout.
 
     Args:
         module: the model.
@@ -452,27 +462,44 @@ class FlatModel:
         self._float_buffers = [(*find_owner(module, slot.name), view) for slot, view in zip(floats, views, strict=True)]
         counters = zip(layout.counters, layout.counter_shapes, strict=False)
         self._integer_buffers = [(*find_owner(module, slot.name), slot, shape) for slot, shape in counters]
-        self._resizable: list[tuple[nn.Module, str, Tensor, Tensor]] = []  # own memory, and the part of `buffers`
+        self._apart: dict[int, tuple[nn.Module, str, Tensor, Tensor]] = {}  # own memory, and the part of `buffers`
         self._are_lent = False
-        self._spares: list[tuple[nn.Module, str, Tensor, Tensor]] = []  # as `_resizable`, used only in passes
+        self._spares: list[tuple[nn.Module, str, Tensor, Tensor]] = []  # as in `_apart`, used only in passes
         self._mutated = [(tensors[slot.name], slot.view(vector)) for slot in layout.mutated]
         self._mutations = [slot.view(buffers) for slot in layout.mutations]
         self._cast: dict[Tensor, Tensor] = {}
         self._attached: dict[Tensor, Tensor] = {}
+        self._recurrent = list_recurrent_weights(module)
         for slot in layout.parameters:
             parameter = tensors[slot.name]
             view = slot.view(vector) if adopts else slot.view(vector).copy_(as_real(parameter.data))
-            if parameter.dtype == view.dtype and _can_be_view(module, slot.name, parameter, view):
+            if not layout.keeps_addresses and _can_be_view(parameter, view, parameter in self._recurrent):
                 parameter.data = self._attached[parameter] = _with_aligned_offset(view)
             else:
                 self._cast[parameter] = view
         release_freed_memory(vector.nbytes)
-        self.needs_tracking = bool(self._cast or self._mutated) or not vector.is_cpu
-        for buffer, view in self._pair_float_buffers():
-            buffer.data = view.copy_(buffer.data)
+        self.needs_tracking = bool(self._cast or self._mutated or self._recurrent) or not vector.is_cpu
+        for index, (owner, name, view) in enumerate(self._float_buffers):
+            if not _has_shape(buffer := getattr(owner, name), view.shape):
+                continue
+            view.copy_(buffer.data)
+            if layout.keeps_addresses:
+                self._set_apart(index, buffer.data.contiguous())
+            elif view.is_cpu or _is_aligned(view):
+                buffer.data = view
+            else:
+                self._set_apart(index, view.clone())
         for owner, name, _, _ in self._integer_buffers:
             buffer = getattr(owner, name)
             buffer.data = buffer.data.contiguous()  # what expand() returns cannot be written to
+
+    def _set_apart(self, index: int, own: Tensor) -> None:
+        """Give one of the float buffers the memory `own`, which has its values."""
+        owner, name, view = self._float_buffers[index]
+        self._float_buffers[index] = (owner, name, own)
+        self._apart[index] = (owner, name, own, view)
+        if _has_shape(buffer := getattr(owner, name), own.shape):
+            buffer.data = own
 
     def separate_storages(self) -> None:
         """Give each parameter a storage of its own, in the same memory, so that it is saved as an ordinary tensor."""
@@ -489,17 +516,14 @@ class FlatModel:
         """
         self._are_lent = lends
         for index, (owner, name, view) in enumerate(self._float_buffers):
-            if not _is_norm_statistic(owner, name):
-                own = view.clone()
-                self._float_buffers[index] = (owner, name, own)
-                self._resizable.append((owner, name, own, view))
-        for buffer, memory in self._pair_float_buffers():
-            buffer.data = memory
+            if not (index in self._apart or _is_norm_statistic(owner, name)):
+                self._set_apart(index, view.clone())
 
     def allow_resizing_in_passes(self) -> None:
         """As `allow_resizing`, but only within `track_parameters`, and not for frozen parameters, which may be many."""
-        for owner, name, view in self._float_buffers:
-            if not (_is_norm_statistic(owner, name) or isinstance(getattr(owner, name), nn.Parameter)):
+        for index, (owner, name, view) in enumerate(self._float_buffers):
+            is_parameter = isinstance(getattr(owner, name), nn.Parameter)
+            if not (index in self._apart or _is_norm_statistic(owner, name) or is_parameter):
                 self._spares.append((owner, name, view.clone(), view))
                 self.needs_tracking = True
 
@@ -524,25 +548,27 @@ class FlatModel:
         """A context in which the module's float buffers count, and `gather` copies them; outside, `buffers` does."""
         self.write_float_buffers()
         self._are_lent = True
-        yield
-        if self._resizable:
-            self._gather_float_buffers()
-        self._are_lent = False
+        try:
+            yield
+        finally:
+            if self._apart:
+                self._gather_float_buffers()
+            self._are_lent = False
 
     def write_float_buffers(self) -> None:
         """Copy `buffers` to the float buffers that have memory of their own."""
-        for owner, name, own, view in self._resizable:
-            if _has_shape(getattr(owner, name), own.shape):
-                own.data.copy_(view)  # unseen by autograd, as the change of a view is
+        _copy_pairs([(own.data, view) for own, view in self._pair_apart()])  # unseen by autograd, as with a view
 
-    def _pair_float_buffers(self) -> Iterator[tuple[Tensor, Tensor]]:
-        """Each float buffer of the module that still fits its memory, with that memory."""
-        for owner, name, memory in self._float_buffers:
-            if _has_shape(buffer := getattr(owner, name), memory.shape):
-                yield buffer, memory
+    def _pair_apart(self) -> Iterator[tuple[Tensor, Tensor]]:
+        """The own memory of each float buffer that still fits it, with its part of `buffers`."""
+        for owner, name, own, view in self._apart.values():
+            if _has_shape(getattr(owner, name), own.shape):
+                yield own, view
 
     def unshare(self) -> None:
         """Give new memory to the parameters and integer buffers that are no views, if another role uses the old."""
+        if self.layout.keeps_addresses:  # the roles then take turns with one memory
+            return
         for tensor in (*self._cast, *(getattr(owner, name) for owner, name, _, _ in self._integer_buffers)):
             tensor.data = tensor.data.clone()
         for owner in self.module.modules():
@@ -572,9 +598,8 @@ class FlatModel:
                     current.data = view
                 else:
                     setattr(owner, name, view.detach())
-        for owner, name, own, view in self._resizable if self._are_lent else ():
-            if _has_shape(getattr(owner, name), own.shape):
-                view.copy_(own)
+        if self._are_lent:
+            _copy_pairs([(view, own) for own, view in self._pair_apart()])
 
     def write_counters(self, counters: Tensor) -> None:
         """Set the module's integer buffers to `counters` (int64)."""
@@ -603,16 +628,14 @@ class FlatModel:
 
     def cast_parameters(self) -> None:
         """Copy the vector to the parameters that have memory of their own."""
-        if not self.vector.is_cpu:
-            for parameter in [one for one, view in self._attached.items() if one.data_ptr() != view.data_ptr()]:
+        for parameter in self._attached.keys() & self._recurrent if self.vector.is_cpu else list(self._attached):
+            if parameter.data_ptr() != self._attached[parameter].data_ptr():
                 self._cast[parameter] = self._attached.pop(parameter)
-        for parameter, view in self._cast.items():
-            as_real(parameter.data).copy_(view)
+        _copy_pairs([(as_real(parameter.data), view) for parameter, view in self._cast.items()])
 
     def store_parameters(self) -> None:
         """Copy to the vector the parameters that have memory of their own, or to whose `data` a step has assigned."""
-        for parameter, view in self._cast.items():
-            view.copy_(as_real(parameter.detach()))
+        _copy_pairs([(view, as_real(parameter.data)) for parameter, view in self._cast.items()])
         for parameter, view in self._attached.items():
             if parameter.data_ptr() != view.data_ptr():
                 parameter.data = view.copy_(parameter.detach())
@@ -631,7 +654,7 @@ class FlatModel:
         self.cast_parameters()
         originals = [as_real(parameter.data).clone() for parameter, _ in self._mutated]
         try:
-            with self._use_spare_memory():
+            with self.lend_buffers(), self._use_spare_memory():
                 yield
         finally:  # a step may be given up, and computed again
             self._keep_mutations(originals)
@@ -665,17 +688,26 @@ def _has_shape(buffer: Tensor | None, shape: torch.Size) -> bool:
     return buffer is not None and buffer.shape == shape
 
 
-def _can_be_view(module: nn.Module, name: str, parameter: Tensor, view: Tensor) -> bool:
+def _copy_pairs(pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
+    """Copy the second tensor of each pair to the first. A GPU needs only one kernel for that."""
+    if pairs:
+        copy_all(*map(list, zip(*pairs, strict=True)))
+
+
+def _is_aligned(view: Tensor) -> bool:
+    return view.data_ptr() % PARAMETER_ALIGNMENT == 0
+
+
+def _can_be_view(parameter: Tensor, view: Tensor, is_recurrent: bool) -> bool:
     """Whether a device computes as fast with `view`. cuDNN wants the weights of a recurrent layer in its own order.
 
     A CPU takes any address, except for pairs of float64, which may be read as complex numbers.
     """
-    is_aligned = view.data_ptr() % PARAMETER_ALIGNMENT == 0
+    if parameter.dtype != view.dtype:
+        return False
     if view.is_cpu:
-        return is_aligned or view.dtype is not torch.float64 or view.shape[-1:] != (2,)
-    return (
-        is_aligned and parameter.stride() == view.stride() and not isinstance(find_owner(module, name)[0], nn.RNNBase)
-    )
+        return _is_aligned(view) or view.dtype is not torch.float64 or view.shape[-1:] != (2,)
+    return _is_aligned(view) and parameter.stride() == view.stride() and not is_recurrent
 
 
 def _with_aligned_offset(view: Tensor) -> Tensor:

@@ -237,3 +237,8 @@ def join_from_safetensors(state: MutableMapping[str, Tensor], name: str, like: T
         parts = (state.pop(f"{name}.indices"), state.pop(f"{name}.values"))
         sparse = torch.sparse_coo_tensor(*parts, like.shape, device="cpu", check_invariants=True)
         state[name] = sparse.to_sparse(layout=like.layout)
+
+
+def list_recurrent_weights(module: nn.Module) -> set[Tensor]:
+    """The parameters of the recurrent layers, which cuDNN keeps in one piece of memory for each layer."""
+    return {weights for owner in module.modules() if isinstance(owner, nn.RNNBase) for weights in owner.parameters()}

@@ -16,7 +16,7 @@ from torch.nn.parameter import is_lazy
 from nnlo.runtime.accelerator import find_current_device, use_device
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.named import find_owner, find_parameter, list_places
-from nnlo.tensors.placement import HOST, list_attribute_tensors, replace_attribute_tensors
+from nnlo.tensors.placement import HOST, announce_device, list_attribute_tensors, replace_attribute_tensors
 from nnlo.tensors.sharded import has_shards, is_sharded
 from nnlo.torch_compat import accumulation_hooks, conversion_method
 
@@ -58,6 +58,7 @@ class BorrowedModel:
         replace_attribute_tensors(self.module, bring_home)
         if has_moved and not has_shards(self.module):
             _convert_own_state(self.module, bring_home)
+            announce_device(self.module, self._device)
         for owner, training in self._modes:
             owner.training = training
             if isinstance(owner, nn.RNNBase):
@@ -148,29 +149,30 @@ class ModelTurn:
     """Lets a second role use a model, with weights, buffers, gradients and modes of its own.
 
     It starts with those that the model has. What messages do not carry, such as frozen weights, is held once for both.
-    The other role must not run during a turn.
+    The other role must not run during a turn. If the layout `keeps_addresses`, the roles swap values, and not memory.
     """
 
     def __init__(self, module: nn.Module, layout: Layout) -> None:
         self._modules = list(module.modules())
         self._modes = [owner.training for owner in self._modules]
         self._parameters = [find_parameter(module, slot.name) for slot in layout.parameters]
-        self._parameter_states = [
-            (parameter.data, True, None, dict(accumulation_hooks(parameter) or {})) for parameter in self._parameters
-        ]
+        self._parameter_states = [(True, None, dict(accumulation_hooks(one) or {})) for one in self._parameters]
         names = {slot.name for slot in (*layout.buffers, *layout.counters)} - {slot.name for slot in layout.parameters}
         self._buffers = [find_owner(module, name) for name in names]
-        self._buffer_data = [getattr(owner, name).data for owner, name in self._buffers]
+        self._swap_data = _swap_values if layout.keeps_addresses else _swap_memory
+        hold = Tensor.clone if layout.keeps_addresses else Tensor.detach
+        self._parameter_data = [hold(parameter.data) for parameter in self._parameters]
+        self._buffer_data = [hold(getattr(owner, name).data) for owner, name in self._buffers]
 
     def swap(self) -> None:
         """Begin or end a turn."""
+        self._parameter_data = list(map(self._swap_data, self._parameters, self._parameter_data))
         self._parameter_states = list(map(_swap_parameter, self._parameters, self._parameter_states))
         for index, (owner, name) in enumerate(self._buffers):
             buffer = getattr(owner, name)
             data = self._buffer_data[index]
             if buffer is not None and buffer.shape == data.shape:  # a cache that has grown is common to both
-                self._buffer_data[index] = buffer.data
-                buffer.data = data
+                self._buffer_data[index] = self._swap_data(buffer, data)
         modes = [owner.training for owner in self._modules]
         if modes != self._modes:
             for owner, training in zip(self._modules, self._modes, strict=True):
@@ -204,11 +206,27 @@ class ModelTurn:
                 resume = partial(role.throw, error)
 
 
+def _swap_memory(tensor: Tensor, data: Tensor) -> Tensor:
+    """Give a tensor the memory of `data`; returns the memory that it had."""
+    before = tensor.data
+    tensor.data = data
+    return before
+
+
+def _swap_values(tensor: Tensor, data: Tensor) -> Tensor:
+    """Give a tensor the values of `data`; returns the values that it had."""
+    before = tensor.data.clone()
+    if 0 in tensor.stride():  # what expand() returns cannot be written to
+        tensor.data = tensor.data.contiguous()
+    tensor.data.copy_(data)
+    return before
+
+
 def _swap_parameter(parameter: Tensor, state: tuple[Any, ...]) -> tuple[Any, ...]:
-    """Give a parameter its data, `requires_grad`, gradient and hooks from `state`; returns those that it had."""
+    """Give a parameter its `requires_grad`, gradient and hooks from `state`; returns those that it had."""
     hooks = accumulation_hooks(parameter)
-    before = (parameter.data, parameter.requires_grad, parameter.grad, dict(hooks or {}))
-    parameter.data, parameter.requires_grad, parameter.grad, own_hooks = state
+    before = (parameter.requires_grad, parameter.grad, dict(hooks or {}))
+    parameter.requires_grad, parameter.grad, own_hooks = state
     if hooks is not None:
         hooks.clear()
         hooks.update(own_hooks)

@@ -155,7 +155,15 @@ def move_module(module: nn.Module, device: torch.device) -> nn.Module:
         elif moved.setdefault(id(old), new) is not old:
             _take_over(new, old)
     replace_attribute_tensors(module, lambda tensor: moved.get(id(tensor), tensor))
+    announce_device(module, device)
     return module
+
+
+def announce_device(module: nn.Module, device: torch.device) -> None:
+    """After a move, call `to` of the submodules that override it. A LightningModule sets `self.device` only there."""
+    for owner in module.modules():
+        if type(owner).to is not nn.Module.to and all(tensor.device == device for _, tensor in list_places(owner)):
+            owner.to(device)
 
 
 def device_of(module: nn.Module) -> torch.device:

@@ -122,7 +122,7 @@ class Job:
             val_data=data if val_data is None else copy.copy(val_data),
             builder=builder,
             algo=algo,
-            loss=loss,
+            loss=loss.with_step(replace(loss.step, amp=algo.amp)) if algo.amp else loss,
             metrics=() if algo.has_default_metrics and loss.step.function(validates=True) else algo.metrics,
             has_default_metrics=algo.has_default_metrics,
             is_optimizer_chosen=algo.is_optimizer_chosen or builder.get_optimizer is not None,

@@ -28,6 +28,7 @@ from nnlo.data.loader import Batch
 from nnlo.errors import PeerLost, describe_error
 from nnlo.model.inspect.fingerprint import describe_state
 from nnlo.model.step import BatchScore
+from nnlo.runtime.out_of_memory import find_out_of_memory
 from nnlo.runtime.watchdog import watched_batches
 from nnlo.storage.blob_channel import BlobChannel
 from nnlo.validation.messages import (
@@ -40,7 +41,7 @@ from nnlo.validation.messages import (
     unpack,
     unpack_score,
 )
-from nnlo.validation.scorer import BatchFallback, Scorer, find_out_of_memory
+from nnlo.validation.scorer import BatchFallback, Scorer
 
 #: A helper keeps about this many bytes of outputs until rank 0 takes them.
 KEPT_BYTES = 64 << 20

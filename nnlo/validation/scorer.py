@@ -16,12 +16,13 @@ from torch import nn
 
 from nnlo.data.loader import Batch, BatchLoader
 from nnlo.data.plan import ValidationDataPlan
-from nnlo.errors import OptionsError, describe_error
+from nnlo.errors import describe_error
 from nnlo.logs import LOG
 from nnlo.model import Loss, Metric
 from nnlo.model.replica import move_batch
 from nnlo.model.step import BatchScore, Evaluation
 from nnlo.runtime.accelerator import use_device
+from nnlo.runtime.out_of_memory import OutOfDeviceMemory, find_out_of_memory
 from nnlo.runtime.rng import RngState
 from nnlo.runtime.watchdog import watched_batches
 from nnlo.tensors.placement import device_of
@@ -79,13 +80,6 @@ class Scorer:
             self.hand_scores(next(numbers), batch, self.evaluation.add)
             del batch
         return self.evaluation.compute()
-
-
-def find_out_of_memory(error: BaseException | None) -> BaseException | None:
-    """The `OutOfMemoryError` among `error` and its causes; None if there is none."""
-    while error is not None and not isinstance(error, torch.OutOfMemoryError):
-        error = error.__cause__
-    return error
 
 
 class BatchFallback:
@@ -167,9 +161,8 @@ class BatchFallback:
             fix = "give a smaller --val-batch (val_batch)"
             if self._first_plan.in_batches_of is None:
                 fix += ", or smaller batches if your data make their own"
-            # Callers catch the error by its class, and the ranks can agree only on nnlo's own classes.
-            kind = OptionsError if isinstance(error, OptionsError) else torch.OutOfMemoryError
-            raise kind(f"{problem}: {fix} ({describe_error(cause)})") from error
+            fix += "; --micro-batch (micro_batch) makes the passes of the training smaller too"
+            raise OutOfDeviceMemory(f"{problem}: {fix} ({describe_error(cause)})") from error
         self.use_size(self._rank_batch)
         LOG.warning(
             "%s, so it is repeated in batches of %d, a rank's part of a training batch, and the run keeps that size. "

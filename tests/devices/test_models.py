@@ -278,9 +278,10 @@ def test_mixed_precision_is_tried_on_the_device_alone(amp: str, device: torch.de
 def test_mixed_precision_is_tried_with_recurrent_layers_in_training_mode(device: torch.device) -> None:
     class AsInCudnn(nn.RNN):
         def forward(self, x: Tensor) -> Tensor:
-            if torch.is_autocast_enabled(device.type) and not self.training:
-                raise RuntimeError("cudnn RNN backward can only be called in training mode")
-            return F.linear(x, self.weight_ih_l0)
+            output = F.linear(x, self.weight_ih_l0)
+            if output.requires_grad and not self.training:
+                output.register_hook(lambda _: pytest.fail("cudnn RNN backward can only be called in training mode"))
+            return output
 
     model = nn.Sequential(AsInCudnn(X.shape[1], 4, bias=False))
     assert fit(model, device, amp="bf16")["loss"] < 2

@@ -104,7 +104,7 @@ class PartCollation:
 
         reading = replace(self.reading, has_getitems=True)  # the samples are there, and need no seeds
         keys = PartKeys(range(len(samples)), rows, reading, seed)
-        with isolated_rng(seed) if reading.is_seeded else nullcontext():
+        with isolated_rng(seed, for_data=True) if reading.is_seeded else nullcontext():
             return keys.read(None, get_samples, collate, self._counter)
 
 

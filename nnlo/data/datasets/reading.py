@@ -25,7 +25,7 @@ from nnlo.data.datasets.whole_collation import WholeCollation, differs_only_in_r
 from nnlo.data.loader import mix_seed
 from nnlo.io_errors import raise_if_io_error, suppress_unless_io_error
 from nnlo.observer import Observer
-from nnlo.runtime.rng import RngState
+from nnlo.runtime.rng import DataRngState
 from nnlo.tensors.placement import copy_samples
 from nnlo.tensors.structure import count_samples, list_arrays
 
@@ -257,7 +257,7 @@ class PartKeys(list[Any]):
 
     def _try_samples(self, read: Callable[[], Any]) -> Any:
         """Return the batch of the samples that `read` returns; None if `collate_fn` fails or leaves nothing."""
-        with nullcontext() if self.reading.is_seeded else RngState(), suppress_unless_io_error("collating a batch"):
+        with nullcontext() if self.reading.is_seeded else DataRngState(), suppress_unless_io_error("collating a batch"):
             batch = self._collator.collate(read())
             return None if is_empty(batch) else batch
         return None
@@ -274,17 +274,17 @@ class PartKeys(list[Any]):
     def _read_samples(self, get_samples: GetSamples, rows: slice) -> Any:
         if not self.reading.seeds_samples:
             if self.reading.is_seeded:
-                RngState.seed(self.seed + self.first_row + rows.start)
+                DataRngState.seed(self.seed + self.first_row + rows.start)
             return get_samples(self[rows])
         samples = []
         for row, key in zip(self._drawn_rows[rows], self[rows], strict=True):
-            RngState.seed(self.seed + row)
+            DataRngState.seed(self.seed + row)
             samples += get_samples([key])
         return samples
 
     def _collate(self, collate: Collate, samples: Any, rows: slice) -> Any:
         if self.reading.is_seeded:
-            RngState.seed(mix_seed(self.seed, self.first_row + rows.start))
+            DataRngState.seed(mix_seed(self.seed, self.first_row + rows.start))
         return collate(samples)
 
     def _join(self, groups: list[Any], get_samples: GetSamples) -> Any:

@@ -137,7 +137,7 @@ class _MapReader(_Reader):
         if self.indexes_arrays:
             rows = np.asarray(rows if self.subset_rows is None else self.subset_rows[rows], dtype=np.int64)
             return map_leaves(self.arrays, is_column, partial(take_rows, rows=rows))
-        randomness = nullcontext() if seed is None else isolated_rng(seed)
+        randomness = nullcontext() if seed is None else isolated_rng(seed, for_data=True)
         with randomness:
             self.set_epoch(epoch)
             if isinstance(rows, PartKeys):

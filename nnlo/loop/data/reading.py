@@ -33,7 +33,7 @@ from nnlo.data.loader import NumpyFloats, adopt_batch, cast_numpy_floats
 from nnlo.loop.data.orders import PassOrder
 from nnlo.runtime.forks import EndForks
 from nnlo.runtime.launcher import survive_time_limit
-from nnlo.runtime.rng import RNG_LOCK, RngState, isolated_rng
+from nnlo.runtime.rng import RNG_LOCK, DataRngState, RngState, isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.tensors.default_device import allow_host_seed
 from nnlo.tensors.structure import list_arrays
@@ -238,7 +238,7 @@ class BatchReader:
                 self._restart(plan, position)
             contexts.enter_context(WorkerContext(_locate_batch, *self.info, position))
             if self._needs_seed(metadata):
-                contexts.enter_context(isolated_rng(metadata.seed))
+                contexts.enter_context(isolated_rng(metadata.seed, for_data=True))
             batch = next(self._batches, _END)
         if batch is _END or not self._requested or self._requested.popleft() is None:
             refuse(OWN_ITERATOR, loader=type(self.loader).__name__)
@@ -356,7 +356,7 @@ class _DatasetProxy:
             return keys.read(self._wrapped, get_samples, self._collate, self._counter)
         if threading.get_ident() != self._thread:  # a subclass's thread shares the generators with the training
             return self._collate(get_samples(list(keys)))
-        with RNG_LOCK, RngState(), EndForks():  # the samples' seeds must not reach the training's generators
+        with RNG_LOCK, DataRngState(), EndForks():  # the samples' seeds must not reach the training's generators
             return keys.read(self._wrapped, get_samples, self._collate, self._counter)
 
 

@@ -25,6 +25,7 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.heartbeats import HeartbeatSender
 from nnlo.runtime.accelerator import has_streams
 from nnlo.runtime.clock import WorkClock
+from nnlo.runtime.rng import restart_rnn_dropout
 from nnlo.runtime.worker_info import ModelContext, WorkerInfo
 from nnlo.tensors.flat import Arena, count_elements
 from nnlo.tensors.gradients import GradientVector
@@ -102,6 +103,8 @@ class LoopEngine(GradientEngine):
         self.flat.cast_parameters()
         if self.norms:
             self.norms.begin()
+        if self._is_deterministic:
+            restart_rnn_dropout(self._device)
         self._is_script_training = stage is Stage.TRAINING
         with ModelContext(self._locate), self.flat.lend_buffers():
             await self._handover.pause(stage)

@@ -20,6 +20,7 @@ from nnlo.model.batch_step import IGNORED_LABEL, BatchWeight
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.running_statistics import find_norms
 from nnlo.roles.plan import ExchangePlan, ReplyContent
+from nnlo.tensors.cuda_graphs import may_replay_graphs
 from nnlo.tensors.flat import Layout, StateChanges
 from nnlo.tensors.named import compute_checksum
 from nnlo.training.plan.findings import StepObjective
@@ -72,6 +73,7 @@ async def agree(
     if transport.rank == 0:
         warn_of_metrics(job, [*training, *validation])
     layout = await _agree_on_layout(transport, job, plan, module, facts)
+    layout = replace(layout, keeps_addresses=may_replay_graphs(module))
     if await _follows_batches(transport, job):
         layout = replace(layout, norms=tuple(slots for _, slots in find_norms(module, layout)))
     unused = frozenset.intersection(*[frozenset(step.unused) for step in training] or [frozenset()])

@@ -44,6 +44,7 @@ from nnlo.logs import LOG
 from nnlo.manager.facts import check_facts
 from nnlo.manager.setup.division.joining import LossFindings, observe_joining, observe_labels
 from nnlo.manager.setup.division.joining_passes import TrialPasses
+from nnlo.manager.setup.division.precision import without_amp, without_tf32
 from nnlo.manager.setup.division.samples import TRYING_WORKERS, TrialSamples
 from nnlo.manager.setup.division.trial import PartsVerdict, Relation, try_parts
 from nnlo.manager.setup.norms import find_whole_micro_batch
@@ -55,6 +56,7 @@ from nnlo.model.global_batch.gathered_loss import Division, LossRule
 from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.inspect.state import SavedState
 from nnlo.model.inspect.walker import Member
+from nnlo.model.losses import Loss
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.scores.pairing import Pairing
 from nnlo.model.sync_norm import list_norms
@@ -201,7 +203,9 @@ async def _compare_parts(
             return list(PartsVerdict())
         slots = (*layout.buffers, *layout.counters, *layout.mutated) if can_compute_whole else ()
         samples = TrialSamples(job, data, state.module, count_global_batch(job, data), worker)
-        return list(try_parts(job, state, samples, list(dict.fromkeys(slot.name for slot in slots))))
+        buffers = list(dict.fromkeys(slot.name for slot in slots))
+        with without_tf32():
+            return list(try_parts(job.with_loss(_choose_trial_loss(job, facts)), state, samples, buffers))
 
     found = await run_and_gather(transport, try_own_samples)
     verdicts = [PartsVerdict(Relation(relation), *others) for relation, *others in found]
@@ -210,6 +214,10 @@ async def _compare_parts(
     )
     verdict = verdict._replace(chooses_samples=not verdict.is_fault and any(one.chooses_samples for one in verdicts))
     return PartsVerdict(Relation.FAILURE, failure) if failure and verdict.relation is Relation.UNKNOWN else verdict
+
+
+def _choose_trial_loss(job: JobPlan, facts: StepFacts) -> Loss:
+    return job.loss if facts.needs_autocast else without_amp(job.loss)
 
 
 def _conclude(
@@ -389,9 +397,9 @@ def _try_loss(job: JobPlan, state: SavedState, data: TrainingDataPlan, facts: St
         return findings
     assert data.sample is not None
     members = list_reachable(job, module)
-    with warnings.catch_warnings(action="ignore"):
+    with warnings.catch_warnings(action="ignore"), without_tf32():
         if not find_irreversible(members, module):
-            passes = TrialPasses(job.loss, state, SavedMembers(members, module))
+            passes = TrialPasses(_choose_trial_loss(job, facts), state, SavedMembers(members, module))
             samples = count_global_batch(job, data)
             whole = repeat_samples(data.sample, module, samples) if facts.failure_on_part else None
             findings = observe_joining(passes, data, whole)

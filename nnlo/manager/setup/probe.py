@@ -1,4 +1,4 @@
-"""The first step of set-up: each rank tries ("probes") its model on a few samples, and undoes the side effects."""
+"""In the set-up, each rank tries ("probes") its model on a few samples, and undoes the side effects."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from nnlo.data.loader import Batch, take_samples
 from nnlo.data.plan import ProbeBatch
 from nnlo.errors import OptionsError
 from nnlo.manager.data_probe import SAMPLE_ROWS, add_data_hint
+from nnlo.manager.setup.division.precision import without_amp
 from nnlo.manager.setup.non_finite import replace_spoiling_values
 from nnlo.model import GradientStep, Loss, Metric, check_amp
 from nnlo.model.batch_step import IGNORED_LABEL, BatchStep, BatchWeight, StepResult
@@ -24,6 +25,7 @@ from nnlo.model.checks import (
     check_result,
     require_gradient,
     run_step,
+    trial_mode,
     with_input_names,
 )
 from nnlo.model.global_batch.backflow import walk_graph
@@ -81,6 +83,7 @@ class StepFacts:
         ignored_label: What gathered parts may be padded with, as in `LossRule`; None if that could change the loss.
         compared_inputs: As in `LossRule`.
         has_finite_loss: False if the loss of the training step was inf or NaN, so that training would skip the batch.
+        needs_autocast: Whether the step fails in float32, as with a kernel that takes only 16 bits.
     """
 
     input_names: Collection[str] = ()
@@ -107,6 +110,7 @@ class StepFacts:
     ignored_label: int | None = None
     compared_inputs: Collection[tuple[int, int]] = ()
     has_finite_loss: bool = True
+    needs_autocast: bool = False
 
 
 @dataclass(frozen=True)
@@ -224,14 +228,25 @@ def _probe_samples(job: JobPlan, state: SavedState, sample: ProbeBatch, loss: Lo
         changes = find_state_changes(state, partial(run_pass, batch))
         if found:
             break
+    needs_autocast = False
+    if job.amp is not None and not isinstance(loss.step.training, TrialStep):
+        needs_autocast = not _runs_without_amp(state, loss, batch)
+        if found or not needs_autocast:  # else the model fails in any precision
+            check_amp(GradientStep(module, loss, amp=job.amp), *copy_trial_batch(batch_on_device(batch, module)))
     if not found or found[0].unused:  # this reports a failure; in eval mode, BatchNorm takes a single sample too
         with state.undoing(), in_mode(module, training=loss.step.training is not None):
             found.append(_try_training(job, module, batch, loss, finds_unused, needs_gradient=not found))
-    if job.amp is not None and not isinstance(loss.step.training, TrialStep):
-        check_amp(GradientStep(module, loss, amp=job.amp), *copy_trial_batch(batch_on_device(batch, module)))
     unused = [name for name in found[0].unused if name in found[-1].unused]
     facts = _with_threshold(found[0], state, loss, batch, validates=False)
-    return ModelFacts(changes, replace(facts, unused=unused))
+    return ModelFacts(changes, replace(facts, unused=unused, needs_autocast=needs_autocast))
+
+
+def _runs_without_amp(state: SavedState, loss: Loss, batch: Batch) -> bool:
+    module = state.module
+    with suppress(OptionsError), isolated_rng(0), state.undoing(), trial_mode(module, loss):
+        run_step(module, *batch_on_device(batch, module), without_amp(loss))
+        return True
+    return False
 
 
 def _try_training(
@@ -367,7 +382,7 @@ def run_forward(job: JobPlan, module: nn.Module, sample: ProbeBatch) -> None:
         if step.micro_batching:
             x, y, _ = step.micro_batching.cut(x, y, None)[0]
         with differentiable_rnns(module):  # a step may take derivatives itself
-            step(module, x, y)
+            step.run_with_amp(module, x, y)
 
     _try_in_turn(run, list_trial_batches(sample, module))
 

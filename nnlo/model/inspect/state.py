@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from copy import copy
 from operator import is_
@@ -17,16 +17,17 @@ from torch.overrides import TorchFunctionMode
 from torch.utils.data import Dataset
 
 from nnlo.errors import OptionsError
+from nnlo.model.inspect.kernel_asserts import catch_kernel_asserts, eager_mode
 from nnlo.model.inspect.walker import is_holder, is_writer, list_members, refill, walk
 from nnlo.tensors.flat import StateChanges, is_all_finite
-from nnlo.tensors.named import as_bytes, named_tensors
-from nnlo.torch_compat import COMPILED_MODULE, is_compiler_imported, tensor_version
+from nnlo.tensors.named import as_bytes, list_recurrent_weights, named_tensors
+from nnlo.torch_compat import COMPILED_MODULE, tensor_version
 
 #: The attribute in which a module may list those of its tensors and submodules that change in training.
 DECLARATION = "changing_state"
 
 _WRITING_OPERATORS = ("__setitem__", "__iadd__", "__isub__", "__imul__", "__itruediv__", "__ior__", "__iand__")
-_METADATA_METHODS = ("requires_grad_", "detach_", "share_memory_")
+_METADATA_METHODS = ("requires_grad_", "detach_", "share_memory_", "set_")
 _MODULE_ATTRIBUTES = frozenset(vars(nn.Module()))
 _COUNTER_TYPES = (torch.int32, torch.int64)
 #: The number of elements from which a tensor is large, so that a copy of it needs a reason.
@@ -57,13 +58,15 @@ class _SavedTensor:
         if self.values is self.memory:
             self.values = self.memory.clone()
 
-    def is_changed(self, current: Tensor | None) -> bool:
-        """Whether `current`, which has the tensor's name now, is another one, was written to, or has other values."""
+    def is_changed(self, current: Tensor | None, may_move: bool = False) -> bool:
+        """Whether `current`, which has the tensor's name now, is another one, was written to, or has other values.
+
+        With `may_move`, other memory is no sign of a write.
+        """
         is_same = (
             not self.is_written
             and current is self.tensor
-            and read_version(current) == self.version
-            and _address(current) == _address(self.memory)
+            and (may_move or (read_version(current), _address(current)) == (self.version, _address(self.memory)))
             and self._has_saved_values(current)
         )
         self._is_steady &= is_same
@@ -159,6 +162,8 @@ class SavedState:
     def undoing(self, records_writes: bool = False) -> Iterator[None]:
         """Afterwards, the parameters, gradients, buffers, modes and plain attributes of all submodules are as before.
 
+        The pass may fail: on a GPU too, an index out of range only raises an exception.
+
         A write to large weights through `.data` may last until the end of the outer context, since finding it takes as
         long as a copy. With `records_writes`, `tensors` know of such writes, even of those that change no value.
         """
@@ -167,8 +172,8 @@ class SavedState:
         gradients = [(parameter, parameter.grad) for parameter in module.parameters()]
         watched = [saved for saved in self.tensors.values() if records_writes or saved.values is saved.memory]
         try:
-            recording = WriteRecorder(watched) if watched else nullcontext()
-            with keep_attributes(module), _eager_mode(), recording:
+            recording = WriteRecorder(watched, list_recurrent_weights(module)) if watched else nullcontext()
+            with keep_attributes(module), catch_kernel_asserts(module), recording:
                 yield
         finally:
             for saved in self.tensors.values():
@@ -258,7 +263,7 @@ def _watch_pass(module: nn.Module, modes: Sequence[TorchFunctionMode]) -> Iterat
         for mode in modes:
             entered.enter_context(mode)
 
-    with _eager_mode(), ExitStack() as hooks, ExitStack() as entered:
+    with eager_mode(), ExitStack() as hooks, ExitStack() as entered:
         for owner in module.modules():
             if isinstance(owner, nn.TransformerEncoder):
                 hooks.enter_context(owner.register_forward_pre_hook(lambda *_: entered.close()))
@@ -300,10 +305,14 @@ class Guarded(Protocol):
 
 
 class WriteRecorder(TorchFunctionMode):
-    """Tells saved tensors of the in-place operations that are about to write to them, even through `.data`."""
+    """Tells saved tensors of the in-place operations that are about to write to them, even through `.data`.
 
-    def __init__(self, saved: Sequence[Guarded]) -> None:
+    For the tensors in `assignable`, an assignment to `.data` counts as a write too.
+    """
+
+    def __init__(self, saved: Sequence[Guarded], assignable: Container[Tensor] = frozenset()) -> None:
         super().__init__()
+        self._assignable = assignable
         self._by_storage: dict[int, list[Guarded]] = {}
         for tensor in saved:
             if _address(tensor.memory):
@@ -318,6 +327,8 @@ class WriteRecorder(TorchFunctionMode):
             is_in_place = name.endswith("_") and not name.endswith("__") and name not in _METADATA_METHODS
             if is_in_place or name in _WRITING_OPERATORS:
                 self._record(args[0] if args else kwargs.get("tensor"))  # `nn.init` passes it by name
+            elif name == "__set__" and func == Tensor.data.__set__ and args[0] in self._assignable:  # type: ignore[attr-defined]
+                self._record(args[0])
             else:
                 self._record(kwargs.get("out"))
             if name in ("embedding", "embedding_bag") and kwargs.get("max_norm") is not None:
@@ -364,7 +375,8 @@ def find_state_changes(state: SavedState, probe: Callable[[], object]) -> StateC
             if saved.keys() == trained and counts[0] == counts[1]:
                 break
         current = named_tensors(module)
-        changed |= {name for name, old in saved.items() if old.is_changed(current.get(name))}
+        recurrent = list_recurrent_weights(module)  # `flatten_parameters()` moves them, and keeps their values
+        changed |= {name for name, old in saved.items() if old.is_changed(current.get(name), old.tensor in recurrent)}
         changed |= _list_suspects(module, *counts[-2:]) - trained
         untrained = (changed & saved.keys()) - trained
         averaged = {name for name in untrained if _can_average(saved[name].values, current.get(name))}
@@ -382,11 +394,6 @@ def _check_same_parameters(module: nn.Module, trained: Mapping[str, Tensor]) -> 
                 f"the model's forward() creates parameter '{name}', which would then not be trained: create it in"
                 " __init__, and change only its data"
             )
-
-
-def _eager_mode() -> AbstractContextManager[object]:
-    """Compiled modules run as plain Python. Importing the compiler takes seconds, so only if that is done already."""
-    return torch.compiler.set_stance("force_eager") if is_compiler_imported() else nullcontext()
 
 
 def _can_average(old: Tensor, new: Tensor | None) -> bool:

@@ -37,7 +37,8 @@ from nnlo.roles.context import RankContext
 from nnlo.roles.heartbeats import HeartbeatSender
 from nnlo.roles.plan import StepKind
 from nnlo.runtime.accelerator import device_generator
-from nnlo.runtime.rng import RngState
+from nnlo.runtime.out_of_memory import OutOfDeviceMemory
+from nnlo.runtime.rng import RngState, restart_rnn_dropout
 from nnlo.runtime.watchdog import Watchdog
 from nnlo.runtime.worker_info import ModelContext
 from nnlo.tensors.flat import Arena, FlatModel, count_elements
@@ -153,6 +154,7 @@ class GradientEngine:
         self._watchdog = context.watchdog
         self._progress: _ClosureProgress | None = None
         self._delay = job.config.delay
+        self._is_deterministic = job.config.devices.deterministic
         self._skips_bad_batches = job.config.fault_tolerance.on_bad_file == "skip"
         self.waited_seconds = 0.0
         self._weight_index = job.weight_index
@@ -337,6 +339,8 @@ class GradientEngine:
         """Run the step on this rank's samples of a batch, and return the samples that count as this rank's."""
         if self._accumulation:
             self._accumulation.first_row = batch.first_row
+        if self._is_deterministic:
+            restart_rnn_dropout(self._device)
         if not batch.samples:
             await self._skip_part()
         elif self._joiner:
@@ -454,12 +458,18 @@ class GradientEngine:
 
     def _start_step(self, x: Any, y: Any, samples: int) -> StepResult:
         self._lists.batches.note((x, y), samples)
-        with ModelContext(self._locator, *self.prefetcher.taken), GatherContext(self._gather), self._same_numbers:
-            return self.batch_gradient.start(x, y, samples)
+        return self._call_step(self.batch_gradient.start, x, y, samples)
 
     def _run_step(self, x: Any, y: Any, sums: Tensor, samples: int) -> Tensor:
-        with ModelContext(self._locator, *self.prefetcher.taken), GatherContext(self._gather), self._same_numbers:
-            return self._step(x, y, sums, samples)
+        return self._call_step(self._step, x, y, sums, samples)
+
+    def _call_step(self, step: Callable[..., T], *arguments: Any) -> T:
+        """Call `step`, in which the user's code may ask nnlo for the batch's place, a gather or random numbers."""
+        try:
+            with ModelContext(self._locator, *self.prefetcher.taken), GatherContext(self._gather), self._same_numbers:
+                return step(*arguments)
+        except torch.OutOfMemoryError as error:
+            raise OutOfDeviceMemory.in_step(error) from error
 
     def _gather(self, value: Any) -> Joined | None:
         """`nnlo.gather` within a step."""
@@ -542,6 +552,7 @@ class GradientEngine:
         """Called once there is nothing more to compute."""
         self._step.close()
         self.flat.cast_parameters()
+        self.flat.write_float_buffers()
 
 
 class _ClosureProgress:

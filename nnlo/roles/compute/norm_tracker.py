@@ -95,6 +95,7 @@ class NormTracker:
     def _write(self, statistics: Statistics) -> None:
         """Set the model's statistics. `_read` must have brought the other counters up to date."""
         self._statistics.write(statistics, self._flat.buffers, self._counters)
+        self._flat.write_float_buffers()
         self._flat.write_counters(self._counters)
 
     def _read(self) -> tuple[Statistics, list[int]]:

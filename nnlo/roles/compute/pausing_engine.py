@@ -149,7 +149,8 @@ class PausingEngine(GradientEngine):
         self.step_samples = 0
         self.flat.cast_parameters()
         sums = torch.zeros_like(self.metric_sums)
-        await self._run(partial(self._run_step, *self._inputs(batch), sums, batch.samples), 0)
+        with self.flat.lend_buffers():
+            await self._run(partial(self._run_step, *self._inputs(batch), sums, batch.samples), 0)
         self._watchdog.end()
         self.waited_seconds = 0.0
 

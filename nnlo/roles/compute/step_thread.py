@@ -12,7 +12,7 @@ import torch
 
 from nnlo.runtime.accelerator import use_device
 from nnlo.runtime.forks import EndForks
-from nnlo.tensors.default_device import with_default_device
+from nnlo.tensors.default_device import for_other_thread
 
 T = TypeVar("T")
 
@@ -52,7 +52,7 @@ class StepThread:
 
     async def run(self, work: Callable[[], T]) -> T:
         """Run `work` in the thread, and await what it passes to `wait_for`; raises what either of them raises."""
-        self._to_thread.put(with_default_device(work))
+        self._to_thread.put(for_other_thread(work))
         while not isinstance(message := self._to_role.get(), _Outcome):
             try:
                 self._to_thread.put(_Outcome(await message()))

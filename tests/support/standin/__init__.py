@@ -6,6 +6,7 @@ block. What is queued ends only when it is waited for, and `work` queues a kerne
 Its backend of torch.distributed, in `distributed`, stands for NCCL. At the thread level "funneled", a call of MPI from
 another thread than the main one ends the process: see `thread_level`. The device fails a test in which nnlo touches it
 before the rank has chosen it: see `first_use`. It takes branches that are CUDA's alone: see `like_cuda`.
+An index out of range spoils it for good: see `asserts`. With `allow_tf32`, matrix products cut their factors short.
 With `STANDIN_DEVICES=2` there are two devices, of which each thread has a current one: see `devices`.
 
 Importing this package registers the device with torch for the rest of the process, as the accelerator.

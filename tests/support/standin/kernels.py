@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
-from tests.support.standin import devices, first_use, generators, streams
+from tests.support.standin import asserts, devices, first_use, generators, streams
 from tests.support.standin.devices import NAME
 from tests.support.standin.streams import COUNT
 
@@ -27,6 +27,8 @@ _OVERRIDDEN = ("convolution", "convolution_backward", "native_batch_norm", "nati
 _LOSSES = ("mse_loss", "smooth_l1_loss")
 #: Functions that torch composes of other kernels than for a CPU; they run as there, with their backward passes.
 _COMPOSITE = ("lstm.input", "lstm.data", "gru.input", "gru.data", "scaled_dot_product_attention", "dropout")
+#: What `torch.tensor` calls. Under a dispatch mode, it does not find them in the fallback.
+_OF_NEW_TENSORS = (aten.empty_strided.default, aten.empty.memory_format, aten._copy_from.default)
 _CPU_KEYS = torch._C.DispatchKeySet(torch._C.DispatchKey.CPU)
 _PINNED = weakref.WeakValueDictionary()
 #: For the address of each view that DLPack has exported, the storage that holds the view.
@@ -132,6 +134,7 @@ def _kernel(op, *args, **kwargs):
     name, is_view, is_random = _describe(op)
     if is_view:
         return op.redispatch(_CPU_KEYS, *args, **kwargs)
+    asserts.refuse_if_spoiled()
     if name == "_copy_from":
         return _copy(*args)
     if name == "resize_":
@@ -142,6 +145,8 @@ def _kernel(op, *args, **kwargs):
     if kwargs.get("generator") is not None and generators.is_on_host(kwargs["generator"]):
         raise RuntimeError(f"Expected a '{NAME}' device type for generator but found 'cpu' ({op})")
     device = _find_device(op, args, kwargs)
+    if not name.startswith("empty"):
+        streams.current_stream().settle()
     originals = {}
 
     def to_host(tensor):
@@ -166,7 +171,9 @@ def _kernel(op, *args, **kwargs):
     host_args = _map(to_host, args)
     host_kwargs = {key: _map(to_host, value) for key, value in kwargs.items()}
     used = [_address(tensor) for tensor, _ in originals.values()]
-    with generators.drawing_on(device) if is_random else nullcontext():
+    if name in ("mm", "addmm", "bmm") and torch.backends.cuda.matmul.allow_tf32:
+        host_args = (*host_args[:-2], *map(_cut_to_tf32, host_args[-2:]))
+    with generators.drawing_on(device) if is_random else nullcontext(), asserts.asserting():
         result = _map(to_device, _choose_overload(op, args)(*host_args, **host_kwargs))
     if not name.startswith("empty"):
         streams.note_use(used)
@@ -174,6 +181,11 @@ def _kernel(op, *args, **kwargs):
         COUNT["to host"] += args[0].element_size()
         streams.block()
     return result
+
+
+def _cut_to_tf32(factor):
+    """A factor of a matrix product with the 10 bits of mantissa that TF32 reads."""
+    return (factor.view(torch.int32) & -(1 << 13)).view(torch.float32) if factor.dtype is torch.float32 else factor
 
 
 def _copy(source, target, non_blocking=False):
@@ -259,6 +271,7 @@ def register():
         current_device=devices.current_device,
         get_device_properties=_get_properties,
         get_amp_supported_dtype=lambda: [torch.float16, torch.bfloat16],
+        default_stream=lambda device=None: streams.DEFAULT,
         **generators.module_attributes(),
         **{name: getattr(streams, name) for name in ("Stream", "Event", "stream", "current_stream", "synchronize")},
     )
@@ -271,6 +284,8 @@ def register():
     every.fallback(torch.library.fallthrough_kernel, "AutocastPrivateUse1")
     for name in _OVERRIDDEN + _LOSSES:
         own.impl(name, partial(_kernel, getattr(aten, name).default), "PrivateUse1")
+    for op in _OF_NEW_TENSORS:
+        own.impl(op, partial(_kernel, op), "PrivateUse1")
     for name in _COMPOSITE:
         packet, _, overload = name.partition(".")
         own.impl(

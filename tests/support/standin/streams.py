@@ -58,6 +58,7 @@ class Stream:
     """This stream's next work follows so many `kernels` of the default stream, and the time `ends_at`."""
 
     def __init__(self, device=None, priority=0):
+        self.device = device
         self.transfers = []
         self.kernels = 0
         self.ends_at = 0.0
@@ -66,6 +67,12 @@ class Stream:
         with _LOCK:
             self.transfers = [one for one in dict.fromkeys([*self.transfers, *transfers]) if one.open_sides]
             for transfer in transfers if self is DEFAULT else ():
+                transfer.settle("device")
+
+    def settle(self):
+        """A kernel of this stream sees the copies that the stream has queued or waited for."""
+        with _LOCK:
+            for transfer in self.transfers:
                 transfer.settle("device")
 
     def record_event(self, event=None):

@@ -27,9 +27,8 @@ from nnlo.tensors.named import compute_checksum
 from nnlo.tensors.rows import list_rows
 from nnlo.tensors.structure import list_arrays
 
-#: The relative differences that rounding may cause. GPUs compute some float32 products with 10 bits.
-_CPU_TOLERANCE = 1e-4
-_DEVICE_TOLERANCE = 2e-3
+#: The differences that rounding may cause in float32.
+_RELATIVE_TOLERANCE = 1e-4
 _ABSOLUTE_TOLERANCE = 1e-6
 
 
@@ -131,7 +130,7 @@ class TrialPasses:
         return BatchLoss(
             value=float(value.detach().cpu()),
             weight=batch.samples if result.weight is None else result.weight,
-            tolerance=_choose_tolerance(value, [*module.parameters(), *list_arrays(result.output)]),
+            tolerance=_choose_tolerance([value, *module.parameters(), *list_arrays(result.output)], loss.step.amp),
             rows=rows,
             outlines=part.outlines,
             output_bytes=sum(tensor.nbytes for tensor in list_rows(result.output)),
@@ -142,10 +141,10 @@ class TrialPasses:
         )
 
 
-def _choose_tolerance(loss: Tensor, sources: list[Any]) -> float:
-    dtypes = {tensor.dtype for tensor in (loss, *sources) if torch.is_tensor(tensor) and tensor.is_floating_point()}
-    epsilon = max(torch.finfo(dtype).eps for dtype in dtypes)
-    return max(4 * epsilon, _CPU_TOLERANCE if loss.is_cpu else _DEVICE_TOLERANCE)
+def _choose_tolerance(tensors: list[Any], amp: torch.dtype | None) -> float:
+    dtypes = {tensor.dtype for tensor in tensors if torch.is_tensor(tensor) and tensor.is_floating_point()}
+    epsilon = max(torch.finfo(dtype).eps for dtype in (*dtypes, amp) if dtype is not None)
+    return max(4 * epsilon, _RELATIVE_TOLERANCE)
 
 
 def _always_uses_batch_statistics(layer: nn.Module) -> bool:

@@ -1,6 +1,6 @@
 """Computes the gradient and the changing buffers of a batch, and of its parts, as a step of training would.
 
-Each pass starts from the saved state, in training mode, without autocast and without torch's noise. Two things could
+Each pass starts from the saved state, in training mode, and without torch's noise. Two things could
 hide a difference in a first batch, and are changed: weights that are all zero get small values, and the loss is scaled
 up, so that any clipping of gradients takes effect.
 """
@@ -178,7 +178,8 @@ class _Pass:
             training = replace(training, function=partial(self._run_manual_step, training))
         loss = loss.with_step(replace(loss.step, training=training, defers_loss=True, micro_batching=None))
         is_manual = isinstance(training, TrialStep)
-        step = GradientStep(module, loss, differentiate=(lambda _: None) if is_manual else self._differentiate)
+        differentiate = (lambda _: None) if is_manual else self._differentiate
+        step = GradientStep(module, loss, amp=loss.step.amp, differentiate=differentiate)
         step.complete = self._complete
         if self.total_weight and not (self.passes.rule.adds_parts or is_manual):
             step.weigh = partial(self._weigh, step, self.total_weight)
