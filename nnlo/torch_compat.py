@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import pkgutil
 import sys
+import threading
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext
 from functools import partial, wraps
@@ -111,6 +113,7 @@ fused_sgd = _find("torch:_fused_sgd_")
 fused_adam = _find("torch:_fused_adam_")
 fused_adamw = _find("torch:_fused_adamw_")
 
+_LACKS_GRAPH_TABLES = torch.__version__ < "2.13"
 _will_execute = _find("torch._C:_will_engine_execute_node")
 _is_in_export = _find("torch.compiler:is_exporting", bool)
 _collation = _find("torch.utils.data._utils.collate:")
@@ -262,6 +265,17 @@ def is_lost_by_fork(device_module: object) -> bool:
 def is_compiler_imported() -> bool:
     """Whether torch's compiler, which takes seconds to import, is in use."""
     return "torch._dynamo" in sys.modules
+
+
+def allow_graph_trees() -> None:
+    """Let this thread run what was compiled with CUDA graphs, as by the mode "reduce-overhead".
+
+    Before torch 2.13, only the thread that has first compiled so gets the two tables in which torch keeps its graphs.
+    """
+    if _LACKS_GRAPH_TABLES and is_compiler_imported() and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        for name, table in (("tree_manager_containers", {}), ("tree_manager_locks", defaultdict(threading.Lock))):
+            if not _read(torch._C, "_is_key_in_tls")(name):
+                _read(torch._C, "_stash_obj_in_tls")(name, table)
 
 
 def outside_compiler(function: Callable[_P, _R]) -> Callable[_P, _R]:

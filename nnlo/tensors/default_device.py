@@ -14,6 +14,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from nnlo.runtime.accelerator import find_side_stream, use_stream
+from nnlo.torch_compat import allow_graph_trees
 
 T = TypeVar("T")
 
@@ -30,12 +31,14 @@ def for_other_thread(work: Callable[[], T]) -> Callable[[], T]:
     """
     device = default_device()
     stream = find_side_stream()
+    allow_graph_trees()
 
     def run() -> T:
+        allow_graph_trees()
         with nullcontext() if device.type == "cpu" else device, use_stream(stream):
             return work()
 
-    return work if device.type == "cpu" and stream is None else run
+    return run
 
 
 def redirect_default_device(device: torch.device | str) -> AbstractContextManager[object]:

@@ -14,7 +14,11 @@ module has a `TrainerStandIn` during the run (`manager/setup/lightning.py`).
 A worker's probe and its trials return to one copy of the model (`SavedState` in `model/inspect/state.py`),
 and of the variables that its code reads (`manager/setup/reachable.py`). If one of these could not be restored, nnlo
 makes no trial, and logs why. No backward pass runs in eval mode, which cuDNN's recurrent layers refuse
-(`model/inspect/trial_modes.py`). If the probe finds a cross entropy in the loss of a step or a model, the parts of a
+(`model/inspect/trial_modes.py`). On a GPU, an index out of range must not reach its kernel
+(`model/inspect/kernel_asserts.py`). Probes run under `amp`, and trials in full float32
+(`manager/setup/division/precision.py`).
+
+If the probe finds a cross entropy in the loss of a step or a model, the parts of a
 batch count by its divisor (`model/global_batch/divisors.py`).
 The probe's call of a loss function also shows which label its cross entropies
 ignore. Gathered parts of unequal length are padded with that label (`model/global_batch/token_padding.py`). The probe
@@ -32,7 +36,7 @@ also shows the metrics that label, and by its shapes which axis has the classes 
   `gather_loss=False`, and in a resumed run that has decided. A `collate_fn` of the user's also gets the batch without
   its last sample, and one sample alone, since equal parts hide a choice among the samples.
 - Logits or probabilities (`model/scores/threshold.py`). Passes: up to 19 each for training and validation, most with
-  random weights. It decides the threshold of metrics, on which released programs rely. Skipped with `output_kind`.
+  random weights. It decides the threshold of metrics. Skipped with `output_kind`.
 - Values of inf or NaN in the first samples (`manager/setup/non_finite.py`). Passes: one or two before each probe of the
   step or the loss. Values that spoil the loss must not decide what a probe finds. Skipped with finite samples.
 - Lazy layers, `amp`, class weights, a resume, a label's keyword. Passes: one or two each. Shapes, unused parameters

@@ -29,6 +29,8 @@ Only these places outside `check/` look into the interpreter, or at the identity
   after `prepare` would silently average too, and a model does not know its wrapper.
 - `loop/diagnostics/steps.py` reads all plateau schedulers, by `gc`, once in a loop with checkpoints. One that is
   not prepared would silently start over on a resume, and it leaves no mark on its optimizer.
+- `tensors/cuda_graphs.py` reads whether a module has a `forward` of its own, beside that of its class. A CUDA graph
+  would silently go on reading weights that have moved.
 - `runtime/forks.py` reads whether `__main__` still has `__file__`. Python does not tell exit handlers whether the
   script has caught its `sys.exit`.
 - `comm/shutdown.py` reads all files, by `gc`. A rank that must skip MPI_Finalize skips Python's own flush too.

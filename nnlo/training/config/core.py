@@ -217,7 +217,7 @@ class TrainingArguments(Options):
         None, help="stop when a metric reaches a value, as metric,comparison,value: 'val_acc,>,0.97'", metavar="RULE"
     )
     amp: str | None = option(
-        None, help="use mixed precision: workers compute in this type", choices=lambda: AMP, metavar="TYPE"
+        None, help="use mixed precision: run the model in this type", choices=lambda: AMP, metavar="TYPE"
     )
     model_accuracy: bool = option(
         False, help="after each epoch and at each validation, also evaluate the weights on all training samples"

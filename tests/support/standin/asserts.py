@@ -5,8 +5,8 @@ from contextlib import contextmanager
 
 #: How the CPU's kernels report what CUDA's kernels assert. A wrong dimension is found before the launch.
 _ASSERTED = re.compile(
-    r"out of (DATA )?bounds|index.* out of range|target out of range|tried to access|valid range|between 0 and 1|probability tensor"
-    r"|invalid multinomial|p_in >= 0|Number of elements of source|Expected Tensor with single nonzero"
+    r"out of (DATA )?bounds|index.* out of range|target out of range|tried to access|valid range|between 0 and 1"
+    r"|probability tensor|invalid multinomial|p_in >= 0|Number of elements of source|single nonzero"
 )
 _MESSAGE = "standin error: device-side assert triggered"
 _has_asserted = False

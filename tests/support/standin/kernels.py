@@ -191,6 +191,8 @@ def _cut_to_tf32(factor):
 def _copy(source, target, non_blocking=False):
     if not target.numel():
         return target
+    if not (source.is_cpu or target.is_cpu):
+        streams.current_stream().settle()
     streams.note_use([_address(tensor) for tensor in (source, target) if not tensor.is_cpu])
     if source.is_cpu != target.is_cpu:
         COUNT["to device" if source.is_cpu else "to host"] += target.nbytes
