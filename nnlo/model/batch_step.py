@@ -251,7 +251,7 @@ class BatchStep:
     def before_fallback(self, module: nn.Module, x: Any, samples: int | None) -> AbstractContextManager[None]:
         """A context for code after whose failure `run_apart` takes over, so that a GPU has to stay usable."""
         if self.micro_batching and device_of(module) != HOST and self.micro_batching.cut_fallback(x, samples):
-            return catch_kernel_asserts(module)
+            return catch_kernel_asserts(device_of(module))
         return nullcontext()
 
     def _run_with_divisor(self, module: nn.Module, x: Any, y: Any) -> StepResult:

@@ -336,7 +336,7 @@ class Predictor:
         size = samples + 1 if can_grow else samples - 1
         self._tried_sizes.add(samples)
         # The model may take batches of one size only.
-        with suppress_unless_io_error("reading the data"), catch_kernel_asserts(self.model):
+        with suppress_unless_io_error("reading the data"), catch_kernel_asserts(torch.device(device)):
             next(self._run(device, source, 0, size, size))
 
 

@@ -30,6 +30,7 @@ from nnlo.model.batch_step import StepResult
 from nnlo.model.checks import run_step, with_input_names
 from nnlo.model.global_batch.step_group import GatherCalls
 from nnlo.model.inspect.cross_entropies import TargetRecorder
+from nnlo.model.inspect.kernel_asserts import catch_kernel_asserts
 from nnlo.model.inspect.state import SavedState, has_lazy_tensors, preserve_state
 from nnlo.model.labels import first_tensor
 from nnlo.model.replica import try_on_device
@@ -255,7 +256,8 @@ class _FirstBatch:
             self._result = try_on_device(self._module, self._run_step)
         self._generators = RngState()
         first = Batch(*self._parts[0])
-        self.facts: StepFacts = inspect_validation(job, self._module, job.loss, self._result, targets, first)
+        with catch_kernel_asserts(device_of(self._module)):
+            self.facts: StepFacts = inspect_validation(job, self._module, job.loss, self._result, targets, first)
         if self.facts.needs_threshold:
             self.facts = replace(self.facts, threshold=self._find_threshold(kinds))
 

@@ -44,7 +44,7 @@ KERNELS = {
 def test_a_bad_argument_raises_as_on_a_cpu_and_a_good_one_passes(name, mode, device):
     x = torch.rand(4, 4).to(device)
     good, bad = (torch.tensor([2, 0, 1, last]).to(device) for last in (3, 4))
-    with mode(), catch_kernel_asserts(nn.Linear(1, 1).to(device)):
+    with mode(), catch_kernel_asserts(device):
         with pytest.raises((IndexError, RuntimeError)):
             KERNELS[name](x.clone(), bad)
         KERNELS[name](x.clone(), good)
@@ -54,7 +54,7 @@ def test_a_bad_argument_raises_as_on_a_cpu_and_a_good_one_passes(name, mode, dev
 def test_negative_indices_and_ignored_labels_pass(device):
     x = torch.rand(4, 4)
     labels = torch.tensor([1, -100, 3, 0])
-    with catch_kernel_asserts(nn.Linear(1, 1).to(device)):
+    with catch_kernel_asserts(device):
         assert torch.equal(x.to(device)[[-4, 3]].cpu(), x[[0, 3]])
         loss = F.cross_entropy(x.to(device), labels.to(device))
     assert loss.item() == pytest.approx(F.cross_entropy(x, labels).item(), rel=1e-5)
@@ -104,3 +104,19 @@ def test_a_step_that_needs_its_whole_batch_trains_as_in_a_plain_loop(step, worke
     torch.testing.assert_close(model.weight, plain.weight)
     expected = sum(step(plain, batch).item() for batch in loader) / len(loader)
     assert history["epochs"][-1]["val_loss"] == pytest.approx(expected)
+
+
+def test_a_metric_function_may_fail_on_regrouped_samples(device):
+    def step(model, batch):
+        x, positions = batch
+        scores = model(x) @ model(x).T
+        return {"loss": F.cross_entropy(scores, positions), "output": model(x), "labels": positions}
+
+    def own_score(output, positions):
+        return output[positions, 0].mean()
+
+    torch.manual_seed(0)
+    loader = DataLoader(list(torch.randn(16, 6)), 16, collate_fn=collate)
+    model = nn.Linear(6, 6)
+    scores = [nnlo.evaluate(model, loader, step=step, metrics=[own_score], device=on) for on in ("cpu", str(device))]
+    assert scores[1] == pytest.approx(scores[0], rel=1e-4)

@@ -2,9 +2,11 @@
 
 import re
 
+import numpy as np
 import pytest
 import torch
 
+from nnlo.data.arrays.rows import take_rows
 from nnlo.tensors.staging import Staging
 from tests.support import loops
 from tests.support.device_jobs import launch_on_devices
@@ -35,6 +37,12 @@ def test_other_modes_wait_once_in_each_exchange(mode, device):
     assert probe.waits == 1
     with loops.running(mode=mode, sync_every=1, device="cpu") as run:
         loops.assert_close(weights, train(run, with_unused_parameter)[1])
+
+
+def test_rows_of_a_tensor_on_the_device_are_taken_without_a_wait(device, count):
+    rows = take_rows(torch.arange(5, device=device), np.array([3, 1]))
+    assert count["blocking"] == 0
+    assert rows.tolist() == [3, 1]
 
 
 def test_fit_in_one_process_waits_once_a_step():

@@ -23,6 +23,7 @@ from nnlo.data.hdf5.virtual import VirtualDataset
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import suppress_unless_io_error
 from nnlo.logs import warn_once
+from nnlo.tensors.placement import upload
 from nnlo.tensors.structure import select_rows
 
 #: Numbers of samples in a dataset, shape (n,).
@@ -241,6 +242,6 @@ def common_length(arrays: Sequence[Any], name: str, other_fix: str = "") -> int:
 def take_rows(array: Any, rows: Rows) -> Any:
     """A dense copy of these rows of a result of `as_array`. Texts and other objects come in a list."""
     if isinstance(array, Tensor):
-        return select_rows(array, torch.from_numpy(rows).to(array.device)).to_dense()
+        return select_rows(array, upload(torch.from_numpy(rows), array.device)).to_dense()
     taken = array.take(rows) if isinstance(array, LazyArray) else array[rows]
     return taken if isinstance(taken, Tensor) or taken.dtype.kind in "biufc" else list(taken)

@@ -14,9 +14,8 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
-from nnlo.tensors.placement import HOST, device_of
 from nnlo.torch_compat import find_eager_dispatch_mode, is_compiler_imported
 
 #: In inference mode, a dispatch mode gets these operators instead of the kernels that they are composed of.
@@ -27,9 +26,9 @@ _COMPOSITES = {
 
 
 @contextmanager
-def catch_kernel_asserts(module: nn.Module) -> Iterator[None]:
-    """A context in which the model's device raises as a CPU does, and stays usable. Compiled code runs eagerly."""
-    with eager_mode(), nullcontext() if device_of(module) == HOST else _ArgumentChecker():
+def catch_kernel_asserts(device: torch.device) -> Iterator[None]:
+    """A context in which `device` raises as a CPU does, and stays usable. Compiled code runs eagerly."""
+    with eager_mode(), nullcontext() if device.type == "cpu" else _ArgumentChecker():
         yield
 
 

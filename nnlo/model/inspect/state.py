@@ -21,6 +21,7 @@ from nnlo.model.inspect.kernel_asserts import catch_kernel_asserts, eager_mode
 from nnlo.model.inspect.walker import is_holder, is_writer, list_members, refill, walk
 from nnlo.tensors.flat import StateChanges, is_all_finite
 from nnlo.tensors.named import as_bytes, list_recurrent_weights, named_tensors
+from nnlo.tensors.placement import device_of
 from nnlo.torch_compat import COMPILED_MODULE, tensor_version
 
 #: The attribute in which a module may list those of its tensors and submodules that change in training.
@@ -173,7 +174,7 @@ class SavedState:
         watched = [saved for saved in self.tensors.values() if records_writes or saved.values is saved.memory]
         try:
             recording = WriteRecorder(watched, list_recurrent_weights(module)) if watched else nullcontext()
-            with keep_attributes(module), catch_kernel_asserts(module), recording:
+            with keep_attributes(module), catch_kernel_asserts(device_of(module)), recording:
                 yield
         finally:
             for saved in self.tensors.values():

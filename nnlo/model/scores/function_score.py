@@ -29,6 +29,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from nnlo.errors import OptionsError, describe_with_location
+from nnlo.model.inspect.kernel_asserts import catch_kernel_asserts
 from nnlo.model.inspect.walker import SCALARS
 from nnlo.model.labels import Tensors, first_tensor
 from nnlo.model.scores.whole_set import join_padded
@@ -133,7 +134,7 @@ class FunctionScore:
         has_dropped_parts = any(leaf is None for leaf in batch.leaves)
         if self._reference or not has_dropped_parts or not math.isnan(self._try_function(batch)):
             return False
-        with suppress(Exception):  # it may need more samples
+        with suppress(Exception), catch_kernel_asserts(self._device):  # it may need more samples
             return not math.isnan(float(self._function(output, labels)))
         return False
 
@@ -190,7 +191,8 @@ class FunctionScore:
     def _try_function(self, rows: _BatchRows) -> float:
         """The value for some samples; NaN if there is none, as for an AUC of one class."""
         try:
-            return float(self._function(*rows.copy_to(self._device).as_arguments()))
+            with catch_kernel_asserts(self._device):
+                return float(self._function(*rows.copy_to(self._device).as_arguments()))
         except torch.OutOfMemoryError:  # the pass may be repeated in smaller batches
             raise
         except Exception as error:
