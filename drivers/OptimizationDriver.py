@@ -20,7 +20,6 @@ from nnlo.optimize.config import SINGLE_TRAINING_OPTIONS, SearchConfig
 from nnlo.optimize.launch import (
     announce_device_alone,
     announce_devices,
-    assign_device,
     launch_search,
     report_to_supervisor,
 )
@@ -82,7 +81,7 @@ def _search(argv: Sequence[str] | None) -> None:
     config.follow_rank_zero(comm)
     assignment = None
     if config.blocks is not None:
-        config.device_options, assignment = assign_device(comm, config.blocks, config.devices, config.roles)
+        assignment = config.take_device(comm, config.blocks)
     elif count_devices():
         take_device_early(comm, config.resolved.layers)
     selects_compiled = _ask_for_compiled_optimizer(config)

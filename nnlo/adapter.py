@@ -97,6 +97,10 @@ class ModelAdapter:
         """A context in which the model's library does not communicate through torch.distributed by itself."""
         return nullcontext()
 
+    def has_users_loss(self) -> bool:
+        """Whether the model holds a loss that the user has written, as that of Keras' `compile()` may be."""
+        return False
+
     def list_batch_norms(self) -> list[Any]:
         """The model's BatchNorm layers, each once."""
         return [layer for layer in self.module.modules() if isinstance(layer, BATCH_NORMS)]

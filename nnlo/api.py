@@ -104,7 +104,8 @@ def fit(
 
     - `mode`: How ranks exchange updates. By default, rank 0 is the master, and the workers share each batch and take
       the steps of one process. In a named mode, such as "downpour" or "local", each worker takes batches of its own.
-    - `split_batches`: True lets rank 0 compute a part of every batch too, with the same result.
+    - `split_batches`: True lets rank 0 compute a part of every batch too, with the same result. It does
+      so by default if it has a GPU to itself, unless you give `master_trains=False`.
     - `epochs`: The passes over the training data; 10 by default.
     - `batch`: The samples in a batch; by default the `batch_size` of a `DataLoader`, or else 100.
     - `micro_batch`: Gradient accumulation: the most samples that the model gets at once.

@@ -81,6 +81,11 @@ conversion_method = _getter(nn.Module, "_apply")
 own_modules = _getter(nn.Module(), "_modules")
 module_hooks = _getter(nn.Module(), "_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
 forward_pre_hooks = _getter(nn.Module(), "_forward_pre_hooks")
+forward_hooks = _getter(nn.Module(), "_forward_pre_hooks", "_forward_hooks")
+#: The dicts with the hooks that run around the forward pass of every module.
+global_forward_hooks = partial(
+    _getter(nn.modules.module, "_global_forward_pre_hooks", "_global_forward_hooks"), nn.modules.module
+)
 _load_hooks = _getter(nn.Module(), "_load_state_dict_pre_hooks", "_load_state_dict_post_hooks")
 non_persistent_buffers = _getter(nn.Module(), "_non_persistent_buffers_set")
 #: The attributes that every module has.

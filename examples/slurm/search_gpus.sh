@@ -13,7 +13,7 @@
 set -eu
 VENV=${VENV:-.venv}            # where nnlo is installed
 SEARCH=${SEARCH:-search}       # the search's own folder, on a disk that all nodes see
-BLOCK=${BLOCK:-1}              # GPUs that train one trial; with more than one, --split-batches lets all train
+BLOCK=${BLOCK:-1}              # GPUs that train one trial
 PMI=${PMI:-}                   # one of `srun --mpi=list`; if empty, `nnlo pmi` names the one that fits your MPI
 
 source "$VENV/bin/activate"    # load the site's MPI, CUDA and Python modules before it

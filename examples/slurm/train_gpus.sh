@@ -17,10 +17,11 @@ PMI=${PMI:-}                   # one of `srun --mpi=list`; if empty, `nnlo pmi` 
 
 source "$VENV/bin/activate"    # load the site's MPI, CUDA and Python modules before it
 
-# Rank 0 trains too, unless the mode makes it a parameter server. One GPU is then idle; train_servers.sh uses all.
+# Without a mode, rank 0 trains by default. A named mode needs the flag, unless it makes rank 0 a parameter server.
+# One GPU is then idle; train_servers.sh uses all.
 flags=(--master-trains)
 if [[ ! " $* " =~ \ --mode[\ =] ]]; then
-    flags=(--split-batches)
+    flags=()
 elif [[ " $* " =~ \ --mode[\ =](downpour|sgd|easgd|gem)\  ]]; then
     flags=()
 elif [[ " $* " =~ \ --mode[\ =](sign|vote)\  && ! " $* " =~ \ --(exchange[\ =]collective|config) ]]; then

@@ -17,7 +17,7 @@ from torch.utils.data import DataLoader
 from nnlo.checkpoint.constants import describe_constants, find_other_constants, read_constants, write_constants
 from nnlo.checkpoint.fingerprint import FILE_LISTING, ORDER_SETTINGS, SEEDED_BATCHES
 from nnlo.checkpoint.restored import catch_malformed_checkpoint
-from nnlo.checkpoint.store import SavedCheckpoint, list_checkpoints
+from nnlo.checkpoint.store import RECORD_FILE, SavedCheckpoint, list_checkpoints
 from nnlo.comm.agreement import all_gather_object, run_and_broadcast, run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport
 from nnlo.data.datasets.batches import PyDatasetData, find_batch_source
@@ -55,6 +55,16 @@ def earlier_fingerprint(source: Path | None, replay: Path | None) -> dict[str, A
         with suppress_bad_file(replay):
             return read_recorded_run(replay).job_info
     return None
+
+
+def has_trained_on_rank_zero(source: Path | None, replay: Path | None) -> bool | None:
+    """Whether rank 0 was a worker in the run of `earlier_fingerprint`; None if that finds no run."""
+    folders = list_checkpoints(source) if source else []
+    for folder in reversed(folders):
+        with suppress_bad_file(folder), suppress(KeyError, TypeError, ValueError):
+            return "processes" in SavedCheckpoint(folder).read_tree(RECORD_FILE)["history"]
+    recorded = earlier_fingerprint(None, replay)
+    return None if recorded is None else bool(recorded.get("master_trains"))
 
 
 async def follow_earlier_run(

@@ -218,9 +218,11 @@ def check_gpus(job: Sequence[RankInfo], split_batches: bool = False) -> Verdict:
         return Verdict("GPUs", WARN, finding, fix)
     models = ", ".join(dict.fromkeys(name for info in job for name in info.gpus))
     finding = f"{describe_devices(visible, devices)} ({models})"
-    if validators:
-        finding += "; rank 0 does not train without --split-batches"
     user_counts = Counter((visible[rank], devices[rank]) for rank in users)
+    if validators and (not job[0].gpus or (visible[0], devices[0]) in user_counts):
+        finding += "; rank 0 does not train without --split-batches"
+    elif validators:
+        finding += "; rank 0 trains too, unless a mode is named"
     (shared_by, device), sharers = user_counts.most_common(1)[0]
     if sharers > 1:
         fix = "they share its memory and time; to avoid that, start one worker per GPU"

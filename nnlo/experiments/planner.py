@@ -289,6 +289,7 @@ class ExperimentPlanner:
         manager = self._build(
             run.training_options | self._graph_option(run), comm, verbose=options.verbose, delay=delay
         )
+        manager.make_world = None  # a run has the workers that it names, also if its master has a GPU to itself
         if self.survey is not None:
             manager.job = self.survey.assign(manager.job)
         if options.evaluate_on == "train":

@@ -18,7 +18,7 @@ from nnlo.keras import trials
 from nnlo.keras.backend import import_keras
 from nnlo.keras.callbacks import join_callbacks
 from nnlo.keras.files import as_local_path, find_changed_layer, load_keras_weights, read_model
-from nnlo.keras.job import adapt_to_keras, find_compiled_optimizer, make_keras_step, uses_compiled_loss
+from nnlo.keras.job import adapt_to_keras, find_compiled_optimizer, has_users_loss, make_keras_step, uses_compiled_loss
 from nnlo.keras.module import KerasModule
 from nnlo.keras.norms import PooledMoments, list_moving_statistics
 from nnlo.keras.optimizer import CompiledOptimizer, list_parts, read_numbers, write_settings
@@ -92,6 +92,9 @@ class KerasAdapter(ModelAdapter):
 
     def computes_loss(self, job: JobPlan) -> bool:
         return uses_compiled_loss(job, self.module)
+
+    def has_users_loss(self) -> bool:
+        return has_users_loss(self.module.shared_model)
 
     def drop_sample_weights(self, batch: Any) -> Any:
         return batch[:2] if self.module.has_sample_weights(batch) else batch

@@ -27,7 +27,7 @@ from nnlo.model.checks import run_step, with_input_names
 from nnlo.model.global_batch.reductions import LossReduction, combine_reductions, find_reduction
 from nnlo.model.inspect.state import preserve_state
 from nnlo.model.label_weights import BALANCED, Weighting
-from nnlo.model.losses import find_keras_loss
+from nnlo.model.losses import find_keras_loss, is_library_loss
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.metrics import ClassificationMetric, CustomMetric, ObjectMetric
 from nnlo.model.replica import batch_on_device
@@ -210,10 +210,18 @@ def _describe_compiled_loss(job: JobPlan, model: Any) -> tuple[Loss, Any]:
     return loss, keras.metrics.MeanMetricWrapper(_accuracy, threshold=threshold, is_binary=_LINKS[name] == "sigmoid")
 
 
+def has_users_loss(model: Any) -> bool:
+    """Whether the user has written the model's `compute_loss`, or one of the losses of its `compile()`."""
+    return _overrides(model, "compute_loss") or not all(map(is_library_loss, _list_compiled_losses(model)))
+
+
 def _find_compiled_reduction(model: Any) -> LossReduction:
-    keras = import_keras()
-    losses = [loss for loss in keras.tree.flatten(model.loss) if loss is not None]
-    return combine_reductions(find_reduction(_resolve_loss(loss)) for loss in losses)
+    return combine_reductions(map(find_reduction, _list_compiled_losses(model)))
+
+
+def _list_compiled_losses(model: Any) -> list[Any]:
+    losses = import_keras().tree.flatten(getattr(model, "loss", None))
+    return [_resolve_loss(loss) for loss in losses if loss is not None]
 
 
 def _resolve_loss(loss: Any) -> Any:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import socket
 from collections import Counter, defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import NamedTuple
@@ -60,11 +60,13 @@ class DeviceAssignment(NamedTuple):
         devices: The device of each rank.
         description: The assignment of GPUs as text; empty if no rank uses one.
         gpu_models: The model of each GPU that the workers use.
+        unshared_gpus: The ranks that have a GPU to themselves, each with the model of that GPU.
     """
 
     devices: list[str]
     description: str
     gpu_models: Sequence[str] = ()
+    unshared_gpus: Mapping[int, str] = {}
 
 
 def options_for_algorithm(options: DeviceArguments, algorithm: Algorithm, warns: bool) -> DeviceArguments:
@@ -153,11 +155,13 @@ async def assign_devices(
     devices = await all_gather_object(transport, own_device)
     # A training has warned of its workers already, and its servers are not meant to have GPUs of their own.
     has_trained = any(device != CPU for device in trained)
-    places = await _gather_gpus(transport, own_device if transport.rank in gpu_ranks else CPU)
+    places = await _gather_gpus(transport, own_device)
+    places_of_workers = [place if rank in gpu_ranks else None for rank, place in enumerate(places)]
     if warns and not has_trained:
-        _warn_of_shared_gpus(transport, places)
-    models = [model for _, _, model in dict.fromkeys(tuple(place) for place in places if place)]
-    return DeviceAssignment(devices, describe_devices(visible_by_rank, devices, transport.job_ranks), models)
+        _warn_of_shared_gpus(transport, places_of_workers)
+    models = [model for _, _, model in dict.fromkeys(tuple(place) for place in places_of_workers if place)]
+    description = describe_devices(visible_by_rank, devices, transport.job_ranks)
+    return DeviceAssignment(devices, description, models, _find_unshared_gpus(places))
 
 
 def _explain_unseen_gpus(options: DeviceArguments, visible: VisibleDevices, keeps_trained: bool) -> str:
@@ -185,6 +189,12 @@ async def _gather_gpus(transport: Transport, device: str) -> list[list[str] | No
     """The host, the identity and the model of each rank's `device`; None for the CPU."""
     place = None if device == CPU else [socket.gethostname(), device_identity(device), device_name(device)]
     return await all_gather_object(transport, place)
+
+
+def _find_unshared_gpus(places: Sequence[list[str] | None]) -> dict[int, str]:
+    """The model of each GPU that only one rank uses, by that rank; `places` is the result of `_gather_gpus`."""
+    users = Counter(tuple(place) for place in places if place)
+    return {rank: place[-1] for rank, place in enumerate(places) if place and users[tuple(place)] == 1}
 
 
 def _warn_of_shared_gpus(transport: Transport, places: Sequence[list[str] | None]) -> None:

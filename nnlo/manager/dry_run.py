@@ -42,9 +42,14 @@ class DryRun(Callback):
     Only the second is computed beside the optimizer's state, and so takes as much memory as later ones.
     """
 
-    def __init__(self, workers: Sequence[int]) -> None:
-        self._workers = workers
+    def __init__(self) -> None:
         self.worker_stats: _WorkerStats = {}
+
+    @property
+    def _workers(self) -> Sequence[int]:
+        """Only the set-up knows whether the master is a worker too."""
+        workers: Sequence[int] = self.manager.job.topology.leads
+        return workers
 
     def on_train_batch_end(self, batch: int, logs: Logs) -> None:
         self._stop({worker: self.manager.recorder.worker_totals(worker) for worker in self._workers}, False)
@@ -74,6 +79,7 @@ def format_report(
     lines = [
         *_rank_lines(job, history, rank_in_job),
         *_data_lines(job, history, result.epoch_batches),
+        *_validation_lines(result.job, history),
         *([("reading", result.reading)] if result.reading else []),
         *_micro_batch_lines(result.job),
         ("protocol", str(result.plan)),
@@ -140,8 +146,12 @@ def _data_lines(job: JobPlan, history: History, pools: Sequence[int]) -> Iterato
         each = f", some {pools[0] / workers:,.0f} for each worker" if workers > 1 else ""
         share = f"{pools[0]:,} batches of {batch} an epoch{each}"
     yield "data", f"{history['train_samples']:,} samples: {share}"
+
+
+def _validation_lines(job: JobPlan, history: History) -> Iterator[_Line]:
     if history["val_samples"]:
-        yield "validation", f"{history['val_samples']:,} samples, on rank 0"
+        is_shared = job.shares_validation and job.algorithm.pattern is Pattern.COLLECTIVE and job.topology.workers > 1
+        yield "validation", f"{history['val_samples']:,} samples, on {'all ranks' if is_shared else 'rank 0'}"
 
 
 def _micro_batch_lines(job: JobPlan) -> Iterator[_Line]:

@@ -31,10 +31,11 @@ from nnlo.manager.facts import describe_data, describe_options, describe_world
 from nnlo.manager.guard import JobGuard, watch_for_hangs
 from nnlo.manager.rank_zero import Reporting
 from nnlo.manager.result import TrainedModel
-from nnlo.manager.session import Session, TrainingResult
+from nnlo.manager.session import Session, Start, TrainingResult
 from nnlo.manager.setup import steps
 from nnlo.manager.setup.instances import share_trained_state
 from nnlo.manager.sharing import all_gather_tensors, broadcast_model, broadcast_optimizer
+from nnlo.manager.training_master import MasterCannotTrain, MasterCanTrain, with_training_master
 from nnlo.manager.weighting import weighted_loss, weighting_of, with_label_weights
 from nnlo.model import ModelBuilder, ModelPytorch
 from nnlo.model.source import lend_backend_to
@@ -117,6 +118,8 @@ class MPIManager(LegacyAttributes):
         split_batches: Makes the batch size refer to the global batch, of which each worker takes a part. Any number of
             ranks then gives the weights of one process. That is the default without a mode; with True, rank 0 trains
             too. False without a mode means "downpour".
+        master_trains: Whether rank 0 computes a part of each batch too. Without a mode, it does by default if it has a
+            GPU to itself. A parameter server cannot train.
         batch_shares: With split batches, each worker's share of a batch, such as [3, 3, 2, 2]; or "auto", to follow
             the workers' speeds.
         sample_sizes: With split batches, the size of each training sample, such as its tokens or atoms: an array, or
@@ -143,7 +146,8 @@ class MPIManager(LegacyAttributes):
         target_metric: A rule such as "val_acc,>,0.97"; see `TargetMetric`.
         restore_best_weights: Ends with the best weights. They are chosen by the metric of a `SaveBest` callback, else
             by the metric of `early_stopping`, else by val_loss. It is the default with `early_stopping`.
-        share_validation: Whether all ranks share the batches of validation and of `evaluate()`.
+        share_validation: Whether all ranks share the batches of validation and of `evaluate()`. Without a mode, they
+            share a validation by default if all train on GPUs, unless it runs a step, a hook or a loss of yours.
         thread_validation: Accepted for NNLO's scripts; the mode decides where validation runs.
         model_accuracy: Measures the centre weights on all training samples, after each epoch and at each validation.
         worker_accuracy: Measures each worker's last weights on its share of the training samples, after training.
@@ -235,6 +239,8 @@ class MPIManager(LegacyAttributes):
     controller: TrainingController | None = None  # on rank 0, while it trains
     span_trace = Trace()  # the trace of rank 0, while it trains
     to_test: TrainedModel | None = None  # within `include_test`, receives the model for the test
+    make_world: Callable[[bool], World] | None = None  # by whether the master trains; None if the world must stay
+    _has_chosen_master = False  # whether the last training has let the master train by default
     _running_call: str | None = None
 
     @explain_fit_keywords
@@ -252,6 +258,7 @@ class MPIManager(LegacyAttributes):
         *,
         synchronous: bool = False,
         split_batches: bool | None = None,
+        master_trains: bool | None = None,
         batch_shares: str | Sequence[int] | None = None,
         sample_sizes: Any = None,
         gather_loss: bool | None = None,
@@ -329,6 +336,8 @@ class MPIManager(LegacyAttributes):
         del keywords["synchronous"], keywords["thread_validation"]
         if stall_timeout is FaultToleranceArguments.stall_timeout:  # `is`, since an equal value counts as given
             del keywords["stall_timeout"]
+        if master_trains is None:  # so that `split_batches` can imply it
+            del keywords["master_trains"]
         if split_batches and isinstance(algo, Algo):
             algo = algo.with_default_mode(SPLIT_MODE)
         if synchronous and isinstance(algo, Algo):
@@ -409,7 +418,7 @@ class MPIManager(LegacyAttributes):
         Returns:
             On rank 0, a report of what a training needs: ranks, data, messages and memory. None elsewhere.
         """
-        dry_run = DryRun(self.job.topology.leads)
+        dry_run = DryRun()
         self.callbacks = [dry_run]
         self.files = None
         training = replace(self.job.config.training, worker_accuracy=False)
@@ -507,10 +516,11 @@ class MPIManager(LegacyAttributes):
         instances = JobPlan.of(self.job).instances
 
         async def run(session: Session, transport: Transport) -> TrainingResult | None:
-            with announce_if_slow("sending the model to all ranks", transport.rank, self.job.config.verbose):
-                await broadcast_model(transport, model)
-                for optimizer in instances.optimizers if instances else ():
-                    await broadcast_optimizer(transport, optimizer)
+            if session.earlier_start is None:
+                with announce_if_slow("sending the model to all ranks", transport.rank, self.job.config.verbose):
+                    await broadcast_model(transport, model)
+                    for optimizer in instances.optimizers if instances else ():
+                        await broadcast_optimizer(transport, optimizer)
             result = None
             try:
                 with self._accept_finished(transport.rank):
@@ -617,7 +627,9 @@ class MPIManager(LegacyAttributes):
             config = replace(settled, ranks=replace(settled.ranks, **changes))
         if isinstance(comm, World) and not comm.hosts_coordinator and "--master-trains" in config.default_flags:
             config = replace(config, ranks=replace(config.ranks, master_trains=False))
-        self.world = choose_world(comm, config.training.wait, config.training.transport, config.ranks.master_trains)
+        make_world = partial(choose_world, comm, config.training.wait, config.training.transport)
+        self.world = make_world(bool(config.ranks.master_trains))
+        self.make_world = None if isinstance(comm, World) else make_world
         facts = describe_world(self.world) | describe_data(data)
         facts["--preload-data"] |= config.data_loading.preload_data > 0
         config, algo = settle_mode(config, algo, facts)
@@ -643,11 +655,37 @@ class MPIManager(LegacyAttributes):
         atexit.register(self._abort_unused)
 
     def _train(self, run: _RankMain = steps.train) -> TrainingResult | None:
+        if self._has_chosen_master and not self._running_call:  # each training chooses anew
+            self._let_master_train(False)
         # `open_session` must not restore the generators: a custom loop's script draws while its session is open.
         with RngState(), self.open_session() as session, EndForks():
-            result = self.world.run(partial(run, session))
+            result = self._run_in_best_layout(run, session)
             self.history = result.history if result else None
         return result
+
+    def _run_in_best_layout(self, run: _RankMain, session: Session) -> TrainingResult | None:
+        """Run the ranks, and begin again if the master is to train by default; see `nnlo.manager.training_master`."""
+        try:
+            return self.world.run(partial(run, session))
+        except MasterCanTrain as offer:
+            start = offer.start
+        self._let_master_train(True)
+        try:
+            return self.world.run(partial(run, self._make_session(with_training_master(start))))
+        except MasterCannotTrain as refusal:
+            start = start._replace(idle_reason=f"since it cannot be one more worker ({refusal})")
+        self._let_master_train(False)
+        return self.world.run(partial(run, self._make_session(start)))
+
+    def _let_master_train(self, trains: bool) -> None:
+        """Give the ranks the roles in which the master trains by default, or those that the arguments describe."""
+        assert self.make_world is not None
+        job = self.job
+        config = replace(job.config, ranks=replace(job.config.ranks, master_trains=True if trains else None))
+        self.world = self.make_world(trains)
+        self.job = replace(job, config=config, topology=make_topology(self.world, job.algo, config.ranks))
+        self._settings = _recorded_settings(config, job.algo, self._given_data)
+        self._has_chosen_master = trains
 
     def _run_evaluator(self, exports: Mapping[str, Path]) -> dict[str, float] | None:
         self.signals.caught = None  # a signal that has ended a training is not meant for this call
@@ -661,7 +699,8 @@ class MPIManager(LegacyAttributes):
             means = self.world.run(partial(self._make_session().evaluate, exports=exports, is_shared=is_shared))
         return None if means is None else {f"val_{name}": value for name, value in means.items()}
 
-    def _make_session(self) -> Session:
+    def _make_session(self, earlier_start: Start | None = None) -> Session:
+        is_layout_open = self.job.algo.is_mode_open and self.job.config.ranks.master_trains is None
         return Session(
             world=self.world,
             job=self.job,
@@ -673,6 +712,8 @@ class MPIManager(LegacyAttributes):
             signals=self.signals,
             unused_optimizer=self._unused_optimizer,
             with_downpour=self._make_downpour_session,
+            may_choose_layout=is_layout_open and self.make_world is not None and earlier_start is None,
+            earlier_start=earlier_start,
         )
 
     def _make_downpour_session(self, reason: str) -> Session:

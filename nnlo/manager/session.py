@@ -110,11 +110,15 @@ class Start(NamedTuple):
         places: The host and the cores of each rank.
         assignment: The device of each rank.
         overwrite: The option, as it was before a restart has allowed the run to replace its own files.
+        tries_master: Whether the master trains only by default, so that a refusal is not final; see `training_master`.
+        idle_reason: Why the master does not train although it has a GPU to itself, for the log; else "".
     """
 
     places: list[Placement]
     assignment: DeviceAssignment
     overwrite: bool
+    tries_master: bool = False
+    idle_reason: str = ""
 
 
 class ReadyRank(NamedTuple):
@@ -148,6 +152,8 @@ class Session:
         signals: The signals that preempt the job.
         unused_optimizer: The warning that the mode does not use the model's optimizer; "" if none is due.
         with_downpour: Given the reason, returns the session of the same job with Downpour in place of shared batches.
+        may_choose_layout: Whether the devices are yet to decide if the master trains; see `training_master`.
+        earlier_start: What the ranks have settled before, if the training begins again in another layout.
     """
 
     world: World
@@ -160,6 +166,8 @@ class Session:
     signals: SignalCatcher
     unused_optimizer: str
     with_downpour: Callable[[str], Session]
+    may_choose_layout: bool
+    earlier_start: Start | None
 
     async def evaluate(
         self, transport: Transport, exports: Mapping[str, Path], is_shared: bool, restores_model: bool = False
@@ -191,12 +199,14 @@ class Session:
     async def run(self, transport: Transport, start: Start, ready: ReadyRank) -> TrainingResult | None:
         """Run this rank's role, once the rank is set up; returns the result on rank 0."""
         job, context, threads, scheduler_length, exports = ready
-        places, assignment, _ = start
-        hosts = [host for host, _ in places]
+        assignment = start.assignment
+        hosts = [host for host, _ in start.places]
         if transport.rank:
             await self._run_other_rank(transport, job, context, hosts[transport.rank])
             return None
         announce_start(self.world, transport, job, context, self.settings["mode"], assignment)
+        if start.idle_reason and not job.has_server:
+            announce(f"rank 0 computes no gradients, {start.idle_reason}", job.config.verbose)
         if self.unused_optimizer and not (job.scale and job.scale.takes_model_optimizer):
             LOG.warning("%s", self.unused_optimizer)
         warn_of_crowded_servers(job.topology, hosts, transport.job_ranks)
@@ -217,6 +227,8 @@ class Session:
         overwrite = self.state.overwrite
         transport.is_starting = True
         self.reporting.observation.begin(transport)
+        if self.earlier_start:
+            return self.earlier_start
         gathered = await all_gather_object(transport, [__version__, own_placement()])
         expected = gathered[0][0]
         if other := next((f"{host} has {version}" for version, (host, _) in gathered if version != expected), None):

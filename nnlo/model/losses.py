@@ -377,6 +377,17 @@ def find_keras_loss(loss: Loss) -> Callable[..., Tensor] | None:
     return loss.function.function if isinstance(loss.function, _KerasLoss) else None
 
 
+def is_library_loss(function: object) -> bool:
+    """Whether torch or Keras has written a loss. A subclass of the user's does not count, nor a wrapped function."""
+    if isinstance(function, _KerasLoss):
+        return is_library_loss(function.function)
+    if isinstance(function, partial):
+        return is_library_loss(function.func)
+    if is_keras(function, "Loss") and not is_library_loss(getattr(function, "fn", type(function))):
+        return False
+    return str(getattr(function, "__module__", "")).startswith(("torch.nn.", "keras."))
+
+
 def _from_function(name: str, function: Callable[..., Tensor]) -> Loss:
     """A user's function, which gets output and labels unchanged; one of torch's own can only mean the logits."""
     if is_keras(function, "Loss") or str(getattr(function, "__module__", "")).startswith("keras."):

@@ -21,14 +21,14 @@ from nnlo.data.fold import Fold
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG, configure_logging
 from nnlo.manager import MPIManager
-from nnlo.manager.devices import options_for_hogwild
+from nnlo.manager.devices import DeviceAssignment, options_for_hogwild
 from nnlo.model import load_model
 from nnlo.model.manual.trial import takes_optimizers
 from nnlo.model.spec import ModelSpec
 from nnlo.optimize.arguments import ExampleArguments, SearchArguments, check_searcher_options
 from nnlo.optimize.files import SearchFiles, holds_work, read_search_to_resume
 from nnlo.optimize.journal import read_trial_journal
-from nnlo.optimize.launch import divide_ranks
+from nnlo.optimize.launch import assign_device, divide_ranks
 from nnlo.optimize.objective import BEST, DEFAULT_OBJECTIVE, LAST, RESOURCES, FigureOfMerit, choose_objectives
 from nnlo.optimize.plan import SearchPlan
 from nnlo.optimize.pruners import Pruner, pruner_of
@@ -134,6 +134,7 @@ class SearchConfig:
         resolved: The model, the data and the training options that all trials share.
         space: The search space, once it is loaded or assigned.
         device_options: This rank's device, as arguments of its trials' managers; empty until it is assigned.
+        unshared_gpus: The ranks that have a GPU to themselves.
 
     Raises:
         OptionsError: If the search cannot work.
@@ -187,6 +188,7 @@ class SearchConfig:
             if any(layer.get("hogwild") for layer in self.resolved.layers):
                 self.devices = options_for_hogwild(self.devices, warns=self.rank == 0)
         self.device_options: dict[str, Any] = {}
+        self.unshared_gpus: Collection[int] = ()
         if not waits_for_device:
             self.complete(source is None and self.file_compiles_optimizer())
 
@@ -460,6 +462,12 @@ class SearchConfig:
         """Whether the search goes on from a journal whose trials without a mode have trained with Downpour."""
         return self._resumed_settings is not None and SHARES_BATCHES not in self._resumed_settings
 
+    def take_device(self, comm: Any, blocks: Blocks) -> DeviceAssignment:
+        """Give this rank the device for all its trials. All ranks of `comm` call this, and raise the same error."""
+        self.device_options, assignment = assign_device(comm, blocks, self.devices, self.roles)
+        self.unshared_gpus = assignment.unshared_gpus
+        return assignment
+
     def follow_rank_zero(self, comm: Any) -> None:
         """Adopt the settings of a resumed search, which rank 0 reads. All ranks of `comm` call this."""
         if self.blocks is not None:
@@ -507,7 +515,7 @@ class SearchConfig:
             verbose=verbose,
             folds=search.n_fold,
             topology=self.roles.topology,
-            allocation=None if self.blocks is None else self._allocate(self.blocks, space),
+            allocation=None if self.blocks is None else self.allocate(self.blocks, space),
             rank_by=search.rank_by,
             trackers=self._trackers,
             name="_".join(filter(None, (self.source.name, self.output.trial_name, "search"))),
@@ -607,24 +615,30 @@ class SearchConfig:
             return ValidatedEpochsPruner(pruner, validation_freq)
         return pruner
 
-    def _allocate(self, blocks: Blocks, space: Space) -> Allocation:
-        workers = self.roles.list_workers(blocks)
+    def allocate(self, blocks: Blocks, space: Space) -> Allocation:
+        """How the search uses its ranks. Whether the masters train by default is known only after `take_device`."""
+        workers = set(self.roles.list_workers(blocks))
+        masters_with_gpu = set(self.roles.list_masters(blocks)).intersection(self.unshared_gpus) - workers
+        if masters_with_gpu and not self._has_downpour_trials and self._make_checks().leaves_layout_open():
+            workers |= masters_with_gpu
         is_chosen = "block_size" in self._options or self.roles.options.split_batches
         is_wasteful = not is_chosen and len(workers) < blocks.ranks - 1
         has_other_mode = "mode" in space.names or self._options.get("mode") not in (None, "allreduce")
         may_split = not (has_other_mode or self._options.get("hogwild"))
         return Allocation(self.source.name, blocks, workers, is_wasteful=is_wasteful, may_split=may_split)
 
-    def _check_trials(self, plan: SearchPlan) -> None:
-        """Raises OptionsError if a training would refuse the options of every trial."""
+    def _make_checks(self, pauses_trials: bool = False) -> TrialChecks:
         given: dict[str, Any] = {}
-        if self.checkpoints.checkpoint or plan.pauses_trials:
+        if self.checkpoints.checkpoint or pauses_trials:
             given["checkpoint"] = self.folder or Path()  # without a folder, paused trials get a temporary one
         if self.search.n_fold > 1:
             given["val_data"] = None
             given["train_split"] = None if self.search.fold_by == "files" else Fold(0, self.search.n_fold)
-        overrides = _override_outputs(given)
-        checks = TrialChecks(self.trial_options, overrides, self._metric_names, self._may_measure_more)
+        return TrialChecks(self.trial_options, _override_outputs(given), self._metric_names, self._may_measure_more)
+
+    def _check_trials(self, plan: SearchPlan) -> None:
+        """Raises OptionsError if a training would refuse the options of every trial."""
+        checks = self._make_checks(plan.pauses_trials)
         if self.blocks is None:
             checks.check_one_process(self._world or LocalWorld(2))
         else:

@@ -173,7 +173,8 @@ def assign_device(
     assignment = run_everywhere(world, lambda transport: take_devices(world, transport, options, workers, masters))
     device = assignment.devices[comm.rank]
     has_master_gpu = options.master_gpu and device != CPU and comm.rank in masters
-    return {"device": device, "max_gpus": None, "master_gpu": has_master_gpu}, assignment
+    shares_gpu = comm.rank not in assignment.unshared_gpus
+    return {"device": device, "max_gpus": None, "master_gpu": has_master_gpu, "shares_gpu": shares_gpu}, assignment
 
 
 def dry_run_trial(

@@ -36,7 +36,7 @@ _OPTIMIZER_MODES = {
     "compressed_sgd_vote": "--mode vote",
 }
 
-_WORLD_SIZE = "rank 0 trains only with --split-batches or --master-trains"
+_WORLD_SIZE = "rank 0 trains only on a GPU of its own, or with --split-batches or --master-trains"
 _NUM_WORKERS = "if you mean processes that read data, give that number to a DataLoader"
 _ACCUMULATION = (
     "micro_batch",

@@ -12,7 +12,7 @@ Some jobs differ from the plain exchange with a parameter server:
   travel beside the rounds (`roles/peers/node_mail.py`).
 
 With `--n-masters`, some ranks are an `Aggregator`. With `--n-processes`, a worker's further ranks are each a
-`TeamMember`. With `--master-trains`, which `--split-batches` implies, the coordinator is a second coroutine in the
+`TeamMember`. With `--master-trains`, given or by default, the coordinator is a second coroutine in the
 first worker's process (`comm/mpi/hosting.py`). In a collective on CPUs, the two hold the weights once
 (`roles/common_weights.py`). A group with such a coordinator is a plain `Transport`; every other group is a
 `CollectiveTransport`, which also has collectives on tensors.

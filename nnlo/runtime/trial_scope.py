@@ -30,11 +30,13 @@ class TrialScope:
         comm: The ranks of the block; None for this process alone.
         device: The device that the search has given this rank.
         folder: The folder for the trial's files, as a resolved path.
+        shares_gpu: Whether the search has given the same GPU to another rank too.
     """
 
     comm: Any
     device: str
     folder: Path
+    shares_gpu: bool = False
 
     #: The scope that this process is in.
     current: ClassVar[TrialScope | None] = None

@@ -49,6 +49,7 @@ class ValidationRanks:
         self._attributes = attributes
         self._worker_state = worker_state
         self._delivered: dict[str, str] = {}
+        self._module = context.module
         self._local_state = context.local_state
         self._size = 1 if transport.is_one_process or not context.val_data else len(set(transport.job_ranks))
         batches = context.val_data.batches if context.val_data else 0
@@ -58,7 +59,7 @@ class ValidationRanks:
         self._lead = ValidationLead(channels, validator, model, batches) if channels else None
         self._fixed_obstacle = sharing.find_fixed_obstacle(transport, job, context)
         self._obstacle = self._find_obstacle()
-        self._warns = job.shares_validation and self._size > 1
+        self._warns = bool(job.config.ranks.share_validation) and self._size > 1
         self.warn_of_obstacle()
 
     def warn_of_obstacle(self) -> None:
@@ -94,6 +95,8 @@ class ValidationRanks:
             return self._find_obstacle_to_pieces()
         if self._lead.has_given_up:
             return self._lead.reason
+        if self._job.shares_by_default and sharing.runs_users_hooks(self._module):  # which a callback has added
+            return sharing.SHARING_IS_OFF
         if self._attributes.has_unsent_changes:
             return sharing.SET_BY_CALLBACK
         if resized := self._local_state.find_resized():

@@ -3,6 +3,7 @@
 Workers of a collective can all wait for a validation, and score it with their own weights: these are *helpers*; see
 `collective`. Without `share_validation`, and in other modes, an *assistant* takes pieces if it happens to wait; see
 `dispatcher`. With `split_batches=True`, there are no assistants, so that a hook on rank 0 sees all batches.
+On GPUs, the workers are helpers without being asked if no mode is named and the master trains; see `shares_by_default`.
 
 Assistants need at least `MIN_BATCHES` batches of files, arrays or a map-style dataset, and processors that round alike.
 There are none with a GPU, `--master-trains`, Keras' metrics, `micro_batch`, random numbers in validation, or a metric
@@ -11,12 +12,22 @@ that needs more than 1 GiB of outputs.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
+from torch import nn
+
+from nnlo.adapter import adapter_of
 from nnlo.algos import Pattern
+from nnlo.comm.agreement import all_gather_object
 from nnlo.comm.base import Transport
 from nnlo.comm.virtual.transport import VirtualTransport
+from nnlo.model.losses import is_library_loss
 from nnlo.reporting.advice import advises_splitting_at_start
 from nnlo.roles.context import RankContext
+from nnlo.tensors.hooks import is_users_hook
 from nnlo.text.formatting import pluralize
+from nnlo.torch_compat import forward_hooks, global_forward_hooks
+from nnlo.training.config.devices import CPU
 from nnlo.training.plan.job_plan import JobPlan
 
 #: Assistants take no part in a validation of fewer batches.
@@ -28,6 +39,29 @@ SHARING_IS_OFF = (
 )
 LOST_WORKER = "a worker was lost"
 SET_BY_CALLBACK = "a callback has set something on rank 0 alone: let it follow from nnlo.get_worker_info() instead"
+
+
+async def shares_by_default(transport: Transport, job: JobPlan, module: nn.Module, devices: Sequence[str]) -> bool:
+    """Whether all ranks validate without `share_validation`, so that no GPU rests. Every rank must call this.
+
+    They do not if a validation runs a step, a hook or a loss of the user's, which may collect the batches that it sees.
+    """
+    ranks = job.config.ranks
+    all_train_on_gpus = job.is_mode_open and ranks.master_trains and CPU not in devices
+    if ranks.share_validation is not None or not all_train_on_gpus or transport.is_one_process:
+        return False
+    loss = job.given_loss
+    has_users_step = loss.step.function(validates=True) is not None
+    has_users_loss = not (loss.labels or is_library_loss(loss.function)) or adapter_of(module).has_users_loss()
+    has_hooks = any(runs_users_hooks(part) for part in (module, loss.function) if isinstance(part, nn.Module))
+    return not any(await all_gather_object(transport, has_users_step or has_users_loss or has_hooks))
+
+
+def runs_users_hooks(module: nn.Module) -> bool:
+    """Whether a forward pass calls a hook of the user's. torch has hooks of its own, as for `weight_norm`."""
+    tables = [*global_forward_hooks(), *(table for part in module.modules() for table in forward_hooks(part))]
+    hooks = [hook for table in tables for hook in table.values() if is_users_hook(hook)]
+    return any(not str(getattr(hook, "__module__", "")).startswith("torch.") for hook in hooks)
 
 
 def is_collective(transport: Transport, job: JobPlan) -> bool:

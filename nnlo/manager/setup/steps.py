@@ -23,6 +23,7 @@ from nnlo.comm.agreement import run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport
 from nnlo.data.h5 import H5Data
 from nnlo.data.sources import find_names
+from nnlo.errors import DataError, OptionsError
 from nnlo.logs import announce_if_slow
 from nnlo.manager import preflight
 from nnlo.manager.data_cache import CachedFiles
@@ -52,6 +53,7 @@ from nnlo.manager.setup.scale import fit_scale, warn_of_few_batches
 from nnlo.manager.setup.schedulers import adopt_schedulers, settle_intervals
 from nnlo.manager.setup.step_kinds import plan_steps
 from nnlo.manager.setup.whole import apply_whole, follow_data, watch_batch_axis
+from nnlo.manager.training_master import MasterCannotTrain, offer_master
 from nnlo.manager.weighting import resolve_weights
 from nnlo.model.inspect.old_views import OldViews
 from nnlo.model.inspect.state import SavedState
@@ -67,6 +69,7 @@ from nnlo.topology import Role
 from nnlo.training.default_mode import NeedsDownpour
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.validation.data import find_training_split
+from nnlo.validation.sharing import shares_by_default
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -76,10 +79,15 @@ async def train(session: Session, transport: Transport) -> TrainingResult | None
     """Set up this rank and train; returns the result on rank 0.
 
     If no mode is named and a step finds that the workers cannot share each batch, the set-up begins anew with Downpour.
+
+    Raises:
+        MasterCanTrain: On every rank, if the caller is to begin again with a master that trains.
+        MasterCannotTrain: On every rank, if the caller is to take that back.
     """
     start = await session.start(transport)
     try:
         await session.check_stored_mode(transport)
+        start = await offer_master(session, transport, start)
         return await _set_up_and_run(session, transport, start)
     except NeedsDownpour as need:
         reason = str(need)
@@ -89,7 +97,13 @@ async def train(session: Session, transport: Transport) -> TrainingResult | None
 
 async def _set_up_and_run(session: Session, transport: Transport, start: Start) -> TrainingResult | None:
     with ExitStack() as copies, ExitStack() as loan, ExitStack() as connection:
-        return await session.run(transport, start, await set_up(session, transport, start, copies, loan, connection))
+        try:
+            ready = await set_up(session, transport, start, copies, loan, connection)
+        except (OptionsError, DataError) as refusal:
+            if start.tries_master and (refusal.agreed or isinstance(refusal, NeedsDownpour)):
+                raise MasterCannotTrain(str(refusal)) from None
+            raise
+        return await session.run(transport, start, ready)
 
 
 async def set_up(
@@ -183,6 +197,7 @@ async def set_up(
                     samples = max(train_data.samples, (val_data and val_data.samples) or 0)
                     job = job.add(one_batch=read_as_one_batch(job, samples))
                 train_data, val_data = await preflight.plan_collation(transport, job, train_data, val_data)
+        job = job.add(shares_by_default=await shares_by_default(transport, job, module, start.assignment.devices))
         if Observer.current:
             Observer.current.see_functions(job.loss.step.training, job.loss.function)
     else:

@@ -223,7 +223,8 @@ def run_function_search(
         blocks = config.blocks
         block = comm.Split(blocks.block(rank), rank) if blocks and blocks.size > 1 else None
         device = assignment.devices[rank]
-        return config, FunctionTrainer(function, end_runs, plan, block, device, folder, seed, signals)
+        shares_gpu = rank not in assignment.unshared_gpus
+        return config, FunctionTrainer(function, end_runs, plan, block, device, shares_gpu, folder, seed, signals)
 
     config, trainer = run_everywhere(world, prepare)
 

@@ -62,6 +62,7 @@ class FunctionTrainer(TrialTrainer):
         plan: The search.
         block: The communicator of the block; None if this process is alone in it.
         device: The device of this rank.
+        shares_gpu: Whether another rank has the same GPU.
         folder: Holds the folders of the trials.
         seed: The seed from which every trial starts.
         signals: The signals that end the job.
@@ -72,6 +73,7 @@ class FunctionTrainer(TrialTrainer):
     plan: SearchPlan
     block: Any
     device: str
+    shares_gpu: bool
     folder: Path
     seed: int
     signals: SignalCatcher
@@ -89,7 +91,7 @@ class FunctionTrainer(TrialTrainer):
 
             await all_gather_object(group, None)
             call = BlockCall(self.block)
-            scope = TrialScope(BlockComm.adopt(self.block.Dup(), call), self.device, folder)
+            scope = TrialScope(BlockComm.adopt(self.block.Dup(), call), self.device, folder, self.shares_gpu)
             endings = call.close(self._call(assignment, link, call, scope))
         if link is None:
             return None, None

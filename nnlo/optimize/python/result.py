@@ -22,7 +22,6 @@ from nnlo.optimize.files import function_folder
 from nnlo.optimize.launch import (
     announce_device_alone,
     announce_devices,
-    assign_device,
     launch_search,
     report_to_supervisor,
     search_world,
@@ -295,7 +294,8 @@ def run_python_search(
     config, plan = run_everywhere(world, prepare)
     config.follow_rank_zero(comm)
     if config.blocks is not None:
-        config.device_options, assignment = assign_device(comm, config.blocks, config.devices, config.roles)
+        assignment = config.take_device(comm, config.blocks)
+        plan.allocation = config.allocate(config.blocks, plan.searcher.space)
         if config.rank == 0:
             announce_devices(config.devices, assignment, config.blocks, verbose)
     else:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from nnlo.comm.mpi.trial_world import HostingTrialWorld, TrialWorld
@@ -30,11 +31,16 @@ class MpiTrainingRunner(TrainingRunner):
     def _build_on_all(self, build: Callable[[], MPIManager]) -> MPIManager:
         manager = self._world.run_on_all(build, MPIManager.close)
         if isinstance(manager.world, MpiWorld):
-            world = self._hosting_world if manager.world.hosts_coordinator else self._world
-            world.spin = manager.world.spin
-            world.transport = manager.world.transport
-            manager.world = world
+            manager.make_world = partial(self._choose_world, manager.world)
+            manager.world = manager.make_world(manager.world.hosts_coordinator)
         return manager
+
+    def _choose_world(self, asked: MpiWorld, master_trains: bool) -> TrialWorld:
+        """One of this runner's worlds, with the settings of the world that a manager has `asked` for."""
+        world = self._hosting_world if master_trains else self._world
+        world.spin = asked.spin
+        world.transport = asked.transport
+        return world
 
     @property
     def is_first(self) -> bool:

@@ -125,6 +125,11 @@ class TrialChecks:
         for workers in sorted(roles.count_workers(blocks.size)):  # which fails only if no size works
             check_workers(workers)
 
+    def leaves_layout_open(self) -> bool:
+        """Whether a trial's master trains if it has a GPU to itself. One point stands for all."""
+        training = next(self._iterate_trainings(), None)
+        return training is not None and training.algo.is_mode_open and training.config.ranks.master_trains is None
+
     def _check_workers(self, workers: int) -> None:
         tried = set()
 

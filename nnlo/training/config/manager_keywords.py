@@ -61,7 +61,6 @@ _ADVICE = {
     "save_best": "give callbacks=[nnlo.callbacks.SaveBest()]",
     "log_level": "give verbose=True, or set up Python's logging for the logger 'nnlo'",
     "log_file": "add a logging.FileHandler to the logger 'nnlo'",
-    "master_trains": "train with nnlo.fit, or give split_batches=True, with which rank 0 trains too",
     "snapshots_per_epoch": "train with nnlo.fit",
     "backend": "drop it, since it has no effect",
     "tf": "drop it, since it has no effect",

@@ -67,12 +67,13 @@ class RanksArguments(Options):
     share_validation: bool | None = option(
         None,
         help="let all ranks share the batches of validation, --test-data and --evaluate; your steps, hooks and "
-        "loss then see only the batches of their rank",
+        "loss then see only the batches of their rank. Without these, it is the default for a validation on GPUs if "
+        "rank 0 trains and no mode is named",
     )
-    master_trains: bool = option(
-        False,
-        help="make rank 0 a worker too, so that N ranks are N workers; for the modes without a parameter server: "
-        "allreduce, local, --exchange collective and graphs",
+    master_trains: bool | None = option(
+        None,
+        help="make rank 0 a worker too, so that N ranks are N workers; not with a parameter server. It is the default "
+        "with --split-batches, and without --mode if rank 0 has a GPU to itself",
     )
     n_masters: int = option(
         1,
@@ -145,6 +146,7 @@ class RanksArguments(Options):
             ("micro_batch", None),
             ("fixed_micro_batches", False),
             ("share_validation", None),
+            ("master_trains", None),
             ("master_trains", False),
             ("n_servers", 1),
             ("collective_backend", "auto"),

@@ -86,6 +86,7 @@ class RunConfig:
         facts: What is known of the run, for the rules of `nnlo.combinations`.
         default_flags: The options whose values are not the user's choice, but that of a model or a data set.
         downpour_reason: What names Downpour, apart from the options, if they name no mode; "" if nothing does.
+        shares_gpu: In a trial, whether the search has given this rank's GPU to another rank too.
     """
 
     training: TrainingArguments
@@ -121,6 +122,7 @@ class RunConfig:
     facts: Facts
     default_flags: frozenset[str]
     downpour_reason: str
+    shares_gpu: bool
 
     def __post_init__(self) -> None:
         check_callbacks(self.callbacks)
@@ -169,6 +171,7 @@ class RunConfig:
         verbose = overrides.pop("verbose", False)  # the flag of this name sets the log level instead
         is_trial = overrides.pop("is_trial", False)
         downpour_reason = overrides.pop("downpour_reason", "")
+        shares_gpu = overrides.pop("shares_gpu", False)
         scored_set = overrides.pop("scored_set", VALIDATION_SET)
         scheduler = overrides.pop("scheduler", None)
         delay = overrides.pop("delay", None)
@@ -228,6 +231,7 @@ class RunConfig:
             delay=delay,
             arguments=arguments,
             downpour_reason=downpour_reason,
+            shares_gpu=shares_gpu,
         )
 
 

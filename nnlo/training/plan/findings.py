@@ -199,6 +199,7 @@ class JobFindings(TypedDict, total=False):
     probed_objective: StepObjective
     divided_loss: tuple[BatchDivision, StepObjective]
     one_batch: DataReaders
+    shares_by_default: bool
     micro_batches: StepObjective  # only in an evaluation
     step_kind: Method
     batch_norm: BatchDivision

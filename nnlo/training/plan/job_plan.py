@@ -60,6 +60,7 @@ class JobPlan(FindingHolder):
         earlier_split: The entry "split" of the provenance of the weights that the job starts from, if there is one.
         stored_shapes: The `Layout.shapes_digest` of the resumed run, if the model has got that run's constants.
         epoch_steps: The steps of an epoch; only `warmup_steps` needs them.
+        shares_by_default: Whether all ranks validate although the user has not asked for that.
     """
 
     request = ObjectOf(Job)
@@ -111,6 +112,7 @@ class JobPlan(FindingHolder):
     earlier_split = FoundByStep[dict[str, Any]](default={})
     stored_shapes = FoundByStep[str | None]()
     epoch_steps = FoundByStep[int](default=1)
+    shares_by_default = FoundByStep[bool](default=False)
 
     @classmethod
     def of(cls, job: Job, trains: bool = True) -> JobPlan:
@@ -238,9 +240,9 @@ class JobPlan(FindingHolder):
     def shares_validation(self) -> bool:
         """Whether all ranks are to validate and test together.
 
-        The user has to ask for it, since a step, a hook, a loss or a metric may collect the batches that it sees.
+        It is not the default everywhere, since a step, a hook or a loss may collect the batches that it sees.
         """
-        return bool(self.config.ranks.share_validation)
+        return self.config.ranks.share_validation or self.shares_by_default
 
     @property
     def needs_all_samples(self) -> bool:

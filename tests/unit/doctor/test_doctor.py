@@ -187,6 +187,10 @@ def test_who_gets_which_gpu() -> None:
     told = hosts.check_gpus([facts("a", [0], 2), facts("a", [1], 2), facts("a", [1], 2), facts("b", [0], 1)])
     table = "a: rank 0 cuda:0, rank 1 cuda:0, rank 2 cuda:1; b: rank 3 cuda:0 (H200-0, H200-1)"
     assert told == Verdict("GPUs", OK, f"{table}; rank 0 does not train without --split-batches")
+    told = hosts.check_gpus([facts("a", [0], 2)] * 2)
+    assert told.found.endswith(
+        "rank 0 cuda:1, rank 1 cuda:0 (H200-0, H200-1); rank 0 trains too, unless a mode is named"
+    )
     assert hosts.check_gpus([facts("a", [0], 1)]).found == "a: rank 0 cuda:0 (H200-0)"
     told = hosts.check_gpus([facts("a", [0], 1)] * 3)
     assert told.status == WARN and told.found.endswith("2 workers share cuda:0 of a")
