@@ -18,7 +18,7 @@ PMI=${PMI:-}                   # one of `srun --mpi=list`; if empty, `nnlo pmi` 
 source "$VENV/bin/activate"    # load the site's MPI, CUDA and Python modules before it
 
 # Without a mode, rank 0 trains by default. A named mode needs the flag, unless it makes rank 0 a parameter server.
-# One GPU is then idle; train_servers.sh uses all.
+# One GPU is then idle; train_servers.sh uses all. If the model's file names a mode, give that mode here too.
 flags=(--master-trains)
 if [[ ! " $* " =~ \ --mode[\ =] ]]; then
     flags=()

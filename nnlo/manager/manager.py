@@ -34,8 +34,8 @@ from nnlo.manager.result import TrainedModel
 from nnlo.manager.session import Session, Start, TrainingResult
 from nnlo.manager.setup import steps
 from nnlo.manager.setup.instances import share_trained_state
+from nnlo.manager.setup.training_master import MasterCannotTrain, MasterCanTrain, with_training_master
 from nnlo.manager.sharing import all_gather_tensors, broadcast_model, broadcast_optimizer
-from nnlo.manager.training_master import MasterCannotTrain, MasterCanTrain, with_training_master
 from nnlo.manager.weighting import weighted_loss, weighting_of, with_label_weights
 from nnlo.model import ModelBuilder, ModelPytorch
 from nnlo.model.source import lend_backend_to
@@ -664,7 +664,7 @@ class MPIManager(LegacyAttributes):
         return result
 
     def _run_in_best_layout(self, run: _RankMain, session: Session) -> TrainingResult | None:
-        """Run the ranks, and begin again if the master is to train by default; see `nnlo.manager.training_master`."""
+        """Run the ranks, and begin again if the master is to train by default; see `nnlo.manager.setup.training_master`."""
         try:
             return self.world.run(partial(run, session))
         except MasterCanTrain as offer:

@@ -8,7 +8,7 @@ options or in a model's defaults is never changed. Without a mode, these name Do
 - training data that shard themselves (`settle_mode` if they declare it, else `NeedsDownpour` from the set-up);
 - a checkpoint or a record of a run without split batches (`find_stored_reason`), or a search with such trials.
 
-A custom loop always has a mode. Whether the master trains too is decided by `nnlo.manager.training_master`.
+A custom loop always has a mode. Whether the master trains too is decided by `nnlo.manager.setup.training_master`.
 """
 
 from __future__ import annotations

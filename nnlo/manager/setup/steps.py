@@ -52,8 +52,8 @@ from nnlo.manager.setup.probe import refuse_unused_methods
 from nnlo.manager.setup.scale import fit_scale, warn_of_few_batches
 from nnlo.manager.setup.schedulers import adopt_schedulers, settle_intervals
 from nnlo.manager.setup.step_kinds import plan_steps
+from nnlo.manager.setup.training_master import MasterCannotTrain, offer_master
 from nnlo.manager.setup.whole import apply_whole, follow_data, watch_batch_axis
-from nnlo.manager.training_master import MasterCannotTrain, offer_master
 from nnlo.manager.weighting import resolve_weights
 from nnlo.model.inspect.old_views import OldViews
 from nnlo.model.inspect.state import SavedState
