@@ -664,7 +664,7 @@ class MPIManager(LegacyAttributes):
         return result
 
     def _run_in_best_layout(self, run: _RankMain, session: Session) -> TrainingResult | None:
-        """Run the ranks, and begin again if the master is to train by default; see `nnlo.manager.setup.training_master`."""
+        """Run the ranks, and begin again if the master is to train by default; see `setup.training_master`."""
         try:
             return self.world.run(partial(run, session))
         except MasterCanTrain as offer:
