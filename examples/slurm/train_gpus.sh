@@ -17,12 +17,9 @@ PMI=${PMI:-}                   # one of `srun --mpi=list`; if empty, `nnlo pmi` 
 
 source "$VENV/bin/activate"    # load the site's MPI, CUDA and Python modules before it
 
-# Without a mode, rank 0 trains by default. A named mode needs the flag, unless it makes rank 0 a parameter server.
-# One GPU is then idle; train_servers.sh uses all. If the model's file names a mode, give that mode here too.
+# Rank 0 trains too, unless the mode makes it a parameter server. One GPU is then idle; train_servers.sh uses all.
 flags=(--master-trains)
-if [[ ! " $* " =~ \ --mode[\ =] ]]; then
-    flags=()
-elif [[ " $* " =~ \ --mode[\ =](downpour|sgd|easgd|gem)\  ]]; then
+if [[ " $* " =~ \ --mode[\ =](downpour|sgd|easgd|gem)\  ]]; then
     flags=()
 elif [[ " $* " =~ \ --mode[\ =](sign|vote)\  && ! " $* " =~ \ --(exchange[\ =]collective|config) ]]; then
     flags=()                   # a server counts the votes, unless --exchange or a file of options says otherwise

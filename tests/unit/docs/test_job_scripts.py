@@ -136,9 +136,9 @@ def test_rank_zero_of_the_script_for_gpus_trains_unless_it_is_a_server(
     assert said.endswith(f" TrainingDriver --device cuda {flags}--trial-name 7 --output results {arguments}\n")
 
 
-def test_the_script_for_gpus_lets_rank_0_train_unless_it_is_a_server(tmp_path: Path) -> None:
+def test_the_script_for_gpus_lets_rank_0_train_without_a_mode(tmp_path: Path) -> None:
     said = run_at_a_site(EXAMPLES / "slurm" / "train_gpus.sh", tmp_path, "--model", "cifar10")
-    assert said.endswith(" --device cuda --trial-name 7 --output results --model cifar10\n")
+    assert said.endswith(" --device cuda --master-trains --trial-name 7 --output results --model cifar10\n")
 
 
 @pytest.mark.parametrize(("nodes", "ranks"), [(3, 13), (1, 5)])
