@@ -557,13 +557,17 @@ class FlatModel:
 
     def write_float_buffers(self) -> None:
         """Copy `buffers` to the float buffers that have memory of their own."""
-        _copy_pairs([(own.data, view) for own, view in self._pair_apart()])  # unseen by autograd, as with a view
+        places = self._apart.values()
+        pairs = [(own, view) for owner, name, own, view in places if _has_shape(getattr(owner, name), own.shape)]
+        _copy_pairs([(own.data, view) for own, view in pairs])  # unseen by autograd, as the change of a view is
 
-    def _pair_apart(self) -> Iterator[tuple[Tensor, Tensor]]:
-        """The own memory of each float buffer that still fits it, with its part of `buffers`."""
-        for owner, name, own, view in self._apart.values():
-            if _has_shape(getattr(owner, name), own.shape):
-                yield own, view
+    def read_buffers(self) -> Tensor:
+        """Return `buffers`. Within a pass, it first gets what the pass has left in buffers with memory of their own."""
+        if self._are_lent:
+            places = (*self._apart.values(), *self._spares)
+            pairs = [(view, getattr(owner, name)) for owner, name, _, view in places]
+            _copy_pairs([(view.data, buffer.data) for view, buffer in pairs if _has_shape(buffer, view.shape)])
+        return self.buffers
 
     def unshare(self) -> None:
         """Give new memory to the parameters and integer buffers that are no views, if another role uses the old."""
@@ -598,8 +602,7 @@ class FlatModel:
                     current.data = view
                 else:
                     setattr(owner, name, view.detach())
-        if self._are_lent:
-            _copy_pairs([(view, own) for own, view in self._pair_apart()])
+        self.read_buffers()
 
     def write_counters(self, counters: Tensor) -> None:
         """Set the module's integer buffers to `counters` (int64)."""

@@ -44,14 +44,14 @@ class BucketSource(NamedTuple):
 
     Attributes:
         gradients: Collects it.
-        buffers: The model's float buffers.
+        read_buffers: Brings the vector of the model's float buffers up to date, and returns it.
         nbytes: The size of a bucket.
         get_weight: During a backward pass, the weight of its batch; None if that is the number of its samples.
         ask_others: If starting a bucket may block the calls of a step, tells whether the next bucket may start now.
     """
 
     gradients: FlatGradients
-    buffers: Tensor
+    read_buffers: Callable[[], Tensor]
     nbytes: int
     get_weight: Callable[[], float | None] | None = None
     ask_others: Callable[[], bool] | None = None
@@ -111,7 +111,7 @@ class Buckets:
         """
         if not self._queue.started:
             self.poisoned_sum = False
-            if weight and not all(map(self.is_finite, (self.source.gradients.vector, self.source.buffers))):
+            if weight and not all(map(self.is_finite, (self.source.gradients.vector, self.source.read_buffers()))):
                 weight = 0
             for bucket in self._buckets:
                 self.reduce(multiply_by_samples(bucket, weight))
@@ -139,7 +139,7 @@ class Buckets:
             self._weight = self.source.get_weight() or 0
         if not self._weight:  # the gradient of a mean over nothing is replaced after the pass
             return False
-        if not (self.has_started or (self.is_finite(self._buckets[0]) and self.is_finite(self.source.buffers))):
+        if not (self.has_started or all(map(self.is_finite, (self._buckets[0], self.source.read_buffers())))):
             return False
         return self.source.may_start()
 

@@ -210,7 +210,7 @@ class CollectiveWorker(PeerWorker):
         may_block = self._context.torch_group is not None  # MPI's starts never do
         ask_others = self._pausing.may_start_bucket if may_block and self._pausing else None
         gradients = engine.batch_gradient.gradients
-        return BucketSource(gradients, self.model.arena.buffers, self._bucket_bytes, get_weight, ask_others)
+        return BucketSource(gradients, engine.flat.read_buffers, self._bucket_bytes, get_weight, ask_others)
 
     @property
     def _has_several_buckets(self) -> bool:

@@ -64,7 +64,7 @@ class Rank:
         self.background = Background()
         self.other = -0.0  # what the other workers add to each element
         link = SimpleNamespace(background=self.background, is_done=lambda: True)
-        self.buckets = Buckets(BucketSource(self.gradients, self.buffers, nbytes), link, self.reduce)
+        self.buckets = Buckets(BucketSource(self.gradients, lambda: self.buffers, nbytes), link, self.reduce)
 
     def reduce(self, part: Tensor) -> None:
         assert self.background.state != "running", "two threads would use the transport"
