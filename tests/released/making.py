@@ -1,4 +1,4 @@
-"""Writes the stored files of a release. `make_v0_14_0.py` shows how; the scripts of earlier releases are in git."""
+"""Writes the stored files of a release. `make_v0_15_0.py` shows how; the scripts of earlier releases are in git."""
 
 import contextlib
 import io
