@@ -98,8 +98,23 @@ def measure_run(job: JobPlan, data: TrainingDataPlan) -> RunLength:
     """The length of the run, to compare with that of a scheduler."""
     job = job.trying(*job.find_length(data.samples))
     steps, rounding = _count_steps(job, data, job.round_batches)
-    has_own_length = job.rounds is not None or job.data.is_full_batch
-    return RunLength(job.epochs, steps, rounding, steps if has_own_length else job.epochs * data.batches)
+    if job.rounds is not None or job.data.is_full_batch:
+        return RunLength(job.epochs, steps, rounding, steps, (range(steps, steps + 1),))
+    fewest, most = _bound_epoch_batches(job, data)
+    fewest_steps = min(steps, job.epochs * (fewest // job.round_batches))
+    most_steps = max(steps, job.epochs * math.ceil(most / job.round_batches))
+    counts = (range(fewest_steps, most_steps + 1), range(job.epochs * fewest, job.epochs * most + 1))
+    return RunLength(job.epochs, steps, rounding, job.epochs * data.batches, counts)
+
+
+def _bound_epoch_batches(job: JobPlan, data: TrainingDataPlan) -> tuple[int, int]:
+    """The batches of an epoch without its short batch and with it, whether this run trains on that batch or not."""
+    size = job.data.batch_size
+    samples = data.index.samples if data.index else data.samples  # before `drop_last` has left some out
+    if samples > data.batches * size:
+        return data.batches, data.batches + (samples < (data.batches + 1) * size)
+    # Each worker's own part of the data may end with a short batch.
+    return max(samples // size, data.batches - len(data.epoch_batches)), data.batches
 
 
 def check_scheduler(job: JobPlan, data: TrainingDataPlan, length: SchedulerLength | None) -> None:

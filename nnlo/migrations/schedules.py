@@ -1,12 +1,17 @@
-"""Upgrades checkpoints up to version 0.6.0, which do not have the schedule as it was before the training.
+"""Upgrades what earlier releases have stored of their learning rate schedules.
 
-That start is made up from the script's own schedulers, so that only what the last state proves counts as a change.
+Up to version 0.14.0, the fingerprint of a run does not say when its schedulers are stepped.
+
+Up to version 0.6.0, checkpoints do not have the schedule as it was before the training. That start is made up from the
+script's own schedulers, so that only what the last state proves counts as a change.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 from nnlo.checkpoint.restored import RestoredCheckpoint
@@ -20,12 +25,44 @@ from nnlo.checkpoint.schedule_changes import (
     read_position,
     spell_state,
 )
+from nnlo.checkpoint.store import MASTER_FILE, SavedCheckpoint, list_checkpoints
+from nnlo.io_errors import suppress_bad_file
 from nnlo.logs import LOG
 from nnlo.optim.optimizer_set import OptimizerSet
 from nnlo.optim.scheduler_config import SchedulerConfig
 from nnlo.roles.context import RankContext
-from nnlo.storage.serialize import Tree
+from nnlo.storage.serialize import Tree, read_outline
 from nnlo.training.plan.job_plan import JobPlan
+
+
+def infer_intervals(source: Path | None, configs: Sequence[SchedulerConfig]) -> list[list[Any]]:
+    """The `scheduler_intervals` of a checkpoint in `source`, or else of a record, that lacks them.
+
+    They have no lengths, since no length has decided: such a run has stepped by epoch unless it was told otherwise.
+    """
+    for folder in reversed(list_checkpoints(source) if source else []):
+        with suppress_bad_file(folder), suppress(KeyError, TypeError, ValueError):  # which the resume reports
+            return _read_intervals(SavedCheckpoint(folder), configs)
+    return [[type(config.scheduler).__name__, None, "epoch"] for config in configs]
+
+
+def _read_intervals(saved: SavedCheckpoint, configs: Sequence[SchedulerConfig]) -> list[list[Any]]:
+    master = read_outline(saved.folder / MASTER_FILE)
+    control = master.get("control", {})
+    states = [
+        state for state in (control.get("scheduler"), *control.get("further_schedulers", ())) if state is not None
+    ]
+    starts = control["schedule"]["schedulers"] if "schedule" in control else [None] * len(states)
+    entries: list[list[Any]] = []
+    for state, start, config in zip(states, starts, configs, strict=False):
+        if start:
+            name = start["name"]
+            is_stepwise = spell_state({"interval": "step"}).items() <= start["settings"].items()
+        else:
+            name = type(config.scheduler).__name__ if _has_same_entries(state, config.scheduler) else None
+            is_stepwise = (read_position(state) or 0) >= saved.manifest["rounds"] > master["marks"]["epochs_closed"]
+        entries.append([name, None, "step" if is_stepwise else "epoch"])
+    return entries
 
 
 def upgrade_fit_schedule(

@@ -9,7 +9,9 @@ then.
 
 A length that equals the run's epochs means epochs, whatever the class. Otherwise a scheduler counts steps if it is a
 `OneCycleLR`, a `CyclicLR` or a warm-up of transformers, if it has such a part, or if it ends with the run's last step.
-All other schedulers count epochs. Where that makes little sense, the user has to say what the scheduler counts.
+A script may count the steps with or without each epoch's short batch, and be off by one. A length that is only near
+that count may be so by chance, as in a short trial of a schedule for many epochs. All other schedulers count epochs.
+Where the length is only near the steps, or epochs make little sense, the user has to say what the scheduler counts.
 """
 
 from __future__ import annotations
@@ -115,19 +117,27 @@ class RunLength:
         steps: The optimizer's steps.
         rounding: By how many steps a script that rounds down counts fewer.
         batches: The batches of all workers, which are the steps of a script for one process.
+        counts: What a script may count as the steps or the batches, from without each epoch's short one to with it.
     """
 
     epochs: int
     steps: int
     rounding: int
     batches: int
+    counts: tuple[range, ...]
 
-    def has_steps_of(self, length: SchedulerLength) -> bool:
-        """Whether `length` equals the run's number of steps or of batches."""
+    def is_near(self, length: SchedulerLength) -> bool:
+        """Whether `length` is about the run's number of steps or of batches."""
         if self.epochs == 1 and length.start + length.value <= _MOST_EPOCHS:
             # A script may call `fit` once for each epoch, and have about as many epochs as batches by chance.
             return not {self.steps, self.batches}.isdisjoint({length.remaining, length.value - length.taken})
         return length.fits(self.steps, self.rounding) or length.fits(self.batches, self.epochs)
+
+    def has_steps_of(self, length: SchedulerLength) -> bool:
+        """Whether `length` is the run's number of steps or of batches, give or take one."""
+        is_counted = any(count.start - 1 <= length.remaining <= count.stop for count in self.counts)
+        omits_warm_up = length.value - length.taken in (self.steps, self.batches)
+        return self.is_near(length) and (is_counted or omits_warm_up)
 
 
 def find_interval(scheduler: Any, run: RunLength) -> str | None:
@@ -152,6 +162,8 @@ def find_interval(scheduler: Any, run: RunLength) -> str | None:
         if length and length.remaining < run.steps / 2:
             raise UnclearInterval(str(length))
         return "step"
+    if any(map(run.is_near, lengths)):
+        raise UnclearInterval(str(length))
     # A schedule counts epochs if it is shorter than one epoch's steps, or by ratio nearer to the epochs than the steps.
     if length and length.start + length.value >= max(run.steps // run.epochs, math.sqrt(run.epochs * run.steps)):
         raise UnclearInterval(str(length))

@@ -1,11 +1,13 @@
 """Checkpoints, records, searches and experiments of version 0.14.0 open whole, and train on."""
 
 import math
+from functools import partial
 
 import numpy as np
 import pytest
+from torch.optim.lr_scheduler import CosineAnnealingLR
 
-from tests.released import commands, v0_14_0
+from tests.released import commands, v0_14_0, v0_14_0_schedulers
 from tests.released.trainings import (
     assert_close,
     assert_same_loop,
@@ -72,6 +74,11 @@ def test_run_whose_scheduler_counted_updates_keeps_its_schedule_and_its_optimize
     assert result["weights"] == pytest.approx(expected["weights"], abs=0.02)
 
 
+def test_run_that_stepped_its_scheduler_by_step_keeps_that_without_the_option():
+    expected = unpack_run(FOLDER, "finished", "scheduler_2")
+    assert v0_14_0.fit("scheduler_2", scheduler_interval=None)["result"] == expected["reopened"]
+
+
 def test_run_that_did_not_wait_for_a_slow_worker_keeps_its_rate_and_its_optimizer():
     expected = unpack_run(FOLDER, "fits", PACED)["result"]
     assert read_adam_steps() > 0
@@ -85,6 +92,24 @@ def test_finished_run_gives_its_result_again_and_trains_a_further_epoch(name):
     expected = unpack_run(FOLDER, "finished", name)
     assert v0_14_0.fit(name)["result"] == expected["reopened"]
     assert_goes_on(v0_14_0.extend(name), expected["extended"])
+
+
+@pytest.mark.parametrize("name", v0_14_0_schedulers.RUNS)
+def test_finished_run_opens_and_extends_with_a_scheduler_that_it_has_stepped_by_epoch(name):
+    expected = unpack_run(FOLDER, "schedulers", name)
+    found = v0_14_0_schedulers.reopen_and_extend(name)
+    assert found["reopened"] == expected["reopened"]
+    assert_close(found["extended"], expected["extended"])
+    assert_close(found["again"], expected["again"])
+
+
+def test_such_a_run_keeps_its_interval_if_its_script_computes_the_length_from_the_epochs(monkeypatch):
+    unpack_run(FOLDER, "schedulers", "cosine_of_all_steps")
+    for epochs in (4, 5):
+        cosine = partial(CosineAnnealingLR, T_max=24 * epochs)
+        monkeypatch.setitem(v0_14_0_schedulers.RUNS, "computed", (0, cosine, {}))
+        rates = v0_14_0_schedulers.fit("computed", epochs=epochs)["lr"]
+        assert rates[-1] == pytest.approx(0.001 * (1 + math.cos(math.pi * (epochs - 1) / (24 * epochs))))
 
 
 @pytest.mark.parametrize("name", v0_14_0.RECORDS)

@@ -98,6 +98,7 @@ ALIASES = {
 
 READERS = {
     "nnlo.data.base": {"file_names"},  # of a pickled `Data`
+    "nnlo.manager.setup.schedulers": {"_read_intervals"},
     "nnlo.loop.data.shards": {"load_state_dict"},
     "nnlo.loop.objects": {"load_late_objects"},
     "nnlo.checkpoint.script_states": {"__init__", "load_script_state"},

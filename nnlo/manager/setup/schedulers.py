@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -21,6 +20,7 @@ from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.facts import check_facts
 from nnlo.manager.schedule_check import measure_run
+from nnlo.migrations.schedules import infer_intervals
 from nnlo.optim import OptimizerSpec
 from nnlo.optim.module_optimizer import explain_creation, undo_changes
 from nnlo.optim.optimizer_set import as_list
@@ -77,14 +77,18 @@ async def settle_intervals(transport: Transport, job: JobPlan, context: RankCont
 def _choose_intervals(job: JobPlan, context: RankContext) -> list[list[Any]]:
     """Build the schedulers on trial, and return the entries of `Schedulers.scheduler_intervals`."""
     run = measure_run(job, context.train_data)
-    earlier = earlier_fingerprint(job.config.checkpoints.source, job.config.replay.replay)
-    is_replay = job.config.replay.replay is not None
     with isolated_rng(job.seed):
         configs = build_schedulers(job, context, IdleOptimizer(job, context))
         unstated = [config for config in configs if config.interval is None]
+        entries = [describe_scheduler(config.scheduler) for config in configs]
         try:
-            for number, config in enumerate(configs):
-                config.interval = config.interval or _choose_interval(config, number, run, earlier, is_replay)
+            for number, saved in enumerate(_read_intervals(job, configs)[: len(configs)]):
+                if configs[number].interval is None and entries[number][0] == saved[0]:
+                    configs[number].interval = _keep_interval(configs[number], saved, run)
+                    if saved[1] is None:  # no length has decided, so none may contradict the interval in later jobs
+                        entries[number] = saved[:2]
+            for config in configs:
+                config.interval = config.interval or _choose_interval(config, run)
             for config in configs:
                 config.interval = config.interval or _check_ordinary(config, configs, unstated)
         except UnclearInterval as reason:
@@ -96,32 +100,34 @@ def _choose_intervals(job: JobPlan, context: RankContext) -> list[list[Any]]:
     for config in unstated:
         if config.interval == "step":
             LOG.info("%s is stepped after each update", type(config.scheduler).__name__)
-    return [[*describe_scheduler(config.scheduler), config.interval] for config in configs]
+    return [[*entry, config.interval] for entry, config in zip(entries, configs, strict=True)]
 
 
-def _choose_interval(
-    config: SchedulerConfig, number: int, run: RunLength, earlier: Mapping[str, Any] | None, is_replay: bool
-) -> str | None:
-    """The result of `find_interval`, except that a resumed or replayed run keeps the interval of the same scheduler.
+def _read_intervals(job: JobPlan, configs: list[SchedulerConfig]) -> list[list[Any]]:
+    """The `scheduler_intervals` of the run that the job resumes or replays; empty for a new run."""
+    source = job.config.checkpoints.source
+    earlier = earlier_fingerprint(source, job.config.replay.replay)
+    if earlier is None:
+        return []
+    saved: list[list[Any]] | None = earlier.get(SCHEDULER_INTERVALS)
+    return infer_intervals(source, configs) if saved is None else saved
 
-    `number` is the scheduler's place among those of the job, and `earlier` is the fingerprint of that run. A run
-    that has stored no intervals has stepped by epoch whatever its scheduler counts, which only a replay repeats.
-    """
-    if config.is_plateau or config.frequency > 1:
-        return "epoch"
+
+def _keep_interval(config: SchedulerConfig, saved: list[Any], run: RunLength) -> str:
+    """Return the `saved` interval. Raises UnclearInterval if the script has a new length in the other unit."""
     name, length = describe_scheduler(config.scheduler)
-    if earlier is not None and SCHEDULER_INTERVALS not in earlier:
-        with suppress(UnclearInterval):  # a resumed run steps its scheduler to the saved step if the interval changes
-            return (None if is_replay else find_interval(config.scheduler, run)) or "epoch"
-        return "epoch"
-    saved = earlier[SCHEDULER_INTERVALS][number:] if earlier else []
-    if not saved or saved[0][0] != name:
-        return find_interval(config.scheduler, run)
-    _, saved_length, saved_interval = saved[0]
-    if saved_length != length:
+    _, saved_length, interval = saved
+    found = None
+    if saved_length not in (None, length):
         with suppress(UnclearInterval):
-            return find_interval(config.scheduler, run) or str(saved_interval)
-    return str(saved_interval)
+            found = _choose_interval(config, run)
+    if found not in (None, interval):
+        raise UnclearInterval(f"the saved run has stepped {name} by {interval}, but its length is now {length}")
+    return str(interval)
+
+
+def _choose_interval(config: SchedulerConfig, run: RunLength) -> str | None:
+    return "epoch" if config.is_plateau or config.frequency > 1 else find_interval(config.scheduler, run)
 
 
 def _check_ordinary(config: SchedulerConfig, configs: list[SchedulerConfig], unstated: list[SchedulerConfig]) -> str:

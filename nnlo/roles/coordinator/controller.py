@@ -531,7 +531,11 @@ def _track_schedulers(job: JobPlan, schedulers: list[SchedulerConfig]) -> list[S
 
 
 def _find_monitor(job: JobPlan, context: RankContext, config: SchedulerConfig) -> str:
-    """The metric that a plateau scheduler follows: by default the loss or, in mode "max", the first score."""
+    """The metric that a plateau scheduler follows: by default the loss or, in mode "max", the first score.
+
+    Raises:
+        OptionsError: If there is none, or if the first of several candidates may as well be an error.
+    """
     if config.interval == "step":
         raise OptionsError("a plateau scheduler is stepped by epoch: drop the scheduler interval 'step'")
     if config.monitor is not None:
@@ -548,6 +552,12 @@ def _find_monitor(job: JobPlan, context: RankContext, config: SchedulerConfig) -
     if maximizes and not scores:
         raise OptionsError(
             "scheduler: ReduceLROnPlateau(mode='max') has no metric to follow: give a metric such as acc"
+        )
+    if maximizes and len(scores) > 1 and known_mode(scores[0], measured) is None:
+        raise OptionsError(
+            f"scheduler: ReduceLROnPlateau(mode='max') may follow {' or '.join(scores)}: is less of {scores[0]} "
+            "better, or more? set that metric's higher_is_better, or let an optimizer function return the scheduler "
+            "with its 'monitor'"
         )
     name = scores[0] if maximizes else "loss"
     return f"val_{name}" if context.val_data else name

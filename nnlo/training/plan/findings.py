@@ -116,7 +116,7 @@ class Schedulers:
     Attributes:
         scheduler: Builds the schedulers for an optimizer; None if there are none.
         scheduler_interval: "step" if any scheduler is stepped after each update, else "epoch"; None while undecided.
-        scheduler_intervals: The class, the length and the interval of each scheduler; empty while undecided.
+        scheduler_intervals: The class, any length and the interval of each scheduler; empty while undecided.
     """
 
     scheduler: SchedulerFunction | None

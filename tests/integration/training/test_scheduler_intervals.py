@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import math
+import logging
 from functools import partial
 
 import pytest
@@ -53,10 +53,10 @@ def fit(make, data=LOADER, **options):
     return model.weight
 
 
-def train_plainly(make, interval, epochs=3):
+def train_plainly(make, interval, epochs=3, loader=LOADER):
     model, optimizer, scheduler = build(make)
     for _ in range(epochs):
-        for x, y in LOADER:
+        for x, y in loader:
             optimizer.zero_grad()
             nn.functional.mse_loss(model(x), y).backward()
             optimizer.step()
@@ -118,6 +118,40 @@ def test_an_unclear_scheduler_needs_an_interval(make):
     assert fit(make, scheduler_interval="epoch").isfinite().all()
 
 
+def load(batch, drop_last=False):
+    return DataLoader(LOADER.dataset, batch, drop_last=drop_last)
+
+
+@pytest.mark.parametrize(
+    ("loader", "length"),
+    [(load(5), 47), (load(5), 49), (load(6), 36), (load(6), 43), (load(6, drop_last=True), 39)],
+)
+def test_a_script_may_count_its_steps_with_or_without_the_short_batch(loader, length):
+    """Six epochs have 48 batches of 5 samples, or 36 whole batches of 6 and 6 short ones."""
+    trained = fit(cosine(length), loader, epochs=6, comm=VirtualWorld(3))
+    torch.testing.assert_close(trained, train_plainly(cosine(length), "step", 6, loader))
+
+
+@pytest.mark.parametrize(
+    ("loader", "make"),
+    [
+        (load(5), cosine(50)),
+        (load(5), cosine(46)),
+        (load(5), cosine(42)),
+        (load(6), cosine(45)),
+        (load(5), after_warm_up(cosine(45))),
+        (load(5), partial(schedulers.PolynomialLR, total_iters=50)),
+    ],
+)
+def test_a_length_that_is_only_near_the_steps_needs_an_interval(loader, make):
+    with pytest.raises(OptionsError, match=r"6 epochs with 4\d steps: .*scheduler_interval='step'"):
+        fit(make, loader, epochs=6)
+
+
+def test_a_scheduler_that_is_made_for_steps_needs_no_exact_length():
+    torch.testing.assert_close(fit(one_cycle(50), epochs=6), train_plainly(one_cycle(50), "step", 6))
+
+
 def test_a_stream_without_a_length_counts_its_steps():
     class Stream(IterableDataset):
         def __iter__(self):
@@ -141,9 +175,23 @@ def test_an_extended_run_keeps_its_interval(tmp_path):
     torch.testing.assert_close(extended, train_plainly(cosine(8), "step", 8))
 
 
+def test_an_extended_run_keeps_its_interval_with_a_length_that_says_nothing(tmp_path):
+    fit(cosine(24), checkpoint=tmp_path)
+    extended = fit(cosine(12), epochs=4, checkpoint=tmp_path / "on", restore=tmp_path)
+    asked = fit(cosine(12), epochs=4, checkpoint=tmp_path / "asked", restore=tmp_path, scheduler_interval="step")
+    assert extended.equal(asked)
+
+
+@pytest.mark.parametrize(("first", "second", "interval"), [(3, 32, "epoch"), (24, 4, "step")])
+def test_a_new_length_in_the_other_unit_needs_an_interval(first, second, interval, tmp_path):
+    fit(cosine(first), checkpoint=tmp_path)
+    with pytest.raises(OptionsError, match=f"stepped CosineAnnealingLR by {interval}, .*scheduler_interval='step'"):
+        fit(cosine(second), epochs=4, checkpoint=tmp_path, restore="auto")
+
+
 @pytest.mark.parametrize("has_schedule", [True, False], ids=["0.14.0", "0.6.0"])
 @pytest.mark.parametrize("interval", ["epoch", "step"])
-def test_a_run_that_has_stored_no_interval_goes_on_from_the_saved_step(interval, has_schedule, tmp_path, monkeypatch):
+def test_a_run_that_has_stored_no_interval_keeps_the_one_that_it_had(interval, has_schedule, tmp_path, monkeypatch):
     save = TrainingController.state_dict
 
     def without_schedule(controller):
@@ -159,7 +207,34 @@ def test_a_run_that_has_stored_no_interval_goes_on_from_the_saved_step(interval,
         patch.setattr(TrainingController, "state_dict", without_schedule)
         fit(cosine(24), epochs=1, checkpoint=tmp_path, scheduler_interval=interval)
     resumed = fit(cosine(24), checkpoint=tmp_path, restore="auto")
-    # A scheduler that is stepped by epoch keeps its first rate throughout the first epoch.
-    first_steps = 8 if interval == "epoch" else 0
-    plain = by_function(lambda step: 1 if step < first_steps else (1 + math.cos(math.pi * step / 24)) / 2)
-    torch.testing.assert_close(resumed, train_plainly(plain, "step"))
+    torch.testing.assert_close(resumed, train_plainly(cosine(24), interval))
+
+
+def error(output, labels):
+    return (output - labels).square().mean()
+
+
+def score(output, labels):
+    return -error(output, labels)
+
+
+def fit_with_plateau(directions):
+    """Follows the metrics `error` and `score`, in the order and with the `higher_is_better` of `directions`."""
+    metrics = {function.__name__: partial(function) for function in directions}
+    for metric, direction in zip(metrics.values(), directions.values(), strict=True):
+        metric.higher_is_better = direction
+    plateau = partial(schedulers.ReduceLROnPlateau, mode="max", patience=0)
+    return fit(plateau, val_data=LOADER.dataset[:8], metrics=metrics)
+
+
+@pytest.mark.parametrize("directions", [{error: None, score: None}, {error: None, score: True}])
+def test_a_plateau_scheduler_does_not_pick_a_metric_of_unknown_direction_among_several(directions):
+    with pytest.raises(OptionsError, match=r"is less of error better, or more\? set that metric's higher_is_better"):
+        fit_with_plateau(directions)
+
+
+@pytest.mark.parametrize("directions", [{error: False, score: None}, {score: True, error: None}, {score: None}])
+def test_a_plateau_scheduler_follows_the_score_if_there_is_no_doubt(directions, caplog):
+    with caplog.at_level(logging.INFO, "nnlo"):
+        fit_with_plateau(directions)
+    assert "ReduceLROnPlateau follows val_score" in caplog.messages
