@@ -78,6 +78,7 @@ A checkpoint opens without any of these keys; docs/reference/files.md says how i
 - `value_notes` (a custom loop's state): which keys the script has removed from `run.state`, and which of its tensors it
   has replaced.
 - `script_random` (a custom loop's state): the state of the global random generators that all workers have in common.
+- `scored_weights` (a custom loop's state): by metric, the weights that the script has validated in the open epoch.
 - `groups` (a custom loop's state): the parameters in each group of an optimizer.
 - `drawn_size` (a custom loop's state): the size of the batches that `run.split` gets.
 - `nnlo.wrapper` (the state of a prepared optimizer that wraps others, such as Lookahead): the wrapper's attributes and

@@ -10,8 +10,9 @@ from weakref import WeakSet
 import numpy as np
 
 from nnlo.checkpoint.script_exits import ExitPlace
-from nnlo.combinations import BEST_WEIGHTS, ENDED, RANGE_RESUME, refuse
+from nnlo.combinations import ENDED, RANGE_RESUME, refuse
 from nnlo.errors import OptionsError
+from nnlo.loop.calls.scores import START_OF_EPOCH, Score
 from nnlo.loop.data.iterators import LoaderIterator
 from nnlo.loop.data.source import LoaderSource
 from nnlo.loop.generators import STEPS
@@ -53,17 +54,25 @@ class PlainLoop(EpochPolicy):
         super().__init__(progress)
         self._epochs = epochs
         self._before_pass: dict[int, tuple[Means, Callable[[], None]]] = {}  # the logs and buffers, by the epoch
+        self._scores_before_pass: dict[str, Score] = {}
 
     @property
     def is_interrupted(self) -> bool:
         has_epochs_left = self._epochs is not None and self._state.epoch + 1 < self._epochs
         return has_epochs_left or super().is_interrupted
 
+    @property
+    def is_complete(self) -> bool | None:
+        if self.is_interrupted:
+            return False
+        return None if self._epochs is None else True
+
     def begin_pass(self) -> None:
         progress = self._progress
         state = self._state
         if (progress.ended_passes or progress.is_halted) and not progress.is_finished:
             self._before_pass = {state.epoch: (Means(state.logs), state.objects.save_tensors(with_parameters=False))}
+            self._scores_before_pass = dict(state.scores.latest)
 
     def begin_micro_step(self, iterator: LoaderIterator | None) -> None:
         progress = self._progress
@@ -95,9 +104,14 @@ class PlainLoop(EpochPolicy):
         earlier_logs = self._return_to_pass()
         later_logs = state.logs.without(earlier_logs)
         state.logs = earlier_logs
+        scores = state.scores.latest
+        later_scores = {name: Score(START_OF_EPOCH, scores[name].weights) for name in scores.keys() & later_logs}
+        scores.update(self._scores_before_pass)
+        self._scores_before_pass = {}
         self._progress.end_epoch(FINISH if state.epoch + 1 == self._epochs else END_EPOCH, iterator=iterator)
         if not self._progress.is_halted:
             state.logs = later_logs
+            state.scores.latest = later_scores
 
     def end_step(self, has_optimizer: bool) -> None:
         if has_optimizer:
@@ -156,7 +170,6 @@ class CountedLoop(EpochPolicy):
             if progress.phases == self._state.phase:  # else the checkpoint is from a later phase
                 for number in self._iterate():
                     yield number
-                    self._check_validated_weights()
                     self._start_if_postponed()
             progress.driver.repeat_swallowed_error()
             self.is_open = False
@@ -173,14 +186,6 @@ class CountedLoop(EpochPolicy):
             progress.rendezvous.step = None
             self._state.generators.release(STEPS)
             progress.phases += 1
-
-    def _check_validated_weights(self) -> None:
-        """Refuse a validation that training has followed: the best weights are copied only after the loop's body."""
-        progress = self._progress
-        has_trained_on = progress.validated_after not in (None, progress.micro_steps)
-        if has_trained_on and self._state.objects.kept_with_best is not None:
-            refuse(BEST_WEIGHTS, fault=f"{self.call} trains on after its validation, which has to come last")
-        progress.validated_after = None
 
     def _begin_phase(self) -> None:
         progress = self._progress

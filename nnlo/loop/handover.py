@@ -73,6 +73,9 @@ class Report:
         is_remainder: Whether the epoch is what `Run.steps` has left after its last validation.
         saves: Whether a checkpoint is due whatever its interval.
         exit_code: The code with which a script is exiting, if any.
+        unseen_outcome: If a script exits with a code that nnlo has not seen: "stopped" if it has left its loop early,
+            and "done" if nnlo cannot tell. Otherwise empty.
+        outdated_scores: The epoch's `val_` metrics after whose last log this worker has trained on.
     """
 
     is_resumable: bool = False
@@ -82,6 +85,8 @@ class Report:
     is_remainder: bool = False
     saves: bool = False
     exit_code: int = 0
+    unseen_outcome: str = ""
+    outdated_scores: list[str] = field(default_factory=list)
 
 
 @dataclass(eq=False)

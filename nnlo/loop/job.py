@@ -33,6 +33,7 @@ from nnlo.resolve.training import ResolvedConfig, build_manager, training_option
 from nnlo.storage.serialize import SerializedTree
 from nnlo.tensors.sharded import has_shards
 from nnlo.training.best_weights import BestWeightsRestorer
+from nnlo.training.save_best import SaveBest
 from nnlo.training.seeds import JobSeeds
 
 
@@ -112,6 +113,9 @@ def build_loop_manager(
     for callback in manager.callbacks:
         if isinstance(callback, BestWeightsRestorer):
             callback.untrained = objects.kept_with_best = _find_untrained_models(roles, world)
+            callback.scored_weights = state.scores.follow(callback.metric)
+        elif isinstance(callback, SaveBest) and not roles.has_shards:
+            callback.scored_weights = state.scores.follow(callback.get_monitor_and_mode()[0])
     return manager
 
 
@@ -120,8 +124,6 @@ def _find_untrained_models(roles: LoopRoles, world: World) -> nn.ModuleList:
     models = nn.ModuleList(module for module in roles.state.objects.first_modules if list(module.parameters()))
     if roles.has_shards:
         refuse(BEST_WEIGHTS, fault="the model is sharded")
-    if roles.sends_settings and roles.length.steps is not None:
-        refuse(BEST_WEIGHTS, fault="within run.steps(), the server's weights are ahead of the validated weights")
     if models and not world.hosts_coordinator:
         refuse(BEST_WEIGHTS, fault="the server does not follow a prepared model that no optimizer trains")
     return models

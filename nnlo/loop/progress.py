@@ -10,6 +10,7 @@ from functools import partial
 
 from nnlo.checkpoint.script_exits import ExitPlace, PassEnd, StepWatch
 from nnlo.errors import Preempted
+from nnlo.loop.calls.scores import Place
 from nnlo.loop.data.iterators import IteratorState, LoaderIterator
 from nnlo.loop.data.shards import RoundRobinShard
 from nnlo.loop.diagnostics.comparison import Comparison
@@ -18,10 +19,11 @@ from nnlo.loop.logs import Means
 from nnlo.loop.rendezvous import END_EPOCH, END_PASS, END_PHASE, FINISH, PAUSE, START, TRAIN, Rendezvous
 from nnlo.loop.roles.setup import Length
 from nnlo.loop.seeding import Seeding
-from nnlo.runtime.forks import note_exit
+from nnlo.runtime.forks import forget_exit
 from nnlo.runtime.rng import RngState
 from nnlo.storage.serialize import Tree
 from nnlo.torch_compat import is_in_backward_pass
+from nnlo.training.best_weights import copy_weights
 
 #: A checkpoint waits for the optimizer step that ends a gradient accumulation, but at most this many batches.
 _MOST_DEFERRED_BATCHES = 256
@@ -95,6 +97,11 @@ class EpochPolicy(ABC):
         return is_within_pass or (state.has_pending_gradients and not progress.ended_passes)
 
     @property
+    def is_complete(self) -> bool | None:
+        """Whether the loop has run to its end; None if it has not said where that is."""
+        return not self.is_open
+
+    @property
     def _has_fetched_first_batch(self) -> bool:
         """Whether the script holds the first batch of a further pass, and has not trained on it."""
         latest = self._state.iterators.latest
@@ -142,13 +149,14 @@ class Progress:
         watch: Follows the script's steps, if the run has checkpoints.
         pass_end: The state at the end of the last pass, until the script trains again or ends its epoch.
         is_exiting: Whether an exit has interrupted the loop.
+        unseen_outcome: See `Report`.
         phases: The number of phases that the script has left.
         awaits_first_loss: Tells whether lazy layers need a forward pass before the training is set up.
         before_start: Called before the training is set up.
         on_start: Called once the training is set up, with its length.
         at_finish: Clean-ups that run when the script or an error ends the training.
         micro_steps: The number of batches that the script has trained on in this epoch.
-        validated_after: The value of `micro_steps` at the latest `val_` log in the loop's body; None without one.
+        centred_at: The `place` of this epoch's latest `Run.centre`, if that gives the model other weights.
         ended_passes: The number of passes over the main training loader that have ended in this epoch.
         restoring: After a resume, closing this stack loads the checkpoint again; see `reload`.
         trained_sums: A checksum of the weights when the script left its loop; None while it trains.
@@ -177,6 +185,7 @@ class Progress:
         self.watch = StepWatch(self.state)
         self.pass_end: PassEnd | None = None
         self.is_exiting = False
+        self.unseen_outcome = ""
         self._exit_place = ExitPlace.EARLIER_CHECKPOINT
         self.phases = 0
         self.before_start: list[Callable[[], None]] = []
@@ -184,7 +193,7 @@ class Progress:
         self.driver.at_close.callback(self._break_cycles, self.policy)
         self.at_finish = self.driver.at_close.enter_context(ExitStack())
         self.micro_steps = 0
-        self.validated_after: int | None = None
+        self.centred_at: Place | None = None
         self.ended_passes = 0
         self.restoring: ExitStack | None = None
         self.trained_sums: list[list[float]] | None = None
@@ -208,6 +217,11 @@ class Progress:
             return False
         policy = self.phase_policy or self.policy
         return self._handover.stage is Stage.SETUP or self.is_in_loop_body or policy.is_interrupted
+
+    @property
+    def place(self) -> Place:
+        """The script's place within its epoch. No step has changed the weights while it stays the same."""
+        return self.micro_steps, self.state.has_pending_gradients
 
     def start(self, length: Length | None, iterator: LoaderIterator | None = None) -> None:
         """Set up the training on all ranks, and load any checkpoint. If `length` is None, end without training."""
@@ -254,6 +268,9 @@ class Progress:
             self.restoring.callback(self.state.load_state_dict, saved.loop)
             self.restoring.callback(objects.save_tensors(with_parameters=True))
             self.restoring.callback(objects.distributed.reshard)
+        else:
+            for name in list(self.state.scores.latest):  # only the set-up has told which of them are followed
+                self.note_score(name)
 
     def _offer_draws(self) -> Tree:
         """Return the loaders' shuffle states on the first worker; `{}` elsewhere, or if workers' passes may differ."""
@@ -303,6 +320,17 @@ class Progress:
         if passes.can_skip_current and not (is_cycling or state.has_pending_gradients or self.is_halted):
             self.pass_end = PassEnd.of(state)
 
+    def note_score(self, name: str) -> None:
+        """Record that the script has validated the present weights, and has logged the result as `name`."""
+        self.state.scores.note(name, self.place, self._copy_weights if self.driver.worker.rank == 0 else None)
+
+    def _copy_weights(self) -> Tree:
+        objects = self.state.objects
+        # A script may log its score only after it has left the context of `Run.centre`.
+        follower = self.driver.roles.follower if self.centred_at == self.place else None
+        with follower.use_centre() if follower else nullcontext(), objects.internal_call():
+            return copy_weights(objects.module, objects.kept_with_best)
+
     # Micro-steps.
 
     def begin_micro_step(self, samples: int, iterator: LoaderIterator | None) -> MicroStep | None:
@@ -323,7 +351,7 @@ class Progress:
             for warning in state.objects.end_restoring():
                 self.warnings.warn(f"restore: {warning}")
         self.micro_steps += 1
-        note_exit(None)  # the loop goes on, so the script has caught any earlier exit
+        forget_exit()  # the loop goes on, so the script has caught any earlier exit
         self.trained_sums = None
         state.is_within_epoch = True
         self._handover.micro_step = MicroStep(samples)
@@ -413,6 +441,7 @@ class Progress:
         value = self.comparison.describe(self.rendezvous.is_lockstep and self.driver.worker.world_size > 1)
         value["is_used"] = state.is_within_epoch or bool(state.logs)
         value["is_exiting"] = self.is_exiting
+        value["unseen_outcome"] = self.unseen_outcome
         value["draws"] = self._offer_draws()
         answers = self.rendezvous.meet(call, value, call == END_PHASE and self.policy.counts_steps, iterator)
         if not answers:
@@ -437,10 +466,14 @@ class Progress:
         logs = state.logs.read() if any(answer.value["is_used"] for answer in answers) else None
         is_remainder = (self.phase_policy or self.policy).counts_steps and calls.count(END_EPOCH) < len(calls)
         is_remainder |= is_exit  # which may come before the validation
+        outdated = state.scores.end_epoch(state.logs, self.place)
         state.epoch += logs is not None
         self._begin_epoch()
         stops = is_complete or FINISH in calls
-        self.rendezvous.leave(Report(is_resumable, logs, stops, is_complete, is_remainder, exit_code=exit_code))
+        report = Report(is_resumable, logs, stops, is_complete, is_remainder, exit_code=exit_code)
+        report.outdated_scores = [] if is_exit or FINISH in calls else outdated  # a last validation may be left out
+        report.unseen_outcome = max(answer.value["unseen_outcome"] for answer in answers)
+        self.rendezvous.leave(report)
         if call == END_PHASE and not are_alike:
             self.end_epoch(call, finishes, is_resumable)
 
@@ -482,7 +515,7 @@ class Progress:
             state.iterators.end_epoch()
         self.ended_passes = 0
         self.micro_steps = 0
-        self.validated_after = None
+        self.centred_at = None
         self.pass_end = None
         state.passes.end_epoch()
 
@@ -492,6 +525,12 @@ class Progress:
         """Record a checksum of the weights as the script leaves its loop, so that `finish` can detect later changes."""
         if self._handover.stage is not Stage.DONE and not self.rendezvous.is_lockstep:
             self.trained_sums = self.state.objects.sum_weights()
+
+    def note_unseen_exit(self) -> None:
+        """Record that the script is exiting with an unknown code, which may tell of a failure if the loop was left."""
+        is_complete = self.phase_policy is None or self._handover.is_over or self.phase_policy.is_complete
+        if not is_complete:
+            self.unseen_outcome = "done" if is_complete is None else "stopped"
 
     def finish(self) -> None:
         """End the training on all workers. Keep any weights that the script has loaded since it left its loop."""

@@ -59,7 +59,7 @@ from nnlo.options import build_options
 from nnlo.resolve.in_trial import adapt_to_trial
 from nnlo.resolve.keywords import name_keywords, name_keywords_in_errors
 from nnlo.resolve.training import make_algo, training_options
-from nnlo.runtime.forks import exit_code_of, find_exit_code, has_script_returned, note_exit
+from nnlo.runtime.forks import exit_code_of, find_exit_code, forget_exit, has_script_returned, has_seen_exit, note_exit
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.rng import RngState
 from nnlo.signatures.training import InitKeywords
@@ -252,7 +252,7 @@ class Run:
         self._exit_timeout = timeout / 2  # before the watchdogs of the others end the job with another code
         self.device = driver.device
         _open_runs.append(self)
-        note_exit(None)  # the script has caught any earlier exit
+        forget_exit()  # the script has caught any earlier exit
 
     def _build_manager(self, length: Length, seeds: JobSeeds) -> MPIManager:
         if self.num_workers > 1 and self._driver.is_like_torchrun:
@@ -767,6 +767,8 @@ def _disconnect_at_exit() -> None:
             if error is None and run._is_failed_by_exit(code):
                 run._driver.abort(SystemExit(code))
             elif error is None:
+                if not has_seen_exit():
+                    run._progress.note_unseen_exit()
                 limits.enter_context(run._begin_exit(code, run._progress.is_within_loop))
         _disconnect_all(error)
     note_exit(code)

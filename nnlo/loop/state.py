@@ -6,6 +6,7 @@ import copy
 from dataclasses import dataclass, field
 from enum import Enum, auto
 
+from nnlo.loop.calls.scores import Scores
 from nnlo.loop.data.contents import Contents
 from nnlo.loop.data.iterators import Iterators
 from nnlo.loop.data.passes import EpochPasses
@@ -39,6 +40,7 @@ class LoopState:
         generators: The RNG states of the script and of the worker.
         contents: A fingerprint of the first loader's dataset when the run began.
         logs: The values of `Run.log` in this epoch.
+        scores: Where the script has validated in this epoch, and with which weights.
         recent_logs: With `log_every`, the values logged for training batches since the last update.
         epoch: The current epoch, from 0.
         step: See `Run.step`.
@@ -66,6 +68,7 @@ class LoopState:
     generators: Generators = field(default_factory=Generators)
     contents: Contents = field(default_factory=dict)
     logs: Means = field(default_factory=Means)
+    scores: Scores = field(default_factory=Scores)
     recent_logs: Means = field(default_factory=Means)
     epoch: int = 0
     step: int = 0
@@ -138,6 +141,7 @@ class LoopState:
             **self.values.state_dict(),
             "contents": self.contents,
             "logs": self.logs.read(),
+            **self.scores.state_dict(),
             "recent_logs": self.recent_logs.read(),
             "epoch_random": self.epoch_random,
             "script_random": self.generators.save_script(),
@@ -157,6 +161,7 @@ class LoopState:
         self.iterators.load_draws(state["position"])
         self.passes.load_state_dict(state["epoch_passes"])
         self.logs = Means(copy.deepcopy(state["logs"]))
+        self.scores.load_state_dict(state)
         self.recent_logs = Means(copy.deepcopy(state["recent_logs"]))
         self.epoch_random = state["epoch_random"]
         self.generators.load_script(state["script_random"])

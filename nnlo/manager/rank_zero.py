@@ -182,7 +182,7 @@ async def _train(
         if error := coordinator.failure or write_error:
             guard.report(**describe_ending(error))
         else:
-            guard.report(state=history["outcome"], exit_code=0)
+            guard.report(state=history["outcome"], exit_code=None if coordinator.unseen_outcome else 0)
     keep_trained_state(job, context, transport.id)
     if job.instances:
         job.instances.keep_control(coordinator.controller.state_dict())
@@ -281,11 +281,12 @@ def _locate_best(history: History, files: OutputFiles | None, write_error: Write
 def _record_outcome(coordinator: Coordinator, state: RunState, history: History) -> None:
     """Record in the history how long training took and how it ended."""
     stopped = state.stop_training and not coordinator.finished
+    is_left = coordinator.unseen_outcome == "stopped" and not coordinator.failure
     history["seconds"] = coordinator.seconds()
-    history["outcome"] = describe_outcome(coordinator.failure, stopped)
+    history["outcome"] = describe_outcome(coordinator.failure, stopped or is_left)
     if "attempts" in history:
         history["attempts"][-1]["cause"] = history["outcome"].partition(":")[0]
-    history["stop_reason"] = None
+    history["stop_reason"] = "the script, which has left its loop with an unknown exit code" if is_left else None
     if stopped:
         history["stop_reason"] = state.stop_reason or "a callback"
     if stopped and not (state.stop_at_once or coordinator.failure):

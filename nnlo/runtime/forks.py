@@ -35,7 +35,7 @@ _inherited: list[ParentOnly] = []
 _resets: list[Callable[[], object]] = []
 _forking_thread = threading.local()
 _sys_exit = sys.exit
-_exit_code = 0
+_exit_code: int | None = None
 _is_exit_for_error = False
 
 
@@ -89,7 +89,7 @@ def exit_code_of(status: object) -> int:
 
 def record_exits() -> None:
     """Have `sys.exit`, `exit` and `quit` remember their argument, and forget the exits that the script has caught."""
-    note_exit(None)
+    forget_exit()
     sys.exit = _recording_exit
     for name in ("exit", "quit"):
         if type(vars(builtins).get(name)) is Quitter:  # a notebook or a debugger has its own
@@ -103,9 +103,16 @@ def note_exit(status: object) -> None:
     _is_exit_for_error = sys.exc_info()[1] is not None
 
 
+def forget_exit() -> None:
+    """Forget the noted exit, which the script has caught."""
+    global _exit_code, _is_exit_for_error
+    _exit_code = None
+    _is_exit_for_error = False
+
+
 def is_exiting() -> bool:
     """Whether the noted exit has a code other than 0."""
-    return _exit_code != 0
+    return bool(_exit_code)
 
 
 def is_exit_for_error() -> bool:
@@ -117,7 +124,12 @@ def find_exit_code() -> int:
     """The exit code, which Python does not tell exit handlers: 1 after an exception, else that of the noted exit."""
     if hasattr(sys, "last_value"):
         return 1
-    return 0 if has_script_returned() else _exit_code
+    return 0 if has_script_returned() else _exit_code or 0
+
+
+def has_seen_exit() -> bool:
+    """Whether `find_exit_code` knows the code. It gives 0 for an exit that nobody has noted: `raise SystemExit`."""
+    return hasattr(sys, "last_value") or has_script_returned() or _exit_code is not None
 
 
 def has_script_returned() -> bool:

@@ -41,6 +41,7 @@ class BestWeightsRestorer(ScoreKeeper):
     Attributes:
         targets: Weights that reach one of these targets count as the best.
         untrained: A custom loop's models that no optimizer trains, such as a moving average. They are kept too.
+        scored_weights: By metric, the result of `copy_weights` for the moment at which a custom loop has logged it.
     """
 
     may_stop = False
@@ -49,6 +50,7 @@ class BestWeightsRestorer(ScoreKeeper):
 
     def __init__(self, metric: str, mode: str | None, rule: EarlyStopping | None = None) -> None:
         self.metric = metric
+        self.scored_weights: Mapping[str, Any] = {}
         self._mode = mode
         self._rule = rule
         self._min_delta = rule.get_run_min_delta() if rule else 0.0
@@ -165,12 +167,10 @@ class BestWeightsRestorer(ScoreKeeper):
         model = self.manager.model
         names = {*self._names, *list_persistent_buffers(model)}  # training may have created some
         names.update(self._find_changed_frozen(model))
-        weights = _read_weights(model, names)
-        if self.untrained:
-            weights["untrained"] = _read_weights(self.untrained, list_tensors(self.untrained))
         best = {"metric": self._monitor.name, "value": value, "epoch": logs["epoch"], "samples": logs["samples"]}
         self._state = {"best": best, "mode": self._monitor.mode}  # which frees the earlier copy first
-        self._state |= map_tensors(weights, lambda tensor: tensor.to("cpu", copy=True))
+        self._state |= self.scored_weights.get(self.metric) or copy_weights(model, self.untrained, names)
+        self._state["tensors"] = {name: tensor for name, tensor in self._state["tensors"].items() if name in names}
 
     def restore(self, model: nn.Module, history: History) -> None:
         """Give the model the best weights, and name them in the history."""
@@ -205,8 +205,16 @@ def restore_best(
     history["best_weights"] = state["best"]
 
 
-def _read_weights(model: nn.Module, names: Collection[str]) -> dict[str, Any]:
-    tensors = {name: tensor for name, tensor in list_tensors(model).items() if name in names}
+def copy_weights(model: nn.Module, untrained: nn.ModuleList | None, names: Collection[str] | None = None) -> Any:
+    """Copy the state of `model` and of the `untrained` models to the host; of `model`, only the tensors of `names`."""
+    weights = _read_weights(model, names)
+    if untrained:
+        weights["untrained"] = _read_weights(untrained)
+    return map_tensors(weights, lambda tensor: tensor.to("cpu", copy=True))
+
+
+def _read_weights(model: nn.Module, names: Collection[str] | None = None) -> dict[str, Any]:
+    tensors = {name: tensor for name, tensor in list_tensors(model).items() if names is None or name in names}
     weights: dict[str, Any] = {"tensors": tensors, "extra": encode_extra(read_extra(model))}
     if entries := describe_entries(model):
         weights[ENTRIES_KEY] = entries

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 import shutil
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +16,14 @@ from nnlo.logs import LOG
 from nnlo.model.weight_files import load_weights, read_weights_file
 from nnlo.storage.io.atomic import atomic_write, remove_if_possible
 from nnlo.storage.io.weights import WeightFiles, write_keras, write_weights
-from nnlo.tensors.module_state import list_tensors, write_changed_tensors
+from nnlo.tensors.module_state import (
+    keep_state,
+    list_tensors,
+    write_changed_tensors,
+    write_encoded_extra,
+    write_tensors,
+)
+from nnlo.tensors.named import are_identical
 from nnlo.tensors.pt_files import choose_readable
 from nnlo.training.callbacks import Logs, OutputCallback
 from nnlo.training.metric_monitor import check_mode, make_monitor
@@ -44,6 +52,8 @@ class SaveBest(OutputCallback, ScoreKeeper):
     def __init__(self, monitor: str = "val_loss", mode: str | None = None) -> None:
         check_mode(mode, _FLAG)
         self._metric = monitor
+        # By metric, a copy of the model's state at the moment at which a custom loop has logged it.
+        self.scored_weights: Mapping[str, Any] = {}
         self._mode = mode
         self.best = math.nan
         self.epoch = math.nan
@@ -172,11 +182,26 @@ class SaveBest(OutputCallback, ScoreKeeper):
         self._has_value = True
         self._has_finite_value = self._has_finite_value or math.isfinite(value)
         if self._monitor.is_better(value, self.best):
-            with self.manager.span_trace.span("saving"):
+            with self.manager.span_trace.span("saving"), self._use_scored_weights():
                 self._save(value, logs["epoch"])
         elif self._is_rescored and value == self.best:  # the files were newer than the checkpoint
             self.epoch = logs["epoch"]
             self._is_rescored = False
+
+    @contextmanager
+    def _use_scored_weights(self) -> Iterator[None]:
+        """A context in which the model is as a custom loop has validated it, since the loop may have trained on."""
+        scored = self.scored_weights.get(self._metric)
+        if scored is None:
+            yield
+            return
+        model = self.manager.model
+        own, tensors = list_tensors(model), scored["tensors"]
+        changed = {name: tensors[name] for name in own.keys() & tensors if not are_identical(own[name], tensors[name])}
+        with keep_state(model, changed):
+            write_encoded_extra(model, scored["extra"])
+            write_tensors(model, changed)
+            yield
 
     def _save(self, value: float, epoch: float) -> None:
         """Write the weights. If that fails, as on a full disk, training goes on, and the best value stays as it was."""

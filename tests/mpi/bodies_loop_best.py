@@ -1,6 +1,7 @@
 """A custom loop with early stopping ends with the weights that it has scored best, on every rank and in its files."""
 
 import copy
+from contextlib import nullcontext
 
 import pytest
 import torch
@@ -103,3 +104,40 @@ def body_steps_end_with_the_best_validation(comm, mode):
                 run.log(val_loss=SCORES[step // 3])
         assert_same(model.state_dict(), states[BEST])
         assert_alike_on_all(run, model.state_dict())
+
+
+def validate_first(run, logging_worker=None):
+    """Validate at the top of every third step; return the model, and its state at each validation."""
+    model = network(nn.BatchNorm1d(8))
+    optimizer = momentum_sgd(model)
+    model, optimizer, loader = run.prepare(model, optimizer, batches(6, 48))
+    stream = cycle(loader)
+    states = []
+    for step in run.steps(14):
+        if step % 3 == 0:
+            with nullcontext() if isinstance(run, Alone) else run.centre():
+                states.append(copy.deepcopy(model.state_dict()))
+            if not isinstance(run, Alone) and logging_worker in (None, run.worker):
+                run.log(val_loss=SCORES[step // 3])
+        take_step(run, model, optimizer, next(stream))
+    return model, states
+
+
+def body_a_loop_that_validates_first_has_the_best_weights_of_a_plain_loop(comm):
+    _, expected = validate_first(Alone())
+    with running(comm, split_batches=True, early_stopping="val_loss,<,2") as run:
+        model, states = validate_first(run, logging_worker=0)
+        assert len(states) == 4
+        assert_close(model.state_dict(), expected[BEST])
+
+
+@pytest.mark.parametrize("mode", ["allreduce", "local", "dsgd", "downpour", "easgd"])
+def body_a_loop_that_validates_first_ends_with_the_scored_weights(comm, mode):
+    options = {"mode": mode, "restore_best_weights": True, "save_best": "val_loss"}
+    with shared_folder(comm) as folder, running(comm, output=folder, **options) as run:
+        model, states = validate_first(run)
+        assert_alike_on_all(run, model.state_dict())
+        if run.is_main:
+            assert_same(model.state_dict(), states[BEST])
+            (path,) = folder.glob("*_best.pt")
+            assert_same(torch.load(path), states[BEST])

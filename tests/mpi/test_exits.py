@@ -26,7 +26,7 @@ AFTER_EPOCH = 2
         ("epochs", "argparse", 1, 2, "failed", WITHIN_PASS),
         ("epochs", "unittest", 1, 1, "failed", WITHIN_PASS),
         ("epochs", "builtin", 1, 85, "preempted", WITHIN_PASS),
-        ("epochs", "raise", 3, 3, "done", WITHIN_PASS),
+        ("epochs", "raise", 3, 3, "stopped", WITHIN_PASS),
         ("epochs", "thread", 1, 0, "done", AFTER_EPOCH),
         ("epochs", "caught", 1, 0, "done", AFTER_EPOCH),
     ],
@@ -34,12 +34,32 @@ AFTER_EPOCH = 2
 def test_an_exit_keeps_its_code_and_saves_its_position(tmp_path, kind, way, ranks, code, state, epoch):
     result = launch(ranks, [str(SCRIPT), kind, way], cwd=tmp_path)
     assert (result.code, read_status(tmp_path / "cp")["state"]) == (code, state), result
-    assert bool(list((tmp_path / "out").glob("*weights*"))) == (state == "done")
+    assert bool(list((tmp_path / "out").glob("*weights*"))) == (state in ("done", "stopped"))
     assert (tmp_path / "weights.pt").exists()
     [history] = (tmp_path / "out").glob("*history.json")
     assert len(json.loads(history.read_text())["epochs"]) == 2
     manifest = max((tmp_path / "cp").glob("0*/manifest.json"))
     assert json.loads(json.loads(manifest.read_text())["content"])["epoch"] == epoch
+
+
+@pytest.mark.parametrize(
+    ("kind", "way", "ranks", "state", "code"),
+    [
+        ("epochs", "raise", 1, "stopped", None),
+        ("range", "raise", 1, "stopped", None),
+        ("epochs", "raise alone", 3, "stopped", None),
+        ("range", "raise at the end", 1, "done", None),  # whose length nnlo does not know
+        ("epochs", "raise at the end", 1, "done", 0),
+        ("epochs", "zero", 1, "done", 0),
+    ],
+)
+def test_a_loop_that_may_have_been_left_records_no_code_that_nnlo_has_not_seen(tmp_path, kind, way, ranks, state, code):
+    result = launch(ranks, [str(SCRIPT), kind, way], cwd=tmp_path)
+    status = read_status(tmp_path / "cp")
+    assert (status["state"], status["exit_code"]) == (state, code), result
+    [history] = (tmp_path / "out").glob("*history.json")
+    assert json.loads(history.read_text())["outcome"] == state
+    assert list((tmp_path / "out").glob("*_weights.pt"))
 
 
 @pytest.mark.parametrize("way", ["alone", "first"])

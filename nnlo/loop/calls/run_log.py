@@ -41,7 +41,8 @@ def log_value(collectives: Collectives, name: str, value: float | Tensor) -> Non
     is_validation = is_late or name.startswith(VALIDATION_PREFIX)
     if is_validation:
         progress.watch.note_validation()
-        progress.validated_after = progress.micro_steps
+    if is_validation and not is_late:
+        progress.note_score(name)
     iterator = fetcher.find_reading()
     if iterator is None or iterator.is_trained:
         iterator = None if is_validation else fetcher.find_training()

@@ -91,7 +91,7 @@ class StepWarnings:
             self._after_step = (self._driver.resumes, self._state.objects.sum_weights())
 
     def check_backward(self) -> None:
-        """Warn of lost changes to weights, or a validation before the step. `Run.backward` calls this first.
+        """Warn of lost changes to weights. `Run.backward` calls this first.
 
         Raises:
             OptionsError: If a scheduler is not prepared, and would start over in a resumed run.
@@ -105,12 +105,6 @@ class StepWarnings:
                     "choose allreduce, local or easgd"
                 )
         self._after_step = None
-        keeps_best = self._options.get("save_best") or self._options.get("keep_best")
-        if keeps_best and self._progress.policy.counts_steps and self._state.has_validated:
-            self._warn(
-                "the loop trains between a validation and the end of its step, so the weights that are kept as the "
-                "best are one step past the validated weights: validate after optimizer.step()"
-            )
         if (plateaus := self._plateaus) is not None:
             self._plateaus = None
             if _has_unprepared_scheduler(objects, plateaus):

@@ -21,8 +21,9 @@ from nnlo.comm import tags
 from nnlo.comm.base import Transport, Waitable
 from nnlo.comm.messages import Header, Kind
 from nnlo.data.scheduler import UNBOUNDED, BatchScheduler
-from nnlo.errors import PeerLost, TrainingError
+from nnlo.errors import OptionsError, PeerLost, TrainingError
 from nnlo.logs import LOG
+from nnlo.loop.calls.scores import Scores
 from nnlo.loop.handover import OPEN_END, CheckpointStatus
 from nnlo.loop.logs import LOOP_SUMS, VALIDATION_PREFIX, merge_logs
 from nnlo.loop.roles.sync_points import Announcer, IdleSyncPoints
@@ -267,6 +268,7 @@ class ScriptLinks:
         sync_points: When to announce a sync point.
         clock: Converts counts of samples to epochs.
         monitored: The metric names that callbacks and options follow.
+        scores: Those of the script in this process, through which the callbacks get the validated weights.
         arrived: The samples of each worker that have arrived since the last sync point.
     """
 
@@ -276,6 +278,7 @@ class ScriptLinks:
     sync_points: IdleSyncPoints
     clock: EpochClock
     monitored: list[str]
+    scores: Scores
     arrived: Counter[int] = field(default_factory=Counter)
 
 
@@ -289,6 +292,7 @@ class LoopValidation(ValidationScheduler):
     ) -> None:
         super().__init__(transport, job, context, *arguments)
         self._links = links
+        self._keep_best = job.config.checkpoints.keep_best
         self.sync_points = links.sync_points
         self.clock = links.clock
         self._controller.awaits_validation = True
@@ -324,19 +328,38 @@ class LoopValidation(ValidationScheduler):
             return bool(progress.finished)
         first = reports[0]
         progress.exit_code = first["exit_code"]
+        progress.unseen_outcome = first["unseen_outcome"]
         if first["has_stepped"]:
             progress.count_script_step()
         request = self._stop_request
         self.sync_points.step = min(report["step"] for report in reports)
         stops: bool = progress.finished or first["stops"] or (request.stop_at_once and first["is_resumable"])
         if first["logs"] is not None:
+            scored = self._links.scores.for_rank_zero
+            scored.update(first["scored_weights"])
+            self._check_scored_weights({name for report in reports for name in report["outdated_scores"]})
             self._end_epoch(progress, reports, entry_time, stops)
+            scored.clear()
             stops |= request.stop_training
         if first["is_complete"]:  # a request to stop comes too late
             request.stop_training = False
         is_signalled = self._signals.caught is not None or any(report["is_signalled"] for report in reports)
         announcer.send(int(progress.checkpointer.plan(first["is_resumable"], stops or first["saves"], is_signalled)))
         return stops
+
+    def _check_scored_weights(self, outdated: set[str]) -> None:
+        """Raise OptionsError if the best weights follow one of the `outdated` metrics, and its weights are gone."""
+        scores = self._links.scores
+        if self._keep_best and (name := self._keep_best[0]) in outdated:
+            raise OptionsError(
+                f"keep_best: the loop trains on after it has logged {name}, so no checkpoint has the validated "
+                "weights: validate last in the loop's body, or give save_best instead"
+            )
+        if lost := (outdated & scores.followed) - scores.for_rank_zero.keys():
+            raise OptionsError(
+                f"the best weights are copied when the first worker logs {min(lost)}, which only other workers have "
+                "logged: log it on the first worker too"
+            )
 
     def _end_epoch(self, progress: Any, reports: list[Tree], seconds: float, is_last: bool) -> None:
         self.sync_points.epochs_closed += 1

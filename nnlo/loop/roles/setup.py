@@ -237,7 +237,8 @@ class LoopRoles(TrainingKind):
             for entry in context.restored.history["epochs"]:
                 clock.close_epoch(entry["samples"])
         heartbeats = HeartbeatReceiver(transport, list(announcer.channels))
-        links = rank_zero.ScriptLinks(announcer, dispatcher, heartbeats, sync_points, clock, self.monitored)
+        scores = self.state.scores
+        links = rank_zero.ScriptLinks(announcer, dispatcher, heartbeats, sync_points, clock, self.monitored, scores)
 
         def count_steps() -> int:
             return max(sync_points.step, self.state.step)

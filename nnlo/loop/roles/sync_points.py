@@ -139,6 +139,7 @@ class Follower:
         self._trace = transport.trace
         self._layout = centre
         self._signals = signals
+        self._hosts_coordinator = transport.shares_process
         self._centre: Arena | None = None
         self._notices = transport.channel(coordinator, tags.SYNC_POINTS, _count_notice_bytes(centre))
         self._notices.post_recv()
@@ -178,9 +179,12 @@ class Follower:
         with self.use_centre() if isinstance(engine, SendingEngine) else nullcontext(), self._trace.span("evaluation"):
             await engine.hand_over(Stage.SYNC_POINT)
         has_changed = sums != [part.sum().item() for part in shared.values()]
-        details = {"lr": rate, "step": self._state.step, "is_signalled": self._signals.caught is not None}
+        details: Tree = {"lr": rate, "step": self._state.step, "is_signalled": self._signals.caught is not None}
         details["has_stepped"] = handover.has_stepped
         handover.has_stepped = False
+        scored = self._state.scores.for_rank_zero
+        details["scored_weights"] = {} if self._hosts_coordinator else scored  # a hosted rank 0 reads them in place
         self._notices.post_recv()
         await self.channel.send_tree({**vars(handover.report), **details, "weights": shared if has_changed else {}})
         handover.checkpoint = CheckpointStatus(await self.channel.receive_tree("rank 0"))
+        scored.clear()

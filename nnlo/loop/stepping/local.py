@@ -39,6 +39,7 @@ class LocalStepping(Stepping):
             self._collectives.check_call("calls run.centre()")
             is_within_pass = not progress.policy.counts_steps and self._collectives.fetcher.find_training()
             progress.rendezvous.meet("calls run.centre()" if is_within_pass else FOLLOW)
+        progress.centred_at = progress.place
         follower = self._driver.roles.follower if self.handover.is_training else None
         return follower.use_centre() if follower else nullcontext()
 

@@ -96,6 +96,7 @@ class Coordinator(ABC):
         batches_done: The batches that workers have processed, including those of rejected updates.
         failure: The error that all ranks are to raise once the run has ended in order.
         exit_code: The code with which the script of a custom loop is exiting, if any.
+        unseen_outcome: The run's outcome if that script exits with a code that nnlo has not seen; else empty.
     """
 
     def __init__(self, transport: Transport, job: JobPlan, context: RankContext, observers: Observers) -> None:
@@ -107,6 +108,7 @@ class Coordinator(ABC):
         self.batches_done = 0
         self.failure: NnloError | None = None
         self.exit_code = 0
+        self.unseen_outcome = ""
         self._stop_request = stop_request
         self._signals = context.signals
         self._restored = context.restored

@@ -29,7 +29,9 @@ def train(run):
         for x in loader:
             if run.step == 4 and WAY == "alone" and run.worker == 1:
                 sys.exit(3)
-            if run.step == 4 and WAY not in ("alone", "backward"):
+            if run.step == 4 and WAY == "raise alone" and run.worker == 1:
+                raise SystemExit(3)
+            if run.step == 4 and WAY not in ("alone", "backward", "raise alone", "raise at the end"):
                 return model
             optimizer.zero_grad()
             output = model(x)
@@ -37,7 +39,8 @@ def train(run):
                 output.register_hook(lambda _: sys.exit(3))
             run.backward(output.square().mean())
             optimizer.step()
-        run.mean(1.0)
+        if WAY != "raise alone":  # the others follow only an exit whose code they know
+            run.mean(1.0)
     return model
 
 
@@ -48,6 +51,10 @@ def main():
         torch.save(model.state_dict(), "weights.pt")
     if WAY == "raise":
         raise SystemExit(3)
+    if WAY == "raise at the end":
+        raise SystemExit(0)
+    if WAY == "zero":
+        sys.exit(0)
     if WAY == "builtin":
         exit(85)
     if WAY == "text":

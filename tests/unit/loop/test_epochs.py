@@ -130,15 +130,6 @@ def test_the_last_steps_of_a_phase_need_no_validation(tmp_path):
         assert [entry.get("val_loss") for entry in run.finish()["epochs"]] == [1, None, 1, None]
 
 
-def test_best_weights_that_are_not_the_validated_ones_get_a_warning(tmp_path):
-    with loops.warnings_of_nnlo() as warnings, running(output=tmp_path, save_best="val_loss") as run:
-        _, step = prepare_steps(run)
-        for _ in run.steps(2):
-            run.log(val_loss=1)
-            step()
-    assert sum("validate after optimizer.step()" in warning for warning in warnings) == 1
-
-
 @pytest.mark.sampled(2)
 @pytest.mark.parametrize("sizes", [(9, 15), (15, 9), (15, 15)])
 @pytest.mark.parametrize("stop", [1, 2])
