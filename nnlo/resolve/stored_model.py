@@ -196,7 +196,7 @@ def _take_params(builder: StoredModel, stored: Mapping[str, str], given: Mapping
     wanted |= secrets - left_out
     taken = {}
     for name, value in read_literals({name: stored[name] for name in sorted(wanted - given.keys())}).items():
-        if is_redacted(value):
+        if is_redacted({name: value}):
             raise OptionsError(
                 f"{builder.origin} has only a digest of {name}, which is a secret or was a default of get_model(): "
                 f"add {name} to --model-params, with any value if the model does not depend on it"

@@ -64,7 +64,9 @@ def spell_params(defaults: Mapping[str, Any], given: Mapping[str, Any]) -> dict[
 
 
 def _redact_params(params: Mapping[str, str]) -> dict[str, str]:
-    return {**params, **{name: spell_value(value) for name, value in redact(read_literals(params)).items()}}
+    """The parameters without secrets. Even a name may be one, if get_model() takes any keyword."""
+    literals = {name: spell_value(redact(value, name)) for name, value in read_literals(params).items()}
+    return {redact(name): text for name, text in {**params, **literals}.items()}
 
 
 def read_literals(params: Mapping[str, str]) -> dict[str, Any]:

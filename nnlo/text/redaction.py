@@ -71,15 +71,24 @@ def _mark_with_digest(name: str, secret: str) -> str:
     return f"<secret {_digest(secret, rounds=20_000)}>"  # slow, against the guessing of passwords
 
 
-def _map_leaves(change: Callable[[Any, str], Any], value: Any, name: str) -> Any:
-    """Nested containers with `change(leaf, name)` for each leaf. A secret's name holds for everything below it."""
+def _map_leaves(change: Callable[[Any, str], Any], change_key: Callable[[Any, str], Any], value: Any, name: str) -> Any:
+    """Nested containers with `change(leaf, name)` for each leaf, and `change_key(key, name)` for each key.
+
+    A secret's name holds for all leaves below it, but not for the keys, which name the parts of the secret.
+    """
     if isinstance(value, dict):
         is_secret = _is_secret_name(name)
-        return {
-            key: _map_leaves(change, item, f"{key}_secret" if is_secret else str(key)) for key, item in value.items()
-        }
+        changed = {}
+        for number, (key, item) in enumerate(value.items(), 1):
+            new_key = _map_leaves(change_key, change_key, key, f"entry_{number}")
+            if new_key in changed:  # marks without digests are all alike
+                new_key = f"{new_key} #{number}"
+            item_name = _SECRET_MARK.sub("entry", str(key))
+            item_name = f"{item_name}_secret" if is_secret else item_name
+            changed[new_key] = _map_leaves(change, change_key, item, item_name)
+        return changed
     if type(value) in (list, tuple, set):
-        return type(value)(_map_leaves(change, item, name) for item in value)
+        return type(value)(_map_leaves(change, change_key, item, name) for item in value)
     return change(value, name)
 
 
@@ -115,7 +124,7 @@ def redact(value: Any, name: str = "", mark: Callable[[str, str], str] = _mark_w
                 text = text.replace(secret, hide(variable, secret))
         return text
 
-    return _map_leaves(redact_leaf, value, name)
+    return _map_leaves(redact_leaf, redact_leaf, value, name)
 
 
 def _redact_text(text: str, name: str, hide: Callable[[str, str], str]) -> str:
@@ -146,7 +155,10 @@ def redact_default(value: Any, name: str) -> Any:
             return redact(leaf, "secret")
         return _mark_default(leaf)
 
-    return _map_leaves(redact_leaf, value, name)
+    def redact_key(key: Any, name: str) -> Any:
+        return redact(key, "secret" if is_from_environment(key) else name)
+
+    return _map_leaves(redact_leaf, redact_key, value, name)
 
 
 def is_from_environment(value: Any) -> bool:
@@ -204,7 +216,9 @@ def is_redacted(value: Any) -> bool:
 def equal_but_for_secrets(first: Any, second: Any) -> bool:
     """Whether two JSON values are equal, where a secret's mark equals anything and a default's mark equals its text."""
     if isinstance(first, Mapping) and isinstance(second, Mapping):
-        return first.keys() == second.keys() and all(equal_but_for_secrets(first[key], second[key]) for key in first)
+        if first.keys() == second.keys():
+            return all(equal_but_for_secrets(first[key], second[key]) for key in first)
+        first, second = _list_entries(first, second), _list_entries(second, first)
     if isinstance(first, list) and isinstance(second, list):
         return len(first) == len(second) and all(map(equal_but_for_secrets, first, second))
     for one, other in ((first, second), (second, first)):
@@ -215,3 +229,9 @@ def equal_but_for_secrets(first: Any, second: Any) -> bool:
         elif isinstance(one, str) and _DEFAULT_MARK.fullmatch(one) and one == _mark_default(other):
             return True
     return bool(first == second)
+
+
+def _list_entries(mapping: Mapping[Any, Any], other: Mapping[Any, Any]) -> list[list[Any]]:
+    """The keys and values of `mapping`, in an order that pairs them with those of `other`, whose secrets may differ."""
+    keys = sorted((key for key in mapping if key in other), key=str) + [key for key in mapping if key not in other]
+    return [[key, mapping[key]] for key in keys]

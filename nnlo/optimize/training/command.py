@@ -15,7 +15,7 @@ from nnlo.optimize.training.options import TrialOptions
 from nnlo.optimize.trial import Parameters, Trial
 from nnlo.options import Options, fields_of, flag_of, hints_of, parse_params, to_plain_value, unwrap_optional
 from nnlo.resolve.compiled import OPTIMIZER_OPTIONS
-from nnlo.text.redaction import redact
+from nnlo.text.redaction import mask, redact
 from nnlo.training.config.core import (
     DataArguments,
     ModelArguments,
@@ -114,7 +114,8 @@ def build_command(parameters: Parameters, arguments: Mapping[str, Any], model_pa
 
 
 def _mark_variable(name: str, secret: str) -> str:
-    return f"<secret NNLO_{re.sub('[^A-Z0-9]', '_', name.upper())}>"
+    """The mark for the variable that is named after `name`. That may be the key of a mapping, and hold a secret too."""
+    return f"<secret NNLO_{re.sub('[^A-Z0-9]', '_', mask(name).upper())}>"
 
 
 def _option_words(name: str, value: Any) -> list[str]:

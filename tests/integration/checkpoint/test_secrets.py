@@ -1,5 +1,6 @@
 """No file of a job has its secrets, and the job can still be resumed and its model rebuilt."""
 
+import json
 import subprocess
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from nnlo.model import load_model
 from nnlo.optimize.training.command import build_command
 from nnlo.resolve.stored_model import make_builder
 from nnlo.resolve.training import build_manager
+from nnlo.text.redaction import mask
 from tests.support.driving import write_h5
 
 MODEL_FILE = """
@@ -64,6 +66,38 @@ def test_a_secret_of_the_environment_is_hidden_under_any_name(monkeypatch, caplo
         rebuild()
     assert rebuild(extra="madeup-value")["extra"] == "madeup-value"
     assert "NNLO_EXTRA" in build_command({}, {"extra": "madeup-value"}, ["extra"])
+
+
+def test_a_secret_is_hidden_as_the_key_of_a_mapping(monkeypatch, caplog):
+    def train_with(secret, quota=5, epochs=1):
+        monkeypatch.setenv("HF_TOKEN", secret)
+        return train(json.dumps({"token": 1, "extra": {"a": 1, secret: {"quota": quota}}}), epochs)
+
+    train_with("madeup-one")
+    assert train_with("madeup-two", epochs=2)["restored"]
+    assert "one value of extra" in caplog.text
+    assert find_leaks() == []
+    with pytest.raises(OptionsError, match="give the same model"):
+        train_with("madeup-two", quota=6, epochs=3)
+    with pytest.raises(OptionsError, match="add extra to --model-params"):
+        rebuild()
+
+
+def test_a_secret_is_hidden_as_the_name_of_a_parameter_and_as_a_key_of_a_default(monkeypatch):
+    monkeypatch.setenv("HF_TOKEN", "madeup-value")
+    Path("net.py").write_text(MODEL_FILE.replace("extra=None", 'extra={os.environ["HUB"]: 1}, **more'))
+    train('{"token": 1, "madeup-value": 2}')
+    assert train('{"token": 1, "madeup-value": 2}', epochs=2)["restored"]
+    assert find_leaks() == []
+
+
+def test_secret_keys_stay_apart_and_name_no_variable(monkeypatch):
+    monkeypatch.setenv("HF_TOKEN", "madeup-value")
+    quotas = {"madeup-value": "https://me:madeup-one@a.example", "https://me:madeup-two@b.example": 1}
+    line = build_command({}, {"model_params": {"quotas": quotas}}, [])
+    assert "madeup" not in line.lower() and "NNLO_ENTRY_1" in line and "NNLO_ENTRY_2" in line
+    masked = mask({"https://me:madeup-one@a.example": 1, "https://me:madeup-two@a.example": 2})
+    assert "madeup" not in str(masked) and list(masked.values()) == [1, 2]
 
 
 def test_predicting_asks_for_a_secret():
