@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import secrets
 import time
 from collections.abc import Iterable, Mapping
 from pathlib import Path
@@ -21,12 +22,13 @@ from nnlo.storage.io.strict_json import dumps
 
 
 def time_stamp(seconds: float | None = None) -> str:
-    """The default trial name, such as 20260131-235959-123: the local time now, or at `seconds` since 1970.
+    """The default trial name, such as 20260131-235959-123-9f3c2a: the local time now, or at `seconds` since 1970.
 
-    The milliseconds distinguish jobs that a scheduler starts together.
+    The random ending distinguishes jobs that a scheduler starts in the same millisecond, whatever their seeds.
     """
     moment = time.time() if seconds is None else seconds
-    return time.strftime("%Y%m%d-%H%M%S", time.localtime(moment)) + f"-{int(moment % 1 * 1000):03d}"
+    clock = time.strftime("%Y%m%d-%H%M%S", time.localtime(moment))
+    return f"{clock}-{int(moment % 1 * 1000):03d}-{secrets.token_hex(3)}"
 
 
 def file_stem(model_name: str, trial_name: str | None) -> str:

@@ -7,6 +7,7 @@ import itertools
 import json
 import math
 import os
+import random
 import re
 import threading
 import time
@@ -162,8 +163,15 @@ def test_a_name_of_a_model_stays_in_the_folder(tmp_path: Path) -> None:
 
 
 def test_the_default_trial_is_a_time_stamp() -> None:
-    assert re.fullmatch(r"\d{8}-\d{6}-\d{3}", OutputFiles().trial_name)
-    assert time_stamp(1.25).endswith("-250") and time_stamp(1.25) < time_stamp(2)
+    assert re.fullmatch(r"\d{8}-\d{6}-\d{3}-[0-9a-f]{6}", OutputFiles().trial_name)
+    assert time_stamp(1.25).split("-")[2] == "250" and time_stamp(1.25) < time_stamp(2)
+
+
+def test_jobs_with_the_same_seed_that_start_at_the_same_moment_get_different_names() -> None:
+    random.seed(0)
+    first = time_stamp(1.25)
+    random.seed(0)
+    assert time_stamp(1.25) != first
 
 
 def test_check_leaves_nothing_behind(tmp_path: Path) -> None:
