@@ -31,7 +31,9 @@ from nnlo.resolve.data_lists import with_test_files
 from nnlo.resolve.early_device import take_device_early
 from nnlo.resolve.foreign_flags import ForeignArguments
 from nnlo.resolve.held_out import HeldOutFiles
+from nnlo.resolve.option_set import Values
 from nnlo.runtime.accelerator import count_devices
+from nnlo.runtime.held_signal import hold_sigusr1
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import (
     DataArguments,
@@ -69,12 +71,12 @@ def command() -> Command:
 def search(argv: Sequence[str] | None = None) -> None:
     """Run the search that a command line describes. All ranks call this."""
     with SearchWarnings():
-        _search(argv)
+        parser = command()
+        _search(parser, run_on_all_sync(lambda: with_test_files(parser.parse(argv)), undo=lambda _: None))
 
 
-def _search(argv: Sequence[str] | None) -> None:
-    parser = command()
-    user_options = run_on_all_sync(lambda: with_test_files(parser.parse(argv)), undo=lambda _: None)
+@hold_sigusr1()
+def _search(parser: Command, user_options: Values) -> None:
     comm = world_comm()
     config = run_on_all_sync(
         lambda: SearchConfig(parser, user_options, comm, waits_for_device=True), undo=lambda _: None

@@ -31,6 +31,7 @@ from nnlo.resolve.option_set import Values
 from nnlo.resolve.overrides import log_overrides
 from nnlo.resolve.training import ResolvedConfig, build_manager, load_config, may_compile_optimizer
 from nnlo.runtime.accelerator import count_devices
+from nnlo.runtime.held_signal import hold_sigusr1
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.watchdog import SET_UP, watched
 from nnlo.text.formatting import pluralize
@@ -74,6 +75,7 @@ def may_select_compiled(user_options: Values) -> bool:
     return earlier is None or MODEL_OPTIMIZER in (earlier.get("optimizer"), earlier.get("worker_optimizer"))
 
 
+@hold_sigusr1()
 def make_manager(
     command_line: Command, user_options: Values, selects_compiled: bool = False
 ) -> tuple[MPIManager, HeldOutFiles | None]:

@@ -16,6 +16,7 @@ import pytest
 from hypothesis import settings
 
 from nnlo.runtime.alarm import alarm_scope
+from nnlo.runtime.held_signal import take_held_signal
 from nnlo.runtime.threads import allowed_cores
 from tests.mpi.forked import list_blanks
 from tests.mpi.launch import IMPLEMENTATIONS, available
@@ -175,6 +176,12 @@ def trust_own_pt_files() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("nnlo.tensors.pt_files.SAFE_TORCH", "2.0")
         yield
+
+
+@pytest.fixture(autouse=True)
+def forget_held_signal() -> None:
+    """A signal that has come too late for a training of one test must not stop a training of the next."""
+    take_held_signal()
 
 
 @pytest.fixture(autouse=True)

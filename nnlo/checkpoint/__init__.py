@@ -8,7 +8,7 @@ Writing:
 - `checkpointer` runs on rank 0. It decides when a checkpoint is due, and collects the states of all ranks.
 - `store` writes each checkpoint as a folder that is either complete or does not exist, and finds the folder again.
   `history_log`, `shards`, `constants` and `scheduler_state` each write and read one part of a checkpoint.
-- `rescue` gives a run without `--checkpoint` a folder.
+- `rescue` gives a run without `--checkpoint` a folder, and finds the folders that interrupted runs have left.
 - `script_exits` finds what may be saved when a script exits within its custom loop.
 
 Reading: the job may differ from the saved run, so rules say what must agree, what may change, and what is converted.

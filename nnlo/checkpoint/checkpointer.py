@@ -93,9 +93,8 @@ class Checkpointer:
         options = self.job.config.checkpoints
         self._rescue = self.context.rescue
         self.has_folder = options.checkpoint is not None
-        self._store = CheckpointStore(options.checkpoint, options.keep) if options.checkpoint else None
-        if self._rescue:
-            self._store = CheckpointStore(self._rescue.path, keep=1)
+        folder = self._rescue.path if self._rescue else options.checkpoint
+        self._store = CheckpointStore(folder, options.keep) if folder else None
         self.is_enabled = self._store is not None
         master = self.context.restored.master if self.context.restored else None
         self._compared_epochs = master.epochs_closed if master else 0  # by --keep-best
@@ -111,6 +110,7 @@ class Checkpointer:
         self._draft: CheckpointDraft | None = None
         self._log = HistoryLog(RECORD_FILE, options.keep)
         restored = self.context.restored.checkpoint if self.context.restored else None
+        self._damaged = restored.skipped if restored else []
         self._constants = ConstantsFile(self.context.module, self.context.layout, restored) if self._store else None
         self._about: dict[str, Any] = {}
         self._at_end = False  # whether the checkpoint under way is written at the end of an epoch
@@ -346,7 +346,7 @@ class Checkpointer:
             self.last = self.newest = name
             self._newest_samples = about["samples"]
             self.owner.guard.report_checkpoint(name, about["samples"], seconds)
-            self._store.prune()
+            self._store.prune(self._damaged)
         except Superseded:
             draft.discard()
             raise
@@ -370,7 +370,7 @@ class Checkpointer:
 
     @property
     def _restore_flag(self) -> str:
-        return f"--restore {self._rescue.path}" if self._rescue else "--restore auto"
+        return self._rescue.restore_flag if self._rescue else "--restore auto"
 
     async def wait_until_written(self) -> None:
         """Wait until the last checkpoint is on disk."""

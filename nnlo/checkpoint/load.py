@@ -15,6 +15,7 @@ from typing import Any
 import torch
 
 from nnlo.checkpoint.fingerprint import FILE_LISTING, OTHER_FILES, check_fingerprint, fingerprint, has_other_validation
+from nnlo.checkpoint.rescue import RescueFolder, remove_unfinished_saves
 from nnlo.checkpoint.restored import RestoredCheckpoint, catch_malformed_checkpoint
 from nnlo.checkpoint.schedule_changes import describe_changes, find_other_settings, refuse_finished
 from nnlo.checkpoint.store import CheckpointStore, find_latest_checkpoint, list_checkpoints
@@ -33,7 +34,7 @@ from nnlo.roles.attributes import AttributeWatcher
 from nnlo.roles.broadcast import broadcast_state
 from nnlo.roles.context import RankContext, SavedRun
 from nnlo.roles.coordinator.controller import TrainingController
-from nnlo.runtime.status import read_status
+from nnlo.runtime.status import COMPLETE, read_json, read_status
 from nnlo.storage.io.atomic import merge_write_errors
 from nnlo.storage.io.files import check_writable
 from nnlo.tensors.loading.hooks import ENTRIES_KEY, has_load_hooks
@@ -42,7 +43,8 @@ from nnlo.tensors.module_state import keep_state, list_tensors, write_tensors
 from nnlo.topology.tree import Role
 from nnlo.training.best_weights import find_saved_best
 from nnlo.training.callbacks import Callback, CallbackList
-from nnlo.training.history import History
+from nnlo.training.config.checkpoint import CheckpointArguments
+from nnlo.training.history import History, is_same_run
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.validation.model import write_weights
 
@@ -54,7 +56,42 @@ def is_restart(source: Path | None, files: OutputFiles | None) -> bool:
     """
     if source is None:
         return False
-    return bool(list_checkpoints(source)) or (files is not None and read_status(source).get("output") == files.prefix)
+    if list_checkpoints(source):
+        return True
+    return files is not None and read_status(source).get("output") == files.prefix and not _read_finished_run(files)
+
+
+def _read_finished_run(files: OutputFiles) -> History:
+    """The history of the run whose results have the names of `files`; empty if there are no results."""
+    history = read_json(files.history, retries=True)
+    is_being_extended = history.get("restored") and any(path.exists() for path in files.weights)
+    return history if history.get("outcome") in COMPLETE or is_being_extended else {}
+
+
+def check_output_files(files: OutputFiles, options: CheckpointArguments) -> None:
+    """Check on rank 0 that the run may write its files, and tell the user if it leaves an interrupted run behind.
+
+    Raises:
+        OptionsError: If the files exist and may not be replaced, or cannot be written.
+    """
+    remove_unfinished_saves(files)
+    if read_json(files.history, retries=True).get("outcome") in COMPLETE:  # which outdates any checkpoint of that name
+        files.check()
+    elif options.checkpoint and CheckpointStore(options.checkpoint).list_names():
+        files.check(f"give --restore auto to go on from the checkpoint in {options.checkpoint}, another --trial-name")
+    elif rescue := _find_unused_rescue(files, options.source):
+        files.check(f"give {rescue.restore_flag} to go on with the interrupted run, another --trial-name")
+        LOG.warning("this job does not continue an interrupted run: to go on with that, give %s", rescue.restore_flag)
+    else:
+        files.check()
+
+
+def _find_unused_rescue(files: OutputFiles, source: Path | None) -> RescueFolder | None:
+    """The latest folder of an interrupted run with the same name, unless the job resumes from such a folder."""
+    folders = RescueFolder.list_interrupted(files)
+    if source and any(source.resolve().is_relative_to(folder.path) for folder in folders):
+        return None
+    return folders[-1] if folders else None
 
 
 def open_checkpoint_folder(folder: Path, source: Path | None, overwrite: bool) -> None:
@@ -129,6 +166,9 @@ def load_checkpoint(
         if state.to_test and (changes := restored.master.attributes):
             _restore_attributes(AttributeWatcher(job, context), changes)
             state.to_test.is_set_by_callbacks = True
+        writes_weights = lacks_files or job.kind.has_shards  # a loop writes a sharded model whenever it ends
+        if files and not overwrite and (writes_weights or (extras and _has_other_results(files, restored))):
+            _check_own_files(files, restored)
         if files and state.history and lacks_files:
             _write_missing_results(state.history, job, context, files)
             reason = f"{reason}; its results, which were missing, are now in {files.folder}"
@@ -153,10 +193,22 @@ def load_checkpoint(
         )
     for difference in differences:
         LOG.warning("--restore %s: %s", source, difference)
-    if files and not overwrite and restored.history.get("trial") != files.trial_name:
-        files.overwrite = False
-        files.check()
+    if files and not overwrite:
+        _check_own_files(files, restored)
     return restored
+
+
+def _check_own_files(files: OutputFiles, restored: RestoredCheckpoint) -> None:
+    """Raise OptionsError if the resumed run would replace files of another run."""
+    if restored.history.get("trial") != files.trial_name or _has_other_results(files, restored):
+        files.overwrite = False
+        files.check("the checkpoint is of another run, so give another --trial-name")
+
+
+def _has_other_results(files: OutputFiles, restored: RestoredCheckpoint) -> bool:
+    """Whether another run has finished under the name of `files`, such as one that has replaced the restored run."""
+    finished = _read_finished_run(files)
+    return bool(finished) and not is_same_run(finished, restored.history)
 
 
 def _list_other_settings(

@@ -51,7 +51,7 @@ class RestoredCheckpoint:
         """The entries with which the history continues."""
         earlier = self.history
         restart = {"checkpoint": str(self.checkpoint.folder), "samples": self.master.samples_done}
-        restart |= {"seconds": self.master.seconds, "ranks": self.ranks}
+        restart |= {"seconds": self.master.seconds, "ranks": self.ranks, "started": earlier.get("started")}
         entries = {name: earlier[name] for name in ("epochs", "validations", "lost")}
         entries |= {name: earlier[name] for name in ("steps", "batch_shares", "kept_val_batch") if name in earlier}
         return {**entries, "restored": [*earlier.get("restored", []), restart]}

@@ -37,7 +37,7 @@ import shutil
 import tempfile
 import uuid
 import zlib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, suppress
 from functools import partial
@@ -317,8 +317,7 @@ class CheckpointStore:
                 pass
         except OSError as error:
             raise unwritable_folder_error(f"--checkpoint {self.base}", error, "name another folder") from None
-        for leftover in list(self.base.glob(f"{UNFINISHED_PREFIX}*")):
-            self._remove(leftover.name)  # by renaming it first, so that a job that was cut off cannot commit it
+        self.remove_unfinished()
         for leftover in self.base.glob(f"{TEMPORARY_PREFIX}*"):
             if leftover.suffix != ".lock":  # the results may be written here too
                 remove_if_possible(leftover)
@@ -326,6 +325,15 @@ class CheckpointStore:
             for name in self.list_names()[-1:]:
                 if _read_manifest(self.base / name).get("is_best") and self.best_name() != name:
                     self.mark_best(name)
+
+    def list_unfinished(self) -> list[Path]:
+        """The checkpoints that are being written or deleted, or were when their job was killed."""
+        return list(self.base.glob(f"{UNFINISHED_PREFIX}*"))
+
+    def remove_unfinished(self) -> None:
+        """Delete those, once no other job has the folder."""
+        for leftover in self.list_unfinished():
+            self._remove(leftover.name)  # by renaming it first, so that a job that was cut off cannot commit it
 
     def next_name(self) -> str:
         """The name for the next checkpoint."""
@@ -364,11 +372,13 @@ class CheckpointStore:
             return True
         return False
 
-    def prune(self) -> None:
-        """Delete all checkpoints but the last ones and the best."""
+    def prune(self, damaged: Collection[Path] = ()) -> None:
+        """Delete all checkpoints but the last ones and the best. Those that are `damaged` do not count as the last."""
+        names = self.list_names()
+        kept = [name for name in names if (self.base / name).resolve() not in damaged][-self._keep :]
         best = self.best_name()
-        for name in self.list_names()[: -self._keep]:
-            if name != best:
+        for name in names:
+            if name not in (*kept, best):
                 self._remove(name)
 
     def clear(self) -> None:
@@ -410,12 +420,17 @@ class CheckpointStore:
 
 
 class SavedCheckpoint:
-    """A checkpoint on disk, with the content of its manifest. Raises DataError if the manifest is damaged."""
+    """A checkpoint on disk, with the content of its manifest. Raises DataError if the manifest is damaged.
+
+    Attributes:
+        skipped: The real paths of the later checkpoints that `find_latest_checkpoint` has found damaged.
+    """
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.manifest = _read_manifest(folder)
         self.is_sharded: bool = self.manifest["format"] == SHARDED_FORMAT
+        self.skipped: list[Path] = []
         self._verified_crcs: dict[str, int] = {}
 
     @property
@@ -560,6 +575,7 @@ def find_latest_checkpoint(base: Path) -> SavedCheckpoint | None:
             continue
         for message in errors:
             LOG.warning("%s; restoring %s, an earlier checkpoint", message, saved.folder)
+        saved.skipped = [(base / later).resolve() for later in names[names.index(name) + 1 :]]
         return saved
     if errors:
         raise DataError(

@@ -12,6 +12,7 @@ from nnlo.manager import MPIManager
 from nnlo.reporting.files import OutputFiles
 from nnlo.resolve.held_out import HeldOutFiles, run_alone
 from nnlo.runtime.status import read_json
+from nnlo.training.history import is_same_run
 
 
 def train_and_test(manager: MPIManager, test_files: HeldOutFiles, print_summary: Callable[[], None]) -> None:
@@ -41,7 +42,7 @@ def _resume_test(manager: MPIManager) -> bool:
     if files.history not in files.written:  # a time stamp in the names is that of the job that has trained
         files = OutputFiles(files.folder, manager.job.builder.name, history["trial"], True, files.selection)
     written = read_json(files.history, retries=True)
-    if "test" in written:
+    if "test" in written or (written and not is_same_run(written, history)):
         return False
     manager.files = files
     manager.history = written | history

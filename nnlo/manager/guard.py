@@ -27,6 +27,7 @@ from nnlo.logs import LOG, warn_once
 from nnlo.observer import Observer
 from nnlo.reporting.files import OutputFiles
 from nnlo.roles.coordinator.base import Coordinator
+from nnlo.runtime.held_signal import hold_sigusr1, release_sigusr1
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.reservation import LOCK_FILE, Reservation
 from nnlo.runtime.status import (
@@ -85,7 +86,7 @@ class JobGuard:
         self._contexts = ExitStack()
         self._ending: dict[str, Any] = {}  # how the training has ended, while the test is still to come
         self._rescue: RescueFolder | None = None
-        self._rescue_signals = ExitStack()
+        self._signal_handling = ExitStack()  # is closed last, so that no signal leaves a lock file behind
         self._has_results = False  # on rank 0, whether the training is complete and has written its files
         self.has_test = False
         self.watchdog = Watchdog(stall_timeout, f"rank {launched_rank()} on {socket.gethostname()}")
@@ -93,16 +94,20 @@ class JobGuard:
     def __enter__(self) -> JobGuard:
         if self._options.checkpoint is not None:
             excepthook.install()
-            self._contexts.enter_context(self._signals)
+            self._signal_handling.enter_context(self._signals)
+        else:
+            self._signal_handling.enter_context(hold_sigusr1())
         self.watchdog.start()
         self._contexts.callback(self.watchdog.stop)
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, trace: TracebackType | None) -> None:
         self._signals.note_ending(error)
-        with self._contexts:
+        has_succeeded = error is None or isinstance(error, Finished)
+        with ExitStack() as last, self._signal_handling, self._contexts:
+            if has_succeeded:
+                last.callback(self._signals.pass_on)
             self.end_rescue(error)
-            has_succeeded = error is None or isinstance(error, Finished)
             if has_succeeded and self._files is not None and self.is_writer():
                 self._files.finish()
             if self._status is None:
@@ -141,7 +146,8 @@ class JobGuard:
     async def begin_rescue(self, transport: Transport, job: JobPlan) -> RescueFolder | None:
         """Catch signals from now on if the run saves a rescue checkpoint, and return its folder; every rank calls this.
 
-        Call this at the end of the set-up. Until then there is no work to save, so a signal ends the job at once.
+        Call this at the end of the set-up. Until then there is no work to save, so SIGTERM and Ctrl-C end the job at
+        once. SIGUSR1, which leaves the job some time, has been held until now.
         """
         if self._options.checkpoint is not None:
             return None
@@ -159,26 +165,27 @@ class JobGuard:
             path, stem, is_unnamed = chosen
             self._rescue = RescueFolder(Path(path), stem, is_unnamed)
             self._signals.keeps_handlers = True
-            self._rescue_signals.enter_context(self._signals)
+            self._signal_handling.enter_context(self._signals)
+        elif not chosen:
+            self._signal_handling.enter_context(release_sigusr1())
         return self._rescue
 
     def end_rescue(self, error: BaseException | None = None) -> None:
-        """Stop catching signals, and remove the rescue checkpoint if the training has written its results."""
+        """Remove the rescue checkpoint if the training has written its results, and otherwise say where it is."""
         rescue = self._rescue
         self._rescue = None
         if rescue is None:
             return
-        with self._rescue_signals:
-            if isinstance(error, Preempted):
-                excepthook.install()
-            if self._files is None or not self.is_writer():
-                return
-            if error is None and self._has_results:
-                rescue.remove()
-                return
-            rescue.remove_if_empty()
-            if rescue.path.exists() and not isinstance(error, Preempted):
-                LOG.warning("a checkpoint of this training is kept: --restore %s goes on from there", rescue.path)
+        if isinstance(error, Preempted):
+            excepthook.install()
+        if self._files is None or not self.is_writer():
+            return
+        if error is None and self._has_results:
+            rescue.remove()
+            return
+        rescue.remove_if_empty()
+        if rescue.path.exists() and not isinstance(error, Preempted):
+            LOG.warning("a checkpoint of this training is kept: %s goes on from there", rescue.restore_flag)
 
     def _reserve(self, files: OutputFiles | None) -> None:
         folder = self._options.checkpoint

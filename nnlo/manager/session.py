@@ -20,7 +20,14 @@ from torch import nn
 from nnlo.adapter import adapter_of
 from nnlo.checkpoint.checkpointer import keep_best_monitor, measured_names
 from nnlo.checkpoint.fingerprint import fingerprint
-from nnlo.checkpoint.load import is_restart, load_checkpoint, needs_load_hooks, open_checkpoint_folder, run_hooks_on_all
+from nnlo.checkpoint.load import (
+    check_output_files,
+    is_restart,
+    load_checkpoint,
+    needs_load_hooks,
+    open_checkpoint_folder,
+    run_hooks_on_all,
+)
 from nnlo.checkpoint.take_over import earlier_fingerprint
 from nnlo.combinations import SHARED_MEMORY
 from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_broadcast, run_on_all, run_on_rank_zero
@@ -322,7 +329,7 @@ class Session:
         self.state.overwrite |= is_restart(self.job.config.checkpoints.source, files)
         if files:
             files.overwrite = self.state.overwrite
-            files.check()
+            check_output_files(files, self.job.config.checkpoints)
 
     def keep_model_for_test(self, transport: Transport, module: nn.Module) -> None:
         """If a test follows the training, leave the model to that test."""

@@ -26,6 +26,7 @@ from nnlo.optimize.training.cross_validation import FoldTrainer, TopologyFactory
 from nnlo.optimize.training.trainer import ManagerFactory, ManagerTrainer, TrainingRunner
 from nnlo.reporting.devices import describe_carrier, describe_computing
 from nnlo.runtime.alarm import alarm_scope
+from nnlo.runtime.held_signal import release_sigusr1
 from nnlo.runtime.reservation import LOCK_FILE, Reservation
 from nnlo.runtime.status import supervised_status
 from nnlo.runtime.supervision import watch_supervisor
@@ -114,11 +115,12 @@ def launch_search(
             return await run_search(transport, blocks, plan.create_search, trainer, signals)
 
     with (
-        signals if catches_signals else nullcontext(),
+        signals if catches_signals else release_sigusr1(),
         alarm_scope(),  # the trials share an alarm process
         log_as_coordinator() if is_block_head else nullcontext(),
     ):
         result = search_world(comm).run(search)
+    signals.pass_on()
     runner.close()
     return result
 

@@ -124,9 +124,9 @@ class OutputFiles:
         if self._owners.setdefault(path, owner) is not owner:
             raise OptionsError(f"callbacks: {path} has a writer already, the run itself or another callback: drop one")
 
-    def check(self) -> None:
+    def check(self, advice: str = "give another --trial-name") -> None:
         """Raises OptionsError if the files could not be written at the end of the run; leaves nothing behind."""
-        check_writable(self.folder, self.paths, self.overwrite, f"--output {self.folder}", "give another --trial-name")
+        check_writable(self.folder, self.paths, self.overwrite, f"--output {self.folder}", advice)
 
     def remove_unfinished(self, prefix: str) -> None:
         """Remove what a killed job of this run, whose `prefix` may have another time stamp, has begun to write."""

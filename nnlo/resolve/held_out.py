@@ -139,12 +139,18 @@ class HeldOutFiles:
         return _evaluate(self._build_manager(comm))
 
     def score_trained(self, training: MPIManager, trained: TrainedModel, comm: Any) -> dict[str, float] | None:
-        """Like `score`, for the final weights of a training. Raises Preempted if that catches a signal."""
+        """Like `score`, for the final weights of a training.
+
+        Raises:
+            Preempted: On a signal, if the job has a checkpoint folder. Without one, no later job could add the score to
+                the history, so the test goes on.
+        """
+        signals = training.signals if training.job.config.checkpoints.checkpoint else SignalCatcher()
         model = trained.module if training.model is None else training.model
         obstacle = "a callback may have set something that other ranks lack" if trained.is_set_by_callbacks else ""
         test_files = replace(self, workers=training.job.topology.workers)
         kept_batch = (training.history or {}).get("kept_val_batch")
-        build = partial(test_files.build_scoring, model, training.signals, kept_batch=kept_batch)
+        build = partial(test_files.build_scoring, model, signals, kept_batch=kept_batch)
         return score_in_job(comm, build, JobPlan.of(training.job).shares_validation, obstacle)
 
     def is_shared(self) -> bool:

@@ -363,7 +363,7 @@ class Supervisor:
             return Ending(Cause.EXCEPTION, f"the command has ended with exit code {code} outside of a training", code)
         if self._attempts > 1:  # Open MPI exits with 0 when its daemon on a host dies
             return Ending(Cause.LOST, "the launcher has ended before the training began")
-        advice = f"give it --checkpoint {self._folder} too, on a disk that all hosts share"
+        advice = f"give it --checkpoint {shlex.quote(str(self._folder))} too, on a disk that all hosts share"
         return Ending(Cause.USAGE, f"the command has ended without a training: {advice}", OptionsError.exit_code)
 
     def _log(self, record: dict[str, Any], knows_work: bool) -> None:

@@ -28,7 +28,7 @@ def begin_history(resumed: Mapping[str, Any] | None = None, **details: Any) -> H
     return {
         "nnlo": __version__,
         "versions": package_versions(),
-        "started": datetime.now(UTC).isoformat(timespec="seconds"),
+        "started": datetime.now(UTC).isoformat(timespec="microseconds"),
         **redact(details),
         "epochs": [],
         "validations": [],
@@ -36,6 +36,15 @@ def begin_history(resumed: Mapping[str, Any] | None = None, **details: Any) -> H
         "restored": [],
         **(resumed or {}),
     }
+
+
+def is_same_run(first: Mapping[str, Any], second: Mapping[str, Any]) -> bool:
+    """Whether two histories, of files or of checkpoints, have a job in common, going by the times of their starts."""
+
+    def list_starts(history: Mapping[str, Any]) -> set[str]:
+        return {job["started"] for job in (history, *history.get("restored", ())) if job.get("started")}
+
+    return not list_starts(first).isdisjoint(list_starts(second))
 
 
 def package_versions() -> dict[str, str]:

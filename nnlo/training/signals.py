@@ -23,6 +23,7 @@ from typing import Any
 from nnlo.comm.shutdown import note_preemption
 from nnlo.errors import Preempted
 from nnlo.runtime.forks import ParentOnly, reset_in_children
+from nnlo.runtime.held_signal import hold_signal, take_held_signal
 from nnlo.runtime.launcher import is_launched, list_time_limit_signals
 from nnlo.runtime.supervision import is_save_requested
 
@@ -49,8 +50,10 @@ def restore_handlers(handlers: dict[signal.Signals, Any], expects_copies: bool) 
     if expects_copies:
         _set_copies_end(time.monotonic() + COPY_SECONDS)
     for number, handler in handlers.items():
-        if handler is None or handler is signal.SIG_DFL:  # None: not set by Python
-            handler = _ignore_copy if expects_copies else signal.SIG_DFL
+        if handler is None:  # not set by Python
+            handler = signal.SIG_DFL
+        if expects_copies and handler in (signal.SIG_DFL, hold_signal):
+            handler = _ignore_copy
         signal.signal(number, handler)
 
 
@@ -96,7 +99,7 @@ def _list_watched_signals() -> list[signal.Signals]:
 
 
 def _has_default_handler(number: signal.Signals) -> bool:
-    return signal.getsignal(number) in (signal.SIG_DFL, signal.default_int_handler, _ignore_copy)
+    return signal.getsignal(number) in (signal.SIG_DFL, signal.default_int_handler, _ignore_copy, hold_signal)
 
 
 def _script_uses_alarm() -> bool:
@@ -116,7 +119,7 @@ class SignalCatcher:
 
     Signals that the process ignores stay ignored. Outside the main thread, where Python cannot handle signals, none are
     caught. A request of `nnlo supervise` to save counts as a signal, on any thread. Under Flux, SIGALRM is caught too,
-    unless the script uses it.
+    unless the script uses it. A signal that was held before the context (`runtime/held_signal.py`) counts as caught.
 
     Args:
         parent: An enclosing context, which catches the signals for both.
@@ -127,6 +130,7 @@ class SignalCatcher:
 
     def __init__(self, parent: SignalCatcher | None = None) -> None:
         self._caught: str | None = None
+        self._first_signal: int | None = None
         self._first_signal_at: float | None = None
         self._is_preempted = False
         self._parent = parent
@@ -138,6 +142,8 @@ class SignalCatcher:
 
     @property
     def caught(self) -> str | None:
+        if self._is_entered and self._parent is None and (number := take_held_signal()):
+            self._handle(number, None)
         if self._caught is None and self._is_entered and is_save_requested():
             self._caught = "nnlo supervise"
         return self._caught or (self._parent.caught if self._parent else None)
@@ -148,6 +154,7 @@ class SignalCatcher:
 
     def __enter__(self) -> SignalCatcher:
         self.caught = None
+        self._first_signal = None
         self._first_signal_at = None
         self._is_preempted = False
         self._is_entered = True
@@ -170,6 +177,16 @@ class SignalCatcher:
             self._is_preempted = True
             note_preemption()
 
+    def pass_on(self) -> None:
+        """Leave the signal to the script's next training, since this work has come to its end in spite of it.
+
+        Ctrl-C is meant for the present call, and must not stop the next cell of a notebook.
+        """
+        number = self._first_signal
+        self._first_signal = None
+        if number is not None and number != signal.SIGINT:
+            hold_signal(number)
+
     def _leave(self, expects_copies: bool) -> None:
         self._is_entered = False
         if self._parent_only is not None:
@@ -191,6 +208,7 @@ class SignalCatcher:
 
     def _handle(self, number: int, _: FrameType | None) -> None:
         if self._first_signal_at is None:
+            self._first_signal = number
             self._first_signal_at = time.monotonic()
             self.caught = self._caught or signal.Signals(number).name
         elif is_second_ctrl_c(number, self._first_signal_at):

@@ -121,6 +121,16 @@ def body_the_ranks_share_the_test_where_that_gives_the_same_score(comm, flags, r
         check_score(comm, scale)
 
 
+def body_without_a_checkpoint_folder_the_test_outlasts_a_signal(comm):
+    with open_job(comm) as spy:
+        spy.signals = True
+        TrainingDriver.train(FLAGS)
+        assert comm.allgather(spy.signals)[0] is False
+        check_score(comm)
+        comm.Barrier()
+        assert not [*Path().glob(".nnlo-*"), *Path().glob("*_checkpoint")]
+
+
 def body_only_rank_zero_needs_the_test_files(comm):
     with open_job(comm):
         folder = Path(str(comm.rank))

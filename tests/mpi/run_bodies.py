@@ -133,6 +133,7 @@ def main() -> None:
     from mpi4py import MPI
 
     from nnlo.comm.mpi.lifecycle import unlink_mpich_memory
+    from nnlo.runtime.held_signal import take_held_signal
     from tests.mpi.cases import list_cases
     from tests.support.log_reset import reset_log
 
@@ -145,6 +146,7 @@ def main() -> None:
         body = getattr(load(path), name.partition("[")[0])
         case = functools.partial(body, **list_cases(body)[name])
         reset_log()
+        take_held_signal()  # which has come too late for a training of the body before
         rank.run(text, case, float(limit[0]) if limit else SECONDS)
     if world.rank == 0:
         print(json.dumps(merge(records, args.bodies, world.size), indent=1), flush=True)

@@ -7,11 +7,12 @@ import sys
 
 PROGRAM = """
 import faulthandler, signal
+from nnlo.runtime.held_signal import hold_sigusr1
 from nnlo.training.signals import SignalCatcher
 
 faulthandler.register(signal.SIGUSR1)
 for _ in range(2):
-    with SignalCatcher():
+    with hold_sigusr1(), SignalCatcher():
         pass
 signal.raise_signal(signal.SIGUSR1)
 """

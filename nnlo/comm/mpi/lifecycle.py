@@ -18,8 +18,10 @@ from nnlo.comm.shutdown import ULFM_VARIABLE, outlast_first_exit
 from nnlo.errors import MpiFault
 from nnlo.runtime.alarm import alarm_scope, set_alarm
 from nnlo.runtime.forks import ParentOnly
+from nnlo.runtime.held_signal import hold_sigusr1_until_exit
 from nnlo.runtime.launcher import RANK_PROCESS_VARIABLE, detach_from_srun_shell, is_launched, is_started_by_srun
 from nnlo.runtime.mpi_library import (
+    MPICH,
     THREAD_LEVELS,
     MpiLibrary,
     check_before_init,
@@ -108,6 +110,8 @@ def _wait_for_ranks() -> None:
         time.sleep(_EXIT_POLL_SECONDS)
 
 
+if is_launched() and loaded_library().family == MPICH:  # whose own handler would drop the signal
+    hold_sigusr1_until_exit()
 if not MPI.Is_initialized():
     check_before_init(loaded_library())
     with warnings.catch_warnings():  # check_world_size() detects the launcher of another MPI more reliably

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import inspect
 import os
-import secrets
-import time
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, ExitStack
 from dataclasses import dataclass
@@ -38,9 +36,11 @@ from nnlo.options import Options, build_options, option, to_plain_value
 from nnlo.resolve.fit import OBJECT_KEYWORDS
 from nnlo.resolve.option_set import OptionSet
 from nnlo.resolve.training import training_sections
+from nnlo.runtime.held_signal import release_sigusr1
 from nnlo.runtime.launcher import launched_rank
 from nnlo.runtime.status import report_success, supervised_status
 from nnlo.runtime.supervision import find_supervisor
+from nnlo.storage.io.files import time_stamp
 from nnlo.topology import Blocks
 from nnlo.training.config.core import OutputArguments, option_names
 from nnlo.training.config.devices import DeviceArguments
@@ -234,9 +234,12 @@ def run_function_search(
             if config.folder is not None:
                 excepthook.install()
                 stack.enter_context(signals)
+            else:
+                stack.enter_context(release_sigusr1())
             stack.enter_context(report_to_supervisor(rank, FaultToleranceArguments.stall_timeout))
             create = trainer.plan.create_search
             world.run(lambda transport: run_search(transport, config.blocks, create, trainer, signals))
+        signals.pass_on()
 
     result = run_to_result(world, trainer.plan, launch, function_files=trainer.folder)
     if rank == 0:
@@ -248,4 +251,4 @@ def run_function_search(
 
 def _name_folder(config: FunctionSearchConfig) -> str:
     """Where trials keep their files: the search's folder, or a new folder, created when a trial asks for it."""
-    return str(config.folder or Path.cwd() / f"{config.name}_{time.strftime('%Y%m%d-%H%M%S')}_{secrets.token_hex(2)}")
+    return str(config.folder or Path.cwd() / f"{config.name}_{time_stamp()}")

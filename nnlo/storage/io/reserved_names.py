@@ -62,6 +62,13 @@ def reserve_stem(folder: Path, stem: str, job: str, advice: str, stack: ExitStac
     return reservation
 
 
+def find_reserved_stems(folder: Path, stems: Iterable[str]) -> set[str]:
+    """The stems that a living job has reserved. If a job has died on another host, this waits for its lease."""
+    locks = {stem: _lock_path(folder, stem) for stem in stems}
+    remove_abandoned(locks.values())
+    return {stem for stem, lock in locks.items() if describe_holder(lock)}
+
+
 def reserve_files(paths: Sequence[Path], advice: str, stack: ExitStack) -> None:
     """Reserve the names of any number of files until `stack` is closed, and remove what killed jobs have left of them.
 

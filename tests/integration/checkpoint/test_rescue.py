@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import shlex
 import shutil
 import signal
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -16,10 +18,11 @@ from torch.utils.data import DataLoader, TensorDataset
 import nnlo
 from nnlo.checkpoint import checkpointer
 from nnlo.checkpoint.checkpointer import Checkpointer
-from nnlo.checkpoint.store import SavedCheckpoint
+from nnlo.checkpoint.store import UNFINISHED_PREFIX, SavedCheckpoint
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual import VirtualWorld
-from nnlo.errors import Preempted, PreemptedWithoutCheckpoint
+from nnlo.errors import OptionsError, Preempted, PreemptedWithoutCheckpoint
+from nnlo.storage.io.reserved_names import reserve_stem
 from tests.support.callbacks import Told
 from tests.support.jobs import same_bits
 from tests.support.resuming import EXACT, algo_of, kept_in, learn
@@ -100,7 +103,7 @@ def preempt(output: Path, **options: Any) -> Path:
     with pytest.raises(Preempted) as raised:
         fit(output, Signals(), **options)
     folder = list_folders(output)[-1]
-    assert str(folder) in str(raised.value)
+    assert shlex.quote(str(folder)) in str(raised.value)
     return folder
 
 
@@ -154,9 +157,143 @@ def test_other_runs_neither_resume_from_it_nor_delete_it(tmp_path: Path) -> None
     before = sorted(folder.rglob("*"))
     assert torch.equal(fit(tmp_path, trial_name="a", overwrite=True, seed=2), fit(None, seed=2))
     fit(tmp_path, trial_name="b", restore=folder)
-    fit(tmp_path, trial_name="a", restore=copy)
+    fit(tmp_path, trial_name="a", restore=copy, overwrite=True)
     assert list_folders(tmp_path) == sorted([folder, copy])
     assert sorted(folder.rglob("*")) == before
+
+
+def read_files(output: Path) -> dict[str, bytes]:
+    return {path.name: path.read_bytes() for path in output.iterdir() if path.is_file()}
+
+
+@pytest.mark.parametrize("train", [fit, loop])
+def test_an_abandoned_checkpoint_does_not_replace_a_finished_run(train: Any, tmp_path: Path) -> None:
+    with pytest.raises((Preempted, SystemExit)):
+        train(tmp_path, Signals() if train is fit else 5, trial_name="a")
+    (folder,) = list_folders(tmp_path)
+    train(tmp_path, trial_name="a", overwrite=True)
+    finished = read_files(tmp_path)
+    with pytest.raises(OptionsError, match="the checkpoint is of another run"):
+        train(tmp_path, trial_name="a", restore=folder)
+    with pytest.raises(OptionsError, match="already there: give another"):
+        train(tmp_path, trial_name="a")
+    assert read_files(tmp_path) == finished
+
+
+@pytest.mark.parametrize("left", ["checkpoints", "only the status", "a last checkpoint without results"])
+def test_an_abandoned_checkpoint_folder_does_not_replace_a_finished_run(left: str, tmp_path: Path) -> None:
+    first = {"trial_name": "a", "checkpoint": tmp_path / "cp", "restore": "auto"}
+    if left == "a last checkpoint without results":
+        fit(tmp_path, **first)
+        (tmp_path / "cp" / "status.json").unlink()
+    else:
+        with pytest.raises(Preempted):
+            fit(tmp_path, Signals(), **first)
+    if left == "only the status":
+        for folder in kept_in(tmp_path / "cp"):
+            shutil.rmtree(folder)
+    fit(tmp_path, trial_name="a", overwrite=True, seed=2)
+    finished = read_files(tmp_path)
+    with pytest.raises(OptionsError, match="already there"):
+        fit(tmp_path, **first)
+    assert read_files(tmp_path) == finished
+
+
+def test_any_checkpoint_of_the_finished_run_itself_replaces_its_files(tmp_path: Path) -> None:
+    folder = preempt(tmp_path, trial_name="a")
+    copy = shutil.copytree(folder, tmp_path / "copy")
+    fit(tmp_path, trial_name="a", restore=folder)
+    assert torch.equal(fit(tmp_path, trial_name="a", restore=copy, epochs=4), fit(None, epochs=4))
+
+
+def test_the_same_call_is_refused_with_a_quoted_way_to_go_on(tmp_path: Path) -> None:
+    folder = preempt(tmp_path, trial_name="it is $mine")
+    with pytest.raises(OptionsError) as raised:
+        fit(tmp_path, trial_name="it is $mine")
+    assert str(folder) in shlex.split(str(raised.value))
+
+
+def test_the_same_call_with_a_checkpoint_folder_is_told_to_restore(tmp_path: Path) -> None:
+    with pytest.raises(Preempted):
+        fit(tmp_path, Signals(), trial_name="a", checkpoint=tmp_path / "cp")
+    with pytest.raises(OptionsError, match=r"restore='auto' to go on from the checkpoint in .*cp"):
+        fit(tmp_path, trial_name="a", checkpoint=tmp_path / "cp")
+
+
+@pytest.mark.parametrize("options", [{}, {"trial_name": "a", "overwrite": True}])
+def test_a_call_that_begins_anew_names_the_checkpoint(
+    options: dict[str, Any], tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    folder = preempt(tmp_path, **options)
+    caplog.clear()
+    fit(tmp_path, trial_name="b")
+    assert str(folder) not in caplog.text
+    fit(tmp_path, **options)
+    assert str(folder) in caplog.text
+
+
+def test_the_folder_of_a_running_job_is_neither_named_nor_cleaned(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    folder = preempt(tmp_path)
+    draft = folder / f"{UNFINISHED_PREFIX}1"
+    draft.mkdir()
+    caplog.clear()
+    with ExitStack() as stack:
+        reserve_stem(tmp_path, folder.name.removesuffix("_checkpoint"), "other", "", stack)
+        fit(tmp_path)
+    assert str(folder) not in caplog.text and draft.exists()
+
+
+def test_the_next_job_removes_what_a_kill_within_a_save_has_left(tmp_path: Path) -> None:
+    folder = preempt(tmp_path, trial_name="a")
+    for killed in (folder, tmp_path / "Linear_20260131-235959-123_checkpoint"):
+        (killed / f"{UNFINISHED_PREFIX}1").mkdir(parents=True)
+    (tmp_path / "my_checkpoint").mkdir()
+    fit(tmp_path)
+    assert list_folders(tmp_path) == [folder, tmp_path / "my_checkpoint"]
+    assert [path.name for path in folder.iterdir()] == ["000001"]
+
+
+@pytest.mark.parametrize("name", ["manifest.json", "master.safetensors"])
+def test_the_last_good_checkpoint_survives_a_damaged_one(name: str, tmp_path: Path) -> None:
+    def signal_at(step: int, **options: Any) -> None:
+        with pytest.raises(SystemExit, match="85"):
+            loop(tmp_path, signal_at=step, trial_name="a", **options)
+
+    signal_at(2)
+    (folder,) = list_folders(tmp_path)
+    for step in (5, 8):
+        signal_at(step, restore=folder)
+        first, last = kept_in(folder)
+        assert first.name == "000001"
+        (last / name).write_bytes(b"damaged")
+    assert torch.allclose(loop(tmp_path, trial_name="a", restore=folder), plain_loop())
+    assert not list_folders(tmp_path)
+
+
+def test_sigusr1_in_the_set_up_ends_the_job_with_a_checkpoint(tmp_path: Path) -> None:
+    class SignalsEarly(nnlo.Callback):
+        def check(self, measured: Any) -> None:
+            signal.raise_signal(signal.SIGUSR1)
+
+    signal.signal(signal.SIGUSR1, signal.SIG_DFL)
+    with pytest.raises(Preempted, match="SIGUSR1"):
+        fit(tmp_path, SignalsEarly())
+    (folder,) = list_folders(tmp_path)
+    assert torch.equal(fit(tmp_path, restore=folder), fit(None))
+
+
+@pytest.mark.parametrize("number", [signal.SIGUSR1, signal.SIGTERM])
+def test_a_signal_that_is_too_late_for_one_training_stops_the_next(number: signal.Signals, tmp_path: Path) -> None:
+    class SignalsLate(nnlo.Callback):
+        def on_train_end(self, logs: dict[str, Any]) -> None:
+            signal.raise_signal(number)
+
+    fit(tmp_path, SignalsLate())
+    with pytest.raises(Preempted, match=number.name):
+        fit(tmp_path)
+    assert torch.equal(fit(tmp_path), fit(None))
 
 
 def test_a_resume_with_nothing_to_train_keeps_it(tmp_path: Path) -> None:
