@@ -93,8 +93,9 @@ class Checkpointer:
         options = self.job.config.checkpoints
         self._rescue = self.context.rescue
         self.has_folder = options.checkpoint is not None
-        folder = self._rescue.path if self._rescue else options.checkpoint
-        self._store = CheckpointStore(folder, options.keep) if folder else None
+        self._store = CheckpointStore(options.checkpoint, options.keep) if options.checkpoint else None
+        if self._rescue:
+            self._store = CheckpointStore(self._rescue.path)
         self.is_enabled = self._store is not None
         master = self.context.restored.master if self.context.restored else None
         self._compared_epochs = master.epochs_closed if master else 0  # by --keep-best

@@ -200,9 +200,12 @@ def load_checkpoint(
 
 def _check_own_files(files: OutputFiles, restored: RestoredCheckpoint) -> None:
     """Raise OptionsError if the resumed run would replace files of another run."""
-    if restored.history.get("trial") != files.trial_name or _has_other_results(files, restored):
+    if restored.history.get("trial") != files.trial_name:
         files.overwrite = False
-        files.check("the checkpoint is of another run, so give another --trial-name")
+        files.check()
+    elif _has_other_results(files, restored):
+        files.overwrite = False
+        files.check("the checkpoint is of another run with that name, so give another --trial-name")
 
 
 def _has_other_results(files: OutputFiles, restored: RestoredCheckpoint) -> bool:
