@@ -19,9 +19,8 @@ from nnlo.errors import MpiFault
 from nnlo.runtime.alarm import alarm_scope, set_alarm
 from nnlo.runtime.forks import ParentOnly
 from nnlo.runtime.held_signal import hold_sigusr1_until_exit
-from nnlo.runtime.launcher import RANK_PROCESS_VARIABLE, detach_from_srun_shell, is_launched, is_started_by_srun
+from nnlo.runtime.launcher import MPICH, RANK_PROCESS_VARIABLE, detach_from_srun_shell, is_launched, is_started_by_srun
 from nnlo.runtime.mpi_library import (
-    MPICH,
     THREAD_LEVELS,
     MpiLibrary,
     check_before_init,
