@@ -18,7 +18,7 @@ class Small(torch.nn.Linear):
 
 @pytest.mark.parametrize("options", [{"batch": 20}, {"batch": 5, "val_batch": 20, "split_batches": True}])
 def test_a_validation_names_val_batch(options):
-    with pytest.raises(torch.OutOfMemoryError, match=r"give a smaller --val-batch \(val_batch\) .*CUDA out of memory"):
+    with pytest.raises(torch.OutOfMemoryError, match=r"give a smaller `val_batch`; `micro_batch` .*CUDA out of memory"):
         nnlo.fit(Small(2, 2), (X, Y), (X, Y), epochs=1, **options)
 
 
