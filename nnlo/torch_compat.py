@@ -10,9 +10,10 @@ import pkgutil
 import sys
 import threading
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import partial, wraps
+from itertools import compress
 from operator import attrgetter
 from typing import Any, NoReturn, ParamSpec, TypeVar
 
@@ -69,7 +70,7 @@ backward_hooks = _getter(Tensor, "_backward_hooks")
 accumulation_hooks = _getter(Tensor, "_post_accumulate_grad_hooks")
 #: One call for a list of tensors, which must not be empty.
 zero_all = _find("torch:_foreach_zero_", _zero_each)
-copy_all = _find("torch:_foreach_copy_", _copy_each)
+_copy_all = _find("torch:_foreach_copy_", _copy_each)
 is_in_func_transform = _find("torch._C._functorch:is_functorch_wrapped_tensor", lambda tensor: False)
 is_func_transform_active = _find("torch._C:_are_functorch_transforms_active", lambda: False)
 is_in_vmap = _find("torch._C._functorch:is_batchedtensor", lambda tensor: False)
@@ -123,6 +124,17 @@ _will_execute = _find("torch._C:_will_engine_execute_node")
 _is_in_export = _find("torch.compiler:is_exporting", bool)
 _collation = _find("torch.utils.data._utils.collate:")
 _loader_worker = _find("torch.utils.data._utils.worker:")
+
+
+def copy_all(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
+    """Copy each source to its target, with one call for each type of target.
+
+    Before pytorch#173531, CUDA's kernel writes all targets as if they had the type of the first.
+    """
+    dtypes = [target.dtype for target in targets]
+    for dtype in set(dtypes):
+        chosen = [other is dtype for other in dtypes]
+        _copy_all(list(compress(targets, chosen)), list(compress(sources, chosen)))
 
 
 def may_share_storage(tensor: Tensor) -> bool:
@@ -332,8 +344,12 @@ def find_dispatch_mode() -> Any:
 
 
 def find_eager_dispatch_mode() -> Any:
-    """A TorchDispatchMode for code that is never compiled. Its subclasses do not import torch's compiler."""
-    return type("EagerDispatchMode", (find_dispatch_mode(),), {"_should_skip_dynamo": classmethod(lambda _: False)})
+    """A TorchDispatchMode that torch leaves while it compiles, and that therefore need not import the compiler."""
+    mode = find_dispatch_mode()
+    if not hasattr(mode, "ignore_compile_internals"):
+        return mode
+    hooks = {"ignore_compile_internals": lambda _: True, "_should_skip_dynamo": lambda _: False}
+    return type("EagerDispatchMode", (mode,), {name: classmethod(hook) for name, hook in hooks.items()})
 
 
 def operator_schema(operator: Any) -> Any:

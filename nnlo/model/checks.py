@@ -168,6 +168,8 @@ def run_step(
             raise _input_error(x, error) from error
         name = "validation_step" if function is loss.step.validation else "the step"
         fix = "correct it, or give a validation_step" if validates and name == "the step" else "correct it"
+        if loss.step.amp and validates:
+            fix += "; with --amp, the model returns 16 bits in validation too, so call .float() where you need more"
         raise ModelError(f"{name} fails on a first batch ({describe_with_location(error)}): {fix}") from error
 
 

@@ -18,6 +18,7 @@ from nnlo.errors import OptionsError
 from nnlo.model.step import GradientStep, eval_mode, training_mode
 from nnlo.registry import Registry
 from nnlo.runtime.out_of_memory import OutOfDeviceMemory
+from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.ops import flag_finite
 
 AMP: Registry[torch.dtype] = Registry("mixed precision (--amp)")
@@ -32,6 +33,12 @@ GROWTH_INTERVAL = 2000
 def get_amp(name: str | None) -> torch.dtype | None:
     """The 16-bit type of that name; None stays None. Raises OptionsError."""
     return None if name is None else AMP[name]
+
+
+def refuse_idle_amp(module: nn.Module, amp: torch.dtype | None) -> None:
+    """Raise OptionsError if `amp` is given for a model of float64, on which autocast has no effect."""
+    if amp is not None and parameter_dtype(module) is torch.float64:
+        raise OptionsError("--amp has no effect on a model of float64: drop it")
 
 
 class ScaledStep:

@@ -39,6 +39,7 @@ from nnlo.model.batch_step import StepFunction, widen_16_bits
 from nnlo.model.inputs import forward, match_input_names, name_array_parameter, split_labels
 from nnlo.model.inspect.kernel_asserts import catch_kernel_asserts
 from nnlo.model.inspect.state import SavedState
+from nnlo.model.precision import refuse_idle_amp
 from nnlo.model.replica import place_model
 from nnlo.model.step import eval_without_grad
 from nnlo.model.weight_files import get_trained_names
@@ -101,6 +102,7 @@ class Predictor:
     def __post_init__(self) -> None:
         if len({source.members for source in self.sources}) > 1:
             raise DataError("--predict: the groups of features have other members in some files: predict for each kind")
+        refuse_idle_amp(self.model, self.amp)
         self._left_out: set[str] = set()
         self._dropped_item = ""
         self._keeps_lists = False

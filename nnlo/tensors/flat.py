@@ -694,7 +694,7 @@ def _has_shape(buffer: Tensor | None, shape: torch.Size) -> bool:
 def _copy_pairs(pairs: Sequence[tuple[Tensor, Tensor]]) -> None:
     """Copy the second tensor of each pair to the first. A GPU needs only one kernel for that."""
     if pairs:
-        copy_all(*map(list, zip(*pairs, strict=True)))
+        copy_all(*zip(*pairs, strict=True))
 
 
 def _is_aligned(view: Tensor) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
-from itertools import compress
 
 import torch
 from torch import Tensor, nn
@@ -48,7 +47,7 @@ class GradientVector:
                 gradient = gradient.to_dense()
             views.append(self._views[index])
             gradients.append(as_real(gradient) if self._has_complex else gradient)
-        _copy_all(views, gradients)
+        copy_all(views, gradients)
         self.vector.index_add_(0, self._firsts, self._zeros)  # a gradient of -0.0 is not a missing one
         for index in missing:
             mark_missing(self._views[index])
@@ -81,7 +80,7 @@ class GradientVector:
                     gradient = parameter.grad = torch.empty_like(parameter)
                 views.append(self._views[index])
                 gradients.append(as_real(gradient) if self._has_complex else gradient)
-        _copy_all(gradients, views)
+        copy_all(gradients, views)
 
 
 def _to_sparse(dense: Tensor, sparse_dim: int) -> Tensor:
@@ -91,11 +90,3 @@ def _to_sparse(dense: Tensor, sparse_dim: int) -> Tensor:
     return torch.sparse_coo_tensor(
         indices, dense[is_present], dense.shape, device=dense.device, is_coalesced=True, check_invariants=False
     )
-
-
-def _copy_all(targets: list[Tensor], sources: list[Tensor]) -> None:
-    """Before pytorch#173531, CUDA's kernel writes all targets as if they had the type of the first."""
-    dtypes = [target.dtype for target in targets]
-    for dtype in set(dtypes):
-        chosen = [other is dtype for other in dtypes]
-        copy_all(list(compress(targets, chosen)), list(compress(sources, chosen)))

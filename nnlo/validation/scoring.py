@@ -33,6 +33,7 @@ from nnlo.model.inspect.cross_entropies import TargetRecorder
 from nnlo.model.inspect.kernel_asserts import catch_kernel_asserts
 from nnlo.model.inspect.state import SavedState, has_lazy_tensors, preserve_state
 from nnlo.model.labels import first_tensor
+from nnlo.model.precision import refuse_idle_amp
 from nnlo.model.replica import try_on_device
 from nnlo.model.scores.threshold import THRESHOLDS, OutputKindRecorder, observe_threshold
 from nnlo.model.step import Evaluation, eval_mode
@@ -124,6 +125,7 @@ class RankScoring:
 
     def _adapt_to_model(self) -> None:
         if self._computes:
+            refuse_idle_amp(self._module, self.job.amp)
             job = adapter_of(self._module).adapt_job(self.job, self.sample)
             placed = job.objective.to(device_of(self._module), self._module)
             loss = with_input_names(placed.loss, self._module, self.sample.feature_names)

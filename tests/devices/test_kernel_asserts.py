@@ -1,6 +1,8 @@
 """A probe that fails leaves the device usable, although a kernel's assert would end all work of the process."""
 
 import copy
+import subprocess
+import sys
 
 import pytest
 import torch
@@ -58,6 +60,30 @@ def test_negative_indices_and_ignored_labels_pass(device):
         assert torch.equal(x.to(device)[[-4, 3]].cpu(), x[[0, 3]])
         loss = F.cross_entropy(x.to(device), labels.to(device))
     assert loss.item() == pytest.approx(F.cross_entropy(x, labels).item(), rel=1e-5)
+
+
+def test_the_memory_that_dropout_fills_is_not_taken_for_probabilities(device):
+    with catch_kernel_asserts(device):
+        mask = torch.full((100,), torch.nan, device=device).bernoulli_(0.5)
+    assert set(mask.tolist()) == {0, 1}
+
+
+LAZILY_COMPILED = """
+import sys, torch
+if sys.argv[1] == "standin":
+    import tests.support.standin
+from nnlo.model.inspect.kernel_asserts import catch_kernel_asserts
+
+x = torch.ones(2, device=sys.argv[1])
+with catch_kernel_asserts(x.device):
+    assert torch.compile(lambda x: x * 2, backend="eager", fullgraph=True)(x).tolist() == [2, 2]
+"""
+
+
+@pytest.mark.slow
+def test_a_probe_may_be_the_first_to_import_the_compiler(device):
+    result = subprocess.run([sys.executable, "-c", LAZILY_COMPILED, device.type], capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
 
 
 @pytest.mark.standin

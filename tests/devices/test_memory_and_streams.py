@@ -50,6 +50,25 @@ def test_a_graphed_model_trains_as_in_a_plain_loop(train, device):
     assert_same_model(model, plain)
 
 
+class MixedTypes(nn.Module):
+    """Neither parameter can be a view of the vector: one has another type, and the other would be misaligned."""
+
+    def __init__(self):
+        super().__init__()
+        self.scale = nn.Parameter(torch.ones(1, dtype=torch.float32))
+        self.layer = nn.Linear(5, 3).double()
+
+    def forward(self, x):
+        return self.layer(x) * self.scale
+
+
+def test_parameters_of_several_types_get_their_values(device):
+    model = MixedTypes()
+    plain = train_plainly(copy.deepcopy(model))
+    fit(model, device)
+    torch.testing.assert_close(model.state_dict(), plain.state_dict(), rtol=1e-5, atol=1e-6)
+
+
 def test_the_thread_of_a_step_has_the_stream_of_the_caller(device):
     module = torch.get_device_module(device)
     model = make_odd_model()

@@ -47,6 +47,8 @@ class _ArgumentChecker(find_eager_dispatch_mode()):  # type: ignore[misc]
         # Subclasses of tensors, such as nested ones, give the arguments other meanings.
         is_plain = operator.namespace == "aten" and not types
         name = operator.__name__.partition(".")[0].removesuffix("_") if is_plain else ""
+        if operator is torch.ops.aten.bernoulli_.float:  # its tensor is only the target, and torch leaves out p=0.5
+            name = ""
         if name in _COMPOSITES:
             with self:
                 return operator.decompose(*args, **kwargs)

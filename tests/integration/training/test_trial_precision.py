@@ -12,6 +12,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
+from nnlo.errors import OptionsError
 
 X = torch.randn(32, 8, generator=torch.Generator().manual_seed(0))
 Y = X[:, :3].argmax(1)
@@ -86,6 +87,12 @@ def test_features_of_16_bits_do_not_hide_a_small_term_that_relates_samples(caplo
 
     nnlo.fit(*make_program("features"), step=step, amp="bf16", epochs=1, comm=VirtualWorld(3), verbose=False)
     assert is_whole(caplog)
+
+
+@pytest.mark.parametrize("call", [nnlo.evaluate, nnlo.predict])
+def test_amp_is_refused_where_it_would_have_no_effect(call):
+    with pytest.raises(OptionsError, match="no effect on a model of float64"):
+        call(nn.Linear(8, 3).double(), (X, Y), amp="bf16")
 
 
 SETTINGS = """

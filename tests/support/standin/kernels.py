@@ -142,6 +142,8 @@ def _kernel(op, *args, **kwargs):
     if name.startswith("_foreach_") and (parts := _split_by_tensor(args)):
         results = [_kernel(op, *part, **kwargs) for part in parts]
         return None if results[0] is None else [result for [result] in results]
+    if name == "_foreach_copy_" and len({target.dtype for target in args[0]}) > 1:
+        raise AssertionError("before pytorch#173531, CUDA writes all targets as if they had the type of the first")
     if kwargs.get("generator") is not None and generators.is_on_host(kwargs["generator"]):
         raise RuntimeError(f"Expected a '{NAME}' device type for generator but found 'cpu' ({op})")
     device = _find_device(op, args, kwargs)
