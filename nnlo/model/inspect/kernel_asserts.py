@@ -105,7 +105,8 @@ def _check_margin_classes(scores: Tensor, target: Tensor, *_: Any) -> None:
 
 
 def _check_source(tensor: Tensor, mask: Tensor, source: Tensor) -> None:
-    _require(mask.expand(torch.broadcast_shapes(tensor.shape, mask.shape)).sum() <= source.numel(), "too few values")
+    _, chosen = torch.broadcast_tensors(tensor, mask)  # type: ignore[no-untyped-call]
+    _require(chosen.sum() <= source.numel(), "the source has fewer elements than the mask selects")
 
 
 def _check_probabilities(*tensors: Any) -> None:
