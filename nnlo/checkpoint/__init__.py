@@ -8,6 +8,7 @@ Writing:
 - `checkpointer` runs on rank 0. It decides when a checkpoint is due, and collects the states of all ranks.
 - `store` writes each checkpoint as a folder that is either complete or does not exist, and finds the folder again.
   `history_log`, `shards`, `constants` and `scheduler_state` each write and read one part of a checkpoint.
+  `loss_buffers` fits the stored buffers to the loss of the job that reads them.
 - `rescue` gives a run without `--checkpoint` a folder, and finds the folders that interrupted runs have left.
 - `script_exits` finds what may be saved when a script exits within its custom loop.
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+import re
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import asdict
 from itertools import zip_longest
 from pathlib import Path
@@ -13,6 +14,7 @@ from torch import nn
 from nnlo.algos import Algorithm, Pattern
 from nnlo.algos.easgd import Easgd
 from nnlo.algos.gem import Gem
+from nnlo.checkpoint.loss_buffers import LOSS_BUFFERS
 from nnlo.combinations import OWN_ORDER
 from nnlo.compress import CodecSpec
 from nnlo.data.arrays.names import find_difference
@@ -22,6 +24,7 @@ from nnlo.data.share_scheduler import EPOCH_SHARES
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.storage.provenance import (
+    CHANGING_IN_LOSS,
     Provenance,
     find_changed_params,
     find_changed_secrets,
@@ -91,6 +94,7 @@ def fingerprint(
         "exchange": algorithm.pattern.value,
         "graph": algorithm.pattern is Pattern.GOSSIP and job.gossip.is_tied_to_graph and str(job.gossip.graph),
         "digest": layout.earlier_digest if as_earlier and layout.earlier_digest else layout.digest,
+        **({LOSS_BUFFERS: slots} if (slots := layout.describe_loss_buffers()) else {}),
         **({"sharded": True} if layout.sharded else {}),
         **({"split_batches": True} if job.config.ranks.split_batches else {}),
         **({"loss_gets": job.loss_rule.decision} if may_gather_loss else {}),
@@ -230,10 +234,18 @@ def _list_changes(saved: Provenance, current: Provenance) -> Iterator[tuple[str,
     if layers:
         old, new = (replaced or layers)[0]
         yield f"another model, with the layer {old}", new, not replaced
-    if saved["loss"] != current["loss"]:
+    changing = [name for run in (saved, current) for name in run.get(CHANGING_IN_LOSS, ())]
+    if _without_settings(saved["loss"], changing) != _without_settings(current["loss"], changing):
         yield f"the loss {saved['loss']}", current["loss"], True
     if has_other_data(saved, current):
         yield "other training data", "as many samples with other values, or in another order", True
+
+
+def _without_settings(loss: str, names: Collection[str]) -> str:
+    """The description of a loss without these buffers and attributes, whose values a resume restores."""
+    for name in names:
+        loss = re.sub(rf" {re.escape(name)}=(<[^>]*>|\S+)", "", loss)
+    return loss
 
 
 def has_other_data(saved: Provenance, current: Provenance) -> bool:

@@ -149,6 +149,7 @@ def load_checkpoint(
         earlier = upgrade_steps(saved.fingerprint, job.counts_updates)
         differences = check_fingerprint(source, earlier, own, job.algorithm)
         restored = RestoredCheckpoint(saved, job.counts_updates or job.counts_batches)
+        missing = restored.fit_to_loss(context.module, context.layout)
     state.warnings.prepend(restored.read_warnings())
     if reason := restored.finished_reason(job):
         if not job.config.is_trial:  # whose finished training is run again
@@ -191,6 +192,8 @@ def load_checkpoint(
             f"--restore {source}: {OTHER_FILES}, so its open epoch would repeat some samples and miss others: list the "
             "files as in that run, or restore a checkpoint from the end of an epoch"
         )
+    if missing:
+        differences.append(f"the saved run has not stored the loss's buffer '{missing[0]}', which starts over")
     for difference in differences:
         LOG.warning("--restore %s: %s", source, difference)
     if files and not overwrite:

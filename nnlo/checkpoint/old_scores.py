@@ -16,6 +16,7 @@ from nnlo.checkpoint.restored import RestoredCheckpoint
 from nnlo.checkpoint.store import CheckpointStore, SavedCheckpoint
 from nnlo.io_errors import suppress_bad_file
 from nnlo.logs import LOG
+from nnlo.model.inspect.state import preserve_state
 from nnlo.roles.context import RankContext
 from nnlo.roles.coordinator.base import Coordinator
 from nnlo.training.best_weights import keep_earlier_best
@@ -95,11 +96,14 @@ def _rescore_checkpoint(coordinator: Coordinator, context: RankContext) -> bool:
     monitor = keep_best_monitor(coordinator.job, context)
     for folder in _list_best_checkpoint(coordinator.job):
         with suppress_bad_file(folder):
-            master = RestoredCheckpoint(SavedCheckpoint(folder)).master
+            best = RestoredCheckpoint(SavedCheckpoint(folder))
             break
     else:
         return False
     assert monitor is not None
+    with preserve_state(context.module):
+        best.fit_to_loss(context.module, context.layout)
+    master = best.master
     weights = master.weights | ({} if master.average is None else {"vector": master.average})
     checkpointer = coordinator.checkpointer
 

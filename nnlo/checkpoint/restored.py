@@ -9,6 +9,9 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from torch import nn
+
+from nnlo.checkpoint.loss_buffers import LOSS_BUFFERS, LossBufferFit
 from nnlo.checkpoint.state import MasterState, RunRecord, WorkerState
 from nnlo.checkpoint.store import MASTER_FILE, RECORD_FILE, SavedCheckpoint, worker_file
 from nnlo.data.order.replay_check import Orders
@@ -17,6 +20,7 @@ from nnlo.migrations.chosen_steps import upgrade_version
 from nnlo.migrations.master_state import add_score_rules, upgrade_master
 from nnlo.storage.provenance import Provenance
 from nnlo.storage.serialize import Tree, read_outline
+from nnlo.tensors.flat import Layout
 from nnlo.tensors.structure import map_tensors
 from nnlo.training.plan.job_plan import JobPlan
 
@@ -45,6 +49,20 @@ class RestoredCheckpoint:
         self.is_over = bool(saved.manifest["over"])  # whether the training has ended with this checkpoint
         self.ranks: int = self.history["ranks"]
         self.worker_numbers = list(filter(self.has_worker, range(1, self.ranks)))  # of the saved states
+        self._loss_fit: LossBufferFit | None = None
+
+    def fit_to_loss(self, module: nn.Module, layout: Layout) -> list[str]:
+        """Fit the stored buffers to the job's loss modules; returns the names of theirs that the checkpoint lacks."""
+        saved = self.checkpoint.fingerprint.get(LOSS_BUFFERS, {})
+        if saved == layout.describe_loss_buffers():
+            return []
+        master = self.master
+        fit = LossBufferFit(module, layout, saved)
+        fit.take_values(master.weights, self.read_local_state())
+        for tree in (master.weights, master.store, (master.deferred_validation or {}).get("weights")):
+            fit.apply(tree)
+        self._loss_fit = fit
+        return fit.missing
 
     @property
     def resumed_history(self) -> dict[str, Any]:
@@ -136,6 +154,8 @@ class RestoredCheckpoint:
         tree = self.checkpoint.read_tree(worker_file(number))
         if self._version_growth:
             tree["version"] += self._version_growth
+        if self._loss_fit:
+            self._loss_fit.adapt_worker(tree)
         return WorkerState(tree)
 
     def has_local_state(self) -> bool:
@@ -147,6 +167,10 @@ class RestoredCheckpoint:
     def read_local_state(self) -> Tree:
         """What the first worker has saved of its `LocalState`; empty if nothing. Raises DataError."""
         return self.read_worker(self.worker_numbers[0]).local if self.worker_numbers else {}
+
+    def read_inherited_state(self) -> Tree:
+        """The part of `read_local_state` from which a new worker starts. Raises DataError."""
+        return self.read_worker(self.worker_numbers[0]).inherited if self.has_local_state() else {}
 
     def read_orders(self) -> Orders:
         """What the first worker's `ReplayCheck` has recorded; empty if there is no record. Raises DataError."""

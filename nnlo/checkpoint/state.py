@@ -25,6 +25,8 @@ from torch import Tensor
 
 from nnlo.errors import TrainingError, describe_error
 from nnlo.storage.serialize import SerializedTree, Tree, load_object_state
+from nnlo.tensors.extra_state import EXTRA_KEY
+from nnlo.tensors.loss_modules import is_of_loss
 from nnlo.training.callbacks import Callback
 from nnlo.training.score_rules import (
     KERAS_CALLBACKS,
@@ -96,6 +98,8 @@ class WorkerState:
         self.tree = tree
         self.algorithm: Tree = tree.get("algorithm")
         self.local: Tree = tree.get("computing", {}).get("local", {})
+        # What a worker that the saved run did not have takes over from the first.
+        self.inherited: Tree = {name: one for name, one in self.local.items() if name == EXTRA_KEY or is_of_loss(name)}
         self.generator: Tree = tree.get("computing", {}).get("generator")
 
         # Without a parameter server.

@@ -26,12 +26,14 @@ from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.order.shuffle import MixingLevel
 from nnlo.errors import DataError
 from nnlo.io_errors import suppress_bad_file
+from nnlo.logs import LOG
 from nnlo.manager.order.file_lookup import digest_value
 from nnlo.manager.order.order_choices import OrderChoice
 from nnlo.migrations.chosen_steps import keep_recorded_steps, upgrade_steps
 from nnlo.model.global_batch.gathered_loss import Division
 from nnlo.roles.broadcast import broadcast_state
 from nnlo.roles.context import RankContext
+from nnlo.tensors.loss_modules import is_of_loss
 from nnlo.training.plan.findings import BatchDivision, EarlierRun, Files, Method
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.replay import WHOLE_PIPELINE, read_recorded_run
@@ -142,6 +144,9 @@ async def take_over_constants(transport: Transport, job: JobPlan, module: nn.Mod
         constants = await run_on_rank_zero(transport, partial(_read_constants, source, names))
         constants = await broadcast_state(transport, constants, transport.rank == 0)
         await run_on_all(transport, partial(write_constants, module, constants))
+        if transport.rank == 0 and (of_loss := sorted(filter(is_of_loss, names))):
+            fix = "to change a setting of the loss on a resume, keep it in a plain attribute"
+            LOG.warning("--restore: the loss's buffer '%s' gets the saved run's values back: %s", of_loss[0], fix)
     return str(stored["shapes"])
 
 

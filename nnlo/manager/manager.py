@@ -34,6 +34,7 @@ from nnlo.manager.result import TrainedModel
 from nnlo.manager.session import Session, Start, TrainingResult
 from nnlo.manager.setup import steps
 from nnlo.manager.setup.instances import share_trained_state
+from nnlo.manager.setup.reachable import find_loss_modules
 from nnlo.manager.setup.training_master import MasterCannotTrain, MasterCanTrain, with_training_master
 from nnlo.manager.sharing import all_gather_tensors, broadcast_model, broadcast_optimizer
 from nnlo.manager.weighting import weighted_loss, weighting_of, with_label_weights
@@ -51,6 +52,7 @@ from nnlo.runtime.rng import RngState
 from nnlo.runtime.scoped import deterministic_kernels, freeze_heap, keep_torch_threads
 from nnlo.runtime.worker_info import ModelContext, WorkerInfo
 from nnlo.storage.io.files import write_history
+from nnlo.tensors.loss_modules import link_loss_modules
 from nnlo.torch_compat import skip_compiler_import
 from nnlo.training.algo import Algo
 from nnlo.training.best_weights import BestWeightsRestorer
@@ -542,7 +544,8 @@ class MPIManager(LegacyAttributes):
             with self._accept_finished(0):
                 self.train()
             return cast(History, self.history)
-        self._train(run)
+        with link_loss_modules(model, find_loss_modules(self.job.loss, [model])):  # so that they are broadcast too
+            self._train(run)
         return cast(History, histories[0])
 
     def evaluate_in_place(self, model: nn.Module) -> dict[str, float]:

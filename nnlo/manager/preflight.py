@@ -241,7 +241,7 @@ def hold_model(
     """Return the model as this rank's role uses it."""
     node = job.topology.nodes[transport.rank]
     local_state = LocalState(module, layout, warns=transport.rank == job.topology.leads[0], watches=node.worker > 0)
-    local_state.warns_of_resized = job.topology.workers > 1 or not transport.shares_process
+    local_state.is_alone = job.topology.workers == 1 and transport.shares_process
     turn = ModelTurn(module, layout) if transport.shares_process and transport.rank == 0 else None
     return RankModel(module, device, layout, optimized, local_state, turn)
 

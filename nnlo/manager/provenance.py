@@ -33,6 +33,7 @@ from nnlo.runtime.rng import isolated_rng
 from nnlo.runtime.worker_info import WorkerContext, WorkerInfo
 from nnlo.storage.io.weights import set_provenance
 from nnlo.storage.provenance import (
+    CHANGING_IN_LOSS,
     DataFingerprint,
     Provenance,
     list_layers,
@@ -77,12 +78,14 @@ def describe_provenance(
     if isinstance(job.loss, LabelWeightedLoss) and has_balanced_weights(job):
         provenance["class_weights"] = job.loss.list_class_weights()
     set_provenance(context.module, provenance)
+    changing_in_loss = [name.partition(".")[2] for name in job.changing_in_loss]
     for_checkpoints: dict[str, Any] = {
         "initial_weights": initial and str(initial.absolute()),
         "buffers": [slot.name for slot in layout.buffers],
         "counters": [slot.name for slot in layout.counters],
         "mutations": [slot.name for slot in layout.mutations],
         "settings": _describe_settings(job),
+        **({CHANGING_IN_LOSS: changing_in_loss} if changing_in_loss else {}),
         **({"val_data": validation} if validation else {}),
     }
     loader = LoaderState.find(job.data) if job.config.may_checkpoint else None

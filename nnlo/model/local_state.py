@@ -17,6 +17,7 @@ from nnlo.model.inspect.state import DECLARATION
 from nnlo.tensors.extra_state import EXTRA_KEY
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.loading.hooks import ENTRIES_KEY, SavedEntries, describe_entries, find_scales, run_load_hooks
+from nnlo.tensors.loss_modules import is_of_loss
 from nnlo.tensors.module_state import describe_entry, encode_extra, read_extra, write_encoded_extra, write_tensors
 from nnlo.tensors.named import (
     as_bytes,
@@ -25,6 +26,9 @@ from nnlo.tensors.named import (
     find_owner,
     is_persistent,
     name_parameters,
+    named_buffers,
+    named_loss_buffers,
+    named_owners,
     named_tensors,
     saved_name,
 )
@@ -52,11 +56,12 @@ class LocalState:
 
     Attributes:
         is_collected: whether rank 0 asks the workers for their changes.
-        warns_of_resized: whether a warning names a resized or sparse tensor; one stands for all of its kind.
+        is_alone: whether one worker trains, in the process of rank 0. Both then use the same resized tensors and loss
+            modules, which need no warning.
     """
 
     is_collected = True
-    warns_of_resized = True
+    is_alone = False
 
     def __init__(self, module: nn.Module, layout: Layout, warns: bool = False, watches: bool = True) -> None:
         tensors = named_tensors(module)
@@ -71,6 +76,7 @@ class LocalState:
         self._first_parameters = set(name_parameters(module))
         self._trained = {saved_name(slot.name) for slot in layout.parameters}
         self._layers = {saved_name(name) for name, _ in module.named_modules(remove_duplicate=False)}
+        self._loss_layers = {path for path, _ in named_owners(module) if is_of_loss(path)}
         self._to_remove: list[str] = []  # by a resumed script, as the saved run had
         self._unused: dict[str, RemovableHandle] = {}  # those of them that have had no gradient yet
         self._warns_of_checkpoints = warns
@@ -103,14 +109,19 @@ class LocalState:
 
     def _warn(self, name: str, tensor: Tensor) -> None:
         fits = tensor.shape == self._shapes.get(name) and tensor.layout is torch.strided
+        if self.is_alone and is_of_loss(name):
+            return
+        owner = "loss" if is_of_loss(name) else "model"
         if fits:
             LOG.warning(
-                "'%s' of the model has changed, and is not exchanged: each worker keeps its own, and the scores and"
-                " the best weights may miss the change: list it in the model's attribute %s",
+                "'%s' of the %s has changed, and is not exchanged: each worker keeps its own, and the scores and"
+                " the best weights may miss the change: list it in the %s's attribute %s",
                 name,
+                owner,
+                owner,
                 DECLARATION,
             )
-        elif is_persistent(self._module, name) and self.warns_of_resized:
+        elif is_persistent(self._module, name) and not self.is_alone:
             if tensor.layout is torch.strided and not isinstance(tensor, nn.Parameter):
                 effect = "and validation and the final weights have the first worker's"
             else:
@@ -118,26 +129,30 @@ class LocalState:
             if effect not in self._reported_effects:
                 self._reported_effects.add(effect)
                 LOG.warning(
-                    "'%s' of the model has changed, and is not exchanged, since it is resized or sparse: each worker"
+                    "'%s' of the %s has changed, and is not exchanged, since it is resized or sparse: each worker"
                     " keeps its own of such tensors, %s",
                     name,
+                    owner,
                     effect,
                 )
 
     def find_resized(self) -> dict[str, Tensor]:
         """The buffers that have got another shape, so that each worker has its own; caches are left out."""
-        buffers = {name: one for name, one in self._module.named_buffers() if one.shape != self._shapes.get(name)}
+        buffers = {
+            name: one for name, one in named_buffers(self._module).items() if one.shape != self._shapes.get(name)
+        }
         return {name: buffer for name, buffer in buffers.items() if is_persistent(self._module, name)}
 
     @contextmanager
-    def keep_resized(self) -> Iterator[None]:
-        """Afterwards, the buffers that were resized before have their values back, unless they are caches.
+    def keep_unsent(self) -> Iterator[None]:
+        """Afterwards, the resized buffers that are no caches, and the unsent ones of loss modules, are as before.
 
         A validation in a worker's process has no copy of them, and an observer of quantisation changes them there too.
         """
-        saved = {name: buffer.clone() for name, buffer in self.find_resized().items()}
+        of_loss = {name: one for name, one in named_loss_buffers(self._module).items() if name not in self._sent}
+        saved = {name: buffer.clone() for name, buffer in (self.find_resized() | of_loss).items()}
         yield
-        for name, buffer in self._module.named_buffers():
+        for name, buffer in named_buffers(self._module).items():
             if name in saved and buffer.shape == saved[name].shape:
                 buffer.data = saved[name]
 
@@ -170,7 +185,8 @@ class LocalState:
         self, state: Mapping[str, Any], added: Collection[str], removed: Collection[str]
     ) -> dict[str, Collection[str]]:
         """The names of the changed tensors by what was done to them, if the first model cannot take this `state`."""
-        in_new_layers = [name for name in state if name != EXTRA_KEY and name.rpartition(".")[0] not in self._layers]
+        of_model = [name for name in state if name != EXTRA_KEY and not is_of_loss(name)]
+        in_new_layers = [name for name in of_model if name.rpartition(".")[0] not in self._layers]
         resized = self._trained & state.keys()
         # A parameter that has given way to others is computed by a hook or a class, which no checkpoint holds.
         if in_new_layers or resized or (added and removed):
@@ -251,6 +267,8 @@ class LocalState:
         device = next(self._module.parameters()).device
         tensors = {}
         for name, value in decode_tensors(state).items():
+            if is_of_loss(name) and name.rpartition(".")[0] not in self._loss_layers:  # the saved run had another loss
+                continue
             owner, leaf = find_owner(self._module, name)
             if not hasattr(owner, leaf):
                 owner.register_buffer(leaf, None)

@@ -18,6 +18,7 @@ from nnlo.errors import OptionsError
 from nnlo.model.step import GradientStep, eval_mode, training_mode
 from nnlo.registry import Registry
 from nnlo.runtime.out_of_memory import OutOfDeviceMemory
+from nnlo.tensors.named import named_buffers
 from nnlo.tensors.ops import flag_finite
 
 AMP: Registry[torch.dtype] = Registry("mixed precision (--amp)")
@@ -106,9 +107,9 @@ class ScaledStep:
 @contextmanager
 def _keep_buffers(module: nn.Module) -> Iterator[None]:
     """A context after which the buffers have their values again, unless they have got another shape."""
-    kept = {name: buffer.clone() for name, buffer in module.named_buffers() if buffer.layout is torch.strided}
+    kept = {name: buffer.clone() for name, buffer in named_buffers(module).items() if buffer.layout is torch.strided}
     yield
-    for name, buffer in module.named_buffers():
+    for name, buffer in named_buffers(module).items():
         if name in kept and kept[name].shape == buffer.shape and not torch.equal(kept[name], buffer):
             buffer.detach().copy_(kept[name])
 

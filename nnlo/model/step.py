@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 import torch
@@ -22,6 +22,7 @@ from nnlo.model.metrics import Metric, batch_metrics
 from nnlo.model.scores.dataset_metrics import MetricAccumulators
 from nnlo.model.weighted_loss import WeightedLoss
 from nnlo.observer import Observer
+from nnlo.tensors.loss_modules import get_loss_modules
 from nnlo.tensors.placement import HOST, host_values, read_on_host, sum_dtype
 from nnlo.tensors.structure import count_samples, map_tensors
 
@@ -359,9 +360,18 @@ def eval_without_grad(module: nn.Module) -> Iterator[None]:
         yield
 
 
-def eval_mode(module: nn.Module) -> AbstractContextManager[None]:
-    """Eval mode; afterwards every submodule's mode is restored."""
-    return in_mode(module, training=False)
+@contextmanager
+def eval_mode(module: nn.Module) -> Iterator[None]:
+    """Eval mode, also for the model's loss modules; afterwards every submodule's mode is restored."""
+    switched = [owner for owner in get_loss_modules(module).owners.values() if owner.training]
+    for owner in switched:
+        owner.training = False
+    try:
+        with in_mode(module, training=False):
+            yield
+    finally:
+        for owner in switched:
+            owner.training = True
 
 
 @contextmanager

@@ -29,6 +29,7 @@ from nnlo.logs import LOG
 from nnlo.migrations.keras_names import list_twin_files, read_provenance_member
 from nnlo.model.scores.trained_loss import TrainedLoss
 from nnlo.runtime.launcher import launched_rank
+from nnlo.tensors.attributes import ATTRIBUTE_PREFIX, write_attributes
 from nnlo.tensors.extra_state import EXTRA_KEY, Decoder, read_nodes
 from nnlo.tensors.loading.new_buffers import NEW_BUFFERS_KEY, load_with_new_buffers, note_built_buffers
 from nnlo.tensors.module_state import list_tensors, read_state_dict
@@ -199,6 +200,7 @@ def load_stored_state(model: nn.Module, stored: Mapping[str, Any], path: Path, v
     except RuntimeError as error:
         raise DataError(f"weights file '{path}' does not fit the model at {name}: {_MISMATCH_ADVICE}") from error
     state.update(_restore_extra_state(model_state, state, metadata.get(EXTRA_KEY, {}), path))
+    attributes = {name: state.pop(name) for name in list(state) if name.startswith(ATTRIBUTE_PREFIX)}
     state.update(_omitted_tensors(model_state, metadata.get(OMITTED_KEY, {}), path))
     state.update(_missing_tied_tensors(model_state, state))
     state.update({name: model_state[name] for name in varying if name in model_state and name not in state})
@@ -215,6 +217,7 @@ def load_stored_state(model: nn.Module, stored: Mapping[str, Any], path: Path, v
     except Exception as error:  # from the module's own load_state_dict hooks
         reason = textwrap.shorten(str(error) or describe_error(error), width=400)
         raise DataError(f"weights file '{path}' does not fit the model: {reason}: {_MISMATCH_ADVICE}") from error
+    write_attributes(model, attributes)
     _adopt_provenance(model, find_provenance(stored))
 
 

@@ -113,7 +113,9 @@ class StoredModel(ModelPytorch):
             if names := find_other_constants(model, describe_constants(saved)):
                 write_constants(model, read_constants(saved, names))
             restored = RestoredCheckpoint(saved)
-            load_result(restored, model, _find_layout(model, saved), self.takes_best)
+            layout = _find_layout(model, saved)
+            restored.fit_to_loss(model, layout)
+            load_result(restored, model, layout, self.takes_best)
             if self.takes_best and not find_saved_best(restored.record.callbacks) and launched_rank() == 0:
                 warn_once(f"--restore-best-weights has no effect, since {saved.folder} holds no best weights")
         set_trained_names(model, saved.provenance.get("names", {}))

@@ -34,6 +34,7 @@ from nnlo.options import to_python_number
 from nnlo.roles.context import RankContext
 from nnlo.roles.growing import GrowingDecoder, GrowingEncoder
 from nnlo.roles.model_metrics import count_updates, is_metric, list_state_names, was_changed
+from nnlo.tensors.loss_modules import get_loss_modules
 from nnlo.torch_compat import tensor_version
 from nnlo.training.callbacks import Callback
 from nnlo.training.plan.job_plan import JobPlan
@@ -103,6 +104,8 @@ def _find_shared(job: JobPlan, context: RankContext) -> set[str]:
         return set()
     given = _list_loss_objects(job.given_loss)
     names = {name for name, value in _list_loss_objects(job.loss).items() if value is given[name]}
+    if get_loss_modules(context.module).roots and not context.local_state.is_alone:  # each rank has its own buffers
+        names = set()
     if group.shares_process:
         return names | {"model"}
     return names

@@ -38,6 +38,8 @@ Provenance: TypeAlias = Mapping[str, Any]
 DataFingerprint: TypeAlias = list[list[float | None]]
 #: What rounding on another machine may change in such a number.
 TOLERANCE = 1e-5
+#: The optional key with those names in the description of the loss whose values training changes.
+CHANGING_IN_LOSS = "changing_in_loss"
 #: The defaults of this process's models by their stored form, so that a message can name a default that is unchanged.
 _DEFAULTS: dict[str, str] = {}
 

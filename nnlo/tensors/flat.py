@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import cached_property, reduce
 from itertools import zip_longest
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
 import torch
 from torch import Tensor, nn
@@ -28,6 +28,7 @@ from torch.utils.dlpack import from_dlpack
 
 from nnlo.errors import OptionsError
 from nnlo.runtime.memory import release_freed_memory
+from nnlo.tensors.loss_modules import is_of_loss
 from nnlo.tensors.named import (
     as_bytes,
     as_real,
@@ -123,7 +124,7 @@ class Layout:
         parameters: the trainable parameters; a complex one has a last axis for its real and imaginary parts.
         buffers: the float buffers and frozen parameters that change, which workers average; then `mutations`.
         counters: the integer buffers, and the bytes of all other state that changes but cannot be averaged.
-        digest: a hash that differs between ranks that built different models.
+        digest: a hash that differs between ranks that built different models; it leaves out the loss modules.
         mutated: those of `parameters` that the forward pass changes.
         mutations: if their changes are sent, for each of them the new values and a mask of the changed elements.
         main_dtype: the real type of most trainable weights.
@@ -218,7 +219,7 @@ class Layout:
         mutations = [(slot.name, (2, *slot.shape)) for slot in mutated if changes.sends_mutations]
         buffers = make_slots([*floats, *mutations])
         slots = (parameters, buffers, make_slots(others))
-        constants = {name: tensor for name, tensor in state.items() if name not in changes.changing}
+        constants = {name: one for name, one in state.items() if name not in changes.changing and not is_of_loss(name)}
         shapes = {name: torch.tensor(parameter.shape, device="cpu") for name, parameter in sharded.items()}
         digest = _compute_digest(dtype, slots, constants | shapes, rename)
         sharded_weights = sum(parameter.numel() for parameter in sharded.values() if parameter.requires_grad)
@@ -227,6 +228,14 @@ class Layout:
         layout = cls(dtype, *slots, digest, mutated, sent, parameter_dtype(module), sharded_weights, counter_shapes)
         shapes |= {name: _describe_form(one) for name, one in constants.items() if is_plain_dense(one)}
         return replace(layout, shapes_digest=_compute_digest(dtype, slots, constants | shapes, rename))
+
+    def describe_loss_buffers(self) -> dict[str, list[Any]]:
+        """The names and shapes of the slots of loss modules, for each of "buffers" and "counters" that has some."""
+        described = {
+            section: [[slot.name, list(slot.shape)] for slot in slots if is_of_loss(slot.name)]
+            for section, slots in (("buffers", self.buffers), ("counters", self.counters))
+        }
+        return {section: slots for section, slots in described.items() if slots}
 
     def apply_mutations(self, vector: Tensor, buffers: Tensor) -> None:
         """Set the elements of `vector` that forward passes have changed to the mean of their new values.
@@ -305,7 +314,7 @@ def _compute_digest(
     rename: Callable[[str], str],
 ) -> str:
     """A fingerprint of type, names, shapes and constant values: ranks whose digests differ built different models."""
-    names = [[(rename(s.name), s.shape) for s in group] for group in slots]
+    names = [[(rename(s.name), s.shape) for s in group if not is_of_loss(s.name)] for group in slots]
     state = hashlib.sha256(json.dumps([str(dtype), names]).encode())
     for name, tensor in constants.items():
         state.update(rename(name).encode())
@@ -432,6 +441,7 @@ class FlatModel:
     - a parameter of another type than the vector;
     - on a device, a tensor that would be misaligned, or a parameter that would lose its memory format;
     - a parameter that the model moves elsewhere, as recurrent layers do;
+    - a buffer of a loss module that a step keeps on another device;
     - all tensors, if the layout `keeps_addresses`.
 
     A buffer is neither read nor written while it has another shape than in the layout.
@@ -483,7 +493,7 @@ class FlatModel:
             if not _has_shape(buffer := getattr(owner, name), view.shape):
                 continue
             view.copy_(buffer.data)
-            if layout.keeps_addresses:
+            if layout.keeps_addresses or buffer.device != view.device:
                 self._set_apart(index, buffer.data.contiguous())
             elif view.is_cpu or _is_aligned(view):
                 buffer.data = view

@@ -25,6 +25,7 @@ from torch.nn.utils.parametrize import is_parametrized
 
 from nnlo.errors import OptionsError, describe_error
 from nnlo.logs import warn_once
+from nnlo.tensors.attributes import read_attributes, write_attributes
 from nnlo.tensors.extra_state import DEVICE_MARK, Decoder, Encoder
 from nnlo.tensors.loading.pruning import refresh_pruned_weights
 from nnlo.tensors.named import (
@@ -33,6 +34,8 @@ from nnlo.tensors.named import (
     find_owner,
     list_places,
     memory_key,
+    named_loss_buffers,
+    named_owners,
     saved_name,
     uncompiled,
     with_data,
@@ -99,7 +102,7 @@ def _load_partly(model: nn.Module, state: Mapping[str, Any]) -> bool:
 
 def _name_tensors(model: nn.Module) -> dict[str, Tensor]:
     named = (*model.named_parameters(remove_duplicate=False), *model.named_buffers(remove_duplicate=False))
-    return {saved_name(name): tensor for name, tensor in named}
+    return {saved_name(name): tensor for name, tensor in (*named, *named_loss_buffers(model).items())}
 
 
 def list_tensors(model: nn.Module) -> dict[str, Tensor]:
@@ -122,7 +125,7 @@ def check_parameters(model: nn.Module, tensors: Mapping[str, Tensor], origin: st
 def write_tensors(model: nn.Module, tensors: Mapping[str, Tensor]) -> None:
     """Give the model's parameters and buffers these values and shapes. Names that it does not have are ignored."""
     own = _name_tensors(model)
-    for path, owner in model.named_modules():
+    for path, owner in named_owners(model):
         for leaf, buffer in own_buffers(owner).items():
             if buffer is None and (value := tensors.get(saved_name(f"{path}.{leaf}".lstrip(".")))) is not None:
                 setattr(owner, leaf, value.clone())
@@ -151,7 +154,11 @@ def _write_tensor(owner: nn.Module, name: str, value: Tensor) -> None:
 
 
 def read_extra(model: nn.Module) -> dict[str, Any]:
-    """The entries of the `state_dict` that are no parameters or buffers, as of `get_extra_state`."""
+    """The state that is no parameter or buffer: such entries of the `state_dict`, and the followed plain attributes."""
+    return _read_extra_entries(model) | read_attributes(model)
+
+
+def _read_extra_entries(model: nn.Module) -> dict[str, Any]:
     try:
         state = read_state_dict(model)
     except Exception:  # such a model trains, and fails only where a file of weights is asked for
@@ -175,7 +182,8 @@ def describe_entry(value: Any) -> tuple[Any, list[int]]:
 
 def write_extra(model: nn.Module, extra: Mapping[str, Any]) -> None:
     """Load results of `read_extra`, unless the model has them already. Its parameters and buffers stay as they are."""
-    own = read_extra(model) if extra else {}
+    extra = write_attributes(model, extra)
+    own = _read_extra_entries(model) if extra else {}
     encoder = Encoder()
     encoder.encode(extra)
     if not encoder.omitted and all(describe_entry(extra[name]) == describe_entry(own.get(name)) for name in extra):

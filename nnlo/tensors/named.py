@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 
+from nnlo.tensors.loss_modules import get_loss_modules
 from nnlo.tensors.sharded import is_sharded
 from nnlo.torch_compat import COMPILED_MODULE, non_persistent_buffers, own_buffers, own_modules, own_parameters
 
@@ -23,9 +24,32 @@ DTYPES = {str(value): value for value in vars(torch).values() if isinstance(valu
 
 
 def named_tensors(module: nn.Module) -> dict[str, Tensor]:
-    """All parameters, then all buffers; a tied one appears once, and a sharded one not at all."""
+    """All parameters, then all `named_buffers`; a tied one appears once, and a sharded one not at all."""
     whole = {name: parameter for name, parameter in module.named_parameters() if not is_sharded(parameter)}
-    return {**whole, **dict(module.named_buffers())}
+    return {**whole, **named_buffers(module)}
+
+
+def named_buffers(module: nn.Module) -> dict[str, Tensor]:
+    """The model's buffers, then those of its loss modules; a tied one appears once."""
+    return dict(module.named_buffers()) | named_loss_buffers(module)
+
+
+def named_loss_buffers(module: nn.Module) -> dict[str, Tensor]:
+    """The buffers of the model's loss modules, without any that the model has itself."""
+    owners = get_loss_modules(module).owners
+    seen = set(module.buffers()) if owners else set()
+    buffers = {}
+    for path, owner in owners.items():
+        for name, buffer in owner.named_buffers(path, recurse=False):
+            if buffer not in seen:
+                seen.add(buffer)
+                buffers[name] = buffer
+    return buffers
+
+
+def named_owners(module: nn.Module) -> list[tuple[str, nn.Module]]:
+    """As `module.named_modules()`, followed by the model's loss modules and their submodules."""
+    return [*module.named_modules(), *get_loss_modules(module).owners.items()]
 
 
 def name_parameters(module: nn.Module) -> dict[str, nn.Parameter]:
@@ -37,7 +61,7 @@ def list_persistent_buffers(module: nn.Module) -> dict[str, Tensor | None]:
     """The buffers that are no caches, by their names without the parts that torch.compile adds; also empty ones."""
     return {
         saved_name(f"{path}.{leaf}".lstrip(".")): buffer
-        for path, owner in module.named_modules()
+        for path, owner in named_owners(module)
         for leaf, buffer in own_buffers(owner).items()
         if leaf not in non_persistent_buffers(owner)
     }
@@ -53,7 +77,7 @@ def list_places(module: nn.Module) -> Iterator[tuple[tuple[nn.Module, str], Tens
 
 def list_parts(module: nn.Module) -> list[object]:
     """The submodules, parameters and buffers: what a copy of an object that refers to the model must not copy."""
-    return [*module.modules(), *named_tensors(module).values()]
+    return [*(owner for _, owner in named_owners(module)), *named_tensors(module).values()]
 
 
 def copy_structure(module: nn.Module, convert: Callable[[Tensor], Tensor]) -> nn.Module:
@@ -109,10 +133,17 @@ def parameter_dtype(module: nn.Module) -> torch.dtype:
     return max(sizes, key=sizes.__getitem__, default=torch.get_default_dtype())
 
 
+def find_root(module: nn.Module, name: str) -> tuple[nn.Module, list[str]]:
+    """The model or the loss module in which a name begins, and the parts of the name from there on."""
+    parts = saved_name(name).split(".")
+    root = get_loss_modules(module).roots.get(parts[0])
+    return (module, parts) if root is None else (root, parts[1:])
+
+
 def find_owner(module: nn.Module, name: str) -> tuple[nn.Module, str]:
     """The submodule that holds a parameter or a buffer, and its name there; with or without torch.compile's parts."""
-    *path, leaf = saved_name(name).split(".")
-    return uncompiled(reduce(getattr, path, module)), leaf
+    root, (*path, leaf) = find_root(module, name)
+    return uncompiled(reduce(getattr, path, root)), leaf
 
 
 def is_persistent(module: nn.Module, name: str) -> bool:

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import types
 import weakref
-from collections.abc import Callable, Coroutine, Generator, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -15,12 +13,11 @@ from torch.nn.parameter import is_lazy
 
 from nnlo.runtime.accelerator import find_current_device, use_device
 from nnlo.tensors.flat import Layout
+from nnlo.tensors.loss_modules import Turn
 from nnlo.tensors.named import find_owner, find_parameter, list_places
 from nnlo.tensors.placement import HOST, announce_device, list_attribute_tensors, replace_attribute_tensors
 from nnlo.tensors.sharded import has_shards, is_sharded
 from nnlo.torch_compat import accumulation_hooks, conversion_method
-
-T = TypeVar("T")
 
 
 class BorrowedModel:
@@ -145,7 +142,7 @@ class _Home:
         return memory.copy_(values)
 
 
-class ModelTurn:
+class ModelTurn(Turn):
     """Lets a second role use a model, with weights, buffers, gradients and modes of its own.
 
     It starts with those that the model has. What messages do not carry, such as frozen weights, is held once for both.
@@ -165,7 +162,6 @@ class ModelTurn:
         self._buffer_data = [hold(getattr(owner, name).data) for owner, name in self._buffers]
 
     def swap(self) -> None:
-        """Begin or end a turn."""
         self._parameter_data = list(map(self._swap_data, self._parameters, self._parameter_data))
         self._parameter_states = list(map(_swap_parameter, self._parameters, self._parameter_states))
         for index, (owner, name) in enumerate(self._buffers):
@@ -178,32 +174,6 @@ class ModelTurn:
             for owner, training in zip(self._modules, self._modes, strict=True):
                 owner.training = training
             self._modes = modes
-
-    @contextmanager
-    def take(self) -> Iterator[None]:
-        """A context in which the model has this role's weights, buffers, gradients and modes."""
-        self.swap()
-        try:
-            yield
-        finally:
-            self.swap()
-
-    @types.coroutine
-    def run(self, role: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
-        """Await `role`, which has its turn whenever it runs, and keeps the model when it ends or fails."""
-        resume = partial(role.send, None)
-        while True:
-            self.swap()
-            try:
-                effect = resume()
-            except StopIteration as stop:
-                result: T = stop.value
-                return result
-            self.swap()
-            try:
-                resume = partial(role.send, (yield effect))
-            except BaseException as error:
-                resume = partial(role.throw, error)
 
 
 def _swap_memory(tensor: Tensor, data: Tensor) -> Tensor:

@@ -18,10 +18,11 @@ from torch import Tensor, nn
 
 from nnlo.logs import LOG, warn_once
 from nnlo.storage.io.atomic import atomic_write, catch_write_errors
+from nnlo.tensors.attributes import reset_constant_attributes
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.loading.hooks import ENTRIES_KEY, describe_entries, run_load_hooks
 from nnlo.tensors.module_state import encode_extra, list_tensors, read_extra, write_changed_tensors, write_encoded_extra
-from nnlo.tensors.named import are_identical, list_persistent_buffers, saved_name
+from nnlo.tensors.named import are_identical, list_persistent_buffers, named_buffers, saved_name
 from nnlo.tensors.structure import map_tensors
 from nnlo.training.callbacks import Callback, Logs
 from nnlo.training.history import History
@@ -80,7 +81,7 @@ class BestWeightsRestorer(ScoreKeeper):
         """Before the training, choose what to copy: all buffers, and the parameters that can change."""
         slots = (*layout.parameters, *layout.buffers, *layout.counters, *layout.mutated)
         self._changing = {saved_name(slot.name) for slot in slots}
-        self._names = {*self._changing, *(saved_name(name) for name, _ in model.named_buffers())}
+        self._names = {*self._changing, *map(saved_name, named_buffers(model))}
         if self.manager.job.kind.is_loop:  # a script may change or unfreeze any parameter
             self._names = {*self._names, *list_tensors(model)}
 
@@ -222,6 +223,7 @@ def _read_weights(model: nn.Module, names: Collection[str] | None = None) -> dic
 
 
 def _write_weights(state: Mapping[str, Any], model: nn.Module, kept: Collection[str]) -> None:
+    reset_constant_attributes(model)
     write_encoded_extra(model, state["extra"])
     own = list_tensors(model)
     saved = state["tensors"]

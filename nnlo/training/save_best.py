@@ -16,6 +16,7 @@ from nnlo.logs import LOG
 from nnlo.model.weight_files import load_weights, read_weights_file
 from nnlo.storage.io.atomic import atomic_write, remove_if_possible
 from nnlo.storage.io.weights import WeightFiles, write_keras, write_weights
+from nnlo.tensors.attributes import read_attributes
 from nnlo.tensors.module_state import (
     keep_state,
     list_tensors,
@@ -146,7 +147,7 @@ class SaveBest(OutputCallback, ScoreKeeper):
     def _load(self, model: nn.Module) -> None:
         path = choose_readable(self.weights.pt)
         state = read_weights_file(path)
-        if state.keys() <= list_tensors(model).keys():
+        if state.keys() <= list_tensors(model).keys() and not read_attributes(model, for_file=True):
             write_changed_tensors(model, state)
         else:  # the model has extra state, or a `state_dict` of its own
             load_weights(model, path)

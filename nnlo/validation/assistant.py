@@ -21,6 +21,7 @@ from nnlo.runtime.rng import has_random_draws
 from nnlo.storage.serialize import serialize
 from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.flat import HEADER_BYTES, Arena
+from nnlo.tensors.loss_modules import get_loss_modules
 from nnlo.tensors.named import list_parts
 from nnlo.tensors.placement import HOST, copy_to, on_host
 from nnlo.training.plan.job_plan import JobPlan
@@ -78,6 +79,8 @@ class PieceScorer:
         self._context.watchdog.begin()
         if self._model is None:  # it computes with the weights where they arrive
             assert weights is not None
+            if self._context.device != HOST and get_loss_modules(self._context.module).roots:
+                raise TrainingError("the worker's loss has its buffers on a GPU")
             self._model = SecondValidationModel(on_host(self._context.module), self._context.layout, weights.vector)
         module = self._model.module
         evaluation = self._evaluation

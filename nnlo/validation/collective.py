@@ -34,6 +34,7 @@ from nnlo.runtime.worker_info import ModelContext, WorkerInfo
 from nnlo.storage.blob_channel import BlobChannel
 from nnlo.tensors.flat import FlatModel
 from nnlo.tensors.module_state import encode_extra, keep_state, read_extra, write_encoded_extra
+from nnlo.tensors.named import named_buffers
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.seeds import SeedPurpose, derive_seed
 from nnlo.validation.model import ValidationModel
@@ -196,7 +197,8 @@ class ValidationHelper:
         weights = flat.vector.clone() if self._spare is None else self._spare.copy_(flat.vector)
         memory = [(parameter, parameter.data) for parameter in flat.module.parameters()]
         exchanged = {slot.name for slot in (*flat.layout.buffers, *flat.layout.counters)}
-        others = [one for name, one in flat.module.named_buffers() if name not in exchanged and one.numel() < LARGE]
+        unsent = [one for name, one in named_buffers(flat.module).items() if name not in exchanged]
+        others = [one for one in unsent if one.numel() < LARGE]
         with keep_attributes(flat.module, others, is_deep=True):
             yield
         for parameter, data in memory:

@@ -41,9 +41,11 @@ from nnlo.manager.devices import take_devices
 from nnlo.manager.exporter import make_exporter
 from nnlo.manager.order.columns import order_columns
 from nnlo.manager.setup.lightning import attach_stand_ins
+from nnlo.manager.setup.loss_modules import place_loss_modules
 from nnlo.manager.setup.loss_rule import needs_whole_batch, read_as_one_batch
 from nnlo.manager.setup.own_model import build_model
 from nnlo.manager.setup.probe import StepFacts
+from nnlo.manager.setup.reachable import find_loss_modules
 from nnlo.manager.sharing import lend_model
 from nnlo.manager.weighting import count_classes, has_balanced_weights, resolve_weights, weighted_loss
 from nnlo.model import ModelPytorch
@@ -57,6 +59,7 @@ from nnlo.runtime.rng import RngState
 from nnlo.runtime.threads import own_placement, set_threads, set_threads_alone
 from nnlo.storage.io.weights import get_provenance
 from nnlo.tensors.default_device import redirect_default_device
+from nnlo.tensors.loss_modules import get_loss_modules, link_loss_modules
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.ownership import BorrowedModel
 from nnlo.training.config.scored_set import GIVEN_SET
@@ -135,6 +138,8 @@ class Evaluator:
         transport = self.transport
         data = await self._plan_data(module)
         sample = data.sample or await self._share_first_batch(data, module)
+        if self._computes:
+            place_loss_modules(self.job, module, sample)
         self.job = self.job.add(label_weights=await _weigh_loss(transport, self.job, module, class_weights, sample))
         state = SavedState(module, is_sparing=True)
         if self._computes:
@@ -203,6 +208,8 @@ class Evaluator:
         await raise_on_all(transport, fault if is_needed else None)
         await self._stay_alone_if(f"another rank cannot load the model ({describe_error(fault)})" if fault else "")
         module = modules[0] if modules else nn.Module()
+        if self._computes:
+            loan.enter_context(link_loss_modules(module, find_loss_modules(self.job.loss, [module])))
         if len(self._ranks) > 1:
             await lend_model(transport, module, loan)
         return module
@@ -212,6 +219,8 @@ class Evaluator:
         if not self._computes:
             return
         loan.callback(BorrowedModel(module).give_back)
+        for root in get_loss_modules(module).roots.values():
+            loan.callback(BorrowedModel(root).give_back)
         attach_stand_ins(module, self.transport.rank, dict.fromkeys(self._ranks, socket.gethostname()), loan)
         place_model(module, device)
         loan.enter_context(keep_metrics_local(module, list_given_objects(self.job), bool(UnaskedGroup.current)))

@@ -368,7 +368,7 @@ class ValidationScheduler:
             )
         work: Callable[[], dict[str, Any]] = partial(validator.evaluate, with_training_set)
         if self._shared_state:
-            work = self._shared_state.keep_resized()(work)
+            work = self._shared_state.keep_unsent()(work)
         if self._needs_main_thread:
             return run_now(self._transport.trace.wrap(work, "validation", cost))
         if validator.is_exclusive:

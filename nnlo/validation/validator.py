@@ -57,8 +57,8 @@ class Sharing(NamedTuple):
 class Validator:
     """Evaluates a module with the weights that it currently has.
 
-    It works with copies of the loss and the metrics. If it is exclusive, or a first batch shows that it draws random
-    numbers, each pass gets the same ones, from a stream of its own.
+    It works with copies of the loss and the metrics, apart from the model's loss modules. If it is exclusive, or a
+    first batch shows that it draws random numbers, each pass gets the same ones, from a stream of its own.
 
     Args:
         module: The module.

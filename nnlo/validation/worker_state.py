@@ -1,5 +1,6 @@
 """Gives a rank 0 that does not train what no update carries: the first worker's extra state, and its new buffers.
 
+The extra state includes the plain attributes in which training keeps state (`tensors/attributes.py`).
 A buffer is *new* if training has created or resized it. Caches (`persistent=False`) and sparse buffers do not count.
 With split batches, rank 0 also gets the tensors that the set-up has taken for constants, once they have changed. A
 model with any constant makes the offer, since a look at the constants after each update would take too long.
@@ -37,10 +38,19 @@ from nnlo.model.local_state import decode_tensors, encode_tensors
 from nnlo.roles.context import IdleWait, RankContext
 from nnlo.storage.blob_channel import BlobChannel, Timeout
 from nnlo.storage.serialize import SerializedTree, Tree, deserialize, serialize
+from nnlo.tensors.attributes import has_constant_attributes
 from nnlo.tensors.extra_state import EXTRA_KEY
 from nnlo.tensors.flat import HEADER_BYTES
+from nnlo.tensors.loss_modules import get_loss_modules
 from nnlo.tensors.module_state import describe_entry, encode_extra, read_extra
-from nnlo.tensors.named import are_identical, compute_checksum, list_persistent_buffers, named_tensors, saved_name
+from nnlo.tensors.named import (
+    are_identical,
+    compute_checksum,
+    list_persistent_buffers,
+    named_owners,
+    named_tensors,
+    saved_name,
+)
 from nnlo.torch_compat import non_persistent_buffers, own_buffers
 from nnlo.training.plan.job_plan import JobPlan
 
@@ -84,7 +94,7 @@ class StateReader:
         # Lists of the modules, since to walk the model after each update would slow down a small one.
         self._owners = [
             (path, owner, {leaf: buffer.shape for leaf, buffer in own_buffers(owner).items() if buffer is not None})
-            for path, owner in module.named_modules()
+            for path, owner in named_owners(module)
         ]
 
     def find_new_buffers(self) -> dict[str, Tensor]:
@@ -108,6 +118,10 @@ class StateReader:
 
     def read(self) -> Tree:
         """The state, in the form of `LocalState.state_dict`; empty if nothing has changed."""
+        with get_loss_modules(self._module).turn.take():  # on the virtual clock, rank 0 calls this
+            return self._read()
+
+    def _read(self) -> Tree:
         state = encode_tensors(self._find_changed_constants() | self.find_new_buffers())
         extra = read_extra(self._module)
         for name in extra.keys() - self._changed_extra:
@@ -125,13 +139,16 @@ class StateGiver:
         transport: The group of rank 0 and the workers.
         module: The worker's model, before it trains.
         constants: As for `StateReader`.
+        follows_attributes: Whether to offer the state for plain attributes that have not changed yet.
     """
 
-    def __init__(self, transport: Transport, module: nn.Module, constants: Collection[str]) -> None:
+    def __init__(
+        self, transport: Transport, module: nn.Module, constants: Collection[str], follows_attributes: bool = False
+    ) -> None:
         self._transport = transport
         self._module = module
         self._reader = StateReader(module, constants)
-        self._has_constants = bool(constants)
+        self._has_constants = bool(constants) or (follows_attributes and has_constant_attributes(module))
         self._requests = transport.channel(transport.peers[tags.MASTER], tags.STATE_REQUESTS, HEADER_BYTES)
         self._has_offered = False
 
@@ -174,7 +191,7 @@ def open_giver(transport: Transport, job: JobPlan, context: RankContext) -> Stat
     if isinstance(transport, VirtualTransport):
         transport.group.handed[tags.WORKER_STATE] = StateReader(context.module, constants)
         return None
-    return StateGiver(transport, context.module, constants)
+    return StateGiver(transport, context.module, constants, job.splits_batches)
 
 
 class StateReceiver:

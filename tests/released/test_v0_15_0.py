@@ -1,14 +1,19 @@
 """Checkpoints, records and searches of version 0.15.0 open whole, and train on."""
 
+import shutil
 from pathlib import Path
 
 import pytest
 
-from tests.released import v0_14_0, v0_15_0
+from nnlo.comm.virtual import VirtualWorld
+from tests.released import v0_13_0, v0_14_0, v0_15_0
 from tests.released.trainings import EPOCHS, assert_close, needs_mpich, unpack_run
 from tests.released.v0_15_0 import FOLDER
 
 pytestmark = pytest.mark.usefixtures("inputs")
+
+#: The release's virtual ranks all updated one loss object, and so did its probes.
+AS_RELEASED = [name for name in v0_15_0.FITS if name != "loss_with_buffers"]
 
 
 def assert_goes_on(found, expected):
@@ -18,18 +23,33 @@ def assert_goes_on(found, expected):
     assert_close(found["result"], expected["result"])
 
 
-@pytest.mark.parametrize("name", v0_15_0.FITS)
+@pytest.mark.parametrize("name", AS_RELEASED)
 def test_preempted_run_opens_whole_and_trains_on_the_samples_that_were_left(name):
     expected = unpack_run(FOLDER, "fits", name)
     assert expected["result"]["restored_at"][0] not in expected["result"]["samples"]
     assert_goes_on(v0_15_0.fit(name), expected)
 
 
-@pytest.mark.parametrize("name", v0_15_0.FITS)
+@pytest.mark.parametrize("name", AS_RELEASED)
 def test_finished_run_gives_its_result_again_and_trains_a_further_epoch(name):
     expected = unpack_run(FOLDER, "finished", name)
     assert v0_15_0.fit(name)["result"] == expected["reopened"]
     assert_goes_on(v0_15_0.fit(name, epochs=EPOCHS + 1), expected["extended"])
+
+
+@pytest.mark.parametrize(("kind", "epochs"), [("fits", EPOCHS), ("finished", EPOCHS + 1)])
+def test_run_without_the_buffers_of_its_loss_opens_whole_and_trains_on_as_one_worker_does(kind, epochs, monkeypatch):
+    expected = unpack_run(FOLDER, kind, "loss_with_buffers")
+    if kind == "finished":
+        assert v0_15_0.fit("loss_with_buffers")["result"] == expected["reopened"]
+        expected = expected["extended"]
+    found = v0_15_0.fit("loss_with_buffers", epochs=epochs)
+    assert (found["opened"], found["trained"]) == (expected["opened"], expected["trained"])
+
+    shutil.rmtree("stored")
+    unpack_run(FOLDER, kind, "loss_with_buffers")
+    monkeypatch.setattr(v0_13_0, "build_world", lambda *_: VirtualWorld(2))
+    assert_close(found["result"], v0_15_0.fit("loss_with_buffers", epochs=epochs)["result"])
 
 
 @pytest.mark.parametrize("name", v0_15_0.SIGNALLED)

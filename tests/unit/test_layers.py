@@ -55,7 +55,7 @@ FEATURES = {
     "checkpoint": {
         "errors": "__init__",
         "storage": "store history_log shards scheduler_state",
-        "resume": "state restored constants fingerprint schedule_changes fit_schedule",
+        "resume": "state loss_buffers restored constants fingerprint schedule_changes fit_schedule",
         "reporting": "rescue",
         "roles": "checkpointer",
         "manager": "take_over load old_scores",

@@ -4,7 +4,8 @@ A rank trains the user's own model object; only virtual ranks copy it. Its param
 `BorrowedModel` gives them their own memory back when the run ends or fails. If two roles of one process need the model,
 a `ModelTurn` swaps their weights. Only `tensors/module_state.py` calls a model's `state_dict` and `load_state_dict`:
 for files of weights, for entries that are no parameters or buffers, and to run load hooks (`tensors/loading/hooks.py`).
-Stored names have no parts of `torch.compile`.
+Stored names have no parts of `torch.compile`. Loss modules that hold tensors are lent with the model
+(`manager/setup/loss_modules.py`).
 
 A script's optimizer and scheduler objects become a function that copies them (`optim/instances.py`), and get the
 trained state at the end (`manager/setup/instances.py`). That state, like a checkpoint, is loaded in place, also into
@@ -28,6 +29,8 @@ also shows the metrics that label, and by its shapes which axis has the classes 
 
 - The step (`manager/setup/probe.py`). Passes: one on a few samples; two if the model has buffers or frozen parameters;
   one more for validation. What the step returns and changes decides the layout of messages.
+- Plain attributes (`manager/setup/attributes.py`). Passes: two to five on those samples. They tell state from caches.
+  Skipped if the step's probe has changed no attribute.
 - A loss function (`manager/setup/division/joining.py`). Passes: six, on up to 32 samples. It decides whether the loss
   gets the global batch. Skipped with `gather_loss=False`, or a known mean.
 - A batch and its two parts (`manager/setup/division/trial.py`). Passes: three with a backward pass, the work of two
@@ -39,6 +42,6 @@ also shows the metrics that label, and by its shapes which axis has the classes 
   random weights. It decides the threshold of metrics. Skipped with `output_kind`.
 - Values of inf or NaN in the first samples (`manager/setup/non_finite.py`). Passes: one or two before each probe of the
   step or the loss. Values that spoil the loss must not decide what a probe finds. Skipped with finite samples.
-- Lazy layers, `amp`, class weights, a resume, a label's keyword. Passes: one or two each. Shapes, unused parameters
-  and errors are known before the ranks connect.
+- Lazy layers, `amp`, class weights, a resume, a label's keyword, a step's loss module on another device. Passes: one or
+  two each. Shapes, unused parameters and errors are known before the ranks connect.
 """

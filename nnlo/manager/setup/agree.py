@@ -14,6 +14,7 @@ from nnlo.comm.base import Transport
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.facts import check_facts
+from nnlo.manager.setup.attributes import AttributeFacts
 from nnlo.manager.setup.probe import ModelFacts, StepFacts, adapt_to_facts
 from nnlo.migrations.digests import adopt_earlier_layout
 from nnlo.model.batch_step import IGNORED_LABEL, BatchWeight
@@ -22,7 +23,8 @@ from nnlo.model.running_statistics import find_norms
 from nnlo.roles.plan import ExchangePlan, ReplyContent
 from nnlo.tensors.cuda_graphs import may_replay_graphs
 from nnlo.tensors.flat import Layout, StateChanges
-from nnlo.tensors.named import compute_checksum
+from nnlo.tensors.loss_modules import is_of_loss
+from nnlo.tensors.named import compute_checksum, named_buffers
 from nnlo.training.plan.findings import StepObjective
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.replay import FOLLOWS_BATCHES, read_recorded_run
@@ -37,28 +39,42 @@ class Agreement:
         weight_index: Which of an update's sums is its weight in means; None if that is its number of samples.
         layout: Which parameters and buffers messages carry, and where.
         unused: The parameters that have got a gradient on no rank, if they were looked for.
+        attributes: The plain attributes in which training keeps state on any rank.
+        changing_in_loss: The buffers and the attributes of loss modules that training changes.
     """
 
     objective: StepObjective
     weight_index: int | None
     layout: Layout
     unused: frozenset[str]
+    attributes: AttributeFacts
+    changing_in_loss: tuple[str, ...]
 
 
 async def agree(
-    transport: Transport, job: JobPlan, plan: ExchangePlan, module: nn.Module, facts: ModelFacts
+    transport: Transport,
+    job: JobPlan,
+    plan: ExchangePlan,
+    module: nn.Module,
+    facts: ModelFacts,
+    shares_loss: bool = False,
 ) -> Agreement:
     """Merge all ranks' `facts` about the model into one objective and one message layout.
 
-    Every rank must call this. It does not run the model.
+    Every rank must call this. It does not run the model. With `shares_loss`, rank 0 and the only worker use the very
+    same buffers of the loss modules, so no message carries these.
 
     Raises:
         OptionsError: On every rank, if models or steps differ, or the job cannot keep what the forward pass changes.
     """
     own = [step and asdict(step) for step in (facts.training, facts.validation)]
-    gathered = await all_gather_object(transport, own)
-    training = [StepFacts(**step) for step, _ in gathered if step]
-    validation = [StepFacts(**step) for _, step in gathered if step]
+    own_names = [*facts.attributes, filter(is_of_loss, facts.changes.changing)]
+    gathered = await all_gather_object(transport, [*own, *map(list, own_names)])
+    training_steps, validation_steps, *names = zip(*gathered, strict=True)
+    training = [StepFacts(**step) for step in training_steps if step]
+    validation = [StepFacts(**step) for step in validation_steps if step]
+    learnt, of_worker, changed, loss_buffers = (set().union(*by_rank) for by_rank in names)
+    changing_in_loss = tuple(sorted(filter(is_of_loss, learnt | of_worker | loss_buffers)))
     job = job.trying(await run_on_all(transport, partial(_adapt_to_all, job, training, validation)))
     is_compared = job.batch_parts > 1  # a batch with its parts, which shows a wrong weight
     if transport.rank == 0 and not is_compared and not all(step.is_weight_known for step in training):
@@ -72,12 +88,14 @@ async def agree(
         )
     if transport.rank == 0:
         warn_of_metrics(job, [*training, *validation])
-    layout = await _agree_on_layout(transport, job, plan, module, facts)
+    layout = await _agree_on_layout(transport, job, plan, module, facts, shares_loss)
     layout = replace(layout, keeps_addresses=may_replay_graphs(module))
     if await _follows_batches(transport, job):
         layout = replace(layout, norms=tuple(slots for _, slots in find_norms(module, layout)))
     unused = frozenset.intersection(*[frozenset(step.unused) for step in training] or [frozenset()])
-    return Agreement(job.objective, job.weight_index, layout, unused)
+    return Agreement(
+        job.objective, job.weight_index, layout, unused, AttributeFacts(learnt, of_worker, changed), changing_in_loss
+    )
 
 
 async def _follows_batches(transport: Transport, job: JobPlan) -> bool:
@@ -130,22 +148,25 @@ def _rate_token_facts(step: StepFacts) -> tuple[bool, bool, bool]:
 
 
 async def _merge_changes(
-    transport: Transport, job: JobPlan, plan: ExchangePlan, module: nn.Module, own: StateChanges
+    transport: Transport, job: JobPlan, plan: ExchangePlan, module: nn.Module, own: StateChanges, shares_loss: bool
 ) -> StateChanges:
     """Return what changes on any rank, or differs between ranks. Every rank must call this."""
-    own_checksums = {name: compute_checksum(buffer) for name, buffer in module.named_buffers()}
+    own_checksums = {name: compute_checksum(buffer) for name, buffer in named_buffers(module).items()}
     gathered = await all_gather_object(transport, [own_checksums, *map(sorted, (own.changing, own.exact, own.mutated))])
     checksums, *lists = zip(*gathered, strict=True)
     changing, exact, mutated = (frozenset(name for names in by_rank for name in names) for by_rank in lists)
     if isinstance(job.loss.step.training, TrialStep):  # whatever it changes in the weights is a part of its step
         mutated = frozenset()
     changing |= {name for other in checksums for name in other if other[name] != checksums[0].get(name)}
+    # A step may reach a module on only some ranks, such as one for rank 0's plots.
+    is_sent = {name: not shares_loss and all(name in own for own in checksums) for name in filter(is_of_loss, changing)}
+    changing = frozenset(name for name in changing if is_sent.get(name, True))
     sends_mutations = (plan.sends_gradient or plan.mirrors_centre) and not plan.is_in_place
     return StateChanges(changing, exact, mutated, sends_mutations)
 
 
 async def _agree_on_layout(
-    transport: Transport, job: JobPlan, plan: ExchangePlan, module: nn.Module, facts: ModelFacts
+    transport: Transport, job: JobPlan, plan: ExchangePlan, module: nn.Module, facts: ModelFacts, shares_loss: bool
 ) -> Layout:
     """Return the message layout, which includes each buffer that changes on any rank or differs between ranks.
 
@@ -153,17 +174,19 @@ async def _agree_on_layout(
     buffers, as in stored format 1, keeps the earlier layout. So does a run whose layout was decided by a NaN in
     the first samples.
     """
-    changes = await _merge_changes(transport, job, plan, module, facts.changes)
+    changes = await _merge_changes(transport, job, plan, module, facts.changes, shares_loss)
     layout = await run_on_all(transport, partial(Layout.of, module, changes))
     if job.stored_shapes == layout.shapes_digest:  # a constant that differs has changed, and the workers have saved it
         layout = replace(layout, earlier_digest=job.earlier.stored_digest)
     elif job.earlier.stored_digest and job.earlier.stored_digest != layout.digest:
         layout = adopt_earlier_layout(module, changes, layout, job.earlier.stored_digest, warns=transport.rank == 0)
     if job.earlier.stored_digest:
-        earlier = await _merge_changes(transport, job, plan, module, facts.earlier_changes or facts.changes)
+        earlier = await _merge_changes(
+            transport, job, plan, module, facts.earlier_changes or facts.changes, shares_loss
+        )
         if earlier != changes and (spoiled := Layout.of(module, earlier)).digest == job.earlier.stored_digest:
             layout = spoiled
-    digests = await all_gather_object(transport, [layout.digest, len(job.sum_names)])
+    digests = await all_gather_object(transport, [layout.digest, len(job.sum_names), layout.describe_loss_buffers()])
     differing = [rank for rank, other in zip(transport.job_ranks, digests, strict=True) if other != digests[0]]
     if changes.mutated:
         loses = plan.reply is ReplyContent.MERGED_UPDATE or (plan.pulls_first and plan.reply_into_weights)

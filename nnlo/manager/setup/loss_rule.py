@@ -63,7 +63,9 @@ from nnlo.model.sync_norm import list_norms
 from nnlo.observer import Feature, Observer
 from nnlo.roles.compute.loss_joiner import FOR_MEAN, FOR_TOKENS
 from nnlo.roles.plan import ExchangePlan
+from nnlo.tensors.attributes import ATTRIBUTE_PREFIX
 from nnlo.tensors.flat import Layout
+from nnlo.tensors.loss_modules import is_of_loss
 from nnlo.tensors.named import parameter_dtype
 from nnlo.text.formatting import format_size
 from nnlo.training.plan.findings import BatchDivision, DataReaders, StepObjective
@@ -201,9 +203,9 @@ async def _compare_parts(
     def try_own_samples() -> list[Any]:
         if facts is None or worker >= TRYING_WORKERS:
             return list(PartsVerdict())
-        slots = (*layout.buffers, *layout.counters, *layout.mutated) if can_compute_whole else ()
+        slots = (*layout.buffers, *layout.counters, *layout.mutated)
         samples = TrialSamples(job, data, state.module, count_global_batch(job, data), worker)
-        buffers = list(dict.fromkeys(slot.name for slot in slots))
+        buffers = list(dict.fromkeys(slot.name for slot in slots)) if can_compute_whole else None
         with without_tf32():
             return list(try_parts(job.with_loss(_choose_trial_loss(job, facts)), state, samples, buffers))
 
@@ -283,6 +285,15 @@ def _describe_fault(gathering: _Gathering, verdict: PartsVerdict, loss_cure: str
         return (
             f"the iterator {verdict.detail} keeps nnlo from comparing a batch with its parts: put its items into the "
             "batches, or give --no-gather-loss if the loss is a mean over samples"
+        )
+    if verdict.relation is Relation.BUFFER and verdict.detail.startswith(ATTRIBUTE_PREFIX):
+        return (
+            f"the attribute '{verdict.detail.removeprefix(ATTRIBUTE_PREFIX)}' depends on which samples are computed "
+            "together: compute it from nnlo.gather(x), or register it as a buffer if the workers' mean is right"
+        )
+    if verdict.relation is Relation.BUFFER and is_of_loss(verdict.detail):
+        return (
+            f"the buffer '{verdict.detail}' depends on which samples are computed together: {loss_cure or _IN_FORWARD}"
         )
     if verdict.relation is Relation.BUFFER:
         return (

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sized
 from contextlib import nullcontext, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, TypeVar
 
@@ -15,6 +15,7 @@ from nnlo.data.loader import Batch, take_samples
 from nnlo.data.plan import ProbeBatch
 from nnlo.errors import OptionsError
 from nnlo.manager.data_probe import SAMPLE_ROWS, add_data_hint
+from nnlo.manager.setup.attributes import AttributeFacts, AttributeSnapshot, sort_attributes
 from nnlo.manager.setup.division.precision import without_amp
 from nnlo.manager.setup.non_finite import replace_spoiling_values
 from nnlo.model import GradientStep, Loss, Metric, check_amp
@@ -47,6 +48,7 @@ from nnlo.model.scores.threshold import is_told_by_loss, observe_threshold, refu
 from nnlo.model.step import eval_mode, in_mode
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.flat import StateChanges, is_all_finite
+from nnlo.tensors.loss_modules import get_loss_modules
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.rows import list_rows
 from nnlo.tensors.structure import copy_trial_batch, is_array, list_arrays, list_non_tensors, map_leaves, map_tensors
@@ -122,12 +124,14 @@ class ModelFacts:
         training: The facts of the training step; None on a rank that has not run it.
         validation: The facts of the validation step; None on a rank that has not run it.
         earlier_changes: What releases up to 0.12.0 took for `changes`, if the first samples spoil the loss.
+        attributes: The plain attributes in which training keeps state.
     """
 
     changes: StateChanges
     training: StepFacts | None = StepFacts()
     validation: StepFacts | None = None
     earlier_changes: StateChanges | None = None
+    attributes: AttributeFacts = field(default_factory=AttributeFacts)
 
 
 #: The facts of a rank that neither trains nor validates.
@@ -215,12 +219,21 @@ def _probe_samples(job: JobPlan, state: SavedState, sample: ProbeBatch, loss: Lo
     module = state.module
     batches = list_trial_batches(sample, module)
     found: list[StepFacts] = []
+    changes_attributes = False
+
+    def run_again(batch: Batch, validates: bool = False) -> None:
+        result = run_step(module, *batch_on_device(batch, module), loss, validates)
+        if get_loss_modules(module).roots:
+            loss.of(result)
 
     def run_pass(batch: Batch) -> None:
+        nonlocal changes_attributes
         if found:
-            run_step(module, *batch_on_device(batch, module), loss)
+            run_again(batch)
         else:
+            before = AttributeSnapshot(module)
             found.append(_try_training(job, module, batch, loss, finds_unused))
+            changes_attributes = AttributeSnapshot(module).differs_from(before)
 
     if finds_unused:
         batches = batches[-1:]
@@ -228,6 +241,10 @@ def _probe_samples(job: JobPlan, state: SavedState, sample: ProbeBatch, loss: Lo
         changes = find_state_changes(state, partial(run_pass, batch))
         if found:
             break
+    attributes = AttributeFacts()
+    if changes_attributes:
+        with suppress(OptionsError):  # a second pass may need the backward pass of the first
+            attributes = sort_attributes(state, run_again, batch)
     needs_autocast = False
     if job.amp is not None and not isinstance(loss.step.training, TrialStep):
         needs_autocast = not _runs_without_amp(state, loss, batch)
@@ -238,7 +255,7 @@ def _probe_samples(job: JobPlan, state: SavedState, sample: ProbeBatch, loss: Lo
             found.append(_try_training(job, module, batch, loss, finds_unused, needs_gradient=not found))
     unused = [name for name in found[0].unused if name in found[-1].unused]
     facts = _with_threshold(found[0], state, loss, batch, validates=False)
-    return ModelFacts(changes, replace(facts, unused=unused, needs_autocast=needs_autocast))
+    return ModelFacts(changes, replace(facts, unused=unused, needs_autocast=needs_autocast), attributes=attributes)
 
 
 def _runs_without_amp(state: SavedState, loss: Loss, batch: Batch) -> bool:
@@ -383,6 +400,18 @@ def run_forward(job: JobPlan, module: nn.Module, sample: ProbeBatch) -> None:
             x, y, _ = step.micro_batching.cut(x, y, None)[0]
         with differentiable_rnns(module):  # a step may take derivatives itself
             step.run_with_amp(module, x, y)
+
+    _try_in_turn(run, list_trial_batches(sample, module))
+
+
+def run_loss(job: JobPlan, module: nn.Module, sample: ProbeBatch) -> None:
+    """Run the training step and its loss on a few samples, in the model's current mode."""
+    with SavedState(module) as state:
+        loss = _unadapted_loss(job, state, sample)
+
+    def run(batch: Batch) -> None:
+        with differentiable_rnns(module):  # a step may take derivatives itself
+            loss.of(run_step(module, *batch_on_device(batch, module), loss))
 
     _try_in_turn(run, list_trial_batches(sample, module))
 

@@ -21,6 +21,7 @@ from nnlo.adapter import adapter_of
 from nnlo.checkpoint.take_over import follow_earlier_run, follow_file_order, take_over_constants
 from nnlo.comm.agreement import run_on_all, run_on_rank_zero
 from nnlo.comm.base import Transport
+from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.data.h5 import H5Data
 from nnlo.data.sources import find_names
 from nnlo.errors import DataError, OptionsError
@@ -42,9 +43,11 @@ from nnlo.manager.provenance import (
 from nnlo.manager.schedule_check import count_epoch_steps
 from nnlo.manager.session import ReadyRank, Session, Start, TrainingResult, try_schedulers
 from nnlo.manager.setup.agree import agree
+from nnlo.manager.setup.attributes import follow_state
 from nnlo.manager.setup.batch_cut import prepare_shares, prepare_sizes
 from nnlo.manager.setup.generator_setup import follow_torch_group
 from nnlo.manager.setup.lightning import attach_stand_ins, count_optimizer_steps, list_stand_ins, warn_of_hooks
+from nnlo.manager.setup.loss_modules import borrow_loss_modules, place_loss_modules
 from nnlo.manager.setup.loss_rule import choose_loss_rule, read_as_one_batch
 from nnlo.manager.setup.norms import plan_norms
 from nnlo.manager.setup.own_model import borrow_model, list_models, shape_and_place
@@ -64,8 +67,11 @@ from nnlo.roles.peers.route import choose_route
 from nnlo.roles.server.early_parts import segment_exchanges
 from nnlo.roles.shards.partition import plan_slices, without_model
 from nnlo.storage.io.weights import select_saved_tensors
+from nnlo.tensors.attributes import follow_attributes
 from nnlo.tensors.default_device import redirect_default_device
+from nnlo.tensors.loss_modules import LossTurn
 from nnlo.topology import Role
+from nnlo.training.callbacks import CallbackList
 from nnlo.training.default_mode import NeedsDownpour
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.validation.data import find_training_split
@@ -96,9 +102,21 @@ async def train(session: Session, transport: Transport) -> TrainingResult | None
 
 
 async def _set_up_and_run(session: Session, transport: Transport, start: Start) -> TrainingResult | None:
+    if not isinstance(transport, VirtualTransport) or transport.rank == 0 or transport.shares_process:
+        return await _run_with_loans(session, transport, start, None)
+    turn = LossTurn()  # virtual ranks share the modules that a step calls
+    try:
+        return await turn.run(_run_with_loans(session, transport, start, turn))
+    finally:
+        turn.swap()
+
+
+async def _run_with_loans(
+    session: Session, transport: Transport, start: Start, turn: LossTurn | None
+) -> TrainingResult | None:
     with ExitStack() as copies, ExitStack() as loan, ExitStack() as connection:
         try:
-            ready = await set_up(session, transport, start, copies, loan, connection)
+            ready = await set_up(session, transport, start, copies, loan, connection, turn)
         except (OptionsError, DataError) as refusal:
             if start.tries_master and (refusal.agreed or isinstance(refusal, NeedsDownpour)):
                 raise MasterCannotTrain(str(refusal)) from None
@@ -107,7 +125,13 @@ async def _set_up_and_run(session: Session, transport: Transport, start: Start) 
 
 
 async def set_up(
-    session: Session, transport: Transport, start: Start, copies: ExitStack, loan: ExitStack, connection: ExitStack
+    session: Session,
+    transport: Transport,
+    start: Start,
+    copies: ExitStack,
+    loan: ExitStack,
+    connection: ExitStack,
+    turn: LossTurn | None,
 ) -> ReadyRank:
     """Prepare this rank for `fit` or for a custom loop.
 
@@ -118,6 +142,7 @@ async def set_up(
         copies: Removes the cached copies of the data files. The caller closes all three stacks when the run ends.
         loan: Gives the model back to its owner.
         connection: Undoes the changes to torch.distributed and to the metrics.
+        turn: That of a virtual rank with a model of its own, within which this runs; else None.
 
     Raises:
         NnloError: The same on every rank, if any rank cannot start.
@@ -167,7 +192,9 @@ async def set_up(
             if rank == 0:
                 warn_of_hooks(job, module)
                 warn_of_labels_first(job.given_loss.name, job.given_loss.function)
+            job = job.add(loss_modules=await on_all(borrow_loss_modules, transport, job, module, loan, turn))
         await shape_and_place(transport, job, module, train_data.sample, torch.device(device))
+        await on_all(place_loss_modules, job, module, train_data.sample)
         job = job.add(stored_shapes=await take_over_constants(transport, job, module))
 
     # 4. Fit the schedulers, the learning rate, the loss and the metrics to the model.
@@ -189,8 +216,13 @@ async def set_up(
                 facts = await preflight.probe(transport, job, state, train_data, val_data, old_views)
             job = job.add(batch_axis=await follow_data(transport, job, train_data, axes))
             with if_slow("comparing the models of the ranks"):
-                agreement = await agree(transport, job, protocol, module, facts)
+                # In one process, a callback may change a buffer of the loss, which the worker then has to use.
+                has_hooks = CallbackList(session.reporting.callbacks).may_change_training
+                is_alone = transport.shares_process and transport.size == 2
+                agreement = await agree(transport, job, protocol, module, facts, shares_loss=is_alone and has_hooks)
+                follow_attributes(module, agreement.attributes.state)  # which the comparison with the parts reads
                 job = job.add(probed_objective=agreement.objective)
+                job = job.add(changing_in_loss=agreement.changing_in_loss)
                 divided = await choose_loss_rule(transport, job, agreement.layout, state, train_data, facts.training)
                 job = job.add(divided_loss=divided)
                 if job.needs_all_samples:
@@ -215,6 +247,9 @@ async def set_up(
         division, syncs_norms = await on_all(plan_norms, job, protocol, module, train_data, rank == 0)
         job = job.add(batch_norm=division)
         job = job.add(whole_batches=apply_whole(job, train_data, warns=rank == 0))
+        if is_fit:
+            is_one_worker = bool(job.whole_reason) or job.topology.workers == job.topology.processes == 1
+            follow_state(module, agreement.attributes, is_one_worker)
         plan = await preflight.complete_plan(transport, job, protocol, agreement.weight_index, syncs_norms)
         preflight.seed_rank(transport, job)
         links = await session.link_ranks(transport, job, plan, torch.device(device), loan)

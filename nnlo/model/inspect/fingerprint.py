@@ -11,6 +11,7 @@ from torch import Tensor, nn
 from nnlo.model.inspect.state import LARGE, has_escaped
 from nnlo.model.inspect.walker import CONTAINERS, count_items, list_members, walk
 from nnlo.tensors.hooks import list_users_hooks
+from nnlo.tensors.loss_modules import is_of_loss
 from nnlo.tensors.named import compute_checksum, named_tensors
 from nnlo.tensors.structure import is_dense
 from nnlo.torch_compat import tensor_version
@@ -33,7 +34,8 @@ class ModelFingerprint:
             self._parts[path] = _identify(part)
             self._parts[f"{prefix}hooks"] = list_users_hooks(part)
         for name, tensor in named_tensors(module).items():
-            self._parts[name] = compute_checksum(tensor)
+            if not is_of_loss(name):  # `AttributeWatcher` follows those
+                self._parts[name] = compute_checksum(tensor)
 
     def find_change(self, before: ModelFingerprint, names: Sequence[str] | None = None) -> str | None:
         """The name of something that has changed since `before`, among `names` if they are given; None if nothing has.

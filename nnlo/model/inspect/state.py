@@ -17,12 +17,13 @@ from torch.overrides import TorchFunctionMode
 from torch.utils.data import Dataset
 
 from nnlo.errors import OptionsError
+from nnlo.model.inspect.attributes import list_attributes, list_holders, list_plain_tensors
 from nnlo.model.inspect.kernel_asserts import catch_kernel_asserts, eager_mode
 from nnlo.model.inspect.walker import is_holder, is_writer, list_members, refill, walk
 from nnlo.tensors.flat import StateChanges, is_all_finite
-from nnlo.tensors.named import as_bytes, list_recurrent_weights, named_tensors
+from nnlo.tensors.named import as_bytes, list_recurrent_weights, named_buffers, named_owners, named_tensors
 from nnlo.tensors.placement import device_of
-from nnlo.torch_compat import COMPILED_MODULE, tensor_version
+from nnlo.torch_compat import COMPILED_MODULE, own_buffers, tensor_version
 
 #: The attribute in which a module may list those of its tensors and submodules that change in training.
 DECLARATION = "changing_state"
@@ -139,7 +140,7 @@ class SavedState:
 
     def save(self) -> None:
         """Copy the parameters and buffers that have no copy yet, but for those that lazy modules still have to fill."""
-        lazy = [owner for owner in self.module.modules() if has_lazy_tensors(owner, recurse=False)]
+        lazy = [owner for _, owner in named_owners(self.module) if has_lazy_tensors(owner, recurse=False)]
         unfilled = {id(tensor) for owner in lazy for tensor in (*owner.parameters(), *owner.buffers(recurse=False))}
         tensors = named_tensors(self.module).items()
         # Buffers get the room first, since kernels such as BatchNorm's write to them unseen.
@@ -187,20 +188,33 @@ class SavedState:
 def keep_attributes(module: nn.Module, tensors: Iterable[Tensor] = (), is_deep: bool = False) -> Iterator[None]:
     """Afterwards, the modes and plain attributes of all submodules are as before, and so are `tensors`.
 
-    With `is_deep`, that also holds for the user's objects within these attributes.
+    That includes the loss modules, and the user's objects that hold tensors. With `is_deep`, it includes all objects of
+    the user's within these attributes.
     """
-    owners = [owner for owner in module.modules() if not has_lazy_tensors(owner, recurse=False)]
+    holders = [holder for _, holder in list_holders(module)]
+    helpers = [holder for holder in holders if not isinstance(holder, nn.Module)]
+    owners = [one for one in holders if isinstance(one, nn.Module) and not has_lazy_tensors(one, recurse=False)]
     classes = [type(owner) for owner in owners]
-    values = [value for owner in owners for value in list_members(owner).values()]
+    values = [value for holder in (*owners, *helpers) for value in list_members(holder).values()]
+    held = [value for holder in (*owners, *helpers) for value in list_attributes(holder).values()]
+    values += [one for value in held for one in list_plain_tensors(value) if one is not value and one.numel() < LARGE]
     if is_deep:
         values = list(_iter_nested(owners))
-    containers = [*map(vars, owners), *(value for value in values if type(value) in (list, set, dict, OrderedDict))]
+    containers = [
+        *map(vars, (*owners, *helpers)),
+        *(value for value in values if type(value) in (list, set, dict, OrderedDict)),
+    ]
     unregistered = [value for value in values if type(value) is Tensor and not value.requires_grad]
     saved_tensors = [_SavedTensor(tensor) for tensor in (*unregistered, *tensors) if not has_escaped(tensor)]
+    # TorchScript keeps its buffers outside of Python, where `keep_contents` does not see one being replaced.
+    tables = [table for table in map(own_buffers, owners) if not isinstance(table, dict)]
+    scripted = [(table, name, buffer) for table in tables for name, buffer in table.items()]
     try:
         with keep_contents(containers):
             yield
     finally:
+        for table, name, buffer in scripted:
+            table[name] = buffer
         for owner, original in zip(owners, classes, strict=True):
             if type(owner) is not original:  # a lazy layer with loaded weights changes its class at the first batch
                 owner.__class__ = original
@@ -371,7 +385,7 @@ def find_state_changes(state: SavedState, probe: Callable[[], object]) -> StateC
             try:
                 probe()
             except Exception:  # training reports it, if it is not due to the small batch
-                changed.update(name for name, _ in module.named_buffers())
+                changed.update(named_buffers(module))
             counts.append(_read_counts(module))
             if saved.keys() == trained and counts[0] == counts[1]:
                 break
@@ -410,7 +424,7 @@ def _read_counts(module: nn.Module) -> dict[nn.Module, list[float]]:
             *(value for value in vars(owner).values() if type(value) is int),
             *(b.item() for b in owner.buffers(recurse=False) if b.numel() == 1 and b.dtype in _COUNTER_TYPES),
         ]
-        for owner in module.modules()
+        for _, owner in named_owners(module)
     }
 
 
@@ -423,7 +437,7 @@ def _list_suspects(
     module that counts its passes, as one does that updates a target network now and then.
     """
     names: set[str] = set()
-    for prefix, owner in module.named_modules():
+    for prefix, owner in named_owners(module):
         if hasattr(owner, "num_batches_tracked"):
             names.update(name for name, _ in owner.named_buffers(prefix) if owner.training)
         elif first.get(owner) != second[owner]:
@@ -434,7 +448,7 @@ def _list_suspects(
 def list_declared(module: nn.Module) -> set[str]:
     """The tensors that submodules list in `DECLARATION`. Raises OptionsError for a name that does not exist."""
     names: set[str] = set()
-    for prefix, owner in module.named_modules():
+    for prefix, owner in named_owners(module):
         declared = () if hasattr(owner, COMPILED_MODULE) else getattr(owner, DECLARATION, ())
         entries = [declared] if isinstance(declared, str) else declared
         for entry in entries:

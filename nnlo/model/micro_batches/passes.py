@@ -308,6 +308,7 @@ class MicroBatchPass:
             self._state.note(micro_batch.samples)
             self._row = micro_batch.first_row
             yield micro_batch, results.pop()
+            self._state.note_loss(micro_batch.samples)
 
     @contextmanager
     def differentiating(self) -> Iterator[None]:
@@ -315,6 +316,7 @@ class MicroBatchPass:
         self._reseed(len(self._calls) + 1, 0 if self._calls else self._row + 1)
         with GatherContext(_refuse_late_call), self._numbers:
             yield
+        self._state.see_loss()
 
     def earlier_terms(self, before_last: Callable[[], None]) -> Iterator[Tensor]:
         """After `results`, yield the scalars whose gradients lead those of earlier calls into the model."""

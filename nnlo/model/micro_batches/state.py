@@ -11,7 +11,8 @@ from torch import Tensor, nn
 
 from nnlo.model.inspect.state import DECLARATION, LARGE, WriteRecorder, list_declared, read_version
 from nnlo.model.inspect.walker import SCALARS
-from nnlo.tensors.named import as_bytes, as_real, find_owner, named_tensors, saved_name, view_bytes
+from nnlo.tensors.loss_modules import is_of_loss
+from nnlo.tensors.named import as_bytes, as_real, find_owner, named_buffers, named_tensors, saved_name, view_bytes
 from nnlo.torch_compat import COMPILED_MODULE, non_persistent_buffers, own_parameters
 
 #: Of a tensor that has no copy, so many elements along each axis are compared, to notice a write through `.data`.
@@ -21,7 +22,7 @@ _SPARE_BYTES = 8 << 20
 
 
 def list_buffer_names(model: nn.Module) -> set[str]:
-    return {name for name, _ in model.named_buffers()}
+    return set(named_buffers(model))
 
 
 def _can_record(model: nn.Module) -> bool:
@@ -43,6 +44,7 @@ class _Watched:
     """A buffer or a parameter during one batch.
 
     Attributes:
+        is_of_loss: Whether it belongs to a loss module, which may be called only after the run of the step.
         place: The submodule that holds it, and its name there.
         memory: Where it lay at the start of the latest run of the step.
         is_moved: Whether that run has assigned other memory to it.
@@ -54,6 +56,7 @@ class _Watched:
 
     def __init__(self, model: nn.Module, name: str) -> None:
         self.name = saved_name(name)
+        self.is_of_loss = is_of_loss(name)
         self.place = find_owner(model, name)
         self._owner, self._leaf = self.place
         self.before: Tensor | None = None
@@ -259,15 +262,22 @@ class ModelState:
             with WriteRecorder(self._watched) if self._records else nullcontext():
                 yield
         finally:
-            for watched in [one for one in self._watched if one.before is not None or one.is_touched]:
-                if watched.keeps_form:
-                    self._look_for_change(watched)
-                else:
-                    self._watched.remove(watched)
+            self._look_for_changes(self._watched)
         for watched in self._watched:
             if watched.is_on_trial and watched.place not in self._known:
                 watched.before = None
             watched.is_on_trial = False
+
+    def see_loss(self) -> None:
+        """Count what a call of the loss has changed in the loss modules to the latest run of the step."""
+        self._look_for_changes([watched for watched in self._watched if watched.is_of_loss])
+
+    def _look_for_changes(self, candidates: Sequence[_Watched]) -> None:
+        for watched in [one for one in candidates if one.before is not None or one.is_touched]:
+            if watched.keeps_form:
+                self._look_for_change(watched)
+            else:
+                self._watched.remove(watched)
 
     def _look_for_change(self, watched: _Watched) -> None:
         watched.is_moved = watched.current.data_ptr() != watched.memory.data_ptr()
@@ -297,7 +307,14 @@ class ModelState:
     def note(self, samples: int) -> None:
         """Count the state after the latest run for a micro-batch of this size."""
         self._samples += samples
-        for watched in self._watched:
+        self._add_to_means([watched for watched in self._watched if not watched.is_of_loss], samples)
+
+    def note_loss(self, samples: int) -> None:
+        """After `note` and the micro-batch's loss, count the state of the loss modules too."""
+        self._add_to_means([watched for watched in self._watched if watched.is_of_loss], samples)
+
+    def _add_to_means(self, tensors: Sequence[_Watched], samples: int) -> None:
+        for watched in tensors:
             if watched.mean is None or not samples:
                 continue
             is_expected = self._samples == samples or watched.is_of_norm or watched.current.requires_grad

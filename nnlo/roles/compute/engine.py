@@ -95,7 +95,7 @@ def _plan_accumulation(job: JobPlan, context: RankContext, lists: ListMemory) ->
 
     module = context.module
     layout = context.layout
-    changing = {slot.name for slot in (*layout.buffers, *layout.counters, *layout.mutated)}
+    changing = {slot.name for slot in (*layout.buffers, *layout.counters, *layout.mutated)} | set(job.changing_in_loss)
     is_fixed = job.config.ranks.fixed_micro_batches
     # The worker with the most micro-batches warns.
     warns = context.train_data.locator.worker == job.topology.workers - 1 if is_fixed else context.local_state.warns

@@ -435,7 +435,8 @@ async def send_states(
 ) -> None:
     """Resume the workers from a checkpoint, which another number of workers may have saved.
 
-    Each worker is sent its saved state. A worker without a saved state gets only what is replicated on all workers.
+    Each worker is sent its saved state. A worker without a saved state gets what is replicated on all workers, and the
+    extra state of the first.
 
     Args:
         restored: The checkpoint.
@@ -459,7 +460,8 @@ async def send_states(
     # The first worker comes last: in this process, it would begin to train while the saved state is still held.
     for number, channel in reversed(list(enumerate(channels, 1))):
         has_own = number <= saved_workers
-        await channel.send_tree({"own": has_own, "alike": replicated, "epoch": first.epoch, "spans": assigned})
+        preamble = {"own": has_own, "alike": replicated, "epoch": first.epoch, "spans": assigned}
+        await channel.send_tree(preamble | {"local": {} if has_own else first.inherited})
         if has_own and number == 1:
             await channel.send_tree({**first.tree, "alike": None})
         elif has_own:

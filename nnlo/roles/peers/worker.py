@@ -441,6 +441,8 @@ class PeerWorker(ABC):
         self._load_replicated(replicated)
         self._reducer.load_state_dict({}, replicated["reducing"])
         if not preamble["own"]:
+            if preamble["local"] and not self._job.kind.is_loop:  # a script restores its own models
+                self._context.local_state.load_state_dict(preamble["local"])
             return
         saved = await self._blobs.receive_tree("the checkpoint")
         algorithm = self._job.algorithm

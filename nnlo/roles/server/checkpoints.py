@@ -91,6 +91,7 @@ class MasterCheckpoints:
                 "ranges": [[span.epoch, span.first, span.count] for span in spans[peer]],
                 "alike": restored.master.algorithm,  # the master has kept only what all ranks share
                 "delta": uses_deltas and has_own and restored.master.workers == len(self.numbers),
+                "local": {} if has_own else restored.read_inherited_state(),
             }
             await self._channels[peer].send_tree(preamble)
             if has_own:

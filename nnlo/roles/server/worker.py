@@ -72,6 +72,7 @@ class Worker:
         self.reply_wait = 0.0
         self._idle_wait = partial(context.idle_wait, transport)
         self._resuming = context.resuming
+        self._local_state = context.local_state
         self._epoch_samples = context.train_data.samples
         self._digest_order = context.train_data.digest_order
         self._root = transport.peers[tags.MASTER]
@@ -456,6 +457,8 @@ class Worker:
             has_delta_base = preamble["delta"]
             if preamble["own"]:
                 saved = await self._blobs.receive_tree("the checkpoint")
+            elif preamble["local"] and not self._job.kind.is_loop:  # a script restores its own models
+                self._local_state.load_state_dict(preamble["local"])
             self._restore_batches([BatchSpan(*span) for span in preamble["ranges"]], saved)
         reply = await self._exchange(Header(Kind.HELLO))
         if saved is None or reply.kind is Kind.STOP:

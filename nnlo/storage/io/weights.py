@@ -36,6 +36,7 @@ from nnlo.logs import LOG, warn_once
 from nnlo.model.weight_files import KERAS_METADATA, PROVENANCE_KEY, unwrap_model
 from nnlo.runtime.rng import isolated_rng
 from nnlo.storage.io.atomic import atomic_write, is_disk_full, merge_write_errors, try_side_by_side, try_write
+from nnlo.tensors.attributes import read_attributes
 from nnlo.tensors.extra_state import EXTRA_KEY, Decoder, Encoder, is_plain, store_nodes
 from nnlo.tensors.loading.new_buffers import NEW_BUFFERS_KEY, list_new_buffers
 from nnlo.tensors.module_state import load_state_dict, read_state_dict
@@ -284,7 +285,7 @@ def copy_state_dict(module: nn.Module, borrows: bool = False, keeps_shards: bool
         else:
             state[name] = value
     metadata = get_metadata(original)
-    if extra := _encode_extra_state(state):
+    if extra := _encode_extra_state(state, read_attributes(module, for_file=True)):
         metadata[EXTRA_KEY] = extra
     if converted := extra.get("converted"):
         state.update(_pickle_needed_entries(module, {name: state[name] for name in converted}))
@@ -296,8 +297,11 @@ def copy_state_dict(module: nn.Module, borrows: bool = False, keeps_shards: bool
     return state
 
 
-def _encode_extra_state(state: dict[str, Any]) -> dict[str, Any]:
-    """Replace the entries that are no tensors by plain copies; returns the metadata from which they are restored."""
+def _encode_extra_state(state: dict[str, Any], attributes: Mapping[str, Any]) -> dict[str, Any]:
+    """Replace the entries that are no tensors by plain copies; returns the metadata from which they are restored.
+
+    The metadata also have the model's `attributes`, which `load_state_dict` would refuse as entries.
+    """
     encoder = Encoder()
     nodes = {name: encoder.encode(value) for name, value in state.items() if not isinstance(value, Tensor)}
     converted = [name for name in nodes if not is_plain(state[name])]
@@ -306,6 +310,7 @@ def _encode_extra_state(state: dict[str, Any]) -> dict[str, Any]:
             state[name] = Decoder(encoder.tensors, gives_plain=True).decode(node)
         else:
             state[name] = deepcopy(map_tensors(state[name], lambda tensor: tensor.detach().to("cpu", copy=True)))
+    nodes |= {name: encoder.encode(value) for name, value in attributes.items()}
     for kind in sorted(encoder.omitted):
         warn_once(
             f"not all files of weights can hold the {kind} in the model's state_dict, so a model that loads them keeps "

@@ -188,6 +188,7 @@ class JobFindings(TypedDict, total=False):
     earlier_run: tuple[EarlierRun, JobSeeds, Method, BatchDivision]
     earlier_split: dict[str, Any]
     column_order: DataReaders
+    loss_modules: StepObjective
     stored_shapes: str | None
     model_schedulers: Schedulers
     model_scale: Method
@@ -197,6 +198,7 @@ class JobFindings(TypedDict, total=False):
     placed_objective: StepObjective
     batch_axis: BatchDivision
     probed_objective: StepObjective
+    changing_in_loss: tuple[str, ...]
     divided_loss: tuple[BatchDivision, StepObjective]
     one_batch: DataReaders
     shares_by_default: bool

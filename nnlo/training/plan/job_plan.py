@@ -59,6 +59,7 @@ class JobPlan(FindingHolder):
         trains: False if the job only evaluates.
         earlier_split: The entry "split" of the provenance of the weights that the job starts from, if there is one.
         stored_shapes: The `Layout.shapes_digest` of the resumed run, if the model has got that run's constants.
+        changing_in_loss: The buffers and the attributes of loss modules that training changes.
         epoch_steps: The steps of an epoch; only `warmup_steps` needs them.
         shares_by_default: Whether all ranks validate although the user has not asked for that.
     """
@@ -111,6 +112,7 @@ class JobPlan(FindingHolder):
     trains = FoundByStep[bool]()
     earlier_split = FoundByStep[dict[str, Any]](default={})
     stored_shapes = FoundByStep[str | None]()
+    changing_in_loss = FoundByStep[tuple[str, ...]](default=())
     epoch_steps = FoundByStep[int](default=1)
     shares_by_default = FoundByStep[bool](default=False)
 

@@ -40,6 +40,7 @@ class Outcome(NamedTuple):
         changes: Some elements of each changing buffer before and after the pass, by its name.
         epsilon: The precision of the narrowest type that the pass has computed in.
         draws: A value that is equal for passes that have drawn the same random numbers; None if that is unknown.
+        attributes: Some elements of each plain attribute that keeps state, after the pass.
     """
 
     loss: float
@@ -49,6 +50,7 @@ class Outcome(NamedTuple):
     changes: Mapping[str, tuple[Tensor, Tensor]]
     epsilon: float
     draws: object
+    attributes: Mapping[str, Tensor] = {}
 
 
 class Quantity(Enum):
@@ -105,6 +107,7 @@ class Deviations:
         self._tolerance = max(_LEAST_TOLERANCE, _EPSILONS * whole.epsilon)
         self._gaps: dict[Compared, _Gap] = {}
         self._compare_buffers()
+        self._compare_attributes()
         self._compare_gathered(gathered)
         self._compare_gradients()
 
@@ -160,6 +163,14 @@ class Deviations:
                 deviation = sum((one != after for one in of_parts), torch.zeros_like(expected))
                 bound = 0.0
             self._note(Compared(Quantity.BUFFER, name), expected, deviation, bound)
+
+    def _compare_attributes(self) -> None:
+        """Workers do not average these, so each part has to leave the values of the whole batch."""
+        for name, expected in self.whole.attributes.items():
+            of_parts = [part.attributes.get(name) for part in self._parts]
+            if gaps := [one - expected for one in of_parts if one is not None and one.shape == expected.shape]:
+                bound = self._tolerance * _length(expected)
+                self._note(Compared(Quantity.BUFFER, name), expected, torch.cat(gaps), bound)
 
     def _compare_gathered(self, gathered: Sequence[GatheredTensor]) -> None:
         for number, tensor in enumerate(gathered):

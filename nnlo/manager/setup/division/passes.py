@@ -40,6 +40,7 @@ from nnlo.model.step import GradientStep, in_mode, sum_names
 from nnlo.model.sync_norm import SyncNorms
 from nnlo.optim.optimizer_set import as_list
 from nnlo.runtime.rng import fingerprint_rng, fingerprint_torch_rng, isolated_rng
+from nnlo.tensors.attributes import list_held_tensors, read_attributes
 from nnlo.tensors.named import named_tensors
 from nnlo.tensors.placement import device_of, sum_dtype
 from nnlo.tensors.structure import copy_trial_batch
@@ -66,6 +67,7 @@ class Passes:
         syncs_norms: Whether BatchNorm layers get the statistics of the whole batch. If the user has chosen otherwise,
             they still do, so that the trial judges the rest of the program.
         may_reorder: Whether the user's code collates each part, and may thereby change the order of the rows.
+        compares_attributes: Whether the tensors in the followed plain attributes are compared too.
         shift: The relative change of the weights before each pass.
         draws_anew: Whether the random numbers are to differ from those of the passes without this setting.
     """
@@ -78,6 +80,7 @@ class Passes:
     buffers: Collection[str]
     syncs_norms: bool
     may_reorder: bool
+    compares_attributes: bool = False
     shift: float = 0.0
     draws_anew: bool = False
 
@@ -126,7 +129,7 @@ class Passes:
             share = part.samples / sum(other.samples for other in parts)
             group = PartGroup(recording, part.samples, share)
             outcome = _Pass(self, part, group, share, total_weight).run()
-            outcomes.append(outcome._replace(changes={}) if group.has_skipped_layers else outcome)
+            outcomes.append(outcome._replace(changes={}, attributes={}) if group.has_skipped_layers else outcome)
         return outcomes
 
 
@@ -166,8 +169,9 @@ class _Pass:
                 has_drawn = fingerprint_torch_rng() != torch_generators
                 draws = None if has_drawn else (fingerprint_rng(), pickle.dumps(passes.generators))
             after = self._read_buffers()
+            attributes = self._read_attributes()
         changes = {name: (before[name], new) for name, new in after.items() if name in before}
-        return Outcome(loss, weight, self.share, self.gradients, changes, self._noiseless.epsilon, draws)
+        return Outcome(loss, weight, self.share, self.gradients, changes, self._noiseless.epsilon, draws, attributes)
 
     def _compute(self) -> tuple[float, float]:
         """Return the loss and the weight of the batch, and fill `gradients`."""
@@ -263,6 +267,11 @@ class _Pass:
     def _read_buffers(self) -> dict[str, Tensor]:
         tensors = named_tensors(self.passes.module) if self.passes.buffers else {}
         return {name: sample_buffer(tensors[name]) for name in self.passes.buffers if name in tensors}
+
+    def _read_attributes(self) -> dict[str, Tensor]:
+        entries = read_attributes(self.passes.module) if self.passes.compares_attributes else {}
+        held = {name: list_held_tensors(value) for name, value in entries.items()}
+        return {name: torch.cat(list(map(sample_elements, tensors))) for name, tensors in held.items() if tensors}
 
 
 class _ScaledBackward(TorchFunctionMode):

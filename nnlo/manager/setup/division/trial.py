@@ -40,7 +40,7 @@ class Relation(StrEnum):
 
     FAILURE = auto()  # the step or the `collate_fn` fails on a part
     PADDING = auto()  # the step fails on a part only if the batch is collated whole
-    BUFFER = auto()  # a buffer differs
+    BUFFER = auto()  # a buffer differs, or a plain attribute that keeps state
     LOSS = auto()  # the loss differs, and so does the gradient
     GRADIENT = auto()  # only the gradient differs
     RANDOM_COLLATION = auto()  # the parts cannot be compared, and get other random numbers than the batch
@@ -84,14 +84,15 @@ class PartsVerdict(NamedTuple):
         return not (self.is_exact or self.relation is Relation.UNKNOWN)
 
 
-def try_parts(job: JobPlan, state: SavedState, samples: TrialSamples, buffers: Collection[str]) -> PartsVerdict:
+def try_parts(job: JobPlan, state: SavedState, samples: TrialSamples, buffers: Collection[str] | None) -> PartsVerdict:
     """Compare a batch with its parts.
 
     Args:
         job: The job, whose `loss_rule` says what the loss gets.
         state: The saved model.
         samples: What this worker tries.
-        buffers: The names of the changing tensors to compare, beside the gradients.
+        buffers: The names of the changing tensors to compare, beside the gradients. With None, the plain attributes
+            that keep state are not compared either.
     """
     members = list_reachable(job, state.module)
     with warnings.catch_warnings(action="ignore"):
@@ -103,7 +104,8 @@ def try_parts(job: JobPlan, state: SavedState, samples: TrialSamples, buffers: C
         generators = [one for one in list_generators(members) if not isinstance(one, torch.Generator)]
         saved = SavedMembers(members, state.module)
         has_norms = bool(list_norms(state.module, includes_plain=True))
-        passes = Passes(job.loss, job.loss_rule, state, saved, generators, buffers, has_norms, samples.collates_parts)
+        settings = (has_norms, samples.collates_parts, buffers is not None)
+        passes = Passes(job.loss, job.loss_rule, state, saved, generators, buffers or (), *settings)
         try:
             verdict = PartsVerdict(detail="a pass takes a single sample")
             for size in samples.list_sizes():

@@ -1,0 +1,101 @@
+"""Lists the plain attributes of a model that may hold state, and sees which of their tensors a pass reads."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.overrides import TorchFunctionMode
+from torch.utils.data import Dataset
+
+from nnlo.model.inspect.walker import MOST_ELEMENTS, SCALARS, is_holder, is_writer
+from nnlo.tensors.named import named_owners, saved_name
+from nnlo.torch_compat import MODULE_INTERNALS
+
+_TOTAL_WRITES = ("copy_", "zero_", "fill_", "normal_", "uniform_", "bernoulli_", "random_")
+_READS_AS_NUMBERS = ("item", "tolist", "numpy", "equal", "allclose", "__bool__", "__float__", "__int__", "__index__")
+#: These look only at the shape, the type and the device.
+_LOOKALIKES = ("new_zeros", "new_ones", "new_empty", "new_full", "zeros_like", "ones_like", "empty_like")
+
+
+def list_holders(model: nn.Module) -> Iterator[tuple[str, Any]]:
+    """The submodules of the model and its loss modules, and the user's objects in them that hold a tensor, by path."""
+    for path, owner in named_owners(model):
+        yield saved_name(path), owner
+        for name, value in list_attributes(owner).items():
+            if _is_helper(value):
+                yield saved_name(f"{path}.{name}".lstrip(".")), value
+
+
+def _is_helper(value: Any) -> bool:
+    if type(value) in SCALARS or isinstance(value, (nn.Module, Dataset)) or not is_holder(value) or is_writer(value):
+        return False
+    return any(map(list_plain_tensors, list_attributes(value).values()))
+
+
+def list_attributes(holder: Any) -> dict[str, Any]:
+    """The attributes of an object, without those that every module has."""
+    return {name: value for name, value in getattr(holder, "__dict__", {}).items() if name not in MODULE_INTERNALS}
+
+
+def list_plain_tensors(value: Any) -> list[Tensor]:
+    """The dense tensor that an attribute is, or those in its short list, tuple or dict. Parameters do not count."""
+    items = [value]
+    if type(value) in (list, tuple, dict) and len(value) <= MOST_ELEMENTS:
+        items = list(value.values() if isinstance(value, dict) else value)
+    return [item for item in items if type(item) is Tensor and item.layout is torch.strided and not item.is_meta]
+
+
+class ReadRecorder(TorchFunctionMode):
+    """Notes which tensors a pass depends on: it computes with their values, or overwrites only a part of them.
+
+    Args:
+        tensors: The tensors to watch, by the path of their attribute.
+
+    Attributes:
+        read: The paths with such a tensor.
+    """
+
+    def __init__(self, tensors: Mapping[str, Sequence[Tensor]]) -> None:
+        super().__init__()
+        self.read: set[str] = set()
+        self._watched: dict[int, list[tuple[str, Tensor]]] = {}
+        for path, own in tensors.items():
+            for tensor in own:
+                if address := _find_storage(tensor):
+                    self._watched.setdefault(address, []).append((path, tensor))
+
+    def __torch_function__(
+        self, func: Callable[..., Any], types: Any, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
+    ) -> Any:
+        kwargs = kwargs or {}
+        name = getattr(func, "__name__", "")
+        result = func(*args, **kwargs)
+        is_total_write = name in _TOTAL_WRITES or (name == "__setitem__" and _selects_all(args[1]))
+        target = args[0] if is_total_write and args else kwargs.get("out")
+        is_in_place = (name.endswith("_") and not name.endswith("__")) or name.startswith(("__i", "__setitem"))
+        outputs = {_find_storage(tensor) for tensor in list_plain_tensors(result)}
+        if name in _LOOKALIKES or not (outputs or is_in_place or name in _READS_AS_NUMBERS):
+            return result
+        inputs = [*args[is_total_write:], *(value for key, value in kwargs.items() if key != "out")]
+        for address in {_find_storage(tensor) for value in inputs for tensor in list_plain_tensors(value)}:
+            if is_in_place or address not in outputs:  # to take a view reads nothing yet
+                self.read.update(path for path, _ in self._watched.get(address, ()))
+        if isinstance(target, Tensor):
+            overwritten = self._watched.pop(_find_storage(target), ())
+            self.read.update(path for path, tensor in overwritten if target.numel() < tensor.numel())
+        return result
+
+
+def _selects_all(index: Any) -> bool:
+    return index is Ellipsis or (isinstance(index, slice) and index == slice(None))
+
+
+def _find_storage(tensor: Tensor) -> int:
+    """The address that a tensor has in common with its views; 0 if it has no memory, as within `torch.vmap`."""
+    with suppress(RuntimeError):
+        return tensor.untyped_storage().data_ptr()
+    return 0
