@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
-from functools import partial
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from functools import partial, wraps
 from typing import Any
 
 import torch
@@ -33,6 +33,7 @@ from nnlo.tensors.loading.new_buffers import note_built_buffers
 from nnlo.tensors.ownership import BorrowedModel
 from nnlo.tensors.placement import HOST, copy_to, device_of
 from nnlo.tensors.sharded import has_shards
+from nnlo.torch_compat import accumulation_hooks, backward_hooks
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.seeds import seed_construction
 
@@ -92,13 +93,49 @@ def _copy_if_taken(job: JobPlan, rank: int) -> nn.Module:
     original = _find_original(job, rank)
     if original is None:
         return job.built_modules[rank]
-    lazy = {id(buffer): UninitializedBuffer().to(buffer.dtype) for buffer in original.buffers() if is_lazy(buffer)}
     try:
-        return copy_to(original, device_of(original), lazy)  # torch cannot copy those buffers
+        return _copy_model(original)
     except Exception as error:
         raise OptionsError(
             f"virtual ranks need copies of the model, and copy.deepcopy fails ({error}): {_BUILDER_ADVICE}"
         ) from error
+
+
+def _copy_model(original: nn.Module) -> nn.Module:
+    """Return a copy that trains as the original does. `deepcopy` alone drops a parameter's hooks and attributes."""
+    lazy = filter(is_lazy, original.buffers())  # which torch cannot copy
+    memo: dict[int, Any] = {id(buffer): UninitializedBuffer().to(buffer.dtype) for buffer in lazy}
+    duplicate: Callable[[Any], Any] = partial(copy_to, device=device_of(original), memo=memo)
+    module: nn.Module = duplicate(original)
+    copies = dict(module.named_parameters())
+    parameters = dict(original.named_parameters())
+    if untied := sorted(copies.keys() - parameters.keys()):  # as between a scripted layer and another
+        raise ValueError(f"'{untied[0]}' is no longer tied")
+    for name, new in copies.items():
+        old = parameters[name]
+        if is_lazy(old):
+            continue
+        if not new.is_leaf:  # TorchScript clones its parameters, so that their gradients would go to the original
+            new.detach_()
+        new.requires_grad_(old.requires_grad)
+        vars(new).update(duplicate(vars(old)))
+        if new.requires_grad:
+            for hook in (backward_hooks(old) or {}).values():
+                new.register_hook(_keep_from(original, duplicate(hook)))  # type: ignore[no-untyped-call]
+            for hook in (accumulation_hooks(old) or {}).values():
+                new.register_post_accumulate_grad_hook(_keep_from(original, duplicate(hook)))  # type: ignore[no-untyped-call]
+    return module
+
+
+def _keep_from(original: nn.Module, hook: Callable[[Tensor], Any]) -> Callable[[Tensor], Any]:
+    """Return the gradient hook for a copy. It raises OptionsError if its closure leads to the original's weights."""
+
+    @wraps(hook)
+    def checked(tensor: Tensor) -> Any:
+        with _forbid_weights(original):
+            return hook(tensor)
+
+    return checked
 
 
 class _UseDetector(TorchFunctionMode):
@@ -119,13 +156,14 @@ class _UseDetector(TorchFunctionMode):
         return result
 
 
-@contextmanager
-def forbid_original(job: JobPlan, rank: int) -> Iterator[None]:
+def forbid_original(job: JobPlan, rank: int) -> AbstractContextManager[None]:
     """Raise OptionsError if this virtual rank trains a model copy, but the `with` body uses the original's weights."""
     original = _find_original(job, rank)
-    if original is None:
-        yield
-        return
+    return nullcontext() if original is None else _forbid_weights(original)
+
+
+@contextmanager
+def _forbid_weights(original: nn.Module) -> Iterator[None]:
     with _UseDetector([weights for weights in original.parameters() if weights.requires_grad]) as detector:
         try:
             yield

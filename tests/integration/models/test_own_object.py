@@ -168,3 +168,58 @@ def test_a_slow_start_says_what_it_is_doing(monkeypatch, capsys):
 
     fit(nn.Linear(8, 4), step=step, verbose=True)
     assert "nnlo: trying the model on a few samples ..." in capsys.readouterr().err
+
+
+def scale_gradient(weight):
+    weight.grad.mul_(weight.factor)
+
+
+def build_special(kind):
+    """A model of which `copy.deepcopy` alone makes one that trains otherwise."""
+    torch.manual_seed(0)
+    model = nn.Sequential(nn.Linear(8, 6), nn.Tanh(), nn.Linear(6, 4)).double()
+    model[0].bias.requires_grad_(False)
+    if kind == "scripted":
+        return torch.jit.script(model)
+    if kind == "traced":
+        return torch.jit.trace(model, X.double())
+    if kind == "scripted layer":
+        model[0] = torch.jit.script(model[0])
+    elif kind == "masked gradient":
+        mask = torch.rand(6, 8) < 0.5
+        model[0].weight.register_hook(lambda gradient: gradient * mask)
+    elif kind == "clamped gradient":
+        model[2].weight.register_hook(lambda gradient: gradient.clamp(-0.02, 0.02))
+    elif kind == "accumulation hook":
+        model[2].weight.register_post_accumulate_grad_hook(scale_gradient)
+        model[2].weight.factor = 0.25
+    return model
+
+
+@pytest.mark.parametrize(
+    "kind", ["scripted", "traced", "scripted layer", "masked gradient", "clamped gradient", "accumulation hook"]
+)
+def test_virtual_ranks_train_what_deepcopy_alone_would_change(kind):
+    batches = DataLoader(TensorDataset(X.double(), Y), 6)
+    plain, model = build_special(kind), build_special(kind)
+    optimizer = torch.optim.SGD(plain.parameters(), 0.1)
+    for x, y in batches:
+        optimizer.zero_grad()
+        F.cross_entropy(plain(x), y).backward()
+        optimizer.step()
+    nnlo.fit(model, batches, optimizer="sgd", lr=0.1, epochs=1, comm=VirtualWorld(4), verbose=False)
+    torch.testing.assert_close(model.state_dict(), plain.state_dict())
+
+
+def test_virtual_ranks_refuse_a_gradient_hook_that_reads_the_original():
+    model = nn.Linear(8, 4)
+    model.weight.register_hook(lambda gradient: gradient + 0.1 * model.weight.detach())
+    with pytest.raises(OptionsError, match=r"reaches the original.*ModelBuilder"):
+        fit(model, comm=VirtualWorld(3))
+
+
+def test_virtual_ranks_refuse_a_weight_that_a_scripted_layer_shares():
+    model = nn.Sequential(torch.jit.script(nn.Linear(8, 8)), nn.Linear(8, 8))
+    model[1].weight = model[0].weight
+    with pytest.raises(OptionsError, match=r"'1.weight' is no longer tied.*ModelBuilder"):
+        fit(model, comm=VirtualWorld(3))
