@@ -20,6 +20,7 @@ from nnlo.model.backward.derivatives import call_with_derivatives
 from nnlo.model.global_batch.divisors import Divisor, DivisorRecorder, read_divisor
 from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.inputs import forward, split_labels
+from nnlo.model.inspect.batch_hooks import apply_batch_hooks, has_batch_hooks
 from nnlo.model.inspect.kernel_asserts import catch_kernel_asserts
 from nnlo.runtime.forks import EndForks
 from nnlo.tensors.placement import HOST, device_of, forget_host_values
@@ -270,7 +271,12 @@ class BatchStep:
             x, y = map_tensors((x, y), widen_16_bits)
         if self.input_names:
             x = self.name_inputs(x)
-        if function := self.function(validates):
+        function = self.function(validates)
+        if has_batch_hooks(module):
+            batch = apply_batch_hooks(module, x if y is None else [x, y], function)  # a list, as of a DataLoader
+            is_still_pair = y is not None and type(batch) in (list, tuple) and len(batch) == 2
+            x, y = batch if is_still_pair and not function else (batch, None)
+        if function:
             forget_host_values((x, y))
             returned = call_with_derivatives(function, module, x if y is None else (x, y))
             is_validation_step = function is self.validation

@@ -205,6 +205,7 @@ class DatasetInputs:
 
     def __init__(self, source: Any, keys: SampleKeys, batch: int) -> None:
         self.members = keys.features if len(keys.features) > 1 else ()
+        self.is_loader = isinstance(source, DataLoader)
         if is_keras(source, "PyDataset"):
             source = DataLoader(source, batch_size=None)
         self._is_batched = isinstance(source, DataLoader) and source.batch_sampler is None

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import os
 import random
+import socket
 import sys
 from collections import deque
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
@@ -32,11 +33,13 @@ from nnlo.errors import DataError, NnloError, OptionsError, describe_with_locati
 from nnlo.io_errors import retry_io, suppress_unless_io_error
 from nnlo.logs import LOG
 from nnlo.manager.devices import assign_devices
+from nnlo.manager.setup.lightning import attach_stand_ins
 from nnlo.manager.sharing import all_gather_tensors
 from nnlo.model import user_code
 from nnlo.model.backward.derivatives import call_with_derivatives
 from nnlo.model.batch_step import StepFunction, widen_16_bits
 from nnlo.model.inputs import forward, match_input_names, name_array_parameter, split_labels
+from nnlo.model.inspect.batch_hooks import apply_batch_hooks, has_batch_hooks
 from nnlo.model.inspect.kernel_asserts import catch_kernel_asserts
 from nnlo.model.inspect.state import SavedState
 from nnlo.model.replica import place_model
@@ -164,6 +167,8 @@ class Predictor:
         ):
             for source in self.sources:
                 loan.callback(source.close)
+            hosts = dict.fromkeys(range(transport.size), socket.gethostname())
+            attach_stand_ins(self.model, transport.rank, hosts, loan, "predict")
             await run_on_all(transport, partial(self._place_model, torch.device(device), loan))
             if find_unfinished_loop():  # which must not train on what `forward` writes, as with `max_norm`
                 self._unwatched = loan.enter_context(SavedState(self.model, is_sparing=True))
@@ -285,11 +290,16 @@ class Predictor:
 
     def _call(self, batch: Any, device: str) -> Any:
         """The output for a batch. Notes if an array that counts as its labels could be an input as well."""
+        source = self.sources[0]
+        # Inputs that come as one array are no batch of the form that Lightning's hooks expect.
+        is_batch = isinstance(source, DatasetInputs) and (source.is_loader or not isinstance(batch, Tensor))
+        if is_batch and has_batch_hooks(self.model):
+            batch = apply_batch_hooks(self.model, batch, self.step)
         if self.step:
             return self._forward(batch, device)
         batch = adapter_of(self.model).drop_sample_weights(batch)
         x, labels = split_labels(self.model, batch)
-        if isinstance(batch, Tensor) or isinstance(self.sources[0], FileInputs):
+        if isinstance(batch, Tensor) or isinstance(source, FileInputs):
             return self._forward(x, device)
         first = batch[0] if type(batch) in (tuple, list) else None
         arguments = "*batch[0]" if isinstance(first, (tuple, list)) else "..."

@@ -212,7 +212,7 @@ class Evaluator:
         if not self._computes:
             return
         loan.callback(BorrowedModel(module).give_back)
-        attach_stand_ins(module, self.transport.rank, dict.fromkeys(self._ranks, socket.gethostname()), loan)
+        attach_stand_ins(module, self.transport.rank, dict.fromkeys(self._ranks, socket.gethostname()), loan, "test")
         place_model(module, device)
         loan.enter_context(keep_metrics_local(module, list_given_objects(self.job), bool(UnaskedGroup.current)))
 

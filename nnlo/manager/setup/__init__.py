@@ -39,6 +39,8 @@ also shows the metrics that label, and by its shapes which axis has the classes 
   random weights. It decides the threshold of metrics. Skipped with `output_kind`.
 - Values of inf or NaN in the first samples (`manager/setup/non_finite.py`). Passes: one or two before each probe of the
   step or the loss. Values that spoil the loss must not decide what a probe finds. Skipped with finite samples.
+- A Lightning module with batch hooks (`model/inspect/batch_hooks.py`). Passes: none, since each step function gets a
+  stand-in for the model, once. It shows whether the step calls the hooks by itself.
 - Lazy layers, `amp`, class weights, a resume, a label's keyword. Passes: one or two each. Shapes, unused parameters
   and errors are known before the ranks connect.
 """

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import sys
 import warnings
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, nullcontext
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, Literal
 
 from torch import nn
 
@@ -15,11 +14,17 @@ from nnlo.algos import Pattern
 from nnlo.data.scheduler import BatchLocator
 from nnlo.logs import LOG, warn_once
 from nnlo.model.batch_step import BatchStep
+from nnlo.model.inspect.batch_hooks import BATCH_HOOKS, find_lightning_base
 from nnlo.runtime.worker_info import WorkerInfo, get_worker_info
 from nnlo.training.plan.job_plan import JobPlan
 
 #: Prefixes of the `LightningModule` methods that only a `Trainer` calls.
-_HOOKS = ("on_", "configure_", "optimizer_", "lr_scheduler_", "backward", "setup", "teardown", "prepare_", "transfer_")
+_HOOKS = ("on_", "configure_", "optimizer_", "lr_scheduler_", "backward", "setup", "teardown", "prepare_")
+#: Those among them that are called without a `Trainer` too.
+_CALLED = ("configure_optimizers", *BATCH_HOOKS)
+
+#: What a module in eval mode is used for: in `fit`, in `evaluate` and in `predict`.
+Stage = Literal["validate", "test", "predict"]
 
 
 class TrainerStandIn:
@@ -32,6 +37,7 @@ class TrainerStandIn:
         module: The Lightning module.
         rank: This rank.
         hosts: The host of each rank that trains.
+        stage: What the module is used for while it is in eval mode.
 
     Attributes:
         locate: Returns the current epoch and batch when no step is running, as in a callback.
@@ -43,7 +49,8 @@ class TrainerStandIn:
     sanity_checking = False
     progress_bar_callback = None  # `self.print` asks for it
 
-    def __init__(self, module: Any, rank: int, hosts: Mapping[int, str]) -> None:
+    def __init__(self, module: Any, rank: int, hosts: Mapping[int, str], stage: Stage = "validate") -> None:
+        self._stage = stage
         self._earlier = vars(module)["_trainer"]
         self.locate: Callable[[], WorkerInfo] = WorkerInfo
         self.count_steps: Callable[[WorkerInfo], int] = lambda place: 0
@@ -67,6 +74,28 @@ class TrainerStandIn:
     def global_step(self) -> int:
         return self.count_steps(get_worker_info() or self.locate())
 
+    # A hook that augments batches asks these, since Lightning calls it for the batches of every stage.
+
+    @property
+    def training(self) -> bool:
+        return self._stage == "validate" and bool(self.lightning_module.training)
+
+    @property
+    def validating(self) -> bool:
+        return self._stage == "validate" and not self.training
+
+    @property
+    def testing(self) -> bool:
+        return self._stage == "test"
+
+    @property
+    def evaluating(self) -> bool:
+        return self.validating or self.testing
+
+    @property
+    def predicting(self) -> bool:
+        return self._stage == "predict"
+
     @property
     def barebones(self) -> bool:
         """Always True, which makes Lightning's `self.log` return at once. Lightning does not pass on the name."""
@@ -87,26 +116,22 @@ class TrainerStandIn:
         raise RuntimeError(f"nnlo has no Lightning Trainer, and so no trainer.{name}: {fix}")
 
 
-def _find_base(module: nn.Module) -> type | None:
-    """Return the class `LightningModule` if `module` is an instance of it, else None, without importing Lightning."""
-    packages = filter(None, map(sys.modules.get, ("lightning.pytorch", "pytorch_lightning")))
-    return next((each.LightningModule for each in packages if isinstance(module, each.LightningModule)), None)
-
-
 def list_stand_ins(module: nn.Module) -> list[TrainerStandIn]:
     """Return the stand-ins for Lightning's `Trainer` that are attached to `module` and its submodules."""
     trainers = (vars(part).get("_trainer") for part in module.modules())
     return [trainer for trainer in trainers if isinstance(trainer, TrainerStandIn)]
 
 
-def attach_stand_ins(module: nn.Module, rank: int, hosts: Mapping[int, str], loan: ExitStack) -> None:
+def attach_stand_ins(
+    module: nn.Module, rank: int, hosts: Mapping[int, str], loan: ExitStack, stage: Stage = "validate"
+) -> None:
     """Give each Lightning module in the model a `TrainerStandIn` as its trainer, until `loan` is closed."""
     if list_stand_ins(module):  # two roles of a process share the model
         return
-    for part in filter(_find_base, module.modules()):
+    for part in filter(find_lightning_base, module.modules()):
         if getattr(part, "fabric", None) is None:
             loan.callback(setattr, part, "_trainer", vars(part)["_trainer"])
-            vars(part)["_trainer"] = TrainerStandIn(part, rank, hosts)
+            vars(part)["_trainer"] = TrainerStandIn(part, rank, hosts, stage)
             warnings.filterwarnings("ignore", r".*self\.log\(\).*barebones")
             loan.callback(_remove_filter, warnings.filters[0])
 
@@ -135,10 +160,10 @@ def count_optimizer_steps(job: JobPlan, locator: BatchLocator, place: WorkerInfo
 
 def warn_of_hooks(job: JobPlan, module: nn.Module) -> None:
     """Log one warning that lists the Lightning hooks which `module` overrides, but which nnlo never calls."""
-    base = _find_base(module)
+    base = find_lightning_base(module)
     if base is None:
         return
-    names = [name for name in dir(base) if name.startswith(_HOOKS) and name != "configure_optimizers"]
+    names = [name for name in dir(base) if name.startswith(_HOOKS) and name not in _CALLED]
     if job.loss.step.validation is None:
         names.append("validation_step")
     names = [name for name in names if getattr(type(module), name) is not getattr(base, name)]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import wraps
 from typing import Any
 
 from torch import Tensor, nn
@@ -35,6 +36,7 @@ class ManualStep:
         self._flat = flat
         self._module = flat.module
 
+        @wraps(trial, assigned=(), updated=())  # what the set-up has found out about the step holds for this too
         def run(module: nn.Module, batch: Any) -> dict[str, Any]:
             with optimizers.follow_batch(), averaging_by(optimizers.average_now, optimizers.given):
                 return with_loss(trial.function(module, batch, optimizers.given))

@@ -124,3 +124,78 @@ def test_fit_reaches_the_weights_of_the_trainer():
         comm=VirtualWorld(3),
     )
     torch.testing.assert_close(net.state_dict(), reference.state_dict())
+
+
+class Preparing(Scheduled):
+    """Each batch hook changes the batch, two of them in place, and the last asks for the stage."""
+
+    def forward(self, x):
+        return self.line(x)
+
+    def on_before_batch_transfer(self, batch, dataloader_idx):
+        batch[0] -= 3
+        return batch
+
+    def transfer_batch_to_device(self, batch, device, dataloader_idx):
+        return [batch[0].to(device) / 2, batch[1].to(device)]
+
+    def on_after_batch_transfer(self, batch, dataloader_idx):
+        batch[0] = batch[0].tanh() * (1.5 if self.trainer.training else 1.0)
+        return batch
+
+
+def load_pairs():
+    generator = torch.Generator().manual_seed(0)
+    return DataLoader(TensorDataset(*(torch.randn(24, size, generator=generator).double() for size in (3, 1))), 6)
+
+
+def prepare(batch, factor=1.0):
+    return ((batch[0] - 3) / 2).tanh() * factor, batch[1]
+
+
+def run_step(model, batch):
+    return Net.training_step(model, batch, 0)
+
+
+def run_last_hook_and_step(model, batch):
+    return run_step(model, model.on_after_batch_transfer(batch, 0))
+
+
+def run_manual_step(model, batch, optimizer):
+    optimizer.zero_grad()
+    loss = run_last_hook_and_step(model, batch)
+    loss.backward()
+    optimizer.step()
+    return loss
+
+
+@pytest.mark.parametrize("ranks", [1, 3])
+@pytest.mark.parametrize(
+    "how",
+    [{"step": run_step}, {"step": run_last_hook_and_step}, {"step": run_manual_step}, {"loss": "mse"}],
+    ids=["step", "step that calls a hook", "manual step", "no step"],
+)
+def test_the_batch_hooks_run_once_before_each_step(how, ranks, caplog):
+    loader, net = load_pairs(), Preparing()
+    line = copy.deepcopy(net.line)
+    optimizer = torch.optim.SGD(line.parameters(), 0.1)
+    for x, y in (prepare(batch, 1.5) for _ in range(2) for batch in loader):
+        optimizer.zero_grad()
+        (line(x) - y).square().mean().backward()
+        optimizer.step()
+    world = {"comm": VirtualWorld(ranks)} if ranks > 1 else {}
+    history = nnlo.fit(
+        net, loader, loader, optimizer=lambda model: torch.optim.SGD(model.parameters(), 0.1), epochs=2, **how, **world
+    )
+    torch.testing.assert_close(net.line.state_dict(), line.state_dict())
+    x, y = prepare(loader.dataset.tensors)
+    assert history["epochs"][-1]["val_loss"] == pytest.approx((line(x) - y).square().mean().item())
+    assert "batch_transfer" not in caplog.text and "batch_to_device" not in caplog.text
+
+
+def test_evaluate_and_predict_call_the_batch_hooks():
+    loader, net = load_pairs(), Preparing()
+    x, y = prepare(loader.dataset.tensors)
+    assert nnlo.evaluate(net, loader, step=run_step)["loss"] == pytest.approx((net(x) - y).square().mean().item())
+    torch.testing.assert_close(nnlo.predict(net, loader), net(x))
+    torch.testing.assert_close(nnlo.predict(net, x), net(x))
