@@ -44,7 +44,7 @@ from nnlo.optimize.training.cross_validation import check_fold_data, choose_fold
 from nnlo.optimize.training.length import TrialLengths
 from nnlo.optimize.training.names import SearchedNames
 from nnlo.optimize.training.options import SELECTOR_OPTIONS, TrialOptions
-from nnlo.optimize.training.shared_objects import SharedObjects
+from nnlo.optimize.training.shared_objects import DataState, SharedObjects
 from nnlo.optimize.training.space_checks import (
     LOSSES,
     SpaceChecks,
@@ -172,6 +172,7 @@ class SearchConfig:
             LOG.warning("log_every has no effect in a search, which records its trials by epoch: drop it")
         self.resolved = self._resolve_shared(source)
         self.source = self.resolved.source
+        self._data_state = DataState([self.resolved.train_set, self.resolved.val_set])
         if source is None:
             log_overrides(option_set, self.resolved)
         find_supervisor(self.folder)
@@ -380,6 +381,8 @@ class SearchConfig:
 
     def build_manager(self, comm: Any, parameters: Parameters, **options: Any) -> MPIManager:
         """Build the manager of a trial, or of one of its folds, on the ranks of `comm`."""
+        self._data_state.check()
+        self._data_state.restore()
         self._shared.begin_trial()
         manager = self._create_manager(comm, parameters, self._manager_arguments(options))
         manager.job = replace(manager.job, search_split_seed=self._choose_split_seed())

@@ -10,7 +10,7 @@ Only these modules outside `check/` and this package walk the user's objects:
 - `loop/data/contents.py`: to warn of other data on each rank, or in a resumed run, and to see whether a loop has
   changed a batch before `run.accumulate`.
 - `checkpoint/schedule_changes.py`: to tell on a resume whether a scheduler's function has changed.
-- `optimize/training/shared_objects.py`: to reset what the trials of a search share.
+- `optimize/training/shared_objects.py`: to reset what the trials of a search share, also the data.
 
 Only these places outside `check/` look into the interpreter, or at the identity of objects:
 

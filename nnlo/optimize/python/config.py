@@ -315,8 +315,9 @@ class PythonSearchConfig(SearchConfig):
         return check_model(self._call_build(options["model_params"], searched))
 
     def restore_objects(self) -> None:
-        """Undo what the last trial has changed in the user's objects, such as callbacks and shared layers."""
+        """Undo what the last trial has changed in the user's objects, such as callbacks, shared layers and the data."""
         self._shared.restore()
+        self._data_state.restore()
 
     def _own_options(self, parameters: Parameters) -> dict[str, Any]:
         """The options of a trial, with a Keras optimizer of its own."""
@@ -337,7 +338,6 @@ class PythonSearchConfig(SearchConfig):
         objects = [item for name in names for item in _as_list(trial_options.get(name))]
         objects += [item.func for item in objects if isinstance(item, partial)]
         loaders = [part for part in self._data if isinstance(part, DataLoader)]
-        objects += [item for loader in loaders for item in (loader.sampler, loader.batch_sampler)]
         samples = [*(loader.dataset for loader in loaders), *(item for part in self._data for item in _as_list(part))]
         self._shared.save([adapter_of(model).model, *objects], samples)
         data = (self._data[0], None) if self.search.n_fold > 1 else self._data

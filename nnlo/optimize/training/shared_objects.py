@@ -1,22 +1,37 @@
-"""Keeps trials apart that share objects of the user's, such as a callback or a pretrained backbone."""
+"""Keeps trials apart that share objects of the user's, such as a callback, a pretrained backbone or the data."""
 
 from __future__ import annotations
 
 import copy
+import inspect
+import math
 import sys
 import weakref
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
+from functools import partial
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
+from torch.utils.data import DataLoader, Dataset, Subset, TensorDataset, default_collate
 
 from nnlo.adapter import adapter_of, is_keras, keras_adapter
+from nnlo.errors import OptionsError
 from nnlo.model.inspect.object_state import ObjectState
 from nnlo.model.inspect.settings import list_settings
-from nnlo.model.inspect.walker import walk
+from nnlo.model.inspect.walker import SCALARS, is_holder, walk
+from nnlo.tensors.named import as_bytes
+from nnlo.tensors.structure import is_array
+
+#: The most bytes of the data's arrays that are copied, since the data may fill the memory.
+_MOST_DATA_BYTES = 256 << 20
+#: An array of up to this many bytes is always copied. Of an array without a copy, as many elements are compared.
+_SMALL_ARRAY = 4096
+#: Of a longer list or dict in the data, the items are put back, but not their own state.
+_MOST_DATA_ITEMS = 50_000
 
 
 class SharedObjects:
@@ -62,6 +77,74 @@ class SharedObjects:
     def keep_changes(self) -> None:
         """Have `restore` leave the objects as they are now."""
         self._undo.pop_all()
+
+
+class DataState(ObjectState):
+    """The user's datasets and loaders as they were given, which `set_epoch` or the reading of samples may change.
+
+    Args:
+        sources: The data for training and for validation.
+    """
+
+    def __init__(self, sources: Iterable[Any]) -> None:
+        self._spare_bytes = _MOST_DATA_BYTES
+        self._uncopied: list[tuple[Any, bytes]] = []
+        changing = [source for source in sources if isinstance(source, DataLoader) or is_holder(source)]
+        constants = [tensor for source in changing for tensor in _list_indexed_tensors(source)]
+        super().__init__(changing, constants, _MOST_DATA_ITEMS)
+
+    def check(self) -> None:
+        """Raise OptionsError if an array has changed that `restore` cannot bring back."""
+        for array, elements in self._uncopied:
+            if _pick_elements(array) != elements:
+                raise OptionsError(
+                    f"an earlier trial has changed an array of the data in place, of shape {tuple(array.shape)}, which "
+                    "is too large to be reset: have the dataset change a copy, or fill the array before the search"
+                )
+
+    def _is_state(self, value: Any) -> bool:
+        return isinstance(value, Dataset) or super()._is_state(value)
+
+    def _list_parts(self, path: str, value: Any) -> dict[Any, Any]:
+        if isinstance(value, partial):
+            return {"func": value.func, "args": value.args, "keywords": value.keywords}
+        if inspect.ismethod(value):
+            return {"__self__": value.__self__}
+        return {key: part for key, part in super()._list_parts(path, value).items() if type(part) not in SCALARS}
+
+    def _save(self, value: Any) -> None:
+        if _is_writable_array(value) and value.nbytes > _SMALL_ARRAY:
+            if value.nbytes > self._spare_bytes:
+                self._uncopied.append((value, _pick_elements(value)))
+                return
+            self._spare_bytes -= value.nbytes
+        super()._save(value)
+
+
+def _is_writable_array(value: Any) -> bool:
+    if isinstance(value, Tensor):
+        return value.layout is torch.strided and not (
+            value.is_nested or value.is_meta or isinstance(value, nn.Parameter)
+        )
+    return type(value) is np.ndarray and is_array(value) and value.flags.writeable
+
+
+def _list_indexed_tensors(source: Any) -> tuple[Tensor, ...]:
+    """The tensors of a `TensorDataset` that no code of the user's gets, since its batches are copies of their rows."""
+    if isinstance(source, DataLoader) and source.collate_fn is default_collate:
+        source = source.dataset
+    while type(source) is Subset:
+        source = source.dataset
+    return source.tensors if type(source) is TensorDataset else ()
+
+
+def _pick_elements(array: Any) -> bytes:
+    """Some elements from all over an array. They lie in a few runs, so that little of a mapped file is read."""
+    count = math.prod(array.shape)
+    run = min(count, 64)
+    starts = np.linspace(0, count - run, _SMALL_ARRAY // run, dtype=np.int64)
+    picked = array[np.unravel_index((starts[:, None] + np.arange(run)).ravel(), array.shape)]
+    return bytes((as_bytes(picked).numpy() if isinstance(picked, Tensor) else picked).tobytes())
 
 
 def _find_modules(functions: Iterable[Any]) -> list[nn.Module]:
