@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import copy
 from abc import ABC
 from collections.abc import Callable, Mapping
 from typing import Any
 
 import numpy as np
+from torch import Tensor
 from torch.utils.data import default_collate, default_convert
 
 from nnlo.data.arrays.masks import fill_masked
@@ -35,6 +37,24 @@ def choose_collate(collate_fn: Collate) -> Collate:
 def is_marking(collate_fn: Collate) -> bool:
     """Whether the batches of what `choose_collate` has returned may hold `NumpyFloats`."""
     return collate_fn in (_collate, _convert)
+
+
+def copy_batch(batch: Any) -> Any:
+    """The batch in memory of its own, since the user's code may write its next batch into the same buffer.
+
+    That is right in a plain loop, but here a batch may wait while others are read: the next, or those of a validation.
+    """
+    return map_leaves(batch, is_array, _copy_array)
+
+
+def _copy_array(array: Any) -> Any:
+    if not isinstance(array, Tensor):
+        return copy.copy(array)
+    if array.requires_grad:  # a learnt input, to which the gradient has to go
+        return array
+    clone = array.clone()
+    vars(clone).update(vars(array))
+    return clone
 
 
 def _collate(samples: list[Any]) -> Any:

@@ -292,6 +292,7 @@ def _serve(load: Callable[[], _LoaderSetup], connection: Connection, parent: int
     torch.set_num_threads(1)
     try:
         reader, worker_init_fn, seed = load()
+        reader.is_in_process = True
         set_worker_info(reader.dataset, number, count, seed + number)
         if worker_init_fn is not None:
             with isolated_rng(seed + number):

@@ -24,7 +24,7 @@ from nnlo.data.base import Arrays, Data, Span, concatenate, is_pair, name_genera
 from nnlo.data.batches.kept_samples import SampleCounter
 from nnlo.data.batches.stream_parts import PartCollation, StreamPart
 from nnlo.data.buffer import map_arrays
-from nnlo.data.datasets.collate import choose_collate, is_marking
+from nnlo.data.datasets.collate import choose_collate, copy_batch, is_marking
 from nnlo.data.datasets.lengths import find_length
 from nnlo.data.datasets.order_digest import fingerprint, spread_evenly, to_numpy
 from nnlo.data.datasets.processes import LoaderProcesses
@@ -69,6 +69,7 @@ class _Reader:
 
     dataset: Any
     epoch: int | None = field(default=None, init=False)
+    is_in_process: bool = field(default=False, init=False)
 
     def set_epoch(self, epoch: int | None) -> None:
         """Tell the dataset the epoch, unless it is None or the dataset has it."""
@@ -103,6 +104,7 @@ class _MapReader(_Reader):
             if self.subset_rows is not None:
                 self.subset_rows = self.subset_rows.astype(np.int64) % max(1, len(base))
         self.indexes_arrays = self.arrays is not None and self.collate_fn is default_collate
+        self._stacks_samples = self.collate_fn is default_collate
         self.collate_fn = choose_collate(self.collate_fn)
         self._counter = SampleCounter()
 
@@ -141,8 +143,14 @@ class _MapReader(_Reader):
         with randomness:
             self.set_epoch(epoch)
             if isinstance(rows, PartKeys):
-                return rows.read(self.dataset, self._get_samples, self.collate_fn, self._counter)
-            return self.collate_fn(self._get_samples(rows))
+                collate = partial(self._collate, is_only_batch=not rows.reading.size)
+                return rows.read(self.dataset, self._get_samples, collate, self._counter)
+            return self._collate(self._get_samples(rows), is_only_batch=True)
+
+    def _collate(self, samples: Any, is_only_batch: bool = False) -> Any:
+        """A batch that no later one overwrites. The only batch of a loader process's answer is copied as it is sent."""
+        batch = self.collate_fn(samples)
+        return batch if self._stacks_samples or (is_only_batch and self.is_in_process) else copy_batch(batch)
 
     def read_for(self, info: WorkerInfo | None, rows: Any, seed: int) -> Any:
         """`read` in a loader process, for the training of the worker that `info` describes, or for an evaluation."""
@@ -165,7 +173,7 @@ class _MapReader(_Reader):
             if type(samples) is list:  # each part has to keep its size, so another sample stands for a missing one
                 present = next((sample for sample in samples if sample is not None), None)
                 samples = [copy_samples(present) if sample is None else sample for sample in samples]
-            return [self.collate_fn(copy_samples(samples[part])) for part in parts]
+            return [self._collate(copy_samples(samples[part])) for part in parts]
 
     def _get_samples(self, rows: Any) -> Any:
         keys = rows.tolist() if isinstance(rows, np.ndarray) else rows
@@ -366,9 +374,13 @@ class _StreamReader(_Reader):
             self.streams[key] = iterate_isolated(loader, seed + number)
         with WorkerContext(lambda: info):
             for batch in self.streams[key]:
-                return [collation(self.loader.collate_fn, batch) if collation else batch]
+                return [collation(partial(_collate_copy, self.loader.collate_fn), batch) if collation else batch]
         del self.streams[key]
         return []
+
+
+def _collate_copy(collate_fn: Callable[[Any], Any], samples: Any) -> Any:
+    return copy_batch(collate_fn(samples))
 
 
 def _without_collation(loader: DataLoader[Any]) -> DataLoader[Any]:
@@ -395,6 +407,8 @@ class IterableData(Data):
         collate_fn = choose_collate(loader.collate_fn)
         self.collate_fn = collate_fn
         self.stacks_samples = loader.collate_fn is default_collate
+        #: Whether a batch may lie in a buffer that a later one overwrites.
+        self.may_reuse_memory = not self.stacks_samples
         self.marks_numpy_floats = is_marking(collate_fn)
         self._loader = DataLoader(loader.dataset, size, collate_fn=collate_fn, drop_last=loader.drop_last)
         self._reader = _StreamReader(loader.dataset, self._loader)
@@ -452,7 +466,10 @@ class IterableData(Data):
         if not processes.count:
             self._reader.set_epoch(self._epoch)
             for batch in _without_collation(self._loader) if collations else self._loader:
-                yield next(collations)(self.collate_fn, batch) if collations else batch
+                if collations:
+                    yield next(collations)(partial(_collate_copy, self.collate_fn), batch)
+                else:
+                    yield copy_batch(batch) if self.may_reuse_memory else batch
                 self._reader.set_epoch(self._epoch)  # the workers of one process share the dataset
             return
         key = next(_STREAM_KEYS)
