@@ -13,6 +13,7 @@ from nnlo.algos import Pattern
 from nnlo.checkpoint.store import CheckpointStore
 from nnlo.comm.agreement import run_and_broadcast, run_on_all
 from nnlo.comm.base import Transport
+from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.data.base import Data
 from nnlo.data.batches.sequential import plan_sequential_loader
 from nnlo.data.buffer import count_most_samples
@@ -75,7 +76,8 @@ async def plan_training_data(transport: Transport, job: JobPlan) -> TrainingData
     data.worker = max(0, job.topology.nodes[transport.rank].worker - 1)
     data.num_workers = job.topology.workers
     if isinstance(data, DatasetData | IterableData):  # ranks compare their samples, and must see the same stream
-        data.processes.set_seed(derive_seed(job.seed, SeedPurpose.LOADERS))
+        data.processes.seed = derive_seed(job.seed, SeedPurpose.LOADERS)
+        data.processes.is_shared = isinstance(transport, VirtualTransport) and job.topology.size > 2
     if job.collates_whole:
         await run_on_all(transport, partial(_require_collation, data))
     if data.makes_batches:
@@ -182,8 +184,8 @@ async def _plan_dataset(transport: Transport, job: JobPlan, data: DatasetData) -
     await run_on_all(transport, partial(_refuse_file_options, job))
     index, held_out = await index_training_data(transport, job, data)
     collates_whole = job.collates_whole and job.divides_batches
-    seed = derive_seed(job.seed, SeedPurpose.LOADERS, 0 if collates_whole and job.splits_batches else data.worker)
-    await run_on_all(transport, partial(data.processes.set_seed, seed))
+    reader = 0 if collates_whole and job.splits_batches else data.worker
+    data.process_seed = derive_seed(job.seed, SeedPurpose.LOADERS, reader)
     shares = job.config.ranks.first_shares(job.batch_parts)
     way = f"drop --collate-whole if collate_fn neither pads nor mixes samples, or in a custom loop {UNPREPARED}"
     layout = BatchLayout(way, data.stacks_samples, warns=not transport.rank)

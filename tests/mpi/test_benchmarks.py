@@ -20,6 +20,7 @@ NEED_HOSTS = ("compression", "multi_host", "restarts", "parameter_servers")
 #: What a script prints last, if that is not a row of a table.
 RESULTS = {
     "malloc_settings": r"^freed memory kept +\d",
+    "loader_processes": r"^fork +\d",
     "simulated_faults": r"[1-9]\d* workers lost, 0 faults",
     "gans": r"^gan3d: error \d",
     "fsdp": r"the weights differ by 0$",

@@ -4,6 +4,7 @@ import pytest
 import torch
 import torch.nn.functional as F
 from torch import nn
+from torch.utils.data import DataLoader, Dataset, IterableDataset
 
 import nnlo
 
@@ -15,6 +16,38 @@ Y, VAL_Y = ((x[:, 0] > x[:, 1]).long() for x in (X, VAL_X))
 def build():
     torch.manual_seed(1)
     return nn.Sequential(nn.Linear(4, 6), nn.Tanh(), nn.Linear(6, 2)).double()
+
+
+class Scaling(Dataset):
+    """Scales a row in place as it is read, by a factor that each `set_epoch` raises."""
+
+    def __init__(self, x, y):
+        self.x = x.numpy().copy()  # under spawn, torch would share a tensor with its loader processes
+        self.y = y
+        self.factor = 0.5
+
+    def set_epoch(self, epoch):
+        self.factor += 0.25
+
+    def __len__(self):
+        return len(self.x)
+
+    def __getitem__(self, index):
+        self.x[index] *= self.factor
+        return torch.from_numpy(self.x[index]), self.y[index]
+
+
+class ScalingStream(IterableDataset):
+    def __init__(self, x, y):
+        self.rows = Scaling(x, y)
+
+    def __iter__(self):
+        return map(self.rows.__getitem__, range(len(self.rows)))
+
+
+def load_scaling(dataset=Scaling, **settings):
+    """Loaders for training and validation, whose datasets are right only in processes that are new in each epoch."""
+    return [DataLoader(dataset(*pair), 8, **settings) for pair in ((X, Y), (VAL_X, VAL_Y))]
 
 
 def assert_trains_as_plain_loop(load, **options):

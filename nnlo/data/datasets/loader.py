@@ -16,13 +16,16 @@ import torch
 from nnlo.data.arrays.rows import Rows
 from nnlo.data.base import split_batch
 from nnlo.data.datasets.micro_batches import CollatedMicroBatches
+from nnlo.data.datasets.processes import LoaderPass
 from nnlo.data.datasets.reading import Collations, PartKeys, Reading, TeamKeys, take_keys
 from nnlo.data.datasets.samplers import SampledEpochs
+from nnlo.data.datasets.template import EpochStart
 from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import EMPTY_PART, Batch, BatchLoader, PendingBatch, Submit, join_sides, make_batch, mix_seed
 from nnlo.data.order.shuffle import count_training_batches
 from nnlo.data.scheduler import BatchLocator, BatchSpan, interleave_shares
+from nnlo.runtime.worker_info import WorkerInfo
 
 #: The batches that are requested ahead from each loader process.
 PREFETCH_FACTOR = 2
@@ -155,6 +158,9 @@ class DatasetLoader(BatchLoader):
 
     def __post_init__(self) -> None:
         self._requests: dict[tuple[int, int], Future[Any]] = {}
+        self._passes: dict[int, tuple[LoaderPass, set[int]]] = {}  # by epoch, with the batches that each was asked for
+        self._next_pass: LoaderPass | None = None
+        self._uncut: DatasetLoader | None = None
         self.draws_random_numbers = self.may_draw and not self.data.indexes_arrays and not self.data.processes.count
 
     def _position(self, epoch: int, k: int) -> int:
@@ -205,8 +211,8 @@ class DatasetLoader(BatchLoader):
             return self._make_batch(collated, len(keys), self._first_row(epoch, k))
 
     def read_whole(self, epoch: int, k: int, part: Batch, submit: Submit) -> PendingBatch:
-        uncut = replace(self)  # the cut is no field
-        return uncut.read_ahead(epoch, k, (), submit)
+        self._uncut = self._uncut or replace(self)  # the cut is no field
+        return self._uncut.read_ahead(epoch, k, (), submit)
 
     def count_samples(self, epoch: int, k: int) -> int:
         return len(self._own_keys(epoch, k))
@@ -241,7 +247,22 @@ class DatasetLoader(BatchLoader):
             return self._requests.pop((epoch, k))
         seed = self._seed(epoch, k)
         info = self.locator(epoch, k) if self.locator else None
-        return self.data.request_batch(k, self._own_keys(epoch, k), seed, info)
+        return self._choose_pass(epoch, k, info).submit(k, "read_for", info, self._own_keys(epoch, k), seed)
+
+    def _choose_pass(self, epoch: int, k: int, info: WorkerInfo | None) -> LoaderPass:
+        """The loader processes for batch k. They have not read it before, since reading may change the dataset."""
+        begin_pass = partial(self.data.processes.begin_pass, self.data.process_seed)
+        if epoch not in self._passes or k in self._passes[epoch][1]:
+            if info is not None:
+                processes = begin_pass(EpochStart(epoch, self.order.seed(epoch, -1), info))
+            else:
+                processes = self._next_pass or begin_pass()
+                self._next_pass = begin_pass() if self._passes else None  # so that no later validation waits for it
+            self._passes = {other: kept for other, kept in self._passes.items() if other > epoch}
+            self._passes[epoch] = processes, set()
+        processes, asked = self._passes[epoch]
+        asked.add(k)
+        return processes
 
     def _receive(self, keys: Any, first_row: int, request: Future[Any]) -> Batch:
         return self._make_batch(self.data.finish_batch(request.result(), keys), len(keys), first_row)

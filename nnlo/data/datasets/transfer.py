@@ -2,7 +2,7 @@
 
 A batch's large tensors and arrays travel in shared memory, and the rest goes through the pipe.
 
-The dataset is pickled only for a loader process that is a new interpreter. Classes and functions of the user's script
+The dataset is pickled only for a template that is a new interpreter. Classes and functions of the user's script
 are pickled by value, so that the script does not run again. What processes share stays shared, as under
 `multiprocessing`'s spawn: its values, locks, queues and pipes, and tensors in shared memory. Other tensors are copied;
 torch would move them to /dev/shm, which is small in containers.
@@ -117,7 +117,7 @@ def _write_memory_file(content: memoryview) -> int | None:
 
 
 def send(connection: Connection, packed: PackedValue) -> None:
-    """Send a value to the parent process, and close its files here."""
+    """Send a value to the rank, and close its files here."""
     connection.send([size for _, size in packed.files])
     for descriptor, _ in packed.files:
         send_handle(connection, descriptor, os.getppid())
@@ -154,12 +154,10 @@ class ProcessPickle:
     Attributes:
         data: The bytes for `load_in_process`.
         descriptors: The files that the interpreter must inherit.
-        is_reusable: Whether several processes may load it. torch may count one reader of a shared tensor per pickle.
     """
 
     data: bytes = b""
     descriptors: list[int] = field(default_factory=list)
-    is_reusable: bool = True
 
     DupFd = _InheritedDescriptor
 
@@ -181,7 +179,7 @@ def pickle_for_process(value: Any) -> ProcessPickle:
     pickle.dump((bytes(current_process().authkey), tracker), file)
     set_spawning_popen(pickled)  # type: ignore[arg-type]
     try:
-        _SharingPickler(file, pickled).dump(value)
+        _SharingPickler(file).dump(value)
     finally:
         set_spawning_popen(None)
     pickled.data = file.getvalue()
@@ -203,9 +201,8 @@ def load_in_process(data: bytes) -> Any:
 class _SharingPickler(cloudpickle.Pickler):  # type: ignore[misc]
     """cloudpickle, with the rules of `multiprocessing` and torch for what is shared."""
 
-    def __init__(self, file: io.BytesIO, pickled: ProcessPickle) -> None:
+    def __init__(self, file: io.BytesIO) -> None:
         super().__init__(file)
-        self._pickled = pickled
         self._reducers = ForkingPickler(io.BytesIO()).dispatch_table
         self._storages: dict[UntypedStorage, Any] = {}
 
@@ -231,7 +228,6 @@ class _SharingPickler(cloudpickle.Pickler):  # type: ignore[misc]
         if storage not in self._storages:
             with suppress(OSError):  # a memory-mapped file counts as shared, but torch has closed it
                 self._storages[storage] = self._reducers[UntypedStorage](storage)
-                self._pickled.is_reusable = False
         return storage in self._storages
 
 

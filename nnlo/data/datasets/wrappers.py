@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
@@ -30,6 +29,7 @@ from nnlo.data.datasets.order_digest import fingerprint, spread_evenly, to_numpy
 from nnlo.data.datasets.processes import LoaderProcesses
 from nnlo.data.datasets.reading import Collations, PartKeys
 from nnlo.data.datasets.samplers import SampledEpochs
+from nnlo.data.datasets.template import EpochStart
 from nnlo.data.loader import iterate_isolated
 from nnlo.errors import DataError, FileSystemError
 from nnlo.io_errors import report_io_error
@@ -204,6 +204,8 @@ class DatasetData(Data):
     is_loaders_subset = False
     #: As `drop_last`, but an evaluation keeps all samples.
     drops_last_in_training = False
+    #: Gives this worker's loader processes their seeds.
+    process_seed = 0
 
     def __init__(
         self,
@@ -255,12 +257,8 @@ class DatasetData(Data):
         With a seed, its random draws depend on that alone, and disturb no others. `epoch` is for `set_epoch`.
         """
         if self.processes.count:
-            return self.finish_batch(self.request_batch(0, rows, seed or 0).result(), rows)
+            return self.finish_batch(self.processes.submit_trial("read_for", None, rows, seed or 0).result(), rows)
         return self.finish_batch(self._reader.read(rows, seed, epoch), rows)
-
-    def request_batch(self, process: int, rows: Any, seed: int, info: WorkerInfo | None = None) -> Future[Any]:
-        """Have a loader process read a batch, which then lacks `finish_batch`. With `info`, it is for training."""
-        return self.processes.submit(process, "read_for", info, rows, seed)
 
     def finish_batch(self, batch: Any, rows: Any) -> Any:
         """The chosen parts of a batch that has been read, without masks and with any weights of its samples."""
@@ -316,7 +314,7 @@ class DatasetData(Data):
     def fingerprint_samples(self, chosen: list[Any]) -> list[list[float]]:
         """The `fingerprint` of the samples of each list of keys."""
         if self.processes.count:
-            return list(self.processes.submit(0, "take_fingerprints", chosen).result())
+            return list(self.processes.submit_trial("take_fingerprints", chosen).result())
         return self._reader.take_fingerprints(chosen)
 
     def choose_trial_rows(self, most: int) -> Any:
@@ -330,7 +328,7 @@ class DatasetData(Data):
             return []
         parts = cut(len(rows))
         if self.processes.count:
-            batches = self.processes.submit(0, "collate_parts", rows, parts).result()
+            batches = self.processes.submit_trial("collate_parts", rows, parts).result()
         else:
             batches = self._reader.collate_parts(rows, parts)
         return [(self.finish_batch(one, rows[part]), len(rows[part])) for one, part in zip(batches, parts, strict=True)]
@@ -462,8 +460,8 @@ class IterableData(Data):
             yield from self._generate(map(plan_collation, count()))
 
     def _generate(self, collations: Iterator[PartCollation] | None) -> Iterator[Any]:
-        processes = self.processes
-        if not processes.count:
+        total = self.processes.count
+        if not total:
             self._reader.set_epoch(self._epoch)
             for batch in _without_collation(self._loader) if collations else self._loader:
                 if collations:
@@ -474,14 +472,16 @@ class IterableData(Data):
             return
         key = next(_STREAM_KEYS)
         seed = int(torch.randint(1 << 62, (), device="cpu"))
+        start = None if self._epoch is None else EpochStart(self._epoch, seed, get_worker_info())
+        processes = self.processes.begin_pass(self.processes.seed, start)
 
         def request(number: int) -> tuple[int, Any]:
             collation = next(collations) if collations else None
             return number, processes.submit(
-                number, "read", key, number, processes.count, seed, self._epoch, get_worker_info(), collation
+                number, "read", key, number, total, seed, self._epoch, get_worker_info(), collation
             )
 
-        pending = deque(map(request, range(processes.count)))
+        pending = deque(map(request, range(total)))
         while pending:
             number, future = pending.popleft()
             for batch in future.result():

@@ -147,7 +147,7 @@ class Flaky(Dataset):
 @pytest.mark.parametrize("processes", [0, 1])
 def test_a_dataset_is_not_asked_again(processes, sleep):
     with pytest.raises(FileSystemError):
-        train(DataLoader(Flaky({30}), 4, num_workers=processes))
+        train(DataLoader(Flaky({30}), 4, num_workers=processes, persistent_workers=processes > 0))
     assert not sleep.called
 
 

@@ -10,7 +10,17 @@ from torch.utils.data import DataLoader, Dataset, IterableDataset, Subset, Tenso
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.optimize.training import shared_objects
-from tests.support.data_state import VAL_X, VAL_Y, X, Y, assert_trains_as_plain_loop, build
+from tests.support.data_state import (
+    VAL_X,
+    VAL_Y,
+    Scaling,
+    ScalingStream,
+    X,
+    Y,
+    assert_trains_as_plain_loop,
+    build,
+    load_scaling,
+)
 
 
 class Stream(IterableDataset):
@@ -54,6 +64,32 @@ def test_loaders_may_share_a_buffer(kind, ranks):
 
     options = {"micro_batch": 2} if kind == "micro-batches" else {}
     assert_trains_as_plain_loop(load, **options, **({"comm": VirtualWorld(ranks)} if ranks > 1 else {}))
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"num_workers": 2},
+        {"num_workers": 1, "dataset": ScalingStream},
+        pytest.param({"num_workers": 1, "multiprocessing_context": "spawn"}, marks=pytest.mark.slow),
+    ],
+    ids=["dataset", "stream", "spawn"],
+)
+def test_each_pass_of_loader_processes_begins_with_the_unchanged_dataset(settings):
+    assert_trains_as_plain_loop(lambda: load_scaling(**settings))
+
+
+def test_virtual_ranks_begin_each_pass_with_the_unchanged_dataset():
+    assert_trains_as_plain_loop(lambda: load_scaling(num_workers=1), comm=VirtualWorld(3))
+
+
+class Steady(Scaling):
+    def set_epoch(self, epoch):
+        """Does nothing, since the persistent processes of a plain loop would miss the change."""
+
+
+def test_persistent_processes_keep_what_the_epochs_have_changed_but_not_what_the_set_up_has():
+    assert_trains_as_plain_loop(lambda: load_scaling(Steady, num_workers=1, persistent_workers=True))
 
 
 class Drifting(Dataset):

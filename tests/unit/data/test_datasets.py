@@ -352,11 +352,11 @@ class Sharded(torch.utils.data.IterableDataset):
     def __iter__(self):
         info = torch.utils.data.get_worker_info()
         return iter(range(info.id, 7, info.num_workers))
-data = as_data(torch.utils.data.DataLoader(Sharded(), 2, num_workers=2))
+data = as_data(torch.utils.data.DataLoader(Sharded(), 2, num_workers=2, persistent_workers=True))
 print([batch.tolist() for batch in data.generate_data()])
-print(len(psutil.Process().children()), flush=True)
+print(len(psutil.Process().children(recursive=True)), flush=True)
 os.kill(os.getpid(), 9)
 """
     # The output ends only once the loader processes, which share it, have ended too.
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
-    assert done.stdout.splitlines() == ["[[0, 2], [1, 3], [4, 6], [5]]", "2"], done.stderr
+    assert done.stdout.splitlines() == ["[[0, 2], [1, 3], [4, 6], [5]]", "3"], done.stderr  # with their template

@@ -2,8 +2,10 @@
 
 import multiprocessing
 import os
+import select
 import signal
 import sys
+import threading
 import time
 from collections import namedtuple
 from multiprocessing import resource_tracker
@@ -38,7 +40,8 @@ def open_loader(request):
     def open_loader(read, num_workers=2, method="fork", **settings):
         data = as_data(DataLoader(Rows(read), num_workers=num_workers, multiprocessing_context=method, **settings))
         request.addfinalizer(data.close_files)
-        return lambda process, row: data.request_batch(process, [row], 0).result(60)
+        processes = data.processes.begin_pass(0)
+        return lambda process, row: processes.submit(process, "read_for", None, [row], 0).result(60)
 
     return open_loader
 
@@ -129,7 +132,7 @@ def test_a_lock_that_only_forks_can_share_is_named():
     lock = multiprocessing.get_context("fork").Lock()
     loader = DataLoader(Rows(lambda row: lock), num_workers=1, worker_init_fn=int, multiprocessing_context="spawn")
     with pytest.raises(DataError, match=r"cannot be pickled.*fork"):
-        as_data(loader).request_batch(0, [0], 0)
+        as_data(loader).read_batch([0])
 
 
 def test_a_process_is_not_killed_while_it_holds_a_shared_lock():
@@ -144,7 +147,7 @@ def test_a_process_is_not_killed_while_it_holds_a_shared_lock():
         return row
 
     data = as_data(DataLoader(Rows(read), num_workers=1, multiprocessing_context=context))
-    data.request_batch(0, [0], 0)
+    data.processes.submit_trial("read_for", None, [0], 0)
     assert is_held.wait(60)
     data.close_files()
     assert lock.acquire(block=False)
@@ -177,8 +180,14 @@ def test_a_read_that_hangs_ends_at_the_timeout(open_loader):
 @pytest.mark.slow
 def test_a_dataset_that_needs_a_gpu_moves_to_a_new_interpreter(request):
     class OnGpu(Dataset):
+        def __init__(self):
+            self.owner = os.getpid()
+
+        def __setstate__(self, state):
+            self.__init__()
+
         def __getitem__(self, row):
-            if row and multiprocessing.parent_process():
+            if row and os.getpid() != self.owner:
                 raise RuntimeError("Cannot re-initialize CUDA in forked subprocess")
             return row
 
@@ -187,8 +196,50 @@ def test_a_dataset_that_needs_a_gpu_moves_to_a_new_interpreter(request):
 
     data = as_data(DataLoader(OnGpu(), num_workers=1, multiprocessing_context="fork"))
     request.addfinalizer(data.close_files)
-    requests = [data.request_batch(0, [row], 0) for row in range(3)]
-    assert [each.result(100) for each in requests] == [0, 1, 2]
+    for _ in range(2):
+        processes = data.processes.begin_pass(0)
+        requests = [processes.submit(0, "read_for", None, [row], 0) for row in range(3)]
+        assert [each.result(100) for each in requests] == [0, 1, 2]
+
+
+@pytest.mark.slow
+def test_under_spawn_a_thread_that_the_dataset_starts_runs_in_its_loader_process(open_loader):
+    class Served:
+        def __reduce__(self):
+            def start():
+                thread = threading.Thread(target=threading.Event().wait, daemon=True)
+                thread.start()
+                return lambda row: thread.is_alive()
+
+            return start, ()
+
+    assert open_loader(Served(), num_workers=1, method="spawn")(0, 0)
+
+
+@pytest.mark.parametrize("is_persistent", [False, True])
+def test_each_epoch_has_its_own_processes_and_seeds_unless_they_persist(is_persistent):
+    seen = {}
+
+    def step(model, batch):
+        if place := nnlo.get_worker_info():
+            seen[place.epoch] = int(batch[0][0]), int(batch[1][0])
+        return model.weight.sum()
+
+    rows = Rows(lambda row: (os.getpid(), torch.utils.data.get_worker_info().seed))
+    loader = DataLoader(rows, 2, num_workers=1, persistent_workers=is_persistent)
+    nnlo.fit(torch.nn.Linear(1, 1), loader, step=step, epochs=3, verbose=False)
+    ids, seeds = map(set, zip(*seen.values(), strict=True))
+    assert len(ids) == len(seeds) == (1 if is_persistent else 3)
+    assert not any(os.path.exists(f"/proc/{pid}") for pid in ids)
+
+
+def test_the_processes_of_a_dropped_pass_end_after_their_last_answer(request):
+    data = as_data(DataLoader(Rows(lambda row: os.getpid()), num_workers=1))
+    request.addfinalizer(data.close_files)
+    pid = int(data.processes.begin_pass(0).submit(0, "read_for", None, [0], 0).result(60))
+    ended = os.pidfd_open(pid)
+    request.addfinalizer(lambda: os.close(ended))
+    assert select.select([ended], [], [], 60)[0]
 
 
 def test_the_seeds_of_worker_init_fn_follow_the_seed_of_the_run():
