@@ -112,7 +112,6 @@ def wrap_batches(source: Any) -> IterableData:
     """The `Data` of an iterable of batches. Its batch size is that of the first batch."""
     data = IterableData(DataLoader(_BatchStream(source), batch_size=None), 1)
     data.guesses_batch_size = True
-    data.may_reuse_memory = not isinstance(source, (list, tuple))
     with isolated_rng(0), WorkerContext(WorkerInfo):
         if first := next(data.checked_batches(), None):
             data.batch_size = count_batch(*first)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
@@ -24,7 +24,7 @@ from nnlo.data.datasets.wrappers import DatasetData, rows_of
 from nnlo.data.index import SampleIndex
 from nnlo.data.loader import EMPTY_PART, Batch, BatchLoader, PendingBatch, Submit, join_sides, make_batch, mix_seed
 from nnlo.data.order.shuffle import count_training_batches
-from nnlo.data.scheduler import BatchLocator, BatchSpan, interleave_shares
+from nnlo.data.scheduler import UNBOUNDED, BatchLocator, BatchSpan, interleave_shares
 from nnlo.runtime.worker_info import WorkerInfo
 
 #: The batches that are requested ahead from each loader process.
@@ -160,6 +160,7 @@ class DatasetLoader(BatchLoader):
         self._requests: dict[tuple[int, int], Future[Any]] = {}
         self._passes: dict[int, tuple[LoaderPass, set[int]]] = {}  # by epoch, with the batches that each was asked for
         self._next_pass: LoaderPass | None = None
+        self._evaluations = 0
         self._uncut: DatasetLoader | None = None
         self.draws_random_numbers = self.may_draw and not self.data.indexes_arrays and not self.data.processes.count
 
@@ -238,6 +239,14 @@ class DatasetLoader(BatchLoader):
         wanted = islice(keys, PREFETCH_FACTOR * self.data.processes.count)
         self._requests = {key: self._take_request(*key) for key in wanted if self.count_samples(*key)}
 
+    def iter_batches(self, epoch: int, first: int = 0, stop: int = UNBOUNDED) -> Iterator[Batch]:
+        yield from super().iter_batches(epoch, first, stop)
+        # Another validation is likely. Its loader processes start during the training, so that it need not wait.
+        if self._evaluations > 1:
+            self._next_pass = self._next_pass or self.data.processes.begin_pass(self.data.process_seed)
+            if first == 0 and stop >= self.order.batches:
+                self._passes.clear()
+
     def cancel_read_ahead(self) -> None:
         self._requests.clear()
 
@@ -256,8 +265,8 @@ class DatasetLoader(BatchLoader):
             if info is not None:
                 processes = begin_pass(EpochStart(epoch, self.order.seed(epoch, -1), info))
             else:
-                processes = self._next_pass or begin_pass()
-                self._next_pass = begin_pass() if self._passes else None  # so that no later validation waits for it
+                processes, self._next_pass = self._next_pass or begin_pass(), None
+                self._evaluations += 1
             self._passes = {other: kept for other, kept in self._passes.items() if other > epoch}
             self._passes[epoch] = processes, set()
         processes, asked = self._passes[epoch]

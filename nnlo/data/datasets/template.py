@@ -22,6 +22,7 @@ from multiprocessing.connection import Connection, Pipe
 from multiprocessing.reduction import send_handle
 from typing import Any, NamedTuple, NoReturn
 
+import numpy.random  # noqa: F401 - NumPy loads it on first use, which each loader process would pay for
 import torch
 
 from nnlo.data.datasets import transfer

@@ -405,8 +405,6 @@ class IterableData(Data):
         collate_fn = choose_collate(loader.collate_fn)
         self.collate_fn = collate_fn
         self.stacks_samples = loader.collate_fn is default_collate
-        #: Whether a batch may lie in a buffer that a later one overwrites.
-        self.may_reuse_memory = not self.stacks_samples
         self.marks_numpy_floats = is_marking(collate_fn)
         self._loader = DataLoader(loader.dataset, size, collate_fn=collate_fn, drop_last=loader.drop_last)
         self._reader = _StreamReader(loader.dataset, self._loader)
@@ -467,7 +465,7 @@ class IterableData(Data):
                 if collations:
                     yield next(collations)(partial(_collate_copy, self.collate_fn), batch)
                 else:
-                    yield copy_batch(batch) if self.may_reuse_memory else batch
+                    yield batch if self.stacks_samples else copy_batch(batch)
                 self._reader.set_epoch(self._epoch)  # the workers of one process share the dataset
             return
         key = next(_STREAM_KEYS)
