@@ -105,7 +105,7 @@ def run_interpreter(descriptor: int, parent: int, loads: bool) -> None:
     connection = Connection(descriptor)
     _follow_parent(parent)
     with suppress(EOFError, OSError):
-        load = partial(load_in_process, connection.recv_bytes())
+        load: Callable[[], LoaderSetup] = partial(load_in_process, connection.recv_bytes())
         if loads:
             load = _settle(partial(_load_for_forks, load))
         _serve_forks(load, connection, has_dataset=loads)
@@ -159,7 +159,7 @@ def _serve_forks(load: Callable[[], LoaderSetup], connection: Connection, has_da
         ended = {pid: code for pid, child in children.items() if (code := child.poll()) is not None}
         children = {pid: child for pid, child in children.items() if pid not in ended}
         codes |= {pid: code for pid, code in ended.items() if code}
-        prepare = partial(_begin_epochs, load, request.epochs)
+        prepare: Callable[[], LoaderSetup] = partial(_begin_epochs, load, request.epochs)
         if has_dataset and request.advances_template:
             load = prepare = _settle(prepare)
         gc.freeze()  # a collection in the fork would copy the template's pages

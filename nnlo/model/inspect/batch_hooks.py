@@ -25,7 +25,7 @@ _AFTER = "on_after_batch_transfer"
 BATCH_HOOKS = (_BEFORE, _TRANSFER, _AFTER)
 
 #: For each step function, the hooks that it calls by itself. The keys are weak, so that no function is kept alive.
-_hooks_of_steps = WeakIdKeyDictionary()  # type: ignore[no-untyped-call]
+_hooks_of_steps = WeakIdKeyDictionary()
 
 
 def find_lightning_base(module: object) -> type | None:
