@@ -3,7 +3,7 @@
 import pytest
 
 from tests.mpi.bodies import bodies_test
-from tests.support.lightning import fit_recording
+from tests.support.lightning import assert_hooks_run_once, fit_recording, run_step
 
 test = bodies_test(ranks=(3,), seconds=90, others=())
 
@@ -22,3 +22,7 @@ def body_lightning_numbers_the_ranks_that_train(comm, splits):
     rank = comm.rank - servers
     expected = {(rank, rank, rank == 0, comm.size - servers, False)} if rank >= 0 else set()
     assert set(fit_recording(read, epochs=1, split_batches=splits, comm=comm)) == expected
+
+
+def body_the_batch_hooks_run_once_before_each_step(comm):
+    assert_hooks_run_once(step=run_step, comm=comm)

@@ -1,7 +1,11 @@
 """A Lightning module, and a training that records what the module sees."""
 
+import copy
+
 import pytest
+import torch
 from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
 
 import nnlo
 from tests.support.script_objects import Batches
@@ -40,3 +44,52 @@ def fit_recording(read=lambda model: (model.current_epoch, model.global_step), *
     finally:
         assert vars(net)["_trainer"] is None
     return seen
+
+
+class Preparing(Net):
+    """Each batch hook changes the batch, two of them in place, and the last asks for the stage."""
+
+    def forward(self, x):
+        return self.line(x)
+
+    def on_before_batch_transfer(self, batch, dataloader_idx):
+        batch[0] -= 3
+        return batch
+
+    def transfer_batch_to_device(self, batch, device, dataloader_idx):
+        return [batch[0].to(device) / 2, batch[1].to(device)]
+
+    def on_after_batch_transfer(self, batch, dataloader_idx):
+        batch[0] = batch[0].tanh() * (1.5 if self.trainer.training else 1.0)
+        return batch
+
+
+def load_pairs():
+    generator = torch.Generator().manual_seed(0)
+    return DataLoader(TensorDataset(*(torch.randn(24, size, generator=generator).double() for size in (3, 1))), 6)
+
+
+def prepare(batch, factor=1.0):
+    return ((batch[0] - 3) / 2).tanh() * factor, batch[1]
+
+
+def run_step(model, batch):
+    return Net.training_step(model, batch, 0)
+
+
+def assert_hooks_run_once(**options):
+    """`fit` gives a `Preparing` the weights and the score of a plain loop over prepared batches."""
+    torch.manual_seed(0)
+    loader, net = load_pairs(), Preparing()
+    line = copy.deepcopy(net.line)
+    optimizer = torch.optim.SGD(line.parameters(), 0.1)
+    for x, y in (prepare(batch, 1.5) for _ in range(2) for batch in loader):
+        optimizer.zero_grad()
+        (line(x) - y).square().mean().backward()
+        optimizer.step()
+    history = nnlo.fit(
+        net, loader, loader, optimizer=lambda model: torch.optim.SGD(model.parameters(), 0.1), epochs=2, **options
+    )
+    torch.testing.assert_close(net.line.state_dict(), line.state_dict())
+    x, y = prepare(loader.dataset.tensors)
+    assert history["epochs"][-1]["val_loss"] == pytest.approx((line(x) - y).square().mean().item())

@@ -13,7 +13,16 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.logs import WARNED_ONCE
 from nnlo.manager.setup.lightning import TrainerStandIn
-from tests.support.lightning import Net, fit_recording, lightning
+from tests.support.lightning import (
+    Net,
+    Preparing,
+    assert_hooks_run_once,
+    fit_recording,
+    lightning,
+    load_pairs,
+    prepare,
+    run_step,
+)
 from tests.support.script_objects import Batches
 
 
@@ -126,37 +135,6 @@ def test_fit_reaches_the_weights_of_the_trainer():
     torch.testing.assert_close(net.state_dict(), reference.state_dict())
 
 
-class Preparing(Scheduled):
-    """Each batch hook changes the batch, two of them in place, and the last asks for the stage."""
-
-    def forward(self, x):
-        return self.line(x)
-
-    def on_before_batch_transfer(self, batch, dataloader_idx):
-        batch[0] -= 3
-        return batch
-
-    def transfer_batch_to_device(self, batch, device, dataloader_idx):
-        return [batch[0].to(device) / 2, batch[1].to(device)]
-
-    def on_after_batch_transfer(self, batch, dataloader_idx):
-        batch[0] = batch[0].tanh() * (1.5 if self.trainer.training else 1.0)
-        return batch
-
-
-def load_pairs():
-    generator = torch.Generator().manual_seed(0)
-    return DataLoader(TensorDataset(*(torch.randn(24, size, generator=generator).double() for size in (3, 1))), 6)
-
-
-def prepare(batch, factor=1.0):
-    return ((batch[0] - 3) / 2).tanh() * factor, batch[1]
-
-
-def run_step(model, batch):
-    return Net.training_step(model, batch, 0)
-
-
 def run_last_hook_and_step(model, batch):
     return run_step(model, model.on_after_batch_transfer(batch, 0))
 
@@ -176,20 +154,7 @@ def run_manual_step(model, batch, optimizer):
     ids=["step", "step that calls a hook", "manual step", "no step"],
 )
 def test_the_batch_hooks_run_once_before_each_step(how, ranks, caplog):
-    loader, net = load_pairs(), Preparing()
-    line = copy.deepcopy(net.line)
-    optimizer = torch.optim.SGD(line.parameters(), 0.1)
-    for x, y in (prepare(batch, 1.5) for _ in range(2) for batch in loader):
-        optimizer.zero_grad()
-        (line(x) - y).square().mean().backward()
-        optimizer.step()
-    world = {"comm": VirtualWorld(ranks)} if ranks > 1 else {}
-    history = nnlo.fit(
-        net, loader, loader, optimizer=lambda model: torch.optim.SGD(model.parameters(), 0.1), epochs=2, **how, **world
-    )
-    torch.testing.assert_close(net.line.state_dict(), line.state_dict())
-    x, y = prepare(loader.dataset.tensors)
-    assert history["epochs"][-1]["val_loss"] == pytest.approx((line(x) - y).square().mean().item())
+    assert_hooks_run_once(**how, **({"comm": VirtualWorld(ranks)} if ranks > 1 else {}))
     assert "batch_transfer" not in caplog.text and "batch_to_device" not in caplog.text
 
 
