@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import statistics
 import time
 from functools import partial
@@ -72,7 +73,9 @@ def measure(method: str, batches: int, epochs: int, is_persistent: bool) -> dict
 def compare(method: str, other: Path | None, rounds: int, epochs: int, seconds: float) -> None:
     def run(checkout: Path, batches: int, *flags: str) -> Any:
         options = ["--methods", method, "--epochs", str(epochs), "--batches", str(batches), *flags]
-        return figures([PYTHON, __file__, *options], PYTHONPATH=str(checkout.resolve()))
+        # Without a safe path, a new interpreter would import the nnlo of the current folder.
+        path = os.pathsep.join(map(str, [checkout.resolve(), Path(__file__).parent]))
+        return figures([PYTHON, __file__, *options], PYTHONPATH=path, PYTHONSAFEPATH="1")
 
     own = Path(__file__).parents[2]
     baseline = partial(run, other) if other else lambda batches: run(own, batches, "--persistent")
