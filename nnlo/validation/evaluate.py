@@ -221,7 +221,7 @@ class Evaluator:
         loan.callback(BorrowedModel(module).give_back)
         for root in get_loss_modules(module).roots.values():
             loan.callback(BorrowedModel(root).give_back)
-        attach_stand_ins(module, self.transport.rank, dict.fromkeys(self._ranks, socket.gethostname()), loan)
+        attach_stand_ins(module, self.transport.rank, dict.fromkeys(self._ranks, socket.gethostname()), loan, "test")
         place_model(module, device)
         loan.enter_context(keep_metrics_local(module, list_given_objects(self.job), bool(UnaskedGroup.current)))
 

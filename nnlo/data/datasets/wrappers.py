@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from concurrent.futures import Future
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
@@ -24,12 +23,13 @@ from nnlo.data.base import Arrays, Data, Span, concatenate, is_pair, name_genera
 from nnlo.data.batches.kept_samples import SampleCounter
 from nnlo.data.batches.stream_parts import PartCollation, StreamPart
 from nnlo.data.buffer import map_arrays
-from nnlo.data.datasets.collate import choose_collate, is_marking
+from nnlo.data.datasets.collate import choose_collate, copy_batch, is_marking
 from nnlo.data.datasets.lengths import find_length
 from nnlo.data.datasets.order_digest import fingerprint, spread_evenly, to_numpy
 from nnlo.data.datasets.processes import LoaderProcesses
 from nnlo.data.datasets.reading import Collations, PartKeys
 from nnlo.data.datasets.samplers import SampledEpochs
+from nnlo.data.datasets.template import EpochStart
 from nnlo.data.loader import iterate_isolated
 from nnlo.errors import DataError, FileSystemError
 from nnlo.io_errors import report_io_error
@@ -69,6 +69,7 @@ class _Reader:
 
     dataset: Any
     epoch: int | None = field(default=None, init=False)
+    is_in_process: bool = field(default=False, init=False)
 
     def set_epoch(self, epoch: int | None) -> None:
         """Tell the dataset the epoch, unless it is None or the dataset has it."""
@@ -103,6 +104,7 @@ class _MapReader(_Reader):
             if self.subset_rows is not None:
                 self.subset_rows = self.subset_rows.astype(np.int64) % max(1, len(base))
         self.indexes_arrays = self.arrays is not None and self.collate_fn is default_collate
+        self._stacks_samples = self.collate_fn is default_collate
         self.collate_fn = choose_collate(self.collate_fn)
         self._counter = SampleCounter()
 
@@ -141,8 +143,14 @@ class _MapReader(_Reader):
         with randomness:
             self.set_epoch(epoch)
             if isinstance(rows, PartKeys):
-                return rows.read(self.dataset, self._get_samples, self.collate_fn, self._counter)
-            return self.collate_fn(self._get_samples(rows))
+                collate = partial(self._collate, is_only_batch=not rows.reading.size)
+                return rows.read(self.dataset, self._get_samples, collate, self._counter)
+            return self._collate(self._get_samples(rows), is_only_batch=True)
+
+    def _collate(self, samples: Any, is_only_batch: bool = False) -> Any:
+        """A batch that no later one overwrites. The only batch of a loader process's answer is copied as it is sent."""
+        batch = self.collate_fn(samples)
+        return batch if self._stacks_samples or (is_only_batch and self.is_in_process) else copy_batch(batch)
 
     def read_for(self, info: WorkerInfo | None, rows: Any, seed: int) -> Any:
         """`read` in a loader process, for the training of the worker that `info` describes, or for an evaluation."""
@@ -165,7 +173,7 @@ class _MapReader(_Reader):
             if type(samples) is list:  # each part has to keep its size, so another sample stands for a missing one
                 present = next((sample for sample in samples if sample is not None), None)
                 samples = [copy_samples(present) if sample is None else sample for sample in samples]
-            return [self.collate_fn(copy_samples(samples[part])) for part in parts]
+            return [self._collate(copy_samples(samples[part])) for part in parts]
 
     def _get_samples(self, rows: Any) -> Any:
         keys = rows.tolist() if isinstance(rows, np.ndarray) else rows
@@ -196,6 +204,8 @@ class DatasetData(Data):
     is_loaders_subset = False
     #: As `drop_last`, but an evaluation keeps all samples.
     drops_last_in_training = False
+    #: Gives this worker's loader processes their seeds.
+    process_seed = 0
 
     def __init__(
         self,
@@ -247,12 +257,8 @@ class DatasetData(Data):
         With a seed, its random draws depend on that alone, and disturb no others. `epoch` is for `set_epoch`.
         """
         if self.processes.count:
-            return self.finish_batch(self.request_batch(0, rows, seed or 0).result(), rows)
+            return self.finish_batch(self.processes.submit_trial("read_for", None, rows, seed or 0).result(), rows)
         return self.finish_batch(self._reader.read(rows, seed, epoch), rows)
-
-    def request_batch(self, process: int, rows: Any, seed: int, info: WorkerInfo | None = None) -> Future[Any]:
-        """Have a loader process read a batch, which then lacks `finish_batch`. With `info`, it is for training."""
-        return self.processes.submit(process, "read_for", info, rows, seed)
 
     def finish_batch(self, batch: Any, rows: Any) -> Any:
         """The chosen parts of a batch that has been read, without masks and with any weights of its samples."""
@@ -308,7 +314,7 @@ class DatasetData(Data):
     def fingerprint_samples(self, chosen: list[Any]) -> list[list[float]]:
         """The `fingerprint` of the samples of each list of keys."""
         if self.processes.count:
-            return list(self.processes.submit(0, "take_fingerprints", chosen).result())
+            return list(self.processes.submit_trial("take_fingerprints", chosen).result())
         return self._reader.take_fingerprints(chosen)
 
     def choose_trial_rows(self, most: int) -> Any:
@@ -322,7 +328,7 @@ class DatasetData(Data):
             return []
         parts = cut(len(rows))
         if self.processes.count:
-            batches = self.processes.submit(0, "collate_parts", rows, parts).result()
+            batches = self.processes.submit_trial("collate_parts", rows, parts).result()
         else:
             batches = self._reader.collate_parts(rows, parts)
         return [(self.finish_batch(one, rows[part]), len(rows[part])) for one, part in zip(batches, parts, strict=True)]
@@ -366,9 +372,13 @@ class _StreamReader(_Reader):
             self.streams[key] = iterate_isolated(loader, seed + number)
         with WorkerContext(lambda: info):
             for batch in self.streams[key]:
-                return [collation(self.loader.collate_fn, batch) if collation else batch]
+                return [collation(partial(_collate_copy, self.loader.collate_fn), batch) if collation else batch]
         del self.streams[key]
         return []
+
+
+def _collate_copy(collate_fn: Callable[[Any], Any], samples: Any) -> Any:
+    return copy_batch(collate_fn(samples))
 
 
 def _without_collation(loader: DataLoader[Any]) -> DataLoader[Any]:
@@ -448,23 +458,28 @@ class IterableData(Data):
             yield from self._generate(map(plan_collation, count()))
 
     def _generate(self, collations: Iterator[PartCollation] | None) -> Iterator[Any]:
-        processes = self.processes
-        if not processes.count:
+        total = self.processes.count
+        if not total:
             self._reader.set_epoch(self._epoch)
             for batch in _without_collation(self._loader) if collations else self._loader:
-                yield next(collations)(self.collate_fn, batch) if collations else batch
+                if collations:
+                    yield next(collations)(partial(_collate_copy, self.collate_fn), batch)
+                else:
+                    yield batch if self.stacks_samples else copy_batch(batch)
                 self._reader.set_epoch(self._epoch)  # the workers of one process share the dataset
             return
         key = next(_STREAM_KEYS)
         seed = int(torch.randint(1 << 62, (), device="cpu"))
+        start = None if self._epoch is None else EpochStart(self._epoch, seed, get_worker_info())
+        processes = self.processes.begin_pass(self.processes.seed, start)
 
         def request(number: int) -> tuple[int, Any]:
             collation = next(collations) if collations else None
             return number, processes.submit(
-                number, "read", key, number, processes.count, seed, self._epoch, get_worker_info(), collation
+                number, "read", key, number, total, seed, self._epoch, get_worker_info(), collation
             )
 
-        pending = deque(map(request, range(processes.count)))
+        pending = deque(map(request, range(total)))
         while pending:
             number, future = pending.popleft()
             for batch in future.result():

@@ -13,7 +13,16 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.logs import WARNED_ONCE
 from nnlo.manager.setup.lightning import TrainerStandIn
-from tests.support.lightning import Net, fit_recording, lightning
+from tests.support.lightning import (
+    Net,
+    Preparing,
+    assert_hooks_run_once,
+    fit_recording,
+    lightning,
+    load_pairs,
+    prepare,
+    run_step,
+)
 from tests.support.script_objects import Batches
 
 
@@ -124,3 +133,34 @@ def test_fit_reaches_the_weights_of_the_trainer():
         comm=VirtualWorld(3),
     )
     torch.testing.assert_close(net.state_dict(), reference.state_dict())
+
+
+def run_last_hook_and_step(model, batch):
+    return run_step(model, model.on_after_batch_transfer(batch, 0))
+
+
+def run_manual_step(model, batch, optimizer):
+    optimizer.zero_grad()
+    loss = run_last_hook_and_step(model, batch)
+    loss.backward()
+    optimizer.step()
+    return loss
+
+
+@pytest.mark.parametrize("ranks", [1, 3])
+@pytest.mark.parametrize(
+    "how",
+    [{"step": run_step}, {"step": run_last_hook_and_step}, {"step": run_manual_step}, {"loss": "mse"}],
+    ids=["step", "step that calls a hook", "manual step", "no step"],
+)
+def test_the_batch_hooks_run_once_before_each_step(how, ranks, caplog):
+    assert_hooks_run_once(**how, **({"comm": VirtualWorld(ranks)} if ranks > 1 else {}))
+    assert "batch_transfer" not in caplog.text and "batch_to_device" not in caplog.text
+
+
+def test_evaluate_and_predict_call_the_batch_hooks():
+    loader, net = load_pairs(), Preparing()
+    x, y = prepare(loader.dataset.tensors)
+    assert nnlo.evaluate(net, loader, step=run_step)["loss"] == pytest.approx((net(x) - y).square().mean().item())
+    torch.testing.assert_close(nnlo.predict(net, loader), net(x))
+    torch.testing.assert_close(nnlo.predict(net, x), net(x))
