@@ -61,6 +61,8 @@ A checkpoint opens without any of these keys; docs/reference/files.md says how i
 - `seeded_batches` (`job`, with a Keras `PyDataset`): marks that the run's seed shuffles the batches.
 - `division` (`job`, with batches that `fit` has compared with their parts): `adds_parts`, `collates_whole`, and
   the `whole_reason` for which batches are computed whole. Without this key, a resumed run makes the comparison.
+- `counts_sums` (`job`, in `fit`): marks that a summed validation score counts each sample equally. Without this key, a
+  resumed run weights such a score like a mean, so that it compares with the stored scores.
 - `order_settings` (`job`, with files that pass through the shuffle buffer): the settings from which a resumed run
   builds the order of the samples. Without this key, it looks them up among the defaults, by the hash in `order`.
 - `lazy_shapes` (`job`, in a custom loop): the shapes of the tensors of lazy layers.

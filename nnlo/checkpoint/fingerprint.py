@@ -37,6 +37,8 @@ ANY = "any"
 ORDER_SETTINGS = "order_settings"
 #: The key that names the order of a `PyDataset`, as "order" does for other data.
 SEEDED_BATCHES = "seeded_batches"
+#: Marks a run whose validation counts each sample of a summed score equally.
+COUNTS_SUMS = "counts_sums"
 #: The key of `JobPlan.scheduler_intervals`. Runs without it have stepped by epoch, unless the user has said otherwise.
 SCHEDULER_INTERVALS = "scheduler_intervals"
 #: The key of `Files.listing`. Runs before 0.15.0 lack it.
@@ -95,6 +97,7 @@ def fingerprint(
         **({"split_batches": True} if job.config.ranks.split_batches else {}),
         **({"loss_gets": job.loss_rule.decision} if may_gather_loss else {}),
         **({"division": asdict(job.division)} if job.division else {}),
+        **({} if job.earlier.averages_sums or job.kind.is_loop else {COUNTS_SUMS: True}),
         "mode": type(job.algorithm).__name__.lower(),
         "optimizer": job.optimizer and job.optimizer.name,
         **({"drop_last": True} if job.config.data.drop_last else {}),

@@ -15,7 +15,7 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from nnlo.checkpoint.constants import describe_constants, find_other_constants, read_constants, write_constants
-from nnlo.checkpoint.fingerprint import FILE_LISTING, ORDER_SETTINGS, SEEDED_BATCHES
+from nnlo.checkpoint.fingerprint import COUNTS_SUMS, FILE_LISTING, ORDER_SETTINGS, SEEDED_BATCHES
 from nnlo.checkpoint.restored import catch_malformed_checkpoint
 from nnlo.checkpoint.store import RECORD_FILE, SavedCheckpoint, list_checkpoints
 from nnlo.comm.agreement import all_gather_object, run_and_broadcast, run_on_all, run_on_rank_zero
@@ -97,7 +97,9 @@ async def follow_earlier_run(
         earlier = keep_recorded_steps(earlier, recorded)
     generator_state = await _align_generators(transport, job, earlier, cleanup)
     method = await run_on_all(transport, partial(job.choose_scale, earlier))
-    return EarlierRun(digest, keeps_pipeline, is_unseeded, has_separate_parts, generator_state), seeds, method, division
+    averages_sums = bool(earlier) and COUNTS_SUMS not in earlier
+    run = EarlierRun(digest, keeps_pipeline, is_unseeded, has_separate_parts, generator_state, averages_sums)
+    return run, seeds, method, division
 
 
 async def follow_file_order(transport: Transport, job: JobPlan) -> Files:

@@ -315,7 +315,7 @@ def read_first_rows(
     """
     if isinstance(data, DatasetData):
         with user_code(f"reading a batch of {type(data.dataset).__name__}"):
-            batch, samples = _read_first_part(data, _list_first_rows(data, index), shares, reading)
+            batch, samples = _read_first_part(data, list_first_rows(data, index), shares, reading)
             return _make_probe(data, *split_batch(batch), samples)
     x, y = index.read(data, 0, min(SAMPLE_ROWS, index.samples))
     if are_empty_labels(y):  # a step that expects (x, y) would take two rows for such a pair
@@ -356,7 +356,7 @@ def cut_first_batch(
     data: DatasetData, index: SampleIndex, whole: ProbeBatch, shares: Shares, layout: BatchLayout
 ) -> ProbeBatch:
     """A part of the first batch, which is collated `whole`. Raises OptionsError if it cannot be cut."""
-    samples = whole.batch.samples if whole.batch else len(_list_first_rows(data, index))
+    samples = whole.batch.samples if whole.batch else len(list_first_rows(data, index))
     part = cut_sample(whole, samples, shares, layout)
     layout.require_rows(join_sides(whole.x, whole.y), samples)
     return part
@@ -368,7 +368,8 @@ def cut_sample(whole: ProbeBatch, samples: int, shares: Shares, layout: BatchLay
     return replace(whole, x=part.x, y=part.y, batch=whole.batch and part)
 
 
-def _list_first_rows(data: DatasetData, index: SampleIndex) -> Any:
+def list_first_rows(data: DatasetData, index: SampleIndex) -> Any:
+    """The keys of the samples in a first batch."""
     if data.sampler:
         return data.sampler.batches(0)[0]
     return rows_of([span[1:] for span in index.parts(0, min(data.batch_size, index.samples))])

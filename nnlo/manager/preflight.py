@@ -64,6 +64,7 @@ from nnlo.training.plan.findings import Method, StepObjective
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.seeds import SeedPurpose, derive_seed
 from nnlo.validation.data import plan_validation_data
+from nnlo.validation.sums import find_summed_scores
 
 
 class WorkerPlaces(NamedTuple):
@@ -155,7 +156,9 @@ async def probe(
             return None
         try:
             with SavedState(state.module) as validated, old_views.watch():
-                return probe_validation(job, validated, sample, label_name)
+                found = probe_validation(job, validated, sample, label_name)
+                summed = find_summed_scores(job, state.module, found, val, sample) if val else []
+                return replace(found, summed_scores=summed)
         except ModelError as error:
             raise OptionsError(f"in validation, with eval mode, {error}") from error
         except OptionsError as error:

@@ -156,6 +156,8 @@ class BatchStep:
         ignored_label: The label that the cross entropy of the step, the model or a loss function ignores.
         names: The further numbers of the training step.
         validation_names: Those of validation.
+        summed_numbers: Those of `names` that are sums over a divided batch, so that its parts' numbers are added.
+        summed_scores: Those of "loss" and `validation_names` that are sums over a batch of validation.
         tracker: Reads the metrics that the model keeps itself, if it has any.
         loss_scale: The first factor for the loss, if the model computes in float16 by itself.
         reduction: That of a loss which the step computes and can defer, as the compiled loss of Keras; else None.
@@ -182,6 +184,8 @@ class BatchStep:
     ignored_label: int = IGNORED_LABEL
     names: tuple[str, ...] = ()
     validation_names: tuple[str, ...] = ()
+    summed_numbers: tuple[str, ...] = ()
+    summed_scores: tuple[str, ...] = ()
     tracker: MetricTracker | None = None
     loss_scale: float | None = None
     reduction: LossReduction | None = None

@@ -8,7 +8,7 @@ Whatever follows these is not part of any mean.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 from torch import Tensor
 
@@ -80,6 +80,21 @@ def count_step_by_samples(names: Sequence[str], updates: Sequence[Sequence[float
     end = 2 * index
     weights = [sum(sums[place] for sums in updates) or weight for place in range(index, end)] * 2
     return [[sums[place] * samples / weights[place] for place in range(end)] + list(sums[end:]) for sums in updates]
+
+
+def weigh_summed_numbers(
+    names: Sequence[str], summed: Collection[str], parts: Sequence[Sequence[float]], samples: int
+) -> list[list[float]]:
+    """The sums of a batch's `parts`, with the `summed` numbers weighted as those of the whole batch would be.
+
+    A worker sends these numbers without a weight, since it does not know the weight of the other parts.
+    """
+    weighted = [list(sums) for sums in parts]
+    for place in map(names.index, summed):
+        weight = sum(sums[weight_index(names) + place] for sums in parts) if has_weights(names) else samples
+        for sums in weighted:
+            sums[place] *= weight
+    return weighted
 
 
 def with_unit_weights(names: Sequence[str], sums: Sequence[float], samples: int) -> list[float]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, NamedTuple
 
@@ -136,7 +136,10 @@ class GradientStep:
             if step.training:
                 check_same_entries(result, step.names, step.weight is BatchWeight.GIVEN)
             weight = _weight_of(result, x, y, samples)
-            _add_sums(sums, value, result, self.metrics, step.names, weight)
+            _add_sums(sums, value, result, self.metrics, weight)
+            if step.names and weight:
+                counted = weight if result.counted is None else result.counted
+                _add_numbers(sums[1 + len(self.metrics) :], result, step.names, step.summed_numbers, counted)
             if result.weight is not None:
                 _add_weights(sums[len(sums) // 2 :], weight, result.counted)
         return value
@@ -184,16 +187,24 @@ class BatchScore(NamedTuple):
         weight: The batch's weight in means.
         sums: Its sums of the loss and the metrics, float64.
         weighted_outputs: The number of outputs, if these are the sums of a weighted loss; else 0.
+        samples: The number of its samples.
+        batch_size: The same, or for a micro-batch the size of its whole batch.
     """
 
     result: StepResult
     weight: float
     sums: Tensor
     weighted_outputs: int = 0
+    samples: float = 0
+    batch_size: float = 0
 
 
 class Evaluation:
-    """One pass over batches. Its result depends on the order of their scores, but not on who has computed them."""
+    """One pass over batches. Its result depends on the order of their scores, but not on who has computed them.
+
+    Each sample counts equally. So a mean is weighted by its batch's weight. A sum over samples is added up as it is,
+    and reported for a full batch: as its value per sample times the size of the largest batch.
+    """
 
     def __init__(self, loss: Loss, metrics: Sequence[Metric] = ()) -> None:
         self._loss = get_loss(loss)
@@ -205,6 +216,8 @@ class Evaluation:
         self._sums: Tensor | None = None
         self._total_weight = 0.0
         self._has_weight = False
+        self._summed = set(self._loss.step.summed_scores)
+        self._samples = self._batch_size = 0.0
         self._device: torch.device | None = None
 
     def score(self, module: nn.Module, x: Any, y: Any, samples: int | None = None) -> BatchScore:
@@ -233,8 +246,10 @@ class Evaluation:
             result = apart
             value = loss.of(result)
         sums = torch.zeros(1 + len(self._metrics), dtype=sum_dtype(device), device=device)
-        _add_sums(sums, value, result, self._metrics, (), weight)
-        return BatchScore(result, weight, sums)
+        _add_sums(sums, value, result, self._metrics, weight)
+        if weight and "loss" in self._summed:
+            sums[0] = value.detach()
+        return BatchScore(result, weight, sums, samples=samples or weight, batch_size=samples or weight)
 
     def score_parts(self, module: nn.Module, x: Any, y: Any, samples: int | None = None) -> Iterator[BatchScore]:
         """Yield the score of a batch or, so that no outputs are joined, those of its micro-batches."""
@@ -243,15 +258,15 @@ class Evaluation:
             yield self.score(module, x, y, samples)
             return
         parts = micro_batching.cut(x, y, samples)
-        if self._loss.step.reads_divisor and self._loss.step.counts_terms and len(parts) > 1:
-            yield from self._score_by_divisors(module, parts)
-            return
         step = self._loss.step
-        for part in parts:
-            score = self.score(module, *part)
-            if step.adds_parts and not step.validation:  # the mean over the micro-batches has to be their sum
-                score.sums[0] *= samples / part[2]
-            yield score
+        scores: Iterable[BatchScore] = (self.score(module, *part) for part in parts)
+        if step.reads_divisor and step.counts_terms and len(parts) > 1 and "loss" not in self._summed:
+            scores = self._score_by_divisors(module, parts)
+        adds_parts = step.adds_parts and not step.validation and "loss" not in self._summed
+        for score in scores:
+            if adds_parts:  # only the training's trial has shown the sum: the mean over the micro-batches has to be it
+                score.sums[0] *= samples / score.samples
+            yield score._replace(batch_size=samples)
 
     def _score_by_divisors(self, module: nn.Module, parts: Sequence[tuple[Any, Any, int]]) -> Iterator[BatchScore]:
         """Yield the scores of a batch's micro-batches. The last has the batch's loss, from their cross entropies."""
@@ -271,8 +286,10 @@ class Evaluation:
 
     def add(self, score: BatchScore) -> None:
         """Add the next batch. Raises OptionsError if a user's step has returned other entries than for the first."""
-        result, weight, sums, weighted_outputs = score
+        result, weight, sums, weighted_outputs, samples, batch_size = score
         self._total_weight += weight
+        self._samples += samples
+        self._batch_size = max(self._batch_size, batch_size)
         self._accumulators.update(result.output, result.labels)
         if self._sums is None:
             if weighted_outputs:
@@ -285,7 +302,7 @@ class Evaluation:
             check_same_entries(result, self._further, self._has_weight)
         self._sums[: len(sums)].add_(sums)
         if self._further and weight:
-            _add_numbers(self._sums[len(sums) :], [result.numbers[name] for name in self._further], weight)
+            _add_numbers(self._sums[len(sums) :], result, self._further, self._summed, weight)
 
     def compute(self) -> dict[str, float]:
         """The means by name, and the metrics of the whole data set. Raises DataError if there were no samples."""
@@ -294,6 +311,9 @@ class Evaluation:
                 "there is no sample to evaluate: check the list of files, or give data that can be read several times"
             )
         means = compute_means(self._names + self._further, self._sums.tolist(), self._total_weight)
+        if self._samples:
+            factor = self._total_weight * self._batch_size / self._samples
+            means |= {name: means[name] * factor for name in self._summed & means.keys()}
         if tracker := self._loss.step.tracker:
             means |= tracker.compute_validation()
         return means | self._accumulators.compute()
@@ -393,10 +413,8 @@ def _weight_of(result: StepResult, x: Any, y: Any, samples: int | None = None) -
     return samples or (count_samples(x) if y is None else first_tensor(y).shape[0])
 
 
-def _add_sums(
-    sums: Tensor, value: Tensor, result: StepResult, metrics: Sequence[Metric], names: Sequence[str], weight: float
-) -> None:
-    """Add `weight` times the loss, each metric's mean and the numbers `names` to `sums`.
+def _add_sums(sums: Tensor, value: Tensor, result: StepResult, metrics: Sequence[Metric], weight: float) -> None:
+    """Add `weight` times the loss and each metric's mean to `sums`.
 
     On a CPU this is done without torch, which takes far longer for one number.
     """
@@ -418,8 +436,6 @@ def _add_sums(
         sums[0].add_(value.detach(), alpha=weight)
         for index, metric in enumerate(metrics, 1):
             sums[index].add_(metric(output, labels), alpha=factor)
-    if names:
-        _add_numbers(sums.narrow(0, 1 + len(metrics), len(names)), [result.numbers[name] for name in names], counted)
 
 
 def _add_weights(totals: Tensor, weight: float, counted: float | None) -> None:
@@ -431,13 +447,20 @@ def _add_weights(totals: Tensor, weight: float, counted: float | None) -> None:
         totals[1:].add_(counted)
 
 
-def _add_numbers(sums: Tensor, numbers: Sequence[Any], weight: float) -> None:
-    """Add `weight` times each number, which may be a tensor on a device, without a copy from or to that."""
+def _add_numbers(
+    sums: Tensor, result: StepResult, names: Sequence[str], summed: Collection[str], weight: float
+) -> None:
+    """Add a step's numbers to the first of `sums`: a mean `weight` times, and a number in `summed` as it is.
+
+    A number may be a tensor on a device. Nothing is copied from or to that.
+    """
+    sums = sums[: len(names)]
+    terms = [(result.numbers[name], 1.0 if name in summed else weight) for name in names]
     if sums.is_cpu:
-        sums.add_(sums.new_tensor(numbers), alpha=weight)
+        sums.add_(sums.new_tensor([float(number) * factor for number, factor in terms]))
     else:
-        for total, number in zip(sums, numbers, strict=True):
-            total.add_(number, alpha=weight)
+        for total, (number, factor) in zip(sums, terms, strict=True):
+            total.add_(number, alpha=factor)
 
 
 def _check_labels_on_host(result: StepResult, loss: Loss, metrics: Sequence[Metric]) -> None:

@@ -57,6 +57,7 @@ from nnlo.optimize.training.stored import (
     PRUNER_EPOCHS,
     SEED_OF_BUILD,
     SHARES_BATCHES,
+    VALIDATES_ALIKE,
     check_stored_files,
     describe_provenance,
     summarize_data_files,
@@ -381,8 +382,11 @@ class SearchConfig:
     def build_manager(self, comm: Any, parameters: Parameters, **options: Any) -> MPIManager:
         """Build the manager of a trial, or of one of its folds, on the ranks of `comm`."""
         self._shared.begin_trial()
-        manager = self._create_manager(comm, parameters, self._manager_arguments(options))
-        manager.job = replace(manager.job, search_split_seed=self._choose_split_seed())
+        val_batch = self.trial_options.find_largest_batch() if self._validates_alike else None
+        arguments = self._manager_arguments(options) | {"search_val_batch": val_batch}
+        manager = self._create_manager(comm, parameters, arguments)
+        manager.job = replace(manager.job, search_split_seed=self._choose_split_seed(), search_val_batch=val_batch)
+        manager.job = replace(manager.job, search_averages_sums=not self._validates_alike)
         manager.after_trial.callback(self._shared.restore)
         if costs := self._choose_costs():
             manager.callbacks.append(CostMeter(costs))
@@ -462,6 +466,11 @@ class SearchConfig:
         """Whether the search goes on from a journal whose trials without a mode have trained with Downpour."""
         return self._resumed_settings is not None and SHARES_BATCHES not in self._resumed_settings
 
+    @property
+    def _validates_alike(self) -> bool:
+        """Whether trials validate at one size, and add up sums. A resumed search scores as its stored trials have."""
+        return self._resumed_settings is None or VALIDATES_ALIKE in self._resumed_settings
+
     def take_device(self, comm: Any, blocks: Blocks) -> DeviceAssignment:
         """Give this rank the device for all its trials. All ranks of `comm` call this, and raise the same error."""
         self.device_options, assignment = assign_device(comm, blocks, self.devices, self.roles)
@@ -505,6 +514,7 @@ class SearchConfig:
                 **{name: to_plain_value(getattr(search, name)) for name in names},
                 "training": self._stored_options(),
                 **({} if self._has_downpour_trials else {SHARES_BATCHES: True}),
+                **({VALIDATES_ALIKE: True} if self._validates_alike else {}),
                 **({SEED_OF_BUILD: True} if self._takes_seed_of_build() else {}),
                 **({PRUNER_EPOCHS: pruner.epochs} if pruner.epochs != self.resolved.training.epochs else {}),
                 "of the model": to_plain_value(self.source.defaults),

@@ -268,8 +268,8 @@ class ResolvedConfig:
     def _keeps_own_batch(self, source: Any) -> bool:
         return isinstance(source, (Data, DataLoader)) and not self.is_batch_chosen
 
-    def _open_val_set(self, data: Data, keys: SampleKeys) -> Data:
-        """The reader of `val_set`, beside the reader `data` of the training."""
+    def _open_val_set(self, data: Data, keys: SampleKeys, size: int) -> Data:
+        """The reader of `val_set`, beside the reader `data` of the training; `size` is its default batch size."""
         val_set = self.val_set
         if self.val_list is not None:
             options = {name: value for name, value in self.layers[0].items() if name not in NAME_OPTIONS}
@@ -280,18 +280,19 @@ class ResolvedConfig:
         check_val_batch(val_set, val_batch)
         if val_batch or has_own_batches(val_set):
             return open_data(val_set, val_keys, val_batch, "val_data")
-        val_data = open_data(val_set, val_keys, None if self._keeps_own_batch(val_set) else data.batch_size, "val_data")
+        val_data = open_data(val_set, val_keys, None if self._keeps_own_batch(val_set) else size, "val_data")
         if data.is_full_batch:  # its batches are micro-batches too
             val_data = copy.copy(val_data)
             val_data.is_full_batch = True
         return val_data
 
-    def readers(self, files: H5Data, warns: bool) -> tuple[Data, Data | None]:
+    def readers(self, files: H5Data, warns: bool, search_val_batch: int | None = None) -> tuple[Data, Data | None]:
         """The manager's `data` and `val_data`. Raises OptionsError and DataError.
 
         Args:
             files: Reads the lists of files, unless a `Data` of the user's does.
             warns: Whether this rank logs the options that have no effect.
+            search_val_batch: As in `Job`.
         """
         keys = self.sample_keys(warns)
         data: Data = files
@@ -303,7 +304,7 @@ class ResolvedConfig:
         keys.warns |= data.makes_batches and not keys.has_step  # only workers read such batches
         val_data: Data | None = None if self.val_list is None or self.has_training_files else files
         if self.val_set is not None:
-            val_data = self._open_val_set(data, keys)
+            val_data = self._open_val_set(data, keys, search_val_batch or data.batch_size)
         if self.val_names or self.scored_set is TEST_SET:
             val_reader = data if val_data is None else val_data
             if isinstance(val_reader, H5Data) and self.val_list is not None:
@@ -397,6 +398,7 @@ def build_manager(
     comm: Any,
     resolved: ResolvedConfig | None = None,
     is_batch_searched: bool = False,
+    search_val_batch: int | None = None,
     build_ahead_on: str | None = None,
     **changes: Any,
 ) -> MPIManager:
@@ -408,6 +410,7 @@ def build_manager(
         comm: The communicator to train on.
         resolved: The model and its data, if the options do not name them.
         is_batch_searched: Whether this is a trial whose batch size is meant to replace that of a DataLoader.
+        search_val_batch: As in `Job`.
         build_ahead_on: The device that this rank has taken, if the model is to be built now. The training then gets
             the optimizer of a Keras model's `compile()`.
         changes: Arguments of `MPIManager` that override the options; `callbacks` add to them.
@@ -432,7 +435,7 @@ def build_manager(
         val_list = changes.pop("val_list")
         resolved = replace(resolved, train_list=train_list, val_list=val_list, val_set=None, val_names={})
         changes["val_data"] = None  # the files of this option have joined those of the folds, or are not used
-    data, val_data = resolved.readers(files, is_rank_zero)
+    data, val_data = resolved.readers(files, is_rank_zero, search_val_batch)
     first_list = resolved.train_list or resolved.val_list
     first_reader = data if resolved.train_list or val_data is None else val_data
     found = {}

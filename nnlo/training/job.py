@@ -56,6 +56,8 @@ class Job:
         kept_val_batch: In such a test, the size on which the validations of that training have fallen back.
         model_provenance: On rank 0, what this process remembers of the training of the model that the user has given.
         search_split_seed: In a trial, the seed by which all trials of the search hold out samples.
+        search_val_batch: In a trial of a search of `batch`, the size of the batches in which all trials validate.
+        search_averages_sums: In a trial, whether the stored trials have weighted a summed validation score like a mean.
         built_modules: What the builder has returned for each rank of this process, for virtual ranks to compare.
     """
 
@@ -81,6 +83,8 @@ class Job:
     kept_val_batch: int | None = None
     model_provenance: Mapping[str, Any] = field(default_factory=dict, compare=False)
     search_split_seed: int | None = None
+    search_val_batch: int | None = None
+    search_averages_sums: bool = False
     built_modules: WeakValueDictionary[int, nn.Module] = field(default_factory=WeakValueDictionary, compare=False)
 
     @classmethod

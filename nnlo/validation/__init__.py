@@ -4,6 +4,7 @@ Both compute the loss and the metrics of one process, on one rank or on several.
 nnlo, which `tests/unit/test_layers.py` lists, so this file imports nothing.
 
 Which samples are scored: `data` plans their batches, and `trained_rows` keeps samples that were trained on out of them.
+How a batch counts: `sums` finds the scores that are sums over its samples, and not means.
 
 A pass over the data, which knows nothing of a training: a `scorer.Scorer` scores one rank's batches. `rounds` deals the
 batches to several ranks, and `messages` has the form in which batches and scores travel.

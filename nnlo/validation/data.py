@@ -101,14 +101,16 @@ async def plan_validation_data(
 
 
 def _copy_reader(job: JobPlan) -> Data:
-    """A copy of the job's reader that goes through all files, in batches of `val_batch` if that is given."""
+    """A copy of the job's reader that goes through all files, in batches of `val_batch` or of its search."""
     data = copy_for_worker(job.val_data, 0, 1, job.val_files)
-    data.batch_size = job.config.data.val_batch or data.batch_size
+    data.batch_size = job.config.data.val_batch or job.request.search_val_batch or data.batch_size
     return data
 
 
 def _plan_dataset_validation(job: JobPlan, data: DatasetData, index: SampleIndex) -> ValidationDataPlan:
     seed = derive_seed(job.split_seed, SeedPurpose.SPLIT)
+    if data.drop_last and job.request.search_val_batch:  # the largest searched size must not leave all trials no batch
+        data.batch_size = min(data.batch_size, max(1, index.samples))
     order = make_evaluation_order(data, index, seed)
     require_full_batch(data, order.batches, job.config.scored_set.flag)
     reading = choose_reading(job, data)

@@ -53,15 +53,16 @@ def pack_score(score: BatchScore) -> Tree:
     """A trimmed score as a tree."""
     result = score.result
     sums = score.sums.tolist()
-    return [result.output, result.labels, result.weight, result.numbers, score.weight, sums, score.weighted_outputs]
+    counts = [score.weighted_outputs, score.samples, score.batch_size]
+    return [result.output, result.labels, result.weight, result.numbers, score.weight, sums, *counts]
 
 
 def unpack_score(tree: Tree, device: torch.device = HOST) -> BatchScore:
     """Rebuild a score from the tree that `pack_score` has made, for an evaluation on `device`."""
-    output, labels, step_weight, numbers, weight, sums, weighted_outputs = tree
+    output, labels, step_weight, numbers, weight, sums, *counts = tree
     result = StepResult(output, labels, None, step_weight, numbers)
     sums = torch.tensor(sums, dtype=sum_dtype(device), device="cpu")
-    return BatchScore(result, weight, sums.to(device), weighted_outputs)
+    return BatchScore(result, weight, sums.to(device), *counts)
 
 
 def pack(value: Any, device: torch.device | None = None) -> bytes:

@@ -1,6 +1,7 @@
 """Scores the data of an evaluation, after adapting the step to the model on each rank.
 
 What a user's step returns is learnt from the first real batch and not from a trial: the step may collect what it sees.
+Only a step that shows a sign of a sum there gets further calls, to find out how a short batch counts.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import torch
 
 from nnlo.adapter import adapter_of
 from nnlo.comm import tags
-from nnlo.comm.agreement import all_gather_object, raise_on_all, run_on_all
+from nnlo.comm.agreement import all_gather_object, raise_on_all, run_and_broadcast, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.loader import Batch, BatchLoader
 from nnlo.data.plan import ProbeBatch, ValidationDataPlan
@@ -47,6 +48,7 @@ from nnlo.training.signals import SignalCatcher
 from nnlo.validation.messages import CannotShare
 from nnlo.validation.rounds import SharedEvaluation, dismiss_helpers, serve_requests
 from nnlo.validation.scorer import BatchFallback, Scorer
+from nnlo.validation.sums import SumRecorder, find_summed_scores
 
 #: The obstacle by which a helper tells rank 0 that the job is preempted.
 _SIGNALLED = "a signal to another rank"
@@ -111,6 +113,7 @@ class RankScoring:
                     modes.enter_context(eval_mode(self._module))
             if self._learns_from_step:
                 await self._learn_from(partial(data.run, partial(self._run_first_batch, data)), [0])
+            await self._learn_sums(data.plan)
             cutter = self.job.loss.step.micro_batching
             if cutter and cutter.needs_whole:  # the first micro-batch cannot be scored without the others
                 self._first = None
@@ -145,6 +148,17 @@ class RankScoring:
         self.job = self.job.add(probed_objective=plan_joining(adapted, [facts], facts.calls_gather))
         if self.transport.rank == 0:
             warn_of_metrics(self.job, [facts])
+
+    async def _learn_sums(self, plan: ValidationDataPlan) -> None:
+        """Tell all ranks which scores rank 0 finds to be sums over a batch."""
+
+        def find() -> list[str]:
+            if self._first and not self._first.may_have_summed:
+                return []
+            return find_summed_scores(self.job, self._module, self.facts, plan, self.sample)
+
+        summed = await run_and_broadcast(self.transport, find)
+        self.job = self.job.add(summed_scores=self.job.objective.with_step(summed_scores=tuple(summed)))
 
     def _run_first_batch(self, data: BatchFallback) -> StepFacts:
         batch = read_first_batch(self.job, data.open_loader())
@@ -242,6 +256,7 @@ class _FirstBatch:
 
     Attributes:
         facts: What the step has shown.
+        may_have_summed: Whether it has shown a sign of a sum over the samples.
     """
 
     def __init__(self, job: JobPlan, state: SavedState, batch: Batch) -> None:
@@ -252,8 +267,10 @@ class _FirstBatch:
             self._parts = cutter.cut(*self._parts[0])
         targets = TargetRecorder()
         kinds = OutputKindRecorder()
-        with state.watching(*([targets, kinds] if job.metrics else [])):
+        sums = SumRecorder(self._parts[0][2])
+        with state.watching(sums, *([targets, kinds] if job.metrics else [])):
             self._result = try_on_device(self._module, self._run_step)
+        self.may_have_summed = sums.may_have_summed(self._result)
         self._generators = RngState()
         first = Batch(*self._parts[0])
         with catch_kernel_asserts(device_of(self._module)):
@@ -265,7 +282,8 @@ class _FirstBatch:
         """Add the step's result to `evaluation`, and score the other micro-batches."""
         first, *others = self._parts
         self._generators.restore()
-        evaluation.add(evaluation.score_result(self._result, self._module, *first))
+        score = evaluation.score_result(self._result, self._module, *first)
+        evaluation.add(score._replace(batch_size=sum(samples for _, _, samples in self._parts)))
         for part in others:
             evaluation.add(evaluation.score(self._module, *part))
 

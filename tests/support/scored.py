@@ -40,7 +40,9 @@ def score_plainly(loss, batch):
     model = build()
     if loss == "weighted":
         return F.cross_entropy(model(X), Y, torch.tensor([1.0, 2.0, 5.0])).item()
-    function = {"mean": F.cross_entropy, "summed": summed, "contrastive": contrastive}[loss]
+    if loss == "summed":  # that of a full batch
+        return summed(model(X), Y).item() * min(batch, len(Y)) / len(Y)
+    function = {"mean": F.cross_entropy, "contrastive": contrastive}[loss]
     batches = DataLoader(TensorDataset(X, Y), batch)
     return sum(function(model(x), y).item() * len(y) for x, y in batches) / len(Y)
 

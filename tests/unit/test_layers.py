@@ -65,7 +65,7 @@ FEATURES = {
         "errors": "__init__",
         "evaluation": "scorer messages rounds",
         "roles": "scheduler model ranks sharing validator collective dispatcher assistant worker_state",
-        "manager": "data trained_rows calls evaluate scoring",
+        "manager": "data trained_rows calls evaluate scoring sums",
     },
 }
 """The packages that span several layers, and the part that each of their modules counts as."""

@@ -33,8 +33,11 @@ also shows the metrics that label, and by its shapes which axis has the classes 
 - A batch and its two parts (`manager/setup/division/trial.py`). Passes: three with a backward pass, the work of two
   steps; up to three times as many if they differ. It decides whether the parts of split batches are averaged or added,
   or the batch is collated or computed whole. In other means of gradients, it decides a warning. Skipped with
-  `gather_loss=False`, and in a resumed run that has decided. A `collate_fn` of the user's also gets the batch without
-  its last sample, and one sample alone, since equal parts hide a choice among the samples.
+  `gather_loss=False`, and in a resumed run that has decided, unless the step has further numbers: the trial also shows
+  which of these add up. A `collate_fn` of the user's also gets the batch without its last sample, and one sample alone,
+  since equal parts hide a choice among the samples.
+- Sums in a validation (`validation/sums.py`). Passes: two on up to 16 samples; up to six if a score grows with
+  the batch. It decides how a short batch and micro-batches count. Skipped with equal batches, or a known reduction.
 - Logits or probabilities (`model/scores/threshold.py`). Passes: up to 19 each for training and validation, most with
   random weights. It decides the threshold of metrics. Skipped with `output_kind`.
 - Values of inf or NaN in the first samples (`manager/setup/non_finite.py`). Passes: one or two before each probe of the

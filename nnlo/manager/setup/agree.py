@@ -118,7 +118,8 @@ def _adapt_to_all(job: JobPlan, training: Sequence[StepFacts], validation: Seque
         facts = replace(facts, class_axis=shown.class_axis, unscored_label=shown.unscored_label)
         objective = adapt_to_facts(job, replace(facts, fits_default_metrics=fits, pairing=shown.pairing))
     if validation:
-        objective = objective.with_step(validation_names=tuple(validation[0].names))
+        summed = tuple(sorted({name for step in validation for name in step.summed_scores}))
+        objective = objective.with_step(validation_names=tuple(validation[0].names), summed_scores=summed)
         metrics = (replace(metric, validation_threshold=validation[0].threshold) for metric in objective.metrics)
         objective = replace(objective, metrics=tuple(metrics))
     return objective

@@ -134,6 +134,8 @@ async def choose_loss_rule(
     compare = partial(_compare_parts, transport, state, data, facts, layout)
     gathering = await _choose_gathering(transport, job, state, data, facts)
     verdict = await compare(gathering)
+    if _divides(job) and job.division:  # a resumed run keeps its division, and compares only the step's numbers
+        verdict = PartsVerdict(summed_numbers=verdict.summed_numbers)
     collates_whole = False
     may_help = verdict.needs_whole_collation or verdict.chooses_samples
     if may_help and _can_compute_whole(job, state) and _can_collate_whole(job):
@@ -149,6 +151,8 @@ async def choose_loss_rule(
         gathering = _stay_local(gathering)
     conclude = partial(_conclude, gathering, verdict, collates_whole, state, warns=transport.rank == 0)
     job = await run_on_all(transport, conclude)
+    if _divides(job) and job.algorithm.sync_every == 1:  # else an update has several batches
+        job = job.trying(job.objective.with_step(summed_numbers=tuple(verdict.summed_numbers)))
     rule = job.loss_rule
     if job.data.is_full_batch and rule.gathers and not (rule.calls_gather or _accumulates(job)):
         can_cut = all(found.can_repeat for found in gathering.findings) and not gathering.failure_on_part
@@ -189,7 +193,8 @@ async def _compare_parts(
     """Return what the first few workers find when they compare a batch with its parts, if the job needs to know."""
     job = gathering.job
     can_compute_whole = _can_compute_whole(job, state)
-    is_decided = (_divides(job) and job.division is not None) or (bool(job.whole_reason) and not _accumulates(job))
+    is_decided = _divides(job) and job.division is not None and not job.loss.step.names
+    is_decided |= bool(job.whole_reason) and not _accumulates(job)
     if is_decided or job.gather_loss is False or not (can_compute_whole or _may_warn(gathering, state)):
         return PartsVerdict()
     failure = "" if gathering.sees_batch else gathering.failure_on_part
@@ -213,6 +218,7 @@ async def _compare_parts(
         verdicts, key=lambda one: (list(Relation).index(one.relation), not one.has_unequal_rows, not one.detail)
     )
     verdict = verdict._replace(chooses_samples=not verdict.is_fault and any(one.chooses_samples for one in verdicts))
+    verdict = verdict._replace(summed_numbers=sorted({name for one in verdicts for name in one.summed_numbers}))
     return PartsVerdict(Relation.FAILURE, failure) if failure and verdict.relation is Relation.UNKNOWN else verdict
 
 

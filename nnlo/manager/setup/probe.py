@@ -84,6 +84,7 @@ class StepFacts:
         compared_inputs: As in `LossRule`.
         has_finite_loss: False if the loss of the training step was inf or NaN, so that training would skip the batch.
         needs_autocast: Whether the step fails in float32, as with a kernel that takes only 16 bits.
+        summed_scores: As in `BatchStep`.
     """
 
     input_names: Collection[str] = ()
@@ -111,6 +112,7 @@ class StepFacts:
     compared_inputs: Collection[tuple[int, int]] = ()
     has_finite_loss: bool = True
     needs_autocast: bool = False
+    summed_scores: Collection[str] = ()
 
 
 @dataclass(frozen=True)

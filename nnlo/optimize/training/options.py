@@ -56,6 +56,19 @@ class TrialOptions:
         kept = self.names.find_kept_options()
         return {name: option for name, option in kept.items() if not self.find_refusal(name, option)}
 
+    def find_largest_batch(self) -> int | None:
+        """The largest searched batch size, in which all trials validate; None if no size is searched.
+
+        A summed or a contrastive loss compares only at one size. With the largest, no validation takes more steps.
+        """
+        names = {name: name for name in self.names.space.names if not self.names.find_setting(name)}
+        names |= {option: name for name, option in self.list_kept_options().items()}
+        if "batch" not in names:
+            return None
+        dimension = self.names.space.by_name[names["batch"]]
+        sizes = [self._check_searched({"batch": dimension.decode(value)}).get("batch") for value in dimension.grid(2)]
+        return max((size for size in sizes if isinstance(size, int)), default=None)
+
     def find_refusal(self, name: str, option: str) -> str | None:
         """Why one of KEPT_OPTIONS cannot have the values of a searched name; None if it can."""
         space = self.names.space

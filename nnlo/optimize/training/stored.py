@@ -26,6 +26,7 @@ from nnlo.training.config.weights import ScoreArguments
 SEED_OF_BUILD = "seed_of_build"
 PRUNER_EPOCHS = "pruner_epochs"
 SHARES_BATCHES = "shares_batches"  # without it, trials that have no mode train with Downpour
+VALIDATES_ALIKE = "validates_alike"  # without it, trials validate at their own `batch`, and weight sums like means
 #: Options that no trial's result depends on. They are not stored, and may differ when a search is resumed.
 JOB_OPTIONS = {
     name

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, Protocol
 from nnlo.algos import UpdateInfo
 from nnlo.comm.messages import Flag, Header
 from nnlo.logs import LOG
-from nnlo.model.metric_sums import count_step_by_samples
+from nnlo.model.metric_sums import count_step_by_samples, weigh_summed_numbers
 from nnlo.storage.serialize import Tree
 from nnlo.tensors.flat import Arena
 from nnlo.training.callbacks import CallbackList
@@ -41,9 +41,13 @@ class StepRecorder:
         around_hooks: Makes the context in which the callbacks are called.
         step_log: That of --log-every; None without it.
         counts_samples: Whether a step with weighted sums counts by its samples; see `BatchStep.counts_terms`.
+        summed_numbers: As in `BatchStep`.
+        splits_batches: Whether the updates of a step are the parts of one batch.
     """
 
     counts_samples = False
+    summed_numbers: tuple[str, ...] = ()
+    splits_batches = False
 
     def __init__(self, recorder: EpochRecorder, callbacks: CallbackList, epoch_samples: int) -> None:
         self.around_hooks: Callable[[], AbstractContextManager[None]] = nullcontext
@@ -54,6 +58,9 @@ class StepRecorder:
 
     def record(self, updates: Sequence[ReceivedUpdate], step: int, samples_done: int) -> None:
         """Record step number `step`, from 0, which has applied these updates and brought the run to `samples_done`."""
+        if self.summed_numbers:
+            batches = [updates] if self.splits_batches else [[update] for update in updates]
+            updates = [update for parts in batches for update in self._weigh_summed_numbers(parts)]
         if self.counts_samples:
             updates = self._count_by_samples(updates)
         for update in updates:
@@ -65,6 +72,12 @@ class StepRecorder:
         if self._callbacks.has_batch_hooks:
             with self.around_hooks():
                 self._callbacks.on_train_batch_end(step, self._logs(updates, samples_done))
+
+    def _weigh_summed_numbers(self, parts: Sequence[ReceivedUpdate]) -> list[ReceivedUpdate]:
+        samples = sum(part.info.samples for part in parts)
+        names = self._recorder.metric_names
+        weighted = weigh_summed_numbers(names, self.summed_numbers, [part.sums for part in parts], samples)
+        return [part._replace(sums=sums) for part, sums in zip(parts, weighted, strict=True)]
 
     def _count_by_samples(self, updates: Sequence[ReceivedUpdate]) -> list[ReceivedUpdate]:
         samples = sum(update.info.samples for update in updates)

@@ -123,6 +123,8 @@ class Coordinator(ABC):
         self.recorder = parts.recorder(job.sum_names, seconds, job.loss.step.tracker)
         self._step_recorder = parts.step_recorder(self.recorder, callbacks, self._epoch_samples)
         self._step_recorder.counts_samples = job.loss.step.counts_terms and job.loss.weighs_batches
+        self._step_recorder.summed_numbers = job.loss.step.summed_numbers
+        self._step_recorder.splits_batches = job.splits_batches
         self._failure_detector = parts.failure_detector(
             transport, job.config.fault_tolerance, self.plan.sync_every, history, seconds
         )

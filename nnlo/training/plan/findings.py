@@ -68,6 +68,8 @@ class EarlierRun:
             synchronised BatchNorm. True only in the replay of a record without the key `loss_gets`.
         generator_state: The first state of the user's generator that orders split batches, in base64; a new run has
             such a state too.
+        averages_sums: Whether the earlier run has weighted a summed validation score like a mean. Its best scores and
+            its patiences compare only with such scores. True only for a run without the key `COUNTS_SUMS`.
     """
 
     stored_digest: str | None = None
@@ -75,6 +77,7 @@ class EarlierRun:
     has_unseeded_order: bool = False
     has_separate_parts: bool = False
     generator_state: str | None = None
+    averages_sums: bool = False
 
 
 @dataclass(frozen=True)
@@ -201,6 +204,7 @@ class JobFindings(TypedDict, total=False):
     one_batch: DataReaders
     shares_by_default: bool
     micro_batches: StepObjective  # only in an evaluation
+    summed_scores: StepObjective  # only in an evaluation
     step_kind: Method
     batch_norm: BatchDivision
     whole_batches: BatchDivision

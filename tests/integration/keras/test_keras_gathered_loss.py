@@ -93,3 +93,19 @@ def test_an_added_term_that_is_no_mean_gets_a_warning(name):
 @pytest.mark.parametrize("name", MEANS)
 def test_an_added_mean_gives_the_weights_of_keras(name):
     check_added_term(VirtualWorld(4), **MEANS[name])
+
+
+def summed_squares(labels, output):
+    return keras.ops.sum(keras.ops.square(output - labels))
+
+
+@pytest.mark.parametrize("ranks", [0, 3])
+@pytest.mark.parametrize("make_loss", [CASES["sum"][0], lambda: summed_squares], ids=["reduction", "function"])
+def test_a_summed_loss_counts_each_validation_sample_equally(make_loss, ranks):
+    model = make_model(make_loss(), 1, has_mask=False)
+    comm = VirtualWorld(ranks) if ranks else None
+    history = nnlo.fit(model, (X, Y), (X, Y), batch=10, epochs=1, comm=comm, verbose=False)
+    penalty = float(sum(model.losses).detach())  # which each of the three batches has once
+    total = np.square(model.predict(X, verbose=0) - Y).sum() + 3 * penalty
+    assert history["epochs"][0]["val_loss"] == pytest.approx(total * 10 / len(X), rel=1e-4)
+    assert nnlo.evaluate(model, (X, Y), batch=10)["loss"] == pytest.approx(total * 10 / len(X), rel=1e-4)

@@ -27,6 +27,8 @@ _SPILL = 0.01
 _FACTOR = 4
 _FACTOR_AGAINST_CHANCE = 30
 _FEW_ELEMENTS = 16
+#: The most by which a step's number may miss the sum of its parts' numbers, as in 16 bits.
+_MOST_NUMBER_TOLERANCE = 0.02
 
 
 class Outcome(NamedTuple):
@@ -40,6 +42,7 @@ class Outcome(NamedTuple):
         changes: Some elements of each changing buffer before and after the pass, by its name.
         epsilon: The precision of the narrowest type that the pass has computed in.
         draws: A value that is equal for passes that have drawn the same random numbers; None if that is unknown.
+        numbers: The further numbers of the step.
     """
 
     loss: float
@@ -49,6 +52,7 @@ class Outcome(NamedTuple):
     changes: Mapping[str, tuple[Tensor, Tensor]]
     epsilon: float
     draws: object
+    numbers: Mapping[str, float] = {}
 
 
 class Quantity(Enum):
@@ -128,6 +132,17 @@ class Deviations:
         """Whether the loss of the batch is much nearer to the sum of the parts' losses than to their mean."""
         total = sum(part.loss for part in self._parts)
         return _FACTOR * abs(total - self.whole.loss) < abs(self._average_losses() - self.whole.loss)
+
+    def list_summed_numbers(self) -> list[str]:
+        """Return the step's numbers that are the sum of the parts' numbers, and evidently not their mean."""
+        names = []
+        for name, whole in self.whole.numbers.items():
+            parts = [part.numbers.get(name, math.nan) for part in self._parts]
+            # A masked mean is 0 in a part without labels, and then equals the sum too. Only a count is clear then.
+            is_telling = all(parts) or (whole > 1 and whole.is_integer())
+            if is_telling and math.isclose(sum(parts), whole, rel_tol=min(self._tolerance, _MOST_NUMBER_TOLERANCE)):
+                names.append(name)
+        return names
 
     def find_recurring(self, again: Deviations) -> Compared | None:
         """Return the first tensor that has the same difference in this comparison and `again`, if there is one."""

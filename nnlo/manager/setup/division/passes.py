@@ -148,6 +148,7 @@ class _Pass:
     share: float = 1.0
     total_weight: float | None = None
     gradients: dict[str, Tensor] = field(default_factory=dict)
+    numbers: dict[str, float] = field(default_factory=dict)
     _noiseless: WithoutNoise = field(default_factory=WithoutNoise)
 
     def run(self) -> Outcome:
@@ -167,7 +168,7 @@ class _Pass:
                 draws = None if has_drawn else (fingerprint_rng(), pickle.dumps(passes.generators))
             after = self._read_buffers()
         changes = {name: (before[name], new) for name, new in after.items() if name in before}
-        return Outcome(loss, weight, self.share, self.gradients, changes, self._noiseless.epsilon, draws)
+        return Outcome(loss, weight, self.share, self.gradients, changes, self._noiseless.epsilon, draws, self.numbers)
 
     def _compute(self) -> tuple[float, float]:
         """Return the loss and the weight of the batch, and fill `gradients`."""
@@ -200,6 +201,7 @@ class _Pass:
 
     def _complete(self, result: StepResult) -> StepResult:
         """Give the loss what it gets in training: the rows of the whole batch, or the factor that makes a sum."""
+        self.numbers = {name: float(number) for name, number in result.numbers.items()}
         rule = self.passes.rule
         loss = self.passes.loss
         if rule.adds_parts:

@@ -59,6 +59,7 @@ class PartsVerdict(NamedTuple):
         may_be_collation: Whether each part was collated by itself, although the batch can be cut by its rows.
         has_unequal_rows: Whether the loss has got each part, since the parts' outputs could not be gathered for it.
         chooses_samples: Whether `collate_fn` may keep other samples of a later batch than of its parts.
+        summed_numbers: The further numbers of the step that add up over the parts.
     """
 
     relation: Relation = Relation.UNKNOWN
@@ -66,6 +67,7 @@ class PartsVerdict(NamedTuple):
     may_be_collation: bool = False
     has_unequal_rows: bool = False
     chooses_samples: bool = False
+    summed_numbers: Collection[str] = ()
 
     @property
     def needs_whole_collation(self) -> bool:
@@ -172,13 +174,15 @@ def _judge(passes: Passes, batch: Batch, parts: list[Batch]) -> PartsVerdict:
         # If the loss is a mean, training calls it on each part.
         verdict = _judge(replace(passes, rule=replace(passes.rule, most_bytes=0)), batch, parts)
         return verdict._replace(has_unequal_rows=True)
+    summed = comparison.list_summed_numbers()
     can_add = not (passes.rule.adds_parts or isinstance(passes.loss.step.training, TrialStep))
     if can_add and comparison.may_be_sum:
         adding = replace(passes, rule=replace(passes.rule, adds_parts=True))
         if not _find_fault(adding, batch, parts, _compare(adding, whole, parts)):
-            return PartsVerdict(Relation.SUM)
+            return PartsVerdict(Relation.SUM, summed_numbers=summed)
     fault = _find_fault(passes, batch, parts, comparison)
-    return fault or PartsVerdict(Relation.SUM if passes.rule.adds_parts else Relation.MEAN)
+    verdict = fault or PartsVerdict(Relation.SUM if passes.rule.adds_parts else Relation.MEAN)
+    return verdict._replace(summed_numbers=summed)
 
 
 def _run_whole(passes: Passes, batch: Batch) -> WholePass:
