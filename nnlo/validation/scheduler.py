@@ -498,6 +498,8 @@ def _open_val_data(job: JobPlan, context: RankContext, history: History) -> Batc
     if job.config.ranks.split_batches:
         batch = min(context.train_data.generated_size or job.data.batch_size, context.train_data.samples)
         rank_batch = job.find_rank_batch(job.topology.workers, batch)
+    elif job.request.search_val_batch:  # which may be too large for this trial's model
+        rank_batch = job.find_rank_batch(workers=1)
     data = BatchFallback(context.val_data, context.layout.input_dtype, rank_batch)
     data.use_size(history.get(_KEPT_BATCH))
     return data

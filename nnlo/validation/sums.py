@@ -82,7 +82,8 @@ def find_summed_scores(
     if facts.weight in _STATED_WEIGHTS or (_has_equal_batches(plan) and not cutter):
         return []
     has_step = loss.step.function(validates=True) is not None
-    if not has_step and (loss.step.reduction or not facts.gives_loss):
+    gets_outputs = not has_step and bool(loss.step.reduction or not facts.gives_loss)
+    if gets_outputs:
         if loss.reduction in (LossReduction.MEAN, LossReduction.SEVERAL_MEANS):
             return []
         # In a user's class, reduction="sum" may refer to another axis than that of the samples.
@@ -92,7 +93,9 @@ def find_summed_scores(
     if find_irreversible(members, module):
         return []
     saved = SavedMembers(members, module)
-    loss = without_amp(loss.with_step(replace(loss.step, micro_batching=None)))
+    if not gets_outputs:  # micro-batches would be averaged, and so hide a sum
+        loss = loss.with_step(replace(loss.step, micro_batching=None))
+    loss = without_amp(loss)
 
     def score(positions: list[int]) -> dict[str, float]:
         try:

@@ -54,6 +54,7 @@ LOSSES = {
     "summing module": (nn.CrossEntropyLoss(reduction="sum"), {"classes_first": True}),
     "summing partial": (partial(F.cross_entropy, reduction="sum"), {"classes_first": True}),
 }
+_SUMS = ("sum", "summing module", "summing partial")
 
 
 class _Tagger(nn.Embedding):
@@ -85,8 +86,11 @@ class Tagging:
         texts, tags = zip(*samples, strict=True)
         return pad_sequence(texts, True), pad_sequence(tags, True, self.ignored)
 
-    def train_plainly(self, loss, accumulates=1):
-        """The weights after an epoch, and its losses in training and in validation, as means by samples."""
+    def train_plainly(self, loss, accumulates=1, is_sum=False):
+        """The weights after an epoch, and its losses in training and in validation, as means by samples.
+
+        With `is_sum`, that of the validation is the sum of a full batch.
+        """
         model = copy.deepcopy(self.model)
         optimizer = torch.optim.SGD(model.parameters(), 0.02)
         batches = list(self.load())
@@ -98,7 +102,7 @@ class Tagging:
             (value / sum(len(y) for _, y in group)).backward()
             optimizer.step()
             total += value.item()
-        validation = sum(loss(model(x), y).item() * len(y) for x, y in batches)
+        validation = sum(loss(model(x), y).item() * (BATCH if is_sum else len(y)) for x, y in batches)
         return model.weight.detach(), total / len(SIZES), validation / len(SIZES)
 
     def fit(self, comm, **options):
@@ -114,7 +118,7 @@ def assert_exact(name, comm, accumulates=1, **options):
     loss, settings = LOSSES[name]
     task = Tagging(**settings)
     weights, history = task.fit(comm, loss=loss, **options)
-    expected, *losses = task.train_plainly(loss, accumulates)
+    expected, *losses = task.train_plainly(loss, accumulates, is_sum=name in _SUMS)
     torch.testing.assert_close(weights, expected, rtol=0, atol=1e-12)
     assert [history["epochs"][0][key] for key in ("loss", "val_loss")] == pytest.approx(losses, abs=1e-11)
     assert not history.get("warnings")

@@ -40,8 +40,9 @@ def test_the_advice_works_for_the_validation_too():
     assert history["epochs"][-1]["samples"] == 32
 
 
-def test_a_search_goes_on_after_a_trial_that_runs_out_of_memory(tmp_path, monkeypatch):
+@pytest.mark.parametrize("mode", [{}, {"mode": "downpour"}], ids=["default", "server"])
+def test_a_search_goes_on_after_a_trial_that_runs_out_of_memory(mode, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    options = {"train_split": 0.5, "epochs": 1, "hyper_opt": "grid", "verbose": False}
+    options = {"train_split": 0.5, "epochs": 1, "hyper_opt": "grid", "verbose": False, **mode}
     result = nnlo.search(lambda: Hungry(4), {"batch": [16, 4]}, DATA, **options)
     assert result.best_params == {"batch": 4}

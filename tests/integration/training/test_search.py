@@ -112,7 +112,7 @@ def test_second_names_of_options_take_effect_and_are_kept_in_the_result():
     space = {"learning_rate": [0.1], "batch_size": [10, 20]}
     options = {"epochs": 1, "points_to_evaluate": {"batch_size": 20}}
     result = search(lambda **_: nn.Sequential(build(), nn.Dropout(0)), space, TRAIN, VAL, **options)
-    assert column(result, "value") == [fit_curve(lr=0.1, batch=batch, epochs=1)[0] for batch in (20, 10)]
+    assert column(result, "value") == [fit_curve(lr=0.1, batch=size, val_batch=20, epochs=1)[0] for size in (20, 10)]
     assert column(result, "batch_size") == [20, 10] and list(result.best_params) == list(space)
     assert not any(module.training for module in result.best_model.modules())
 

@@ -108,4 +108,4 @@ def test_a_search_of_another_version_keeps_its_trials_and_says_so(is_released, t
     kept, last = run(trials=2, opt_restore=True).trials
     assert kept["value"] == first["value"]
     assert caplog.text.count("their scores may not compare") == is_released
-    assert last["value"] == fit(4, epochs=1, batch=last["batch"])
+    assert last["value"] == fit(4, epochs=1, batch=last["batch"], val_batch=20)
