@@ -151,6 +151,7 @@ class _Pass:
     share: float = 1.0
     total_weight: float | None = None
     gradients: dict[str, Tensor] = field(default_factory=dict)
+    numbers: dict[str, float] = field(default_factory=dict)
     _noiseless: WithoutNoise = field(default_factory=WithoutNoise)
 
     def run(self) -> Outcome:
@@ -171,7 +172,8 @@ class _Pass:
             after = self._read_buffers()
             attributes = self._read_attributes()
         changes = {name: (before[name], new) for name, new in after.items() if name in before}
-        return Outcome(loss, weight, self.share, self.gradients, changes, self._noiseless.epsilon, draws, attributes)
+        epsilon = self._noiseless.epsilon
+        return Outcome(loss, weight, self.share, self.gradients, changes, epsilon, draws, attributes, self.numbers)
 
     def _compute(self) -> tuple[float, float]:
         """Return the loss and the weight of the batch, and fill `gradients`."""
@@ -204,6 +206,7 @@ class _Pass:
 
     def _complete(self, result: StepResult) -> StepResult:
         """Give the loss what it gets in training: the rows of the whole batch, or the factor that makes a sum."""
+        self.numbers = {name: float(number) for name, number in result.numbers.items()}
         rule = self.passes.rule
         loss = self.passes.loss
         if rule.adds_parts:
