@@ -166,9 +166,23 @@ def is_packed(node: object, name: str) -> bool:
     return bool(getattr(getattr(node, f"_raw_saved_{name}", None), "unpack_hook", True))
 
 
-def is_mean_nll(node: object) -> bool:
-    """Whether the autograd node of `nll_loss` is that of the reduction "mean"."""
-    return bool(saved_argument(node, "reduction") == 1)
+def saved_integer(node: object, name: str) -> Any:
+    """As `saved_argument`, for an integer or a tuple of them, which torch gives without their signs."""
+    value = saved_argument(node, name)
+    if isinstance(value, tuple):
+        return tuple((item + 2**63) % 2**64 - 2**63 for item in value)
+    return value and (value + 2**63) % 2**64 - 2**63
+
+
+def read_output_shape(node: Any, output: int) -> tuple[int, ...]:
+    """The shape of the output with this number of an autograd node; (-1,) for a nested tensor."""
+    metadata = node._input_metadata[output]
+    return (-1,) if metadata.is_nested_tensor else tuple(metadata.shape)
+
+
+def list_arguments(operator: Any) -> list[tuple[str, bool]]:
+    """The name of each argument of an operator in `torch.ops`, and whether it takes integers."""
+    return [(argument.name, "int" in str(argument.type)) for argument in operator._schema.arguments]
 
 
 def read_nll_divisor(node: object) -> tuple[Tensor, Tensor]:
@@ -179,8 +193,7 @@ def read_nll_divisor(node: object) -> tuple[Tensor, Tensor]:
     divisor = saved_argument(node, "total_weight")
     if not has_nll_weights(node):
         return divisor, divisor
-    ignore_index = (saved_argument(node, "ignore_index") + 2**63) % 2**64 - 2**63  # torch gives it without a sign
-    return divisor, (saved_argument(node, "target") != ignore_index).sum()
+    return divisor, (saved_argument(node, "target") != saved_integer(node, "ignore_index")).sum()
 
 
 def has_nll_weights(node: object) -> bool:

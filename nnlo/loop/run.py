@@ -51,7 +51,6 @@ from nnlo.loop.weight_files import read_weights, save_weights
 from nnlo.manager import MPIManager
 from nnlo.manager.checks import choose_masterless_world, choose_world, make_topology
 from nnlo.manager.devices import options_for_algorithm
-from nnlo.model.global_batch.divisors import read_divisor
 from nnlo.model.global_batch.step_group import LOOP_GATHERS
 from nnlo.observer import Observer
 from nnlo.open_loop import OPEN_LOOPS
@@ -408,7 +407,7 @@ class Run:
             loss: The loss of the gathered rows, or of this worker's batch.
             samples: The number of items, such as tokens, that this worker's loss is the mean of. It weights this
                 worker's gradient, and with 0 the batch is left out. By default, it is the samples of the current batch
-                of a prepared loader, or 1. With `split_batches`, torch's cross entropy counts by its own divisor.
+                of a prepared loader, or 1. With `split_batches`, each mean in the loss counts by its own divisor.
             batch: The batch of the loss, if the loop holds several: the object that a prepared loader has yielded, or
                 any tensor of it. By default, it is the batch that was fetched last, or `ahead` batches earlier.
             reduction: "sum" adds the workers' losses instead of averaging them, in `allreduce`. It is for a loss that
@@ -425,12 +424,10 @@ class Run:
             raise OptionsError("run.backward() is called within run.accumulate(): let the function return its loss")
         if "micro_batch" in self._options and "_accumulator" not in vars(self):
             self._progress.warnings.warn("micro_batch has no effect on run.backward(): call run.accumulate() instead")
-        reads_divisor = self._stepping.divides_batches and samples is None and reduction == "mean"
-        divisor = found.part_weight if reads_divisor and (found := read_divisor(loss)) else None
-        if Observer.current:
-            Observer.current.see_loss(loss, samples if divisor is None else divisor, is_summed=reduction == "sum")
+        if Observer.current and not (self._stepping.divides_batches and samples is None and reduction == "mean"):
+            Observer.current.see_loss(loss, samples, is_summed=reduction == "sum")  # else once its terms are counted
         weight = None if samples is None else float(samples)
-        self._stepping.backward(loss, weight, batch, reduction, keywords, divisor=divisor)
+        self._stepping.backward(loss, weight, batch, reduction, keywords)
 
     @outside_compiler
     @name_keywords_in_errors(training_options)

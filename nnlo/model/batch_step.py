@@ -167,6 +167,7 @@ class BatchStep:
         counts_terms: The weight of a batch holds only among the batches or parts behind one optimizer step. In the
             means of an epoch, each optimizer step counts by its samples, as in Keras.
         reads_divisor: In training, a result has the divisor of its loss's cross entropy as its weight.
+        reads_any_mean: That holds for the divisor of any loss that is a single mean.
         hides_graph: The step is compiled, so that this divisor has to be recorded while the step runs.
         micro_batching: With `micro_batch`, what cuts the batches for `run_in_micro_batches`, and for training.
         amp: The 16-bit type of autocast in `run_with_amp`, and so in validations and probes; None for no autocast.
@@ -194,6 +195,7 @@ class BatchStep:
     adds_parts: bool = False
     counts_terms: bool = False
     reads_divisor: bool = False
+    reads_any_mean: bool = False
     hides_graph: bool = False
     micro_batching: MicroBatching | None = None
     amp: torch.dtype | None = None
@@ -265,7 +267,7 @@ class BatchStep:
             result = self._run(module, x, y, False)
         if result.loss is None or (self.training and result.weight is not None):
             return result
-        divisor = recorder.read() if recorder else read_divisor(result.loss)
+        divisor = recorder.read() if recorder else read_divisor(result.loss, self.reads_any_mean)
         if divisor is None and result.weight is None and result.loss == 0:  # as a step returns for lack of labels
             divisor = Divisor(0.0, 0.0)
         return result if divisor is None else result._replace(weight=divisor.weight, counted=divisor.labels)

@@ -94,6 +94,10 @@ class GradientStep:
         self._started = self._forward(x, y)
         return self._started
 
+    def abandon(self) -> None:
+        """Free the graph of the forward pass that `start` has run."""
+        self._started = None
+
     def __call__(
         self, x: Any, y: Any, sums: Tensor | None = None, scale: float = 1.0, samples: int | None = None
     ) -> Tensor:
@@ -138,8 +142,8 @@ class GradientStep:
                 check_same_entries(result, step.names, step.weight is BatchWeight.GIVEN)
             weight = _weight_of(result, x, y, samples)
             _add_sums(sums, value, result, self.metrics, weight)
-            if step.names and weight:
-                counted = weight if result.counted is None else result.counted
+            counted = weight if result.counted is None else result.counted
+            if step.names and weight and counted:
                 _add_numbers(sums[1 + len(self.metrics) :], result, step.names, step.summed_numbers, counted)
             if result.weight is not None:
                 _add_weights(sums[len(sums) // 2 :], weight, result.counted)
@@ -433,6 +437,7 @@ def _add_sums(sums: Tensor, value: Tensor, result: StepResult, metrics: Sequence
     output = result.output
     labels = result.labels
     counted = weight if result.counted is None else result.counted
+    metrics = metrics if counted else ()
     factor = 1.0
     if metrics:
         output = output.detach() if isinstance(output, Tensor) else map_tensors(output, Tensor.detach)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, TypedDict, Unpack
+from typing import Any, Protocol, TypedDict, Unpack
 
 import torch
 from torch import nn
@@ -14,8 +14,10 @@ from nnlo.checkpoint.restored import RestoredCheckpoint
 from nnlo.comm.base import Transport, Waitable
 from nnlo.comm.torch_group import TorchGroup
 from nnlo.comm.unasked_group import GroupAdvice
+from nnlo.data.loader import Batch
 from nnlo.data.plan import TrainingDataPlan, ValidationDataPlan
 from nnlo.logs import RunWarnings
+from nnlo.model.global_batch.terms.form import FormKeys
 from nnlo.model.local_state import LocalState
 from nnlo.optim.groups import OptimizedModel
 from nnlo.roles.common_weights import CommonStepper, CommonWeights
@@ -129,6 +131,18 @@ class Waiting:
 IdleWait = Callable[[Transport, Sequence[Waitable]], Awaitable[list[Waitable]]]
 
 
+class LateTrial(Protocol):
+    """Compares a batch with its parts during the training; see `manager/setup/division/late.py`."""
+
+    signatures: set[int]
+
+    def find_fault(self, part: Batch, epoch: int, form: FormKeys | None) -> str:
+        """Return why batches must not be divided, or "". If all is well, `signatures` gets that of `form`."""
+
+    def save_variables(self) -> Callable[[], None]:
+        """Return a function that gives the variables which a step changes their present values."""
+
+
 class RankFindings(TypedDict, total=False):
     """The steps that add to a `RankContext`, in their order, each with what it returns.
 
@@ -150,6 +164,7 @@ class RankFindings(TypedDict, total=False):
     routed_data: TrainingDataPlan
     rescue: RescueFolder | None
     sends_states: bool
+    late_trial: LateTrial | None
     # A custom loop connects its scripts.
     script_model: RankModel
     loop_parts: Any
@@ -174,6 +189,7 @@ class RankContext(FindingHolder):
         message_order: The order in which rank 0 receives messages.
         rescue: Where a run without a checkpoint folder saves a rescue checkpoint; None if it saves none.
         sends_states: Whether rank 0 and the workers may exchange states: for checkpoints, a rescue or a replay.
+        late_trial: On a rank that computes a part of each batch, what repeats the set-up's comparison, if anything.
         loop_parts: On rank 0 of a custom loop, its `CoordinatorParts`, whose module imports this module.
         offer_state: On the first worker, `StateGiver.offer_if_needed`, if rank 0 is another process.
     """
@@ -215,6 +231,7 @@ class RankContext(FindingHolder):
     message_order = FoundByStep[MessageOrder]()
     rescue = FoundByStep[RescueFolder | None]()
     sends_states = FoundByStep[bool]()
+    late_trial = FoundByStep[LateTrial | None](default=None)
     loop_parts = FoundByStep[Any](default=None)
     offer_state = FoundByStep[Callable[[], Awaitable[None]] | None](default=None)
 

@@ -197,8 +197,10 @@ class LossBatches(NamedTuple):
         weight: The weight of the loss in means over the workers.
         is_known: Whether the batches are from a prepared loader or from `Run.split`.
         is_summed: Whether the workers' losses are added, instead of averaged by `weight`.
-        divisor: With split batches, that of the loss's cross entropy. It replaces `weight` among a batch's parts,
+        divisor: With split batches, what the loss is the mean over. It replaces `weight` among a batch's parts,
             unless it is NaN on some worker.
+        reads_terms: Whether the terms of the loss are to count by their own divisors; see `LoopTerms`.
+        is_zipped: Whether the loss may have terms of several loaders, and the script has not named its batch.
     """
 
     new: dict[LoaderIterator, FetchedBatch]
@@ -208,6 +210,8 @@ class LossBatches(NamedTuple):
     is_known: bool = True
     is_summed: bool = False
     divisor: float | None = None
+    reads_terms: bool = False
+    is_zipped: bool = False
 
 
 def _describe_depth(subject: str, fetched: int, use: str) -> str:

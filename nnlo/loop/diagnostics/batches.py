@@ -135,7 +135,9 @@ class BatchWarnings:
         is_global = self.has_gathered_outputs
         self.has_gathered_outputs = False
         shares = [batch.share for batch in batches.new.values()]
-        if not (has_weight or is_global) and any(abs(share - shares[0]) > 1e-9 for share in shares):
+        if not (has_weight or is_global or batches.reads_terms) and any(
+            abs(share - shares[0]) > 1e-9 for share in shares
+        ):
             self.warn(
                 "the batches of two loaders are sharded unequally among the workers, and the loss is weighted by the "
                 "first loader's batch: give each loss its own run.backward(loss, batch=batch)",

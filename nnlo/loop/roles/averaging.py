@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from nnlo.comm.base import CollectiveTransport, Waitable
 from nnlo.errors import PeerLost
-from nnlo.loop.roles.step_rendezvous import RECORD, UNWEIGHED, WEIGHT, Call, Rows, StepRendezvous
+from nnlo.loop.roles.step_rendezvous import RECORD, WEIGHT, Call, Rows, StepRendezvous
 from nnlo.model.backward.gradient_tracker import GradientTracker, split_into_runs
 from nnlo.roles.compute.buckets import BucketQueue
 from nnlo.roles.compute.device_link import DeviceLink, DirectLink
@@ -136,6 +136,11 @@ class GradientMean(Exchange):
         """Whether the all-reduce of gradient buckets can overlap with the backward pass."""
         return self._tracker is not None
 
+    @property
+    def adds_on_device(self) -> bool:
+        """Whether `add_up` leaves a GPU's vector there, and the host need not wait for it."""
+        return isinstance(self._link, DirectLink)
+
     def during_backward(self) -> AbstractContextManager[None]:
         """Return the context in which to run an overlapped backward pass, between `begin` and `finish`."""
         return self._queue.during_backward()
@@ -181,7 +186,7 @@ class GradientMean(Exchange):
         rows = await self._rendezvous.call(Call.WEIGH, record=[weight, self.recorded_weight])
         if rows is None:
             return 1.0
-        are_foreseen = rows[:, UNWEIGHED] > 0
+        are_foreseen = self._rendezvous.are_unweighed
         weights = self._read_weights(rows, RECORD)
         weight = weights[self._transport.rank]
         if not are_foreseen.any():

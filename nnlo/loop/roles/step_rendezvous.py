@@ -9,6 +9,7 @@ A step needs one small allgather, which also carries a short gradient. A gradien
 together take at most 64 KiB between hosts, or if those of the other workers take at most 512 KiB on one host. Codecs,
 models of DDP or FSDP2, and calls such as `run.mean` have collectives of their own. Each of these adds one:
 
+- with split batches, a loss of several means, or of one that is multiplied, as by a GradScaler;
 - a model with buffers, such as those of BatchNorm;
 - GPUs, whose hosts tell each other which parameters have a gradient;
 - `run.steps`, where the workers tell each other whether they have validated;
@@ -57,6 +58,8 @@ Rows = NDArray[np.float64]
 #: The columns of a row: the worker's call, its weight, the loader whose batch it has, the buckets that it has started,
 #: whether it has left out `Call.WEIGH`, the code with which its script is exiting, and what else the call needs.
 CALL, WEIGHT, LOADER, BUCKETS, UNWEIGHED, EXIT_CODE, RECORD = range(7)
+#: What the column `UNWEIGHED` has in addition on a worker that has left out `Call.TERMS`.
+_MAY_JOIN = 2
 #: The column after the records: whether the worker has postponed an end, and whether the row has that end's record.
 _NOT_POSTPONED, _HELD_BACK, _ENCLOSED = range(3)
 #: If collectives take longer than this on a device without streams, the host finds out whether that device hangs.
@@ -81,14 +84,16 @@ class Call(IntEnum):
     FORWARD = 6  # run a model that torch distributes
     EVALUATE = 7  # the same without gradients, which the others can follow
     STATE_DICT = 8
-    NEXT_STEP = 9
-    END = 10  # end its micro-step
-    IDLE = 11  # wait for a sync point
+    TERMS = 9  # compare the terms of the losses before their backward passes
+    NEXT_STEP = 10
+    END = 11  # end its micro-step
+    IDLE = 12  # wait for a sync point
 
 
 _DESCRIPTIONS = {
     Call.WEIGH: "calls run.backward() within no_sync(), after gather() or for a model that torch distributes",
     Call.AVERAGE: "calls run.backward()",
+    Call.TERMS: "calls run.backward()",
     Call.EXCHANGE: "makes a collective call, such as run.mean(), nnlo.gather(), run.prepare() or run.save(),",
     Call.SUM: "differentiates the result of a gather",
     Call.FORWARD: "runs a model that torch distributes, outside torch.no_grad(),",
@@ -133,6 +138,7 @@ class StepRendezvous:
         loader: The `name_loader` of the loader of the script's current batch; 0 without a batch.
         buckets: The queue of the gradient's buckets.
         is_unweighed: Whether this worker has begun its backward pass without `Call.WEIGH`, which others may make.
+        join_terms: Within a backward pass that has left out `Call.TERMS`, makes that call if others do.
         gathered_samples: The size of each worker's batch, if the workers have gathered since the last backward pass.
         postponed: The end of the last micro-step, if it waits for the next call. All workers postpone the same ends.
         waiting: Gives a context for time that is spent on waiting for other workers.
@@ -167,6 +173,7 @@ class StepRendezvous:
         self.loader = 0
         self.buckets: BucketQueue | None = None
         self.is_unweighed = False
+        self.join_terms: Callable[[], Awaitable[object]] | None = None
         self.gathered_samples: list[int] = []
         self.deferred: Callable[[], Awaitable[None]] | None = None
         self.lost: PeerLost | None = None
@@ -176,6 +183,11 @@ class StepRendezvous:
     @property
     def is_aborted(self) -> bool:
         return self.is_cut_short or self.lost is not None
+
+    @property
+    def are_unweighed(self) -> NDArray[np.bool_]:
+        """For each worker, whether it had left out `Call.WEIGH` at the last call."""
+        return self._rows[:, UNWEIGHED] % _MAY_JOIN > 0
 
     @property
     def are_buckets_level(self) -> bool:
@@ -227,7 +239,8 @@ class StepRendezvous:
         await self.run_deferred()
         loader = self.loader if Call.FOLLOW < call < Call.NEXT_STEP else 0
         started = self.buckets.started if self.buckets else 0
-        row = [call, weight, loader, started, self.is_unweighed, self.exit_code, *record, *self._padding[len(record) :]]
+        unweighed = self.is_unweighed + _MAY_JOIN * (self.join_terms is not None)
+        row = [call, weight, loader, started, unweighed, self.exit_code, *record, *self._padding[len(record) :]]
         while True:
             rows = await self._gather(row, message)
             calls = rows[:, CALL].tolist()
@@ -237,7 +250,9 @@ class StepRendezvous:
                     continue
             if calls[self.transport.rank] in (Call.FOLLOW, Call.EVALUATE) or min(calls) == max(calls):
                 return rows
-            if Call.WEIGH in calls and ((rows[:, CALL] == Call.WEIGH) | (rows[:, UNWEIGHED] > 0)).all():
+            if Call.TERMS in calls and Call.FOLLOW not in calls and await self._await_terms(call, rows):
+                continue
+            if Call.WEIGH in calls and ((rows[:, CALL] == Call.WEIGH) | self.are_unweighed).all():
                 if call is Call.WEIGH:
                     return rows
             elif Call.FOLLOW not in calls:
@@ -250,12 +265,20 @@ class StepRendezvous:
             raise SystemExit(code)
         raise TrainingError(self._describe_mismatch(rows))
 
+    async def _await_terms(self, call: Call, rows: Rows) -> bool:
+        """Return whether all workers can compare their terms. Those that have not meant to do so now, before `call`."""
+        if not ((rows[:, CALL] == Call.TERMS) | (rows[:, UNWEIGHED] >= _MAY_JOIN)).all():
+            return False
+        if call is not Call.TERMS and (join := self.join_terms):
+            await join()
+        return True
+
     def _describe_mismatch(self, rows: Rows) -> str:
         """Say what two workers do whose calls differ, and what the script has to change."""
         calls = list(map(Call, rows[:, CALL].astype(int).tolist()))
         fix = _FIX
         if Call.NORM in calls:  # a worker that has skipped a layer usually gets to run.backward() next
-            calls = [Call.AVERAGE if call is Call.WEIGH else call for call in calls]
+            calls = [Call.AVERAGE if call in (Call.WEIGH, Call.TERMS) else call for call in calls]
             fix = CURES if set(calls) == {Call.NORM, Call.AVERAGE} else f"{_FIX}; for BatchNorm, {CURES}"
         others = [rank for rank, call in enumerate(calls) if call is not calls[0]]
         other = max(others, key=lambda rank: calls[rank] is Call.NORM)

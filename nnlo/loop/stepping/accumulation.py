@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing, nullcontext
 from enum import IntEnum
@@ -73,8 +72,6 @@ class _Score(NamedTuple):
     @classmethod
     def of(cls, result: StepResult, samples: int) -> _Score:
         stated = result.terms if result.weight is None else result.weight
-        if stated is not None and math.isnan(stated):
-            return cls(result.numbers, Entries(result.output, samples, samples, samples))
         weight = samples if stated is None or not samples else stated
         counted = weight if result.counted is None or not samples else result.counted
         return cls(result.numbers, Entries(result.output, samples, weight, counted))
@@ -149,8 +146,7 @@ class Accumulator:
             returned = {name: value for name, value in returned.items() if not has_rows(entries[name])}
         result = read_result(returned, "the function of run.accumulate()")
         if divisor := self._find_divisor(result):
-            terms = divisor.weight if self._most else divisor.part_weight
-            result = result._replace(terms=terms, counted=divisor.labels)
+            result = result._replace(terms=divisor.weight, counted=divisor.labels)
         return result._replace(output=entries, labels=None, numbers={**logged, **result.numbers})
 
     def _find_divisor(self, result: StepResult) -> Divisor | None:
@@ -161,11 +157,13 @@ class Accumulator:
         if self._is_fixed:  # which asks for the mean of the micro-batches' losses
             return None
         has_own_parts = self._most and not self._objects.distributed.roots  # DDP and FSDP mix those of all workers
-        return read_divisor(result.loss) if has_own_parts or self._stepping.divides_batches else None
+        if not (has_own_parts or self._stepping.divides_batches):
+            return None
+        return read_divisor(result.loss, reads_any_mean=bool(self._most))
 
     def _backward(self, result: StepResult, weight: float | None, named: Any) -> Tensor:
         assert result.loss is not None
-        if Observer.current:
+        if Observer.current and not (weight is None and self._stepping.divides_batches):  # see `Run.backward`
             Observer.current.see_loss(result.loss, result.terms if result.weight is None else result.weight)
         self._stepping.backward(result.loss, weight, named, "mean", {}, divisor=result.terms)
         return result.loss.detach()

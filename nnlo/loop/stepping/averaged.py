@@ -8,7 +8,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager, nullcontext
-from functools import partial
+from functools import cached_property, partial
 from typing import Any
 
 import torch
@@ -26,9 +26,10 @@ from nnlo.loop.objects import list_parameters
 from nnlo.loop.rendezvous import name_loader
 from nnlo.loop.roles.averaging import GradientMean
 from nnlo.loop.roles.setup import AllreduceRoles
-from nnlo.loop.roles.step_rendezvous import Call
+from nnlo.loop.roles.step_rendezvous import Call, StepRendezvous
 from nnlo.loop.state import Gradients
 from nnlo.loop.stepping.base import Differentiate, Stepping, Within
+from nnlo.loop.stepping.terms import LoopTerms
 from nnlo.manager.sharing import broadcast_optimizer
 from nnlo.model.global_batch.backflow import stop_nan
 from nnlo.model.global_batch.same_random import SameNumbers
@@ -41,6 +42,12 @@ from nnlo.tensors.sharded import is_sharded
 from nnlo.training.seeds import SeedPurpose
 
 
+def _void(loss: Tensor) -> Tensor:
+    """A mean over nothing is NaN, but other workers may need its backward pass, and the optimizer a gradient."""
+    stop_nan(loss)
+    return loss.nan_to_num() * 0.0
+
+
 class AveragedStepping(Stepping):
     roles = AllreduceRoles
     is_lockstep = True
@@ -48,6 +55,11 @@ class AveragedStepping(Stepping):
     _has_own_weight = False  # the last loss, by the script's `samples`
     _accumulated_samples: int | None = None
     _stepped_in_backward: tuple[Optimizer, ...] = ()
+    _reweighed: tuple[Tensor, Tensor] | None = None  # the last loss, before and after its terms have got factors
+
+    @cached_property
+    def _terms(self) -> LoopTerms:
+        return LoopTerms(self._collectives)
 
     def adopt(self, optimizer: Optimizer) -> None:
         super().adopt(optimizer)
@@ -119,9 +131,9 @@ class AveragedStepping(Stepping):
         self._stepped_in_backward = ()
         self._loss_share = 1.0 if reduction == "sum" else None
         self._has_own_weight = samples is not None
-        if divisor == 0:  # the loss is NaN, but other workers may need its backward pass, and the optimizer a gradient
-            stop_nan(loss)
-            loss = loss.nan_to_num() * 0.0
+        self._reweighed = None
+        if divisor == 0 and (samples is not None or differentiate):
+            loss = _void(loss)
         super().backward(loss, samples, batch, reduction, keywords, differentiate, divisor)
         if self.handover.micro_step is None or self._progress.is_halted:
             return
@@ -152,9 +164,13 @@ class AveragedStepping(Stepping):
             self._follow_script(worker.mean)
             worker.mean.recorded_weight = batches.weight
             try:
+                if batches.reads_terms:
+                    loss, batches = self._count_terms(loss, batches, worker.rendezvous, worker.mean)
+                    differentiate = loss.backward
                 self._average_backward(worker.mean, loss, batches, keywords, differentiate, held_gradients)
             finally:
                 worker.mean.forget_weights()
+                self._terms.end(worker.rendezvous)
             if micro_step.loss is None:
                 micro_step.total_weight = worker.mean.total_recorded_weight
             if batches.divisor is not None and worker.mean.total_weight and not worker.mean.counts_samples:
@@ -168,6 +184,27 @@ class AveragedStepping(Stepping):
         is_reduced = self.syncs or not (worker.mean.is_needed or distributed.roots)
         self.state.gradients = Gradients.REDUCED if is_reduced else Gradients.LOCAL
         return micro_step
+
+    def _count_terms(
+        self, loss: Tensor, batches: LossBatches, rendezvous: StepRendezvous, mean: GradientMean
+    ) -> tuple[Tensor, LossBatches]:
+        """Return the loss to differentiate, and the batches with its divisor."""
+        counted, divisor = self._terms.count(loss, batches, rendezvous, mean)
+        if Observer.current:
+            Observer.current.see_loss(counted, divisor)
+        if not batches.weight:
+            return loss, batches
+        if divisor == 0:
+            counted = _void(counted)
+        if counted is not loss:
+            self._reweighed = loss.detach(), counted.detach()
+        return counted, batches._replace(divisor=divisor)
+
+    def _follow_terms(self, loss: Any) -> Any:
+        if self._reweighed is None:
+            return loss
+        before, after = self._reweighed
+        return torch.where(before.isfinite(), loss - before + after, after)
 
     def _follow_script(self, mean: GradientMean) -> None:
         """Add newly optimized or unfrozen parameters to the all-reduce, and pass a GradScaler's scale to the codec."""
@@ -284,7 +321,7 @@ class AveragedStepping(Stepping):
         micro_step = self.handover.micro_step
         if loss is None or micro_step is None:
             return loss
-        return self._collectives.mean(self._scale_for_mean(loss, micro_step), micro_step.weight)
+        return self._collectives.mean(self._scale_for_mean(self._follow_terms(loss), micro_step), micro_step.weight)
 
     def _scale_for_mean(self, loss: Any, micro_step: MicroStep) -> Any:
         if self._loss_share is None:

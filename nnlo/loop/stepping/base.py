@@ -156,7 +156,10 @@ class Stepping(ABC):
             )
         self._collectives.warnings.check_backward()
         batches = self.state.iterators.select(batch, samples)._replace(is_summed=reduction == "sum")
-        if batches.weight and self.divides_batches:
+        is_plain = samples is None and differentiate is None and keywords.get("gradient") is None
+        if self.divides_batches and is_plain and not batches.is_summed:
+            batches = batches._replace(reads_terms=True, is_zipped=batch is None and len(batches.new) > 1)
+        elif batches.weight and self.divides_batches:
             batches = batches._replace(divisor=divisor)
         is_evaluated_again = Within.STEP in self._within and self.state.has_pending_gradients  # by a closure
         micro_step = self._add_gradient(loss, batches, keywords, differentiate or loss.backward)
@@ -173,8 +176,12 @@ class Stepping(ABC):
         if is_first:
             micro_step.weight = batches.weight
         if is_first or (batches.weight and not is_evaluated_again):
-            recorded = self._scale_for_mean(self._unscale(loss.detach()), micro_step)
+            recorded = self._scale_for_mean(self._unscale(self._follow_terms(loss.detach())), micro_step)
             micro_step.loss = recorded if micro_step.loss is None else micro_step.loss + recorded
+
+    def _follow_terms(self, loss: Any) -> Any:
+        """Return the last loss, or one that contains it, with the factors that its terms have got."""
+        return loss
 
     def _scale_for_mean(self, loss: Any, micro_step: MicroStep) -> Any:
         """Return the last loss such that the workers' mean, weighted as their micro-steps are, is the loss of all."""

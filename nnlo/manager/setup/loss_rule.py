@@ -46,12 +46,13 @@ from nnlo.manager.setup.division.joining import LossFindings, observe_joining, o
 from nnlo.manager.setup.division.joining_passes import TrialPasses
 from nnlo.manager.setup.division.precision import without_amp, without_tf32
 from nnlo.manager.setup.division.samples import TRYING_WORKERS, TrialSamples
-from nnlo.manager.setup.division.trial import PartsVerdict, Relation, try_parts
+from nnlo.manager.setup.division.trial import SINGLE_SAMPLE, PartsVerdict, Relation, try_parts
 from nnlo.manager.setup.norms import find_whole_micro_batch
 from nnlo.manager.setup.probe import StepFacts, has_sample_rows, repeat_samples
 from nnlo.manager.setup.reachable import SavedMembers, find_irreversible, list_generators, list_reachable
 from nnlo.manager.setup.step_kinds import list_fixes_for_pausing
 from nnlo.manager.setup.whole import compute_whole
+from nnlo.model.batch_step import BatchStep, BatchWeight
 from nnlo.model.global_batch.gathered_loss import Division, LossRule
 from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.inspect.state import SavedState
@@ -153,6 +154,8 @@ async def choose_loss_rule(
         gathering = _stay_local(gathering)
     conclude = partial(_conclude, gathering, verdict, collates_whole, state, warns=transport.rank == 0)
     job = await run_on_all(transport, conclude)
+    signatures = tuple(signature for _, signature in verdict.forms)
+    job = job.trying(replace(job.batch_division, signatures=signatures, variables=tuple(verdict.variables)))
     if _divides(job) and job.algorithm.sync_every == 1:  # else an update has several batches
         job = job.trying(job.objective.with_step(summed_numbers=tuple(verdict.summed_numbers)))
     rule = job.loss_rule
@@ -172,8 +175,18 @@ async def _choose_gathering(
     growth = Observer.growth if Observer.current else 1.0
     findings = [LossFindings(**found).shrink(growth) for _, found in gathered]
     rule = await run_on_all(transport, partial(_decide, job, data, steps, findings, warns=transport.rank == 0))
-    rule = replace(rule, most_bytes=rule.most_bytes * growth)
+    rule = _with_terms(replace(rule, most_bytes=rule.most_bytes * growth), job, steps[0])
     return _Gathering(job.trying(replace(job.batch_division, loss_rule=rule)), steps, findings)
+
+
+def _with_terms(rule: LossRule, job: JobPlan, facts: StepFacts) -> LossRule:
+    """Return `rule` with whether the graph of the loss is to be read."""
+    step = job.loss.step
+    is_of_user = facts.gives_loss or job.loss.reduction is LossReduction.UNKNOWN
+    if not (_divides(job) and is_of_user and type(step) is BatchStep) or isinstance(step.training, TrialStep):
+        return rule
+    is_one_pass = not (_accumulates(job) or job.config.ranks.fixed_micro_batches or job.config.devices.compile)
+    return replace(rule, reads_form=True, may_weigh_terms=is_one_pass and step.weight is not BatchWeight.GIVEN)
 
 
 def _stay_local(gathering: _Gathering) -> _Gathering:
@@ -208,11 +221,8 @@ async def _compare_parts(
     def try_own_samples() -> list[Any]:
         if facts is None or worker >= TRYING_WORKERS:
             return list(PartsVerdict())
-        slots = (*layout.buffers, *layout.counters, *layout.mutated)
         samples = TrialSamples(job, data, state.module, count_global_batch(job, data), worker)
-        buffers = list(dict.fromkeys(slot.name for slot in slots)) if can_compute_whole else None
-        with without_tf32():
-            return list(try_parts(job.with_loss(_choose_trial_loss(job, facts)), state, samples, buffers))
+        return list(run_trial(job, state, samples, facts, list_changing(layout) if can_compute_whole else None))
 
     found = await run_and_gather(transport, try_own_samples)
     verdicts = [PartsVerdict(Relation(relation), *others) for relation, *others in found]
@@ -220,8 +230,32 @@ async def _compare_parts(
         verdicts, key=lambda one: (list(Relation).index(one.relation), not one.has_unequal_rows, not one.detail)
     )
     verdict = verdict._replace(chooses_samples=not verdict.is_fault and any(one.chooses_samples for one in verdicts))
-    verdict = verdict._replace(summed_numbers=sorted({name for one in verdicts for name in one.summed_numbers}))
+    verdict = verdict._replace(
+        summed_numbers=sorted({name for one in verdicts for name in one.summed_numbers}),
+        forms=[form for one in verdicts for form in one.forms],
+        variables=sorted({path for one in verdicts for path in one.variables}),
+    )
     return PartsVerdict(Relation.FAILURE, failure) if failure and verdict.relation is Relation.UNKNOWN else verdict
+
+
+def list_changing(layout: Layout) -> list[str]:
+    """Return the names of the tensors that a trial compares, beside the gradients."""
+    return list(dict.fromkeys(slot.name for slot in (*layout.buffers, *layout.counters, *layout.mutated)))
+
+
+def run_trial(
+    job: JobPlan, state: SavedState, samples: TrialSamples, facts: StepFacts, buffers: list[str] | None
+) -> PartsVerdict:
+    """Compare a batch with its parts on this rank, in full precision if the step allows that."""
+    with without_tf32():
+        return try_parts(job.with_loss(_choose_trial_loss(job, facts)), state, samples, buffers)
+
+
+def describe_late_fault(job: JobPlan, facts: StepFacts, verdict: PartsVerdict) -> str:
+    """Return why batches are computed whole after a trial during the training, and the cure."""
+    if verdict.may_be_collation and not job.loss_rule.reads_form and verdict.relation is not Relation.RANDOM_COLLATION:
+        return "collate_fn or the model has begun to relate the samples of a batch: try --collate-whole"
+    return _describe_fault(_Gathering(job, [facts], []), verdict, _name_cure(job, facts, []))
 
 
 def _choose_trial_loss(job: JobPlan, facts: StepFacts) -> Loss:
@@ -236,8 +270,9 @@ def _conclude(
     cure = _name_cure(job, steps[0], findings, is_optional=job.loss_rule.decision == "part")
     if Observer.current and (any(found.obstacle for found in findings) or not _can_defer(job, steps[0])):
         Observer.current.see_obstacles(Feature.GATHER_LOSS, [cure])
-    is_whole = verdict.is_fault and _can_compute_whole(job, state)
-    if warns and verdict.relation is Relation.UNKNOWN and verdict.detail:
+    is_untried = verdict.relation is Relation.UNKNOWN and verdict.detail not in ("", SINGLE_SAMPLE)
+    is_whole = (verdict.is_fault or (is_untried and not _is_vouched_for(gathering))) and _can_compute_whole(job, state)
+    if warns and is_untried and not (is_whole or job.loss_rule.weighs_terms):
         LOG.info("nnlo cannot compare a batch with its parts, and takes their mean: %s", verdict.detail)
     if _divides(job):
         reason = _describe_fault(gathering, verdict, cure) if is_whole else ""
@@ -263,6 +298,14 @@ def _conclude(
     return job
 
 
+def _is_vouched_for(gathering: _Gathering) -> bool:
+    """Return whether batches may be divided although no trial could be made. Terms get theirs in the first step."""
+    job, steps, _ = gathering
+    is_known = _can_defer(job, steps[0]) and job.loss.reduction in (LossReduction.MEAN, LossReduction.SUM)
+    is_given = job.loss.step.weight is BatchWeight.GIVEN
+    return is_known or is_given or gathering.sees_batch or job.loss_rule.calls_gather or job.loss_rule.weighs_terms
+
+
 def _divide(gathering: _Gathering, division: Division) -> JobPlan:
     """Return the job that treats the parts of its batches as `division` says. A known sum is added in any case."""
     job = gathering.job
@@ -280,6 +323,11 @@ def _divide(gathering: _Gathering, division: Division) -> JobPlan:
 def _describe_fault(gathering: _Gathering, verdict: PartsVerdict, loss_cure: str) -> str:
     """Return why batches are computed whole, and the cure."""
     job, steps, _ = gathering
+    if verdict.relation is Relation.UNKNOWN:
+        return (
+            f"nnlo cannot compare a batch with its parts ({verdict.detail}): if the loss is a mean over samples, give "
+            "--no-gather-loss (gather_loss=False)"
+        )
     if verdict.relation is Relation.PADDING:
         return f"the step fails on a part of a batch that is collated whole ({verdict.detail}): {_FOR_PADDING}"
     if verdict.relation is Relation.FAILURE:

@@ -30,10 +30,11 @@ from nnlo.model.checks import (
     with_input_names,
 )
 from nnlo.model.global_batch.backflow import walk_graph
-from nnlo.model.global_batch.divisors import has_class_weights, has_divisor
+from nnlo.model.global_batch.divisors import is_single_mean, list_cross_entropies
 from nnlo.model.global_batch.gathered_loss import list_loss_rows
 from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.global_batch.step_group import GatherCalls
+from nnlo.model.global_batch.terms.form import read_form
 from nnlo.model.global_batch.token_padding import find_ignored_label, list_compared_inputs
 from nnlo.model.inputs import split_labels
 from nnlo.model.inspect.cross_entropies import TargetRecorder
@@ -52,6 +53,7 @@ from nnlo.tensors.loss_modules import get_loss_modules
 from nnlo.tensors.named import parameter_dtype
 from nnlo.tensors.rows import list_rows
 from nnlo.tensors.structure import copy_trial_batch, is_array, list_arrays, list_non_tensors, map_leaves, map_tensors
+from nnlo.torch_compat import has_nll_weights
 from nnlo.training.plan.findings import StepObjective
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.training.recorder import NON_METRIC_KEYS
@@ -285,9 +287,12 @@ def _try_training(
     facts = replace(facts, needs_threshold=_needs_threshold(loss, metrics, result))
     if isinstance(loss.step.training, TrialStep):
         return replace(facts, has_finite_loss=result.loss is None or is_all_finite(result.loss.detach()))
-    if _may_read_divisor(job, loss.step, result) and result.loss is not None and has_divisor(result.loss):
-        facts = replace(facts, reads_divisor=True, has_class_weights=has_class_weights(result.loss))
-        facts = replace(facts, is_weight_known=True)
+    if _may_read_divisor(job, loss.step, result) and result.loss is not None:
+        form = read_form(result.loss, batch.samples, may_gather=True)
+        cross_entropies = list_cross_entropies(form)
+        if cross_entropies or (_has_micro_batches(job) and is_single_mean(form)):
+            has_weights = any(map(has_nll_weights, cross_entropies))
+            facts = replace(facts, reads_divisor=True, has_class_weights=has_weights, is_weight_known=True)
     may_pad = job.divides_batches and result.loss is None and loss.reduction is not LossReduction.MEAN
     in_loss = TargetRecorder()
     with in_loss if may_pad else nullcontext():
@@ -311,6 +316,12 @@ def _may_read_divisor(job: JobPlan, step: BatchStep, result: StepResult) -> bool
     accumulates = job.step_batches > 1 and (job.splits_batches or job.topology.workers == 1)
     has_parts = job.batch_parts > 1 or step.micro_batching is not None or job.data.is_full_batch or accumulates
     return has_parts and type(step) is BatchStep and not (step.training and result.weight is not None)
+
+
+def _has_micro_batches(job: JobPlan) -> bool:
+    """Return whether an eager step gets a batch in pieces, one after another."""
+    is_cut = job.loss.step.micro_batching is not None or job.data.is_full_batch
+    return is_cut and not job.config.devices.compile
 
 
 def _has_given_metrics(job: JobPlan) -> bool:
@@ -425,7 +436,7 @@ def adapt_to_facts(job: JobPlan, facts: StepFacts) -> StepObjective:
         step, label_name=facts.label_name, weight=BatchWeight(facts.weight), ignored_label=facts.unscored_label
     )
     if facts.reads_divisor and step.weight is not BatchWeight.GIVEN:
-        step = _with_divisor(step, facts.has_class_weights)
+        step = replace(_with_divisor(step, facts.has_class_weights), reads_any_mean=_has_micro_batches(job))
     if facts.has_several_means:
         step = replace(step, reduction=LossReduction.SEVERAL_MEANS)
     metrics = job.metrics

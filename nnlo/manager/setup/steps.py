@@ -45,6 +45,7 @@ from nnlo.manager.session import ReadyRank, Session, Start, TrainingResult, try_
 from nnlo.manager.setup.agree import agree
 from nnlo.manager.setup.attributes import follow_state
 from nnlo.manager.setup.batch_cut import prepare_shares, prepare_sizes
+from nnlo.manager.setup.division.late import plan_late_trial
 from nnlo.manager.setup.generator_setup import follow_torch_group
 from nnlo.manager.setup.lightning import attach_stand_ins, count_optimizer_steps, list_stand_ins, warn_of_hooks
 from nnlo.manager.setup.loss_modules import borrow_loss_modules, place_loss_modules
@@ -321,6 +322,9 @@ async def set_up(
     await session.gather_warnings(transport)
     context = context.add(rescue=await session.state.guard.begin_rescue(transport, job))
     context = context.add(sends_states=bool(context.checkpointing or context.rescue or job.config.replay.replay))
+
+    if is_fit and facts.training:
+        context = context.add(late_trial=plan_late_trial(job, context, facts.training))
 
     # 14. A custom loop connects rank 0 with the workers' scripts, and restores the scripts from the checkpoint.
     context = await job.kind.connect(transport, job, context)

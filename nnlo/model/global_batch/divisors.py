@@ -1,11 +1,8 @@
-"""Finds the divisor of a loss that is torch's mean cross entropy: the number of its labels, or their class weights.
+"""Finds the one divisor by which batches or micro-batches count that are computed one after another.
 
-The parts of a batch give its gradient if each counts by that divisor. torch keeps it for the backward pass, so
-`read_divisor` takes it from the graph of the loss. Where there is no graph to read, as in validation and in compiled
-code, a `DivisorRecorder` computes it from the arguments of the cross entropy.
-
-The loss may be scaled, and have further terms. Several cross entropies count by the sum of their divisors. That is
-exact if the divisors keep their ratio from part to part, and for the mean of one equally long term for each sample.
+Their gradients are added up before all divisors are known, so their terms cannot count apart as in `terms/`. They count
+by the divisors of the loss's cross entropies, or else by that of its only term. Where there is no graph to read, as in
+validation and in compiled code, a `DivisorRecorder` computes the divisor from the arguments of the cross entropies.
 """
 
 from __future__ import annotations
@@ -19,68 +16,46 @@ import torch.nn.functional as F
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from nnlo.model.global_batch.backflow import is_gather, walk_graph
-from nnlo.torch_compat import has_nll_weights, is_in_func_transform, is_mean_nll, read_nll_divisor, saved_argument
-
-#: The autograd nodes of a cross entropy with class numbers, and those by which programs add up the terms of a loss.
-_CROSS_ENTROPIES = ("NllLossBackward", "NllLoss2DBackward")
-_ARITHMETIC = ("Add", "Sub", "Mul", "Div", "Sum", "Mean", "NanToNum", "Where")
-_COPIES = ("Stack", "Cat", "ToCopy", "Clone", "View", "Squeeze", "Unsqueeze")
-_LOSS_NODES = (*_CROSS_ENTROPIES, *(f"{name}Backward" for name in (*_ARITHMETIC, *_COPIES)))
+from nnlo.model.global_batch.terms import nodes
+from nnlo.model.global_batch.terms.form import Form, read_form
+from nnlo.model.global_batch.terms.shares import list_numbers
+from nnlo.torch_compat import is_in_func_transform, read_nll_divisor
 
 
 class Divisor(NamedTuple):
-    """What a cross entropy is the mean over.
+    """What a loss is the mean over.
 
     Attributes:
         weight: The sum of the class weights of the labels that are not ignored.
         labels: The number of these labels.
-        is_common: False for cross entropies that count all their labels, and have unequally many. Such a loss has a
-            term for each sample, or a term over other rows than the batch's, and is a mean over samples if anything.
     """
 
     weight: float
     labels: float
-    is_common: bool = True
-
-    @property
-    def part_weight(self) -> float:
-        """What a worker of a custom loop tells the others: `weight`, or NaN if all have to count by their samples."""
-        return self.weight if self.is_common else math.nan
 
 
-def read_divisor(loss: Tensor) -> Divisor | None:
-    """Return the divisor of `loss`, before its backward pass; None if it has no cross entropy of this rank's rows.
+def read_divisor(loss: Tensor, reads_any_mean: bool = False) -> Divisor | None:
+    """Return the divisor of `loss`, before its backward pass. If there is one, this waits for the device.
 
-    If there is one, this waits for the device.
+    It is None if the loss has no cross entropy of this rank's rows, and is no single mean or `reads_any_mean` is False.
     """
-    nodes = _list_cross_entropies(loss)
-    divisor = _add_up([read_nll_divisor(node) for node in nodes])
-    if divisor is None or len(nodes) == 1 or any(map(has_nll_weights, nodes)):
-        return divisor
-    sizes = [saved_argument(node, "target").numel() for node in nodes]
-    return divisor._replace(is_common=len(set(sizes)) == 1 or sum(sizes) != divisor.labels)
+    form = read_form(loss, 0, may_gather=True)
+    if cross_entropies := list_cross_entropies(form):
+        return _add_up(list(map(read_nll_divisor, cross_entropies)))
+    if not (reads_any_mean and is_single_mean(form)):
+        return None
+    divisor = list_numbers(form.read_devices())[0]
+    return Divisor(divisor, divisor) if 0 <= divisor < math.inf else None
 
 
-def has_divisor(loss: Tensor) -> bool:
-    """Whether `read_divisor` finds a cross entropy in `loss`."""
-    return bool(_list_cross_entropies(loss))
+def list_cross_entropies(form: Form) -> list[Any]:
+    """The autograd nodes of the loss's mean cross entropies."""
+    return [term.node for term in form.counted if term.name in nodes.CROSS_ENTROPIES and term.count is None]
 
 
-def has_class_weights(loss: Tensor) -> bool:
-    """Whether such a cross entropy has class weights."""
-    return any(map(has_nll_weights, _list_cross_entropies(loss)))
-
-
-def _list_cross_entropies(loss: Tensor) -> list[Any]:
-    nodes = walk_graph([loss.grad_fn], lambda node: not node.name().startswith(_LOSS_NODES))
-    means = (node for node in nodes if node.name().startswith(_CROSS_ENTROPIES) and is_mean_nll(node))
-    return list(filter(_reads_own_rows, means))
-
-
-def _reads_own_rows(node: Any) -> bool:
-    """False for the cross entropy of gathered outputs, which is the same on all workers."""
-    return any(hasattr(earlier, "variable") for earlier in walk_graph([node], is_gather))
+def is_single_mean(form: Form) -> bool:
+    """Whether the loss is one term whose divisor counts its rows, with no factor that could make up for that."""
+    return len(form.terms) == len(form.counted) == 1 and form.terms[0].is_count and not form.has_factors
 
 
 def _add_up(terms: Sequence[tuple[Tensor, Tensor]]) -> Divisor | None:

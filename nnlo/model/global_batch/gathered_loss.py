@@ -38,6 +38,8 @@ class LossRule:
         compared_inputs: Pairs of positions in `list_loss_rows`: an output, and labels that it is compared with.
         has_sample_sizes: Whether the job has that option, which rules out `collate_whole` as a cure.
         adds_parts: The loss is a sum over samples. What is gathered is then only the loss of each part.
+        reads_form: Batches are divided, and the user's torch code computes the loss, whose graph shows its terms.
+        may_weigh_terms: Each part is computed in one eager pass, so that these terms can count by their own divisors.
     """
 
     most_bytes: float = 0
@@ -50,6 +52,13 @@ class LossRule:
     compared_inputs: tuple[tuple[int, int], ...] = ()
     has_sample_sizes: bool = False
     adds_parts: bool = False
+    reads_form: bool = False
+    may_weigh_terms: bool = False
+
+    @property
+    def weighs_terms(self) -> bool:
+        """Whether the parts compare the terms of their losses in each step; see `terms/`."""
+        return self.may_weigh_terms and not (self.gathers or self.adds_parts)
 
     @property
     def gathers(self) -> bool:

@@ -17,22 +17,23 @@ from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.data.datasets.wrappers import has_lists_of_fields
 from nnlo.data.loader import EMPTY_PART, Batch
 from nnlo.data.scheduler import BatchSpan
-from nnlo.errors import TrainingError
 from nnlo.logs import LOG
 from nnlo.model import BatchGradient
 from nnlo.model.batch_step import StepResult
 from nnlo.model.global_batch.gathered_loss import read_loss_part
 from nnlo.model.global_batch.same_random import SameNumbers
 from nnlo.model.global_batch.step_group import GatherContext
+from nnlo.model.global_batch.terms.form import FormKeys
 from nnlo.model.manual.step import ManualStep
 from nnlo.model.metric_sums import update_weight
 from nnlo.model.replica import place_objective
 from nnlo.observer import Observer
 from nnlo.roles.compute.compiled import CompiledGradient
+from nnlo.roles.compute.division_guard import DivisionGuard, LateGather, PartGivenUp
 from nnlo.roles.compute.loss_joiner import LossJoiner, UnjoinableParts
 from nnlo.roles.compute.norm_tracker import NormTracker
 from nnlo.roles.compute.prefetch import Prefetcher
-from nnlo.roles.compute.step_calls import StepCalls
+from nnlo.roles.compute.step_calls import StepCalls, Turn
 from nnlo.roles.context import RankContext
 from nnlo.roles.heartbeats import HeartbeatSender
 from nnlo.roles.plan import StepKind
@@ -56,6 +57,8 @@ T = TypeVar("T")
 
 #: Called before or after the gradient of a batch is computed, with its number of samples; after it, with its weight.
 BatchHook: TypeAlias = Callable[[Any], None]
+#: Is given the forward pass of a part of so many samples.
+_Meeting: TypeAlias = Callable[[Awaitable[StepResult], int], Awaitable[None]]
 #: The updates before which what is taken for constant is checked, so that a warning comes early and costs little.
 _STATE_CHECKS = frozenset(8**power for power in range(2, 9))
 #: Up to this size for all workers together, the rows for a gathered loss take one collective between hosts.
@@ -170,6 +173,13 @@ class GradientEngine:
         if job.loss_rule.gathers and not self._has_whole_batches:
             self._joiner = LossJoiner(job.loss_rule, self.batch_gradient.step.loss, context.local_state.warns)
             self.batch_gradient.step.complete = self._joiner
+        self._guard: DivisionGuard | None = None
+        self._weighs_terms = job.loss_rule.weighs_terms and not self._has_whole_batches
+        if self._weighs_terms or context.late_trial:
+            self._guard = DivisionGuard(job, context, self.batch_gradient.step.loss)
+        if self._weighs_terms:
+            assert self._guard is not None
+            self.batch_gradient.step.complete = self._guard.complete
         self.saved_buffers = arena.buffers.clone()
         has_micro_batches = bool(job.loss.step.micro_batching or job.config.ranks.micro_batch)
         self.norms = NormTracker(self.flat, has_micro_batches) if context.layout.norms else None
@@ -184,7 +194,7 @@ class GradientEngine:
         self._loss: Tensor | float = 0.0  # that of the last batch, as it was differentiated
         loader = context.train_data.make_loader(context.layout.input_dtype)
         loader.cut = context.train_data.cut
-        loader.keeps_whole = self._joiner is not None
+        loader.keeps_whole = self._may_replace_parts or self._guard is not None
         loader.pin_for(context.device)
         self.prefetcher = Prefetcher(transport, loader, self._skips_bad_batches)
         prefetcher = self.prefetcher  # a cycle would hold the engine's memory
@@ -222,12 +232,22 @@ class GradientEngine:
         return self.batch_gradient.step.batch_weight
 
     @property
+    def _may_replace_parts(self) -> bool:
+        """Whether the workers meet between the forward and the backward pass, where they may give up their parts."""
+        return self._joiner is not None or self._weighs_terms
+
+    @property
     def has_batches(self) -> bool:
         return bool(self.prefetcher.spans)
 
     def connect(self, workers: CollectiveTransport) -> None:
         """Name the ranks that compute the other parts of each batch. Each new `BatchGroup` calls this."""
-        self.calls = StepCalls(workers, _MOST_LOSS_BYTES)
+        self.calls = self._make_calls(workers)
+        if self._guard:
+            self._guard.connect(self.calls)
+
+    def _make_calls(self, workers: CollectiveTransport) -> StepCalls:
+        return StepCalls(workers, _MOST_LOSS_BYTES)
 
     def pass_settings_to(self, follow: Callable[[Groups], None]) -> None:
         """Call `follow` with the settings that a custom loop gives its optimizer. In `fit`, there are none."""
@@ -331,9 +351,25 @@ class GradientEngine:
     async def _next_batch(self) -> Batch | None:
         return await self.prefetcher.next()
 
-    def _compute_batch(self, batch: Batch, before: BatchHook, after: BatchHook) -> Awaitable[Batch]:
+    async def _compute_batch(self, batch: Batch, before: BatchHook, after: BatchHook) -> Batch:
         """Compute this worker's gradient of a batch. Only the leader of a team has more to do than its own part."""
-        return self.compute_part(batch, before, after)
+        return await self.compute_part(await self.choose_part(batch) if self._guard else batch, before, after)
+
+    async def choose_part(self, part: Batch) -> Batch:
+        """Return the samples to compute: the `part` that was taken last, unless batches are no longer divided."""
+        if self._guard is None:
+            return part
+        epoch = self.prefetcher.taken[0]
+        if self._guard.is_trial_due(epoch):
+            await self._wait(partial(self._guard.repeat_trial, epoch, partial(self._try_division, part)))
+        if not self.calls.has_given_up:
+            return part
+        whole = EMPTY_PART if self.calls.rank else await self.prefetcher.read_whole(part)
+        return replace(whole, missing=part.missing)
+
+    def _try_division(self, part: Batch, form: FormKeys | None = None) -> str:
+        assert self._guard is not None and self._guard.trial is not None
+        return self._call_step(self._guard.trial.find_fault, part, self.prefetcher.taken[0], form)
 
     async def compute_part(self, batch: Batch, before: BatchHook, after: BatchHook) -> Batch:
         """Run the step on this rank's samples of a batch, and return the samples that count as this rank's."""
@@ -345,6 +381,8 @@ class GradientEngine:
             await self._skip_part()
         elif self._joiner:
             return await self._compute_with_loss_of_all(self._joiner, batch, before, after)
+        elif self._weighs_terms:
+            return await self._compute_with_terms(batch, before, after)
         else:
             await self._run(partial(self._forward_backward, batch, before, after), batch.samples)
         return batch
@@ -357,6 +395,8 @@ class GradientEngine:
         """Take part in what the other workers exchange within a batch that has no samples for this worker."""
         if self._joiner:
             await self._wait(self.calls.follow_one)
+        elif self._weighs_terms:
+            await self._wait(self.calls.follow_comparisons)
 
     async def _compute_with_loss_of_all(
         self, joiner: LossJoiner, part: Batch, before: BatchHook, after: BatchHook
@@ -366,25 +406,70 @@ class GradientEngine:
         If the parts cannot be joined, the first worker with samples computes the whole batch. The others go on as if
         their parts were empty, so workers whose parts are empty need not be told.
         """
-        counters = self._read_counters()
-        buffers = self.flat.buffers.clone()
+        undo = self._prepare_undoing()
         with suppress(UnjoinableParts):
-            await self._compute_with_all_rows(joiner, part, before, after)
+            await self._compute_in_halves(part, before, after, partial(self._gather_rows, joiner))
             return part
-        self._read_counters()  # the step may have replaced a float buffer by a new tensor
-        self.flat.buffers.copy_(buffers)
-        self.flat.write_counters(counters)
-        self.batch_gradient.gradients.abandon()
+        undo()
+        joiner.is_alone = True
+        return await self._compute_replaced(part, before, after)
+
+    async def _compute_with_terms(self, part: Batch, before: BatchHook, after: BatchHook) -> Batch:
+        """Compute a part whose loss counts term by term; returns the samples that count as this rank's.
+
+        The forward pass is given up if its loss has a new form. After a trial of that form it is repeated, or else the
+        batch is computed whole, as for parts that cannot be joined.
+        """
+        guard = self._guard
+        assert guard is not None
+        while True:
+            undo = self._prepare_undoing()
+            guard.begin(part)
+            with suppress(PartGivenUp):
+                await self._compute_in_halves(part, before, after, self._compare_terms)
+                return part
+            undo()
+            if self.calls.turn is Turn.TRY:
+                await self._wait(partial(guard.try_form, self._try_division))
+            if self.calls.turn is Turn.TRY or self.calls.rank == self.calls.list_callers()[0]:
+                guard.rewind()
+            if self.calls.turn is not Turn.TRY:
+                return await self._compute_replaced(part, before, after)
+
+    async def _compare_terms(self, start: Awaitable[StepResult], samples: int) -> None:
+        assert self._guard is not None
+        result = None
+        with suppress(LateGather):
+            result = await start
+        await self._wait(self._guard.read(result))
+
+    def _prepare_undoing(self) -> Callable[[], None]:
+        """Return a function that gives up the step that begins now, and puts the buffers back."""
+        layout = self.flat.layout
+        has_state = layout.counters or self.flat.buffers.numel()
+        saved = (self._read_counters(), self.flat.buffers.clone()) if has_state else None
+
+        def undo() -> None:
+            if saved:
+                self._read_counters()  # the step may have replaced a float buffer by a new tensor
+                self.flat.buffers.copy_(saved[1])
+                self.flat.write_counters(saved[0])
+            self.batch_gradient.step.abandon()
+            self.batch_gradient.gradients.abandon()
+
+        return undo
+
+    async def _compute_replaced(self, part: Batch, before: BatchHook, after: BatchHook) -> Batch:
+        """Have the first worker with samples compute the whole batch in the place of its `part`."""
         batch = await self._replace_part(part)
         if batch.samples:
-            joiner.is_alone = True
             await self._run(partial(self._forward_backward, batch, before, after), batch.samples)
         else:
             before(0)
         return replace(batch, missing=part.missing)
 
     async def _replace_part(self, part: Batch) -> Batch:
-        """After a gather in vain, return the whole batch on the first worker with samples, and nothing on others."""
+        """After a meeting in vain, return the whole batch on the first worker with samples, and nothing on others."""
         if self._accumulation:
             self._accumulation.first_row = 0
         is_first = self.calls.rank == self.calls.list_callers()[0]
@@ -396,27 +481,29 @@ class GradientEngine:
         self.flat.gather(counters)
         return counters
 
-    async def _compute_with_all_rows(
-        self, joiner: LossJoiner, batch: Batch, before: BatchHook, after: BatchHook
-    ) -> None:
-        """Between the forward pass and the loss, get the outputs and labels of the other workers."""
+    async def _compute_in_halves(self, batch: Batch, before: BatchHook, after: BatchHook, meet: _Meeting) -> None:
+        """Compute a part. `meet` awaits the forward pass, and meets the other workers before the backward pass."""
         before(batch.samples)
         x, y = self._inputs(batch)
         sums = torch.zeros_like(self.metric_sums)
         with self.flat.track_parameters():
-            result = await self._run(partial(self._start_step, x, y, batch.samples), batch.samples)
-            weight = batch.samples if result.weight is None else result.weight
-            part = read_loss_part(result, batch.samples, self._lists)
-            if self._staging:  # the time of the kernels that are queued is this worker's own
-                part = part.on_host()
-            joiner.samples = batch.samples
-            joiner.parts = None  # frees the rows of the last batch before the new ones arrive
-            joiner.parts = await self._wait(partial(self.calls.gather, part, weight, joiner.most_bytes))
-            joiner.is_alone = len(self.calls.list_callers()) == 1
+            await meet(self._run(partial(self._start_step, x, y, batch.samples), batch.samples), batch.samples)
             self._loss = await self._run(partial(self._run_step, x, y, sums, batch.samples), 0)
         weight = self._settle(sums, batch.samples)
         self.metric_sums.add_(sums)
         after(weight)
+
+    async def _gather_rows(self, joiner: LossJoiner, start: Awaitable[StepResult], samples: int) -> None:
+        """Between the forward pass and the loss, get the outputs and labels of the other workers."""
+        result = await start
+        weight = samples if result.weight is None else result.weight
+        part = read_loss_part(result, samples, self._lists)
+        if self._staging:  # the time of the kernels that are queued is this worker's own
+            part = part.on_host()
+        joiner.samples = samples
+        joiner.parts = None  # frees the rows of the last batch before the new ones arrive
+        joiner.parts = await self._wait(partial(self.calls.gather, part, weight, joiner.most_bytes))
+        joiner.is_alone = len(self.calls.list_callers()) == 1
 
     async def _wait(self, operation: Callable[[], Awaitable[T]]) -> T:
         """Await an exchange with the other workers within a batch. The wait does not count as computing."""
@@ -458,7 +545,13 @@ class GradientEngine:
 
     def _start_step(self, x: Any, y: Any, samples: int) -> StepResult:
         self._lists.batches.note((x, y), samples)
-        return self._call_step(self.batch_gradient.start, x, y, samples)
+        return self._call_step(
+            self._start_with_loss if self._weighs_terms else self.batch_gradient.start, x, y, samples
+        )
+
+    def _start_with_loss(self, x: Any, y: Any, samples: int) -> StepResult:
+        assert self._guard is not None
+        return self._guard.add_loss(self.batch_gradient.start(x, y, samples))
 
     def _run_step(self, x: Any, y: Any, sums: Tensor, samples: int) -> Tensor:
         return self._call_step(self._step, x, y, sums, samples)
@@ -473,8 +566,8 @@ class GradientEngine:
 
     def _gather(self, value: Any) -> Joined | None:
         """`nnlo.gather` within a step."""
-        if not self._has_whole_batches:
-            raise TrainingError("nnlo.gather() was not called for the first batch: call it in every step")
+        if not (self._has_whole_batches or self.calls.has_given_up):
+            raise LateGather
         return None
 
     def _compute_weighted(self, x: Any, y: Any, sums: Tensor, samples: int) -> float:

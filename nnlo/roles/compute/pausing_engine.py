@@ -89,8 +89,8 @@ class PausingEngine(GradientEngine):
     def _thread(self) -> StepThread:
         return StepThread(device=self._device)
 
-    def connect(self, workers: CollectiveTransport) -> None:
-        self.calls = NormCalls(workers, self._room) if self._syncs_norms else StepCalls(workers)
+    def _make_calls(self, workers: CollectiveTransport) -> StepCalls:
+        return NormCalls(workers, self._room) if self._syncs_norms else StepCalls(workers)
 
     async def compute_part(self, batch: Batch, before: BatchHook, after: BatchHook) -> Batch:
         self.step_samples = batch.samples

@@ -63,7 +63,7 @@ class RepeatingEngine(GradientEngine):
         """Compute the batches of `result` again, at the current weights, and add the time to `result.busy`."""
         self.metric_sums.zero_()
         self.loss_sum = 0.0
-        if not (result.samples or self._joiner):  # a worker with empty parts takes part in the gathers
+        if not (result.samples or self._may_replace_parts):  # a worker with empty parts takes part in the meetings
             return
         kept = len(self._kept)
         if result.count > kept:

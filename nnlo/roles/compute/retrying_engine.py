@@ -84,7 +84,7 @@ class RetryingEngine(PausingEngine):
     def connect(self, workers: CollectiveTransport) -> None:
         super().connect(workers)
         self._workers = workers
-        self.prefetcher.loader.keeps_whole = workers.rank == 0 or self._joiner is not None
+        self.prefetcher.loader.keeps_whole = workers.rank == 0 or self._may_replace_parts
 
     async def compute(
         self, max_batches: int, before: BatchHook, after: BatchHook, refill: Callable[[], None] | None = None

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from enum import IntEnum
 from itertools import compress
 from typing import NamedTuple
 
@@ -37,6 +38,7 @@ GATHER_BACKWARD = 0.375
 MEAN = 0.5
 WEIGHTS = 0.75
 LOSS_SCALE = 0.875
+TERMS = 0.625
 #: What a worker says in the place of a call: that it only follows the others, or that it is done with its calls.
 _FOLLOW = 0.0
 _END = 0.125
@@ -53,6 +55,16 @@ _MISMATCH = (
 
 class CallsDiffer(TrainingError):
     """The workers of a step make different calls. All of them get this error from the same collective."""
+
+
+class Turn(IntEnum):
+    """How a step goes on after the workers have compared their losses. The highest that any worker asks for holds."""
+
+    DONE = 0
+    SUM = 1  # they add up divisors on their devices or, if some only follow, compare again
+    TRY = 2  # they try a new form of the loss, and compare again
+    WHOLE = 3  # the first of them computes this batch whole
+    GIVE_UP = 4  # and from now on, one worker computes each batch whole
 
 
 class _CallSum(NamedTuple):
@@ -74,6 +86,8 @@ class StepCalls:
 
     Attributes:
         has_followers: Whether some worker has only followed the last call.
+        turn: The outcome of the last `compare`, also on the workers that have only followed it.
+        has_given_up: Whether that has ever been `Turn.GIVE_UP`.
     """
 
     def __init__(self, workers: CollectiveTransport, most_bytes: int = MOST_GATHERED_BYTES) -> None:
@@ -82,6 +96,8 @@ class StepCalls:
         self._meeting = open_meeting(workers, _MOST_BYTES + 1, most_bytes)
         self._are_callers: list[bool] = []
         self.has_followers = False
+        self.turn = Turn.DONE
+        self.has_given_up = False
 
     def list_callers(self) -> list[int]:
         """The ranks that have made the last gather, and not only followed it."""
@@ -94,6 +110,17 @@ class StepCalls:
         if len(set(map(len, vectors))) > 1:
             raise CallsDiffer(_MISMATCH)
         return torch.from_numpy(np.sum(vectors, axis=0))
+
+    async def compare(self, turn: Turn, message: Bytes) -> list[Bytes]:
+        """Ask for a `turn`, and return the messages of all workers that do not only follow."""
+        await self._meet(TERMS, [message], turn)
+        return list(compress(await self._receive(), self._are_callers))
+
+    async def follow_comparisons(self) -> None:
+        """Follow the other workers' calls of `compare` in a step that makes no other calls."""
+        await self.follow_one()
+        while self.turn in (Turn.SUM, Turn.TRY) and any(self._are_callers):
+            await self.follow_one()
 
     async def gather(self, part: Part, weight: float, most_bytes: float) -> Parts | None:
         """The parts of all workers, whose shapes may differ; None on all of them if the parts are too large.
@@ -192,6 +219,9 @@ class StepCalls:
         self.has_followers = bool(made) and not all(self._are_callers)
         if len(made) > 1:
             raise CallsDiffer(_MISMATCH)
+        if TERMS in made:
+            self.turn = Turn(int(max(self._read_weights())))
+            self.has_given_up |= self.turn is Turn.GIVE_UP
         return made.pop() if made else _FOLLOW
 
     def _read_weights(self) -> list[float]:
@@ -259,6 +289,10 @@ class NormCalls(StepCalls):
         await self._call(GATHER)
         return await super().gather(part, weight, most_bytes)
 
+    async def compare(self, turn: Turn, message: Bytes) -> list[Bytes]:
+        await self._call(TERMS)
+        return await super().compare(turn, message)
+
     async def follow_gather(self, dummy: Part) -> Parts | None:
         is_meeting = (await self._call(_FOLLOW)).call in (GATHER, GATHER_BACKWARD)
         return await super().follow_gather(dummy) if is_meeting else None
@@ -269,7 +303,7 @@ class NormCalls(StepCalls):
 
     async def follow_one(self) -> _CallSum:
         result = await self._call(_FOLLOW)
-        return await super().follow_one() if result.call in (GATHER, GATHER_BACKWARD) else result
+        return await super().follow_one() if result.call in (GATHER, GATHER_BACKWARD, TERMS) else result
 
     async def _call(self, call: float, vector: Tensor | None = None) -> _CallSum:
         self.last_call = call

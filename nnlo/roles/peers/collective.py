@@ -7,6 +7,7 @@ are a `BatchGroup`, which averages their updates and buffers.
 worker gets only the gradients of its own rows. With one gather and a short gradient, that makes three. More come with:
 
 - rows of more than 64 KiB for all workers together, between hosts: one more in each direction;
+- a step or a model that computes the loss: one, in which the workers compare its terms (`division_guard.py`);
 - a loss whose divisor depends on the labels: one for that divisor;
 - a loss scale, as for float16: one, by which the workers decide together whether to repeat the step;
 - GPUs, or several hosts with a model that has buffers or without buckets: one, by which the workers learn that all

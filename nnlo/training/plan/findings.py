@@ -157,12 +157,16 @@ class BatchDivision:
         loss_rule: Which samples the loss sees.
         division: What the trial of this run, or of the earlier run, has decided; None without a trial.
         whole_reason: Why one rank computes each shared batch whole, and the cure; empty while batches are divided.
+        signatures: Those of the forms of the loss that this run's trial has found right; see `Form.signature`.
+        variables: The paths of the user's variables that a step has changed in that trial.
     """
 
     collates_whole: bool
     loss_rule: LossRule = field(default_factory=LossRule)
     division: Division | None = None
     whole_reason: str = ""
+    signatures: tuple[int, ...] = ()
+    variables: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)

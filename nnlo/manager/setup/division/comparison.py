@@ -15,6 +15,8 @@ import torch
 from torch import Tensor
 
 from nnlo.manager.setup.division.replay import GatheredTensor
+from nnlo.model.global_batch.terms.form import FormKeys
+from nnlo.model.global_batch.terms.shares import Summary
 
 _MOST_ELEMENTS = 1024
 _MOST_BUFFER_ELEMENTS = 1 << 14
@@ -31,6 +33,14 @@ _FEW_ELEMENTS = 16
 _MOST_NUMBER_TOLERANCE = 0.02
 
 
+class TermFacts(NamedTuple):
+    """The `summary` and the `keys` of the form of a loss, and the factor on the path of each of its terms."""
+
+    summary: Summary
+    keys: FormKeys
+    factors: Sequence[float]
+
+
 class Outcome(NamedTuple):
     """What a forward and backward pass has given.
 
@@ -44,6 +54,7 @@ class Outcome(NamedTuple):
         draws: A value that is equal for passes that have drawn the same random numbers; None if that is unknown.
         attributes: Some elements of each plain attribute that keeps state, after the pass.
         numbers: The further numbers of the step.
+        terms: What the form of the loss has shown, if it was read.
     """
 
     loss: float
@@ -55,6 +66,7 @@ class Outcome(NamedTuple):
     draws: object
     attributes: Mapping[str, Tensor] = {}
     numbers: Mapping[str, float] = {}
+    terms: TermFacts | None = None
 
 
 class Quantity(Enum):
@@ -114,6 +126,11 @@ class Deviations:
         self._compare_attributes()
         self._compare_gathered(gathered)
         self._compare_gradients()
+
+    @property
+    def forms(self) -> list[tuple[int, int]]:
+        """The outline and the signature of the loss of the batch, and of each part."""
+        return [one.terms.keys[:2] for one in (self.whole, *self._parts) if one.terms]
 
     @property
     def is_close(self) -> bool:

@@ -1,8 +1,8 @@
 """Computes the gradient and the changing buffers of a batch, and of its parts, as a step of training would.
 
-Each pass starts from the saved state, in training mode, and without torch's noise. Two things could
-hide a difference in a first batch, and are changed: weights that are all zero get small values, and the loss is scaled
-up, so that any clipping of gradients takes effect.
+Each pass starts from the saved state, in training mode, and without torch's noise. Three things could
+hide a difference in a batch, and are changed: weights that are all zero get small values, the loss is scaled up, so
+that any clipping of gradients takes effect, and a term of the loss with a small factor gets the weight 1.
 """
 
 from __future__ import annotations
@@ -23,13 +23,17 @@ from torch.optim import Optimizer
 from torch.overrides import TorchFunctionMode
 
 from nnlo.data.loader import Batch
-from nnlo.manager.setup.division.comparison import Deviations, Outcome, sample_buffer, sample_elements
+from nnlo.manager.setup.division.comparison import Deviations, Outcome, TermFacts, sample_buffer, sample_elements
 from nnlo.manager.setup.division.replay import PartGroup, Recording, UntestableError, WholeGroup
 from nnlo.manager.setup.reachable import SavedMembers
 from nnlo.model.batch_step import StepResult
 from nnlo.model.global_batch.backflow import stop_nan
 from nnlo.model.global_batch.gathered_loss import LossRule, get_loss_inputs, replace_loss_inputs
 from nnlo.model.global_batch.step_group import GatherContext
+from nnlo.model.global_batch.terms.form import Term, read_form
+from nnlo.model.global_batch.terms.nonlinear import read_witness
+from nnlo.model.global_batch.terms.shares import Comparison, Plan, Summariser
+from nnlo.model.global_batch.terms.weighing import summarise_result, weigh_result
 from nnlo.model.inspect.state import SavedState
 from nnlo.model.inspect.trial_modes import WithoutNoise, differentiable_rnns, switch_off_scripted_dropout
 from nnlo.model.losses import Loss
@@ -51,6 +55,11 @@ _LOSS_SCALE = 1024.0
 _FILLING = 0.05
 #: The relative change of the weights in a second comparison. It decides every rounding and every tie anew.
 _LEAST_SHIFT = 1e-4
+_SMALL_FACTOR = 0.1
+
+
+class NonlinearError(Exception):
+    """The loss has a nonlinear operation on a reduction over samples, whether or not that shows in its gradient."""
 
 
 @dataclass(frozen=True)
@@ -68,6 +77,7 @@ class Passes:
             they still do, so that the trial judges the rest of the program.
         may_reorder: Whether the user's code collates each part, and may thereby change the order of the rows.
         compares_attributes: Whether the tensors in the followed plain attributes are compared too.
+        after_step: Called in each pass over the whole batch, while the variables are as the step has left them.
         shift: The relative change of the weights before each pass.
         draws_anew: Whether the random numbers are to differ from those of the passes without this setting.
     """
@@ -81,6 +91,7 @@ class Passes:
     syncs_norms: bool
     may_reorder: bool
     compares_attributes: bool = False
+    after_step: Callable[[], None] = lambda: None
     shift: float = 0.0
     draws_anew: bool = False
 
@@ -114,21 +125,30 @@ class Passes:
         return deviations
 
     def _run_round(self, whole: WholePass, parts: Sequence[Batch]) -> Deviations:
-        outcomes = self._run_parts(whole.recording, parts, whole.outcome.weight)
+        outcomes = self._run_parts(whole, parts, whole.outcome.weight)
         total = sum(outcome.weight for outcome in outcomes)
-        if total and not math.isclose(total, whole.outcome.weight, rel_tol=1e-5):  # as after a gather
-            outcomes = self._run_parts(whole.recording, parts, total)
+        comparison = Comparison([outcome.terms.summary for outcome in outcomes if outcome.terms])
+        plan = comparison.choose_plan()
+        if plan is Plan.NONLINEAR:
+            raise NonlinearError
+        if self.rule.weighs_terms and plan in (Plan.BY_SAMPLES, Plan.BY_DIVISORS):
+            outcomes = self._run_parts(whole, parts, total or sum(part.samples for part in parts), comparison)
+        elif total and not math.isclose(total, whole.outcome.weight, rel_tol=1e-5):  # as after a gather
+            outcomes = self._run_parts(whole, parts, total)
         if any(tensor.filled != len(tensor.rows) for tensor in whole.recording.tensors):
             raise UntestableError("the parts gather other rows than the whole batch")
         return Deviations(whole.outcome, outcomes, whole.recording.tensors)
 
-    def _run_parts(self, recording: Recording, parts: Sequence[Batch], total_weight: float) -> list[Outcome]:
+    def _run_parts(
+        self, whole: WholePass, parts: Sequence[Batch], total_weight: float, comparison: Comparison | None = None
+    ) -> list[Outcome]:
+        recording = whole.recording
         recording.forget_parts()
         outcomes = []
         for part in parts:
             share = part.samples / sum(other.samples for other in parts)
             group = PartGroup(recording, part.samples, share)
-            outcome = _Pass(self, part, group, share, total_weight).run()
+            outcome = _Pass(self, part, group, share, total_weight, whole.outcome.terms, comparison).run()
             outcomes.append(outcome._replace(changes={}, attributes={}) if group.has_skipped_layers else outcome)
         return outcomes
 
@@ -143,13 +163,21 @@ class WholePass:
 
 @dataclass
 class _Pass:
-    """One forward and backward pass. For a part, `total_weight` is the weight of all parts."""
+    """One forward and backward pass.
+
+    A part has the `total_weight` of all parts, the terms of the `whole` batch and, if its terms are to get their
+    shares, the `comparison` of all parts in an earlier pass.
+    """
 
     passes: Passes
     batch: Batch
     group: WholeGroup
     share: float = 1.0
     total_weight: float | None = None
+    whole: TermFacts | None = None
+    comparison: Comparison | None = None
+    terms: TermFacts | None = None
+    _factor: float = 1.0  # by which the loss of a part is multiplied
     gradients: dict[str, Tensor] = field(default_factory=dict)
     numbers: dict[str, float] = field(default_factory=dict)
     _noiseless: WithoutNoise = field(default_factory=WithoutNoise)
@@ -166,14 +194,16 @@ class _Pass:
             with isolated_rng(int(passes.draws_anew)):
                 torch_generators = fingerprint_torch_rng()
                 loss, weight = self._compute()
+                if self.total_weight is None:
+                    passes.after_step()
                 # torch's generator of a GPU does not show how many numbers it has given.
                 has_drawn = fingerprint_torch_rng() != torch_generators
                 draws = None if has_drawn else (fingerprint_rng(), pickle.dumps(passes.generators))
             after = self._read_buffers()
             attributes = self._read_attributes()
         changes = {name: (before[name], new) for name, new in after.items() if name in before}
-        epsilon = self._noiseless.epsilon
-        return Outcome(loss, weight, self.share, self.gradients, changes, epsilon, draws, attributes, self.numbers)
+        found = (self._noiseless.epsilon, draws, attributes, self.numbers, self.terms)
+        return Outcome(loss, weight, self.share, self.gradients, changes, *found)
 
     def _compute(self) -> tuple[float, float]:
         """Return the loss and the weight of the batch, and fill `gradients`."""
@@ -209,7 +239,10 @@ class _Pass:
         self.numbers = {name: float(number) for name, number in result.numbers.items()}
         rule = self.passes.rule
         loss = self.passes.loss
+        if rule.reads_form and (rule.adds_parts or not rule.gathers or result.loss is not None):
+            result = self._read_terms(result._replace(loss=loss.of(result)))
         if rule.adds_parts:
+            self._factor = 1 / self.share
             return result._replace(loss=loss.of(result._replace(penalty=None)) / self.share)
         if rule.gathers and result.loss is None:
             inputs = get_loss_inputs(result)
@@ -217,12 +250,41 @@ class _Pass:
             return result._replace(loss=loss.of(replace_loss_inputs(result, joined)._replace(penalty=None)))
         return result._replace(loss=loss.of(result._replace(penalty=None))) if result.criterion else result
 
+    def _read_terms(self, result: StepResult) -> StepResult:
+        assert result.loss is not None
+        form = read_form(result.loss, self.batch.samples, self.passes.rule.calls_gather or self.passes.syncs_norms)
+        keys = form.keys
+        own = summarise_result(result, form, Summariser(), read_witness(form))
+        self.terms = TermFacts(own, keys, [float(term.path.factor) for term in form.terms])
+        whole = self.whole or self.terms
+        if not whole.summary.repeats and len(whole.factors) == len(form.terms):
+            for term, factor, in_whole in zip(form.terms, self.terms.factors, whole.factors, strict=True):
+                if abs(in_whole) < _SMALL_FACTOR:
+                    self._add_weight(term, factor / in_whole if in_whole else 1.0)
+        if self.comparison is None:
+            return result
+        is_by_divisors = self.comparison.choose_plan() is Plan.BY_DIVISORS
+        shares = self.comparison.find_shares(own) if is_by_divisors else None
+        return weigh_result(result._replace(numbers={}), form, own, self.comparison, shares, ())
+
+    def _add_weight(self, term: Term, weight: float) -> None:
+        """Have the backward pass take `term` with a further `weight`."""
+
+        def add(divisor: float, gradients: Sequence[Tensor | None]) -> tuple[Tensor | None, ...]:
+            further = (self.group.seed or 0.0) * self._factor * weight / divisor
+            return tuple(None if gradient is None else gradient + further for gradient in gradients)
+
+        for piece in term.pieces:
+            if divisor := float(piece.path.divisor):
+                piece.node.register_prehook(partial(add, divisor))
+
     def _weigh(self, step: GradientStep, total_weight: float, loss: Tensor) -> Tensor:
         """Scale the loss of a part so that the part, which counts by its samples, counts by its weight."""
         weight = self._read_weight(step.divisor)
         if not weight:
             stop_nan(loss)
-        return loss * (weight / total_weight / self.share)
+        self._factor = weight / total_weight / self.share
+        return loss * self._factor
 
     def _differentiate(self, loss: Tensor) -> None:
         module = self.passes.module

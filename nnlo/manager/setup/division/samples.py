@@ -51,11 +51,22 @@ _Reader = Callable[[slice], Batch]
 class TrialSamples:
     """The samples on which a `worker` makes its trial. A global batch has `full` samples.
 
+    During the training, they are the worker's present `part` in an `epoch`, unless the user's code has to collate them.
+
     Attributes:
         most: The most samples that a pass may get: those of a global batch, or of a micro-batch.
     """
 
-    def __init__(self, job: JobPlan, data: TrainingDataPlan, module: nn.Module, full: int, worker: int) -> None:
+    def __init__(
+        self,
+        job: JobPlan,
+        data: TrainingDataPlan,
+        module: nn.Module,
+        full: int,
+        worker: int,
+        part: Batch | None = None,
+        epoch: int = 0,
+    ) -> None:
         assert data.sample is not None
         self._job = job
         self._sample = data.sample
@@ -65,6 +76,8 @@ class TrialSamples:
         self._module = module
         self._dtype = parameter_dtype(module)
         self._worker = worker
+        self._epoch = epoch
+        self._part = part if part and part.samples >= 2 * LEAST_PART and not self.collates_parts else None
         cutter = job.loss.step.micro_batching
         self.most = min(full, cutter.most) if cutter else full
         shares = job.config.ranks.first_shares(job.topology.workers) if job.splits_batches else (1,) * job.batch_parts
@@ -74,6 +87,8 @@ class TrialSamples:
 
     def list_sizes(self) -> list[int]:
         """Return the sizes of batches to try, each in case that the step cannot take the one before."""
+        if self._part:
+            return [max(2 * LEAST_PART, self._part.samples // 2) if self._job.amp else self._part.samples]
         size = self._step_size // 2 if self._job.amp else self._step_size  # the trial computes in full precision
         first = self._sample.to_batch(self._dtype)
         elements = max(1, sum(map(_count_elements, list_arrays([first.x, first.y]))) / first.samples)
@@ -178,7 +193,7 @@ class TrialSamples:
             # A stream gives only one batch. With its long samples first, the parts are padded differently.
             return sorted(keys, key=lambda key: -_count_elements(self._first_samples[key]))
         if data.sampler:
-            batches = data.sampler.batches(0)
+            batches = data.sampler.batches(self._epoch)
             return batches[self._worker % len(batches)][:size]
         count = len(data.dataset)
         return np.random.default_rng(self._worker).choice(count, min(size, count), replace=False)
@@ -203,6 +218,8 @@ class TrialSamples:
 
     def _read_whole(self, size: int) -> Batch:
         data = self._job.data
+        if (part := self._part) and size <= part.samples:
+            return take_samples(part, slice(size), self._make_layout()) if size < part.samples else part
         if self.has_own_collation:
             keys = self._choose_keys(size)
             return self._collate(keys, slice(0, len(keys)))

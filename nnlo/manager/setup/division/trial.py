@@ -24,15 +24,18 @@ from nnlo.data.loader import Batch
 from nnlo.errors import describe_error
 from nnlo.io_errors import raise_if_io_error
 from nnlo.manager.setup.division.comparison import Deviations, Quantity
-from nnlo.manager.setup.division.passes import Passes, WholePass
+from nnlo.manager.setup.division.passes import NonlinearError, Passes, WholePass
 from nnlo.manager.setup.division.replay import UnequalRowsError, UntestableError
 from nnlo.manager.setup.division.samples import TrialSamples
+from nnlo.manager.setup.division.variables import mark_variables
 from nnlo.manager.setup.non_finite import replace_spoiling_values
 from nnlo.manager.setup.reachable import SavedMembers, find_irreversible, find_iterator, list_generators, list_reachable
 from nnlo.model.inspect.state import SavedState
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.sync_norm import list_norms
 from nnlo.training.plan.job_plan import JobPlan
+
+SINGLE_SAMPLE = "a pass takes a single sample"
 
 
 class Relation(StrEnum):
@@ -60,6 +63,8 @@ class PartsVerdict(NamedTuple):
         has_unequal_rows: Whether the loss has got each part, since the parts' outputs could not be gathered for it.
         chooses_samples: Whether `collate_fn` may keep other samples of a later batch than of its parts.
         summed_numbers: The further numbers of the step that add up over the parts.
+        forms: The outline and the signature of each form of the loss that has been found right; see `FormKeys`.
+        variables: The paths of the variables that the step has changed, if its terms are to count apart.
     """
 
     relation: Relation = Relation.UNKNOWN
@@ -68,6 +73,8 @@ class PartsVerdict(NamedTuple):
     has_unequal_rows: bool = False
     chooses_samples: bool = False
     summed_numbers: Collection[str] = ()
+    forms: Collection[tuple[int, int]] = ()
+    variables: Collection[str] = ()
 
     @property
     def needs_whole_collation(self) -> bool:
@@ -108,13 +115,22 @@ def try_parts(job: JobPlan, state: SavedState, samples: TrialSamples, buffers: C
         has_norms = bool(list_norms(state.module, includes_plain=True))
         settings = (has_norms, samples.collates_parts, buffers is not None)
         passes = Passes(job.loss, job.loss_rule, state, saved, generators, buffers or (), *settings)
+        changed: set[str] = set()
+        if job.loss_rule.weighs_terms:
+            before = mark_variables(members)
+
+            def note_changes() -> None:
+                after = mark_variables(list_reachable(job, state.module))
+                changed.update(path for path, mark in before.items() if after.get(path) != mark)
+
+            passes = replace(passes, after_step=note_changes)
         try:
-            verdict = PartsVerdict(detail="a pass takes a single sample")
+            verdict = PartsVerdict(detail=SINGLE_SAMPLE)
             for size in samples.list_sizes():
                 verdict = _try_size(passes, samples, size)
                 if verdict.relation is not Relation.UNKNOWN:
                     break
-            return verdict
+            return verdict._replace(variables=sorted(changed))
         finally:
             passes.members.restore()
 
@@ -160,6 +176,8 @@ def _read_and_judge(
         return _judge(passes, batch, usable)
     except _PartError as error:
         return PartsVerdict(Relation.FAILURE, str(error))
+    except NonlinearError:
+        return PartsVerdict(Relation.LOSS)
 
 
 class _PartError(Exception):
@@ -183,7 +201,7 @@ def _judge(passes: Passes, batch: Batch, parts: list[Batch]) -> PartsVerdict:
         if not _find_fault(adding, batch, parts, _compare(adding, whole, parts)):
             return PartsVerdict(Relation.SUM, summed_numbers=summed)
     fault = _find_fault(passes, batch, parts, comparison)
-    verdict = fault or PartsVerdict(Relation.SUM if passes.rule.adds_parts else Relation.MEAN)
+    verdict = fault or PartsVerdict(Relation.SUM if passes.rule.adds_parts else Relation.MEAN, forms=comparison.forms)
     return verdict._replace(summed_numbers=summed)
 
 
@@ -204,7 +222,7 @@ def _run_whole(passes: Passes, batch: Batch) -> WholePass:
 def _compare(passes: Passes, whole: WholePass, parts: list[Batch]) -> Deviations:
     try:
         return passes.run_parts(whole, parts)
-    except (UntestableError, UnequalRowsError):
+    except (UntestableError, UnequalRowsError, NonlinearError):
         raise
     except Exception as error:
         raise _PartError(describe_error(error)) from error

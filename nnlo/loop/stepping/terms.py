@@ -1,0 +1,157 @@
+"""Has each term of the loss in `run.backward` count by its own divisor, with split batches.
+
+A loss that is a single mean needs no message: its divisor is the weight of its gradient, which travels with that. For
+any other loss with divisors, the workers compare their terms before the backward pass (`model/global_batch/terms/`).
+nnlo cannot compute a batch whole in a custom loop, so it refuses a loss whose parts do not give its gradient.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable
+from functools import partial
+from typing import NamedTuple
+
+from torch import Tensor
+
+from nnlo.errors import OptionsError
+from nnlo.loop.collectives import Collectives
+from nnlo.loop.data.iterators import LossBatches
+from nnlo.loop.roles.averaging import GradientMean
+from nnlo.loop.roles.step_rendezvous import RECORD, Call, StepRendezvous
+from nnlo.model.global_batch.divisors import is_single_mean
+from nnlo.model.global_batch.terms import nodes
+from nnlo.model.global_batch.terms.form import Form, read_form
+from nnlo.model.global_batch.terms.nonlinear import read_witness
+from nnlo.model.global_batch.terms.shares import Comparison, Plan, Summariser, Summary, find_shares, make_summands
+from nnlo.model.global_batch.terms.weighing import weigh_terms
+
+_NONLINEAR = (
+    "run.backward(): the loss is not linear in a mean or a sum over samples, as RMSE and Dice are not, so the workers' "
+    "parts do not give the gradient of the batch: compute it from output, labels = nnlo.gather((output, labels))"
+)
+_DIFFERENT = (
+    "run.backward(): the workers' losses have different terms, or divide each column by itself, so nnlo cannot count "
+    "them by their divisors: compute each mean on every worker, also for no rows, or compute the loss from "
+    "output, labels = nnlo.gather((output, labels))"
+)
+_ZIPPED = (
+    "run.backward(): the batches of two loaders are divided unequally among the workers, and nnlo cannot tell which of "
+    "them a term of the loss belongs to: give each loss its own run.backward(loss, batch=batch)"
+)
+
+
+class Counting(NamedTuple):
+    """How a loss counts: `loss` is to be differentiated, and `divisor` is as in `LossBatches`."""
+
+    loss: Tensor
+    divisor: float | None
+
+
+class LoopTerms:
+    """Counts the losses of one worker. Call `count` before each backward pass, and `end` after its exchange."""
+
+    def __init__(self, collectives: Collectives) -> None:
+        self._collectives = collectives
+        self._summarise = Summariser()
+        self._steps: Counter[int] = Counter()  # with each form
+        self._form: Form | None = None
+        self._refusal = ""
+
+    def count(self, loss: Tensor, batches: LossBatches, rendezvous: StepRendezvous, mean: GradientMean) -> Counting:
+        """Read the loss, and compare it with the others' if need be. Raises OptionsError on all workers."""
+        has_gathered = self._collectives.state.has_gathered
+        form = self._form = read_form(loss, batches.samples if batches.weight else 0, has_gathered)
+        is_zipped = batches.is_zipped and not self._collectives.progress.warnings.has_gathered_outputs
+        for term in form.pieces if is_zipped else ():  # another loader's parts may be equal where these are not
+            term.is_count = True
+        if not (mean.adds_on_device and not loss.is_cpu):
+            form.read_devices()
+        own = self._summarise(loss, form, batches.weight, form.samples, self._read_witness(form))
+        is_unclear = is_zipped and _is_unclear(form, batches)
+        compare = partial(self._compare, rendezvous, mean, loss, own, is_unclear)
+        is_simple = form.is_blank or not form.counted or (is_single_mean(form) and not own.needs_device)
+        if is_simple and not is_zipped and math.isnan(own.witness):
+            rendezvous.join_terms = partial(compare, is_late=True)
+            by_samples = None if has_gathered else math.nan  # which saves a collective; see `GradientMean.foresee`
+            return Counting(loss, 0.0 if own.is_blank else next(iter(own.divisors), by_samples))
+        weigh, divisor = self._collectives.driver.ask(partial(rendezvous.attempt, compare)) or (None, None)
+        self._raise_refusal()
+        return Counting(weigh(loss, form) if weigh and not own.is_blank else loss, divisor)
+
+    def end(self, rendezvous: StepRendezvous) -> None:
+        """Take the hooks off a graph that the script may have kept. Raises what a late comparison has found."""
+        rendezvous.join_terms = None
+        for hook in self._form.hooks if self._form else ():
+            hook.remove()
+        self._form = None
+        self._raise_refusal()
+
+    def _raise_refusal(self) -> None:
+        refusal, self._refusal = self._refusal, ""
+        if refusal:
+            raise OptionsError(refusal)
+
+    def _read_witness(self, form: Form) -> float:
+        """Look for nonlinear operations in the steps 1, 2, 4, 8 and so on of each form."""
+        signature = form.signature
+        self._steps[signature] += 1
+        return read_witness(form) if form.samples and self._steps[signature].bit_count() == 1 else math.nan
+
+    async def _compare(
+        self,
+        rendezvous: StepRendezvous,
+        mean: GradientMean,
+        loss: Tensor,
+        own: Summary,
+        is_unclear: bool,
+        is_late: bool = False,
+    ) -> tuple[Callable[[Tensor, Form], Tensor] | None, float | None]:
+        """Return what gives the counted terms their factors, if they need any, and the loss's divisor.
+
+        A worker `is_late` if its own loss has needed no comparison. It keeps the divisor that it has chosen.
+        """
+        rows = await rendezvous.meet(Call.TERMS, record=[is_late, is_unclear], message=[own.encode()])
+        if rendezvous.is_aborted:
+            return None, None
+        are_late, are_unclear = rows[:, RECORD : RECORD + 2].T.tolist()
+        summaries = list(map(Summary.decode, await rendezvous.receive()))
+        comparison = Comparison([part for part in summaries if part.samples])
+        plan = comparison.choose_plan()
+        if any(are_unclear):
+            self._refusal = _ZIPPED
+        elif plan is Plan.NONLINEAR:
+            self._refusal = _NONLINEAR
+        elif plan is Plan.DIFFERENT and not all(map(_follows_samples, comparison.filled)):
+            self._refusal = _DIFFERENT
+        by_samples = math.nan if any(are_late) else None
+        if plan is not Plan.BY_DIVISORS or self._refusal:
+            return None, by_samples
+        sample_share = comparison.share(own, "samples")
+        if any(part.needs_device for part in comparison.parts):
+            assert self._form is not None
+            summands = make_summands(self._form, len(comparison.terms), loss.device)
+            sums = summands.clone()
+            await mean.add_up(sums.view(-1))
+            shares = find_shares(summands, sums, sample_share)
+        elif any(late and not part.is_blank for late, part in zip(are_late, summaries, strict=True)):
+            return None, next(iter(own.divisors), 0.0)
+        else:
+            shares = comparison.find_shares(own)
+        return partial(weigh_terms, factors=shares / sample_share, comparison=comparison), by_samples
+
+
+def _follows_samples(part: Summary) -> bool:
+    """False if some divisor of a part is evidently no multiple of its samples."""
+    return math.isnan(part.columns) and not any(divisor % part.samples > 1e-3 for divisor in part.divisors)
+
+
+def _is_unclear(form: Form, batches: LossBatches) -> bool:
+    """Whether a loss over several loaders has samples that would count by the part of another loader's batch."""
+    first, *others = batches.new.values()
+    if all(math.isclose(other.share, first.share, abs_tol=1e-9) for other in others):
+        return False
+    has_padding = not all(batch.samples for batch in batches.new.values())
+    unread = (term for term in form.pieces if term.divisor is None)
+    return has_padding or any(nodes.reads_samples(term.node, first.samples) for term in unread)

@@ -1,0 +1,85 @@
+"""Repeats the comparison of a batch with its parts during the training, for `roles/compute/division_guard.py`.
+
+A program may begin to relate its samples late, as when a term warms up or `collate_fn` begins to mix. So a worker tries
+its present part, with the model and the user's variables as they are now. That leaves no trace.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from nnlo.adapter import adapter_of
+from nnlo.data.loader import Batch
+from nnlo.manager.setup.division.samples import TrialSamples
+from nnlo.manager.setup.division.trial import Relation
+from nnlo.manager.setup.division.variables import StepVariables
+from nnlo.manager.setup.loss_rule import count_global_batch, describe_late_fault, list_changing, run_trial
+from nnlo.manager.setup.probe import StepFacts
+from nnlo.manager.setup.reachable import list_reachable
+from nnlo.model.global_batch.terms.form import FormKeys
+from nnlo.model.inspect.state import SavedState
+from nnlo.model.inspect.walker import is_users
+from nnlo.observer import Observer
+from nnlo.roles.context import LateTrial, RankContext
+from nnlo.roles.plan import StepKind
+from nnlo.training.plan.job_plan import JobPlan
+
+
+def plan_late_trial(job: JobPlan, context: RankContext, facts: StepFacts) -> LateTrial | None:
+    """Return this rank's trial; None if nothing can change, or if computing a batch whole would not be the cure."""
+    step = job.loss.step
+    if job.batch_parts == 1 or job.division is None or job.gather_loss is False or Observer.current:
+        return None
+    is_whole_possible = not (step.micro_batching or job.data.is_full_batch or context.plan.is_in_place)
+    is_whole_possible &= context.plan.step is StepKind.GRADIENT or job.loss_rule.weighs_terms
+    if not is_whole_possible or adapter_of(context.module).is_keras:
+        return None
+    if job.loss_rule.weighs_terms:
+        return _LateTrial(job, context, facts)
+    if job.data.makes_batches:  # whose loader would have to keep each whole batch
+        return None
+    trial = _LateTrial(job, context, facts)
+    has_own_layers = any(is_users(type(layer).__module__) for layer in context.module.modules())
+    return trial if has_own_layers or job.loss_rule.reads_form or trial.collates_parts else None
+
+
+class _LateTrial:
+    """The `LateTrial` of one rank."""
+
+    def __init__(self, job: JobPlan, context: RankContext, facts: StepFacts) -> None:
+        self._job = job
+        self._module = context.module
+        self._data = context.train_data
+        self._buffers = list_changing(context.layout)
+        self._facts = facts
+        self._worker = context.train_data.locator.worker
+        self.signatures = set(job.batch_division.signatures)
+        self._variables = StepVariables(lambda: list_reachable(job, context.module))
+        self._variables.follow(job.batch_division.variables)
+        self.collates_parts = self._make_samples(None, 0).collates_parts
+
+    def _make_samples(self, part: Batch | None, epoch: int) -> TrialSamples:
+        full = count_global_batch(self._job, self._data)
+        return TrialSamples(self._job, self._data, self._module, full, self._worker, part, epoch)
+
+    def save_variables(self) -> Callable[[], None]:
+        return self._variables.save()
+
+    def find_fault(self, part: Batch, epoch: int, form: FormKeys | None) -> str:
+        job = self._job
+        if form and form.is_hidden:  # the trial runs compiled code eagerly, and must not count on its divisors
+            job = job.trying(job.objective.with_step(reads_divisor=False))
+            job = job.trying(replace(job.batch_division, loss_rule=replace(job.loss_rule, may_weigh_terms=False)))
+        with SavedState(self._module) as state:
+            verdict = run_trial(job, state, self._make_samples(part, epoch), self._facts, self._buffers)
+        self._variables.follow(verdict.variables, draws=form is not None)
+        if verdict.is_fault or (verdict.relation is Relation.SUM and not job.loss_rule.adds_parts):
+            return describe_late_fault(job, self._facts, verdict)
+        self.signatures.update(signature for _, signature in verdict.forms)
+        if form is None:
+            return ""
+        is_shown = form.is_hidden or any(outline == form.outline for outline, _ in verdict.forms)
+        if is_shown if verdict.is_exact else form.is_of_torch or job.loss_rule.calls_gather:
+            self.signatures.add(form.signature)
+        return ""

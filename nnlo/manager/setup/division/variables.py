@@ -1,0 +1,82 @@
+"""Follows the variables that a step changes, such as a count of its calls, so that a step can be run once more.
+
+A trial shows which variables these are. Most steps have none, and then only torch's generators are saved.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Callable, Collection
+from functools import partial
+from typing import Any
+
+from torch import Tensor, nn
+
+from nnlo.manager.setup.reachable import list_generators
+from nnlo.model.inspect.object_state import ObjectState
+from nnlo.model.inspect.settings import assign_setting, is_plain, list_settings
+from nnlo.model.inspect.state import LARGE, read_version
+from nnlo.model.inspect.walker import MOST_ELEMENTS, SCALARS, Member
+from nnlo.runtime.accelerator import global_generators
+from nnlo.runtime.rng import RngState
+
+_Undo = Callable[[], object]
+
+
+def mark_variables(members: list[Member]) -> dict[str, Any]:
+    """Return for each variable, by its path, a value that differs once a step has changed that variable."""
+    generators = list_generators(members)
+    marks = {}
+    for path, owner, _key, value, writer in members:
+        if owner is None or writer or isinstance(value, nn.Parameter):
+            continue
+        if isinstance(value, Tensor):
+            marks[path] = read_version(value) if value.numel() < LARGE else 0
+        elif is_plain(value):
+            marks[path] = repr(value)
+        elif isinstance(value, list):
+            marks[path] = len(value)
+        elif any(value is generator for generator in generators):
+            marks[path] = repr(value.get_state().tolist()) if hasattr(value, "manual_seed") else pickle.dumps(value)
+    return marks
+
+
+class StepVariables:
+    """Saves the variables among `list_members()` that trials have seen change."""
+
+    def __init__(self, list_members: Callable[[], list[Member]]) -> None:
+        self._list_members = list_members
+        self._members: dict[str, Member] = {}
+        self._saves_all_generators = False
+
+    def follow(self, paths: Collection[str], draws: bool = False) -> None:
+        """Save these variables from now on. With `draws`, also save NumPy's and Python's generators, which is slow."""
+        self._saves_all_generators |= draws
+        if set(paths) - self._members.keys():
+            self._members |= {member.path: member for member in self._list_members() if member.path in paths}
+
+    def save(self) -> Callable[[], None]:
+        """Return a function that gives the variables and the global generators their present states."""
+        undoing = [undo for member in self._members.values() for undo in _save(member)]
+        if self._saves_all_generators:
+            undoing.append(RngState().restore)
+        else:
+            undoing += [partial(generator.set_state, generator.get_state()) for generator in global_generators()]
+        return partial(_run_all, undoing)
+
+
+def _save(member: Member) -> list[_Undo]:
+    value = list_settings(member.path, member.owner).get(member.key, member.value)
+    undoing: list[_Undo] = []
+    if not isinstance(member.owner, tuple):
+        undoing.append(partial(assign_setting, member.owner, member.key, None, value))
+    if isinstance(value, list) and len(value) > MOST_ELEMENTS:  # a log, which only grows
+        undoing.append(partial(value.__delitem__, slice(len(value), None)))
+    elif type(value) not in SCALARS:
+        undoing.append(ObjectState([value], most_elements=0).restore)
+    return undoing
+
+
+def _run_all(undoing: list[_Undo]) -> None:
+    for undo in undoing:
+        undo()

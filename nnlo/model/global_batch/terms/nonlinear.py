@@ -1,0 +1,86 @@
+"""Finds a nonlinear operation on a reduction over samples, such as the root in RMSE or the quotient in Dice.
+
+The parts of a batch cannot give the gradient of such a loss, whatever its factor is at the moment. Its graph may look
+like that of a term of the parameters alone, though. Such a term has the same value in all parts, so each part tells the
+others a witness: a number that depends on what the operation was given.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from nnlo.model.global_batch.terms import nodes
+from nnlo.model.global_batch.terms.form import Form
+from nnlo.model.global_batch.terms.nodes import list_operands, reads_samples
+from nnlo.torch_compat import read_output_shape, saved_argument
+
+#: The search covers what lies between a loss and the model's outputs, not the model.
+_MOST_NODES = 200
+_MOST_ELEMENTS = 1 << 20
+
+
+def read_witness(form: Form) -> float:
+    """Return the witness of the loss's nonlinear operations, for which this waits for the device; NaN without any."""
+    values = [
+        value
+        for term in form.pieces
+        for end in term.ends
+        for operation, reduction in _find_operations(end, form.samples)
+        for value in (nodes.recompute(reduction), *(saved_argument(operation, name) for name in ("self", "result")))
+        if isinstance(value, Tensor)
+    ]
+    norms = [float(torch.linalg.vector_norm(value.detach().cpu().to(torch.complex128))) for value in values]
+    return sum(filter(math.isfinite, norms)) if norms else math.nan
+
+
+def _find_operations(start: Any, samples: int) -> Iterator[tuple[Any, Any]]:
+    """Yield each reduction over samples that a nonlinear operation follows, after the last such operation."""
+    pending: list[tuple[Any, int, Any]] = [(start, 0, None)]
+    seen = set()
+    while pending and len(seen) < _MOST_NODES:
+        node, output, operation = pending.pop()
+        if node in seen or hasattr(node, "variable") or nodes.is_custom(name := node.name()):
+            continue
+        seen.add(node)
+        shape = read_output_shape(node, output)
+        if samples in shape or math.prod(shape) > _MOST_ELEMENTS or _is_sum_of_powers(node, name):
+            continue
+        if _reduces_samples(node, name, shape, samples):
+            is_nonlinear = name in nodes.STATISTICS
+            if (operation or is_nonlinear) and reads_samples(node, samples):
+                yield operation or node, node
+                continue
+        if name not in nodes.LAYERS:
+            operation = operation or (None if _is_linear(node, name, samples) else node)
+            pending += [(*operand, operation) for operand in list_operands(node)]
+
+
+def _is_sum_of_powers(node: Any, name: str) -> bool:
+    """Whether a node completes a sum that is written as a norm, as in `x.norm() ** 2`."""
+    power = saved_argument(node, "exponent") if name == nodes.POWER else 1
+    norm = node.next_functions[0][0] if name == nodes.POWER else node
+    return norm.name() in nodes.NORMS and power in (saved_argument(norm, "ord"), saved_argument(norm, "p"))
+
+
+def _reduces_samples(node: Any, name: str, result: tuple[int, ...], samples: int) -> bool:
+    if name == nodes.MATRIX_PRODUCT:  # as for a covariance
+        operands = list_operands(node)
+        inner = read_output_shape(*operands[0])[1]
+        return len(operands) == 2 and inner == samples and not any(nodes.may_be_of_weights(one) for one, _ in operands)
+    if not any(name in kind for kind in (nodes.MEANS, nodes.SUMS, nodes.STATISTICS, nodes.LOSSES)):
+        return False
+    shape, axes = nodes.list_reduced_axes(node)
+    return bool(shape) and (not result or (name not in nodes.LOSSES and 0 in axes and shape[0] == samples))
+
+
+def _is_linear(node: Any, name: str, samples: int) -> bool:
+    """Whether a node is linear in those of its operands that depend on the samples."""
+    if name in nodes.PRODUCTS or name in nodes.QUOTIENTS:
+        first, *others = (bool(operand) and reads_samples(operand, samples) for operand, _ in node.next_functions)
+        return not (any(others) and (first or name in nodes.QUOTIENTS))
+    return any(name in kind for kind in (nodes.LINEAR, nodes.MEANS, nodes.SUMS, nodes.SELECTIONS, nodes.SLICES))

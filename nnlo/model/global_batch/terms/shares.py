@@ -1,0 +1,281 @@
+"""Compares the forms of the losses of a batch's parts, and finds the share of each part in each term.
+
+Each part makes a `Summary`, which is a few numbers. All parts draw the same conclusions from all summaries. A divisor
+that lies on a device is missing in its summary: the parts then add up `make_summands` on their devices instead.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+from functools import reduce
+from operator import and_, or_
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from nnlo.model.global_batch.terms import nodes
+from nnlo.model.global_batch.terms.form import Form, Number, Term
+from nnlo.tensors.rows import Bytes
+
+#: Ratios and witnesses that differ by less than this are equal but for rounding.
+_TOLERANCE = 1e-6
+_WITNESS_TOLERANCE = 1e-4
+_NUMBERS = 4
+
+
+class Summary(NamedTuple):
+    """What a part tells the others about its loss.
+
+    Attributes:
+        samples: The number of its samples; 0 if it does not count.
+        weight: What it counts by in the mean of the gradients.
+        rows: What its metrics count by.
+        layout: `Form.layout`, or -1 if the form `is_blank`.
+        repeats: If it seems to average a term for each sample, the number of such terms per sample; else 0.
+        witness: See `nonlinear.py`; NaN without one.
+        columns: A number that is equal in all parts if the divisors of columns grow with the samples; NaN without any.
+        needs_samples: Whether it has a term without a divisor that is more than a penalty on parameters may be.
+        is_finite: False if the host can see that the loss is not finite, as with a mean over no rows.
+        numbers: The `list_numbers` of its counted terms, one term after the other; NaN for those on a device.
+    """
+
+    samples: float
+    weight: float
+    rows: float
+    layout: float
+    repeats: float = 0.0
+    witness: float = math.nan
+    columns: float = math.nan
+    needs_samples: float = 0.0
+    is_finite: float = 1.0
+    numbers: Sequence[float] = ()
+
+    def encode(self) -> Bytes:
+        return np.array([*self[:-1], *self.numbers], np.float64).view(np.uint8)
+
+    @classmethod
+    def decode(cls, message: Bytes) -> Summary:
+        numbers = message.view(np.float64).tolist()
+        start = len(cls._fields) - 1
+        return cls._make([*numbers[:start], numbers[start:]])
+
+    @property
+    def divisors(self) -> Sequence[float]:
+        return self.numbers[::_NUMBERS]
+
+    @property
+    def factors(self) -> Sequence[float]:
+        return self.numbers[1::_NUMBERS]
+
+    @property
+    def needs_device(self) -> bool:
+        """Whether some of its numbers are missing."""
+        return math.isnan(sum(self.numbers))
+
+    @property
+    def is_blank(self) -> bool:
+        return self.layout < 0
+
+
+class Summariser:
+    """Summarises the losses of a worker. It remembers the forms whose number of terms does not follow the samples."""
+
+    def __init__(self) -> None:
+        self._fixed_layouts: set[int] = set()
+
+    def __call__(self, loss: Tensor, form: Form, weight: float, rows: float, witness: float = math.nan) -> Summary:
+        if form.is_blank or not form.samples:
+            return Summary(form.samples, weight, rows, -1)
+        layout = form.layout
+        repeats = 0.0 if layout in self._fixed_layouts else _count_repeats(form)
+        if not repeats:
+            self._fixed_layouts.add(layout)
+        columns = [_mix(term.columns) / form.samples for term in form.terms if term.columns is not None]
+        return Summary(
+            *(form.samples, weight, rows, layout, repeats, witness, sum(columns) if columns else math.nan),
+            any(term.divisor is None and term.name not in _PENALTIES for term in form.terms),
+            not loss.is_cpu or math.isfinite(loss.item()),
+            [math.nan if isinstance(number, Tensor) else number for number in list_numbers(form)],
+        )
+
+
+_PENALTIES = nodes.SUMS | nodes.NORMS
+
+
+def list_numbers(form: Form) -> list[Number]:
+    """For each counted term: its divisor, its factor, whether it is divided by the samples, and if it is in doubt."""
+    numbers = []
+    for term in form.counted:
+        is_length = type(term.count) is float and term.count == form.samples
+        is_count = all(piece.is_count for piece in term.pieces)
+        numbers += [_count_rows(term, form.samples), term.factor, float(is_length), float(not is_count)]
+    return numbers
+
+
+def _count_rows(term: Term, samples: int) -> Number:
+    """The term's divisor, or 0 if it has no rows although `clamp(min=1)` or an epsilon keeps that divisor above 0."""
+    count = term.count
+    if count is None or (type(count) is float and count > 1):
+        return term.divisor
+    has_rows = reduce(or_, (_has_rows(piece, samples) for piece in term.pieces)) | (count > 1)
+    return term.divisor * (has_rows if isinstance(count, Tensor) else bool(has_rows))
+
+
+def _has_rows(term: Term, samples: int) -> Any:
+    """Whether a sum has any rows, as a bool or a tensor. Where no mask shows it, its value does."""
+    if term.masks:
+        return reduce(and_, (mask.any() for mask in term.masks))
+    if any(end.name() in nodes.SELECTIONS for end in term.ends) or (samples == 1 and type(term.count) is float):
+        return 0 not in nodes.list_reduced_axes(term.node)[0] and term.count >= 1
+    value = nodes.recompute(term.node)
+    return value is None or value.any()
+
+
+def _mix(values: Tensor) -> float:
+    """A sum that changes if the elements change places."""
+    values = values.flatten().cpu().double()
+    return float(values @ torch.arange(2, 2 + len(values), dtype=torch.float64, device="cpu").sqrt())
+
+
+def _count_repeats(form: Form) -> float:
+    """The terms of one kind per sample that the loss averages, as `sum(losses) / len(x)` does; 0 if there are none."""
+    averaged = [
+        term.name
+        for term in form.pieces
+        # The divisor of a bare sum is its own, and a division by 1 says little.
+        if term.path.averagings > (type(term.count) is float and term.count == form.samples)
+        and (form.samples > 1 or term.path.is_listed)
+    ]
+    return max(Counter(averaged).values()) / form.samples if averaged else 0.0
+
+
+class Plan(Enum):
+    """What the parts of a batch have to do."""
+
+    KEEP = auto()  # nothing: their weights give each term its share
+    BY_SAMPLES = auto()  # count by their samples
+    BY_DIVISORS = auto()  # give each term its share
+    DIFFERENT = auto()  # give up, since their terms do not correspond
+    NONLINEAR = auto()  # give up, since the loss is no sum of means
+
+
+@dataclass(frozen=True)
+class Comparison:
+    """The summaries of all parts that count."""
+
+    parts: Sequence[Summary]
+
+    @property
+    def filled(self) -> list[Summary]:
+        """The parts whose loss has a gradient."""
+        return [part for part in self.parts if not part.is_blank]
+
+    @property
+    def finite_share(self) -> float:
+        """The share of the samples whose part has a finite loss; 1 if there are none."""
+        return (
+            sum(part.samples for part in self.parts if part.is_finite) / sum(part.samples for part in self.parts) or 1
+        )
+
+    def share(self, own: Summary, name: str) -> float:
+        """The share of a part in the samples, the weight or the rows of all."""
+        total: float = sum(getattr(part, name) for part in self.parts)
+        return getattr(own, name) / total if total else own.samples / sum(part.samples for part in self.parts)
+
+    def choose_plan(self) -> Plan:
+        filled = self.filled
+        if not filled or len(self.parts) == 1:
+            return Plan.KEEP
+        first = filled[0]
+        correspond = all(part.layout == first.layout for part in filled)
+        if all(part.repeats for part in filled) and not (correspond and max(part.repeats for part in filled) < 1):
+            return Plan.BY_SAMPLES
+        if _differ([part.witness for part in filled]):
+            return Plan.NONLINEAR
+        if not correspond:
+            return Plan.DIFFERENT
+        if _differ([part.columns for part in filled]) and all(part.divisors == first.divisors for part in filled):
+            return Plan.DIFFERENT
+        if not first.divisors:
+            return Plan.KEEP
+        follows_samples = self._are_proportional([part.samples for part in self.parts])
+        has_one_scale = all(part.factors == first.factors for part in filled)
+        if follows_samples or (has_one_scale and not first.needs_samples):
+            columns = ([part.divisors[index] if part.divisors else 0.0 for part in self.parts] for index in self.terms)
+            if all(map(self._are_proportional, columns)):
+                return Plan.KEEP
+        return Plan.BY_DIVISORS
+
+    @property
+    def terms(self) -> range:
+        """The numbers of the counted terms, if these correspond."""
+        return range(max(len(part.divisors) for part in self.parts))
+
+    def find_shares(self, own: Summary) -> Tensor:
+        """The share of a part in each counted term, if no summary `needs_device`."""
+        blank = [0.0] * (_NUMBERS * len(self.terms))
+        parts = [own, *self.filled]
+        numbers = torch.tensor([part.numbers or blank for part in parts], dtype=torch.float64, device="cpu")
+        summands = _expand(numbers, numbers.new_tensor([[part.samples] for part in parts]))
+        return find_shares(summands[0], summands[1:].sum(0), self.share(own, "samples"))
+
+    def _are_proportional(self, values: Sequence[float]) -> bool:
+        """Whether the parts' weights follow these values. NaN follows nothing."""
+        total = sum(part.weight for part in self.parts)
+        scale = sum(values)
+        bound = 1e-12 * total * abs(scale)
+        pairs = zip(self.parts, values, strict=True)
+        return bool(total) == bool(scale) and all(
+            abs(part.weight * scale - one * total) <= bound for part, one in pairs
+        )
+
+
+def _differ(values: Sequence[float]) -> bool:
+    """Whether all parts have a value, and these are not equal."""
+    return not any(map(math.isnan, values)) and not math.isclose(min(values), max(values), rel_tol=_WITNESS_TOLERANCE)
+
+
+def make_summands(form: Form, terms: int, device: torch.device) -> Tensor:
+    """What a part adds on its `device` to the sums for `find_shares`, with a row for each of so many counted terms."""
+    is_filled = form.samples and not form.is_blank
+    numbers = list_numbers(form) if is_filled else [0.0] * (_NUMBERS * terms)
+    tensors = [
+        one if isinstance(one, Tensor) else torch.full((), one, dtype=torch.float64, device=device) for one in numbers
+    ]
+    summands = _expand(torch.stack([tensor.to(device, torch.float64) for tensor in tensors]), form.samples)
+    return summands if is_filled else summands.zero_()
+
+
+def _expand(numbers: Tensor, samples: Tensor | int) -> Tensor:
+    """The squares are there so that the sums over the parts tell whether a number is equal in all of them."""
+    divisor, factor, is_length, is_doubtful = numbers.unflatten(-1, (-1, _NUMBERS)).unbind(-1)
+    ratio = divisor / samples
+    scaled = ratio / factor
+    one = torch.ones_like(divisor)
+    return torch.stack([one, divisor, divisor**2, ratio, ratio**2, scaled, scaled**2, is_length, is_doubtful], -1)
+
+
+def find_shares(own: Tensor, sums: Tensor, sample_share: float) -> Tensor:
+    """Return the share of a part in each counted term, from its summands and the `sums` of all parts' summands.
+
+    A term counts by samples if its divisor counts nothing else:
+
+    - It is the number of samples.
+    - It does not grow with the parts, and the term may hide the mean that does.
+    - The factor makes up for it, as in `x[mask].mean() * mask.float().mean()`.
+    """
+    parts, divisors, squares, ratios, ratio_squares, scaled, scaled_squares, lengths, doubts = sums.unbind(1)
+
+    def are_equal(total: Tensor, total_of_squares: Tensor) -> Tensor:
+        return (parts * total_of_squares - total**2).abs() < (_TOLERANCE * total) ** 2
+
+    is_constant = (doubts > 0) & are_equal(divisors, squares)
+    is_made_up = are_equal(scaled, scaled_squares) & ~are_equal(ratios, ratio_squares)
+    counts_samples = (lengths == parts) | is_constant | is_made_up | ~(divisors > 0)
+    return torch.where(counts_samples, sample_share, own[:, 1] / divisors)

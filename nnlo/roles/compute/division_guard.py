@@ -1,0 +1,231 @@
+"""Keeps divided batches right during the training, where the set-up's trial cannot see what comes later.
+
+Between the forward and the backward pass, the workers compare the forms of their losses, and each term gets its share
+(`model/global_batch/terms/`). A form that no trial has seen is tried before it is applied. The trial is also repeated
+at the start of the epochs 2, 4, 8 and so on. Once it finds a fault, one worker computes each batch whole.
+
+No checkpoint holds any of this. A resumed run, and a group that has lost a worker, begin with a trial.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+import numpy as np
+from torch import Tensor
+
+from nnlo.comm.torch_group import TorchRequest
+from nnlo.data.loader import EMPTY_PART, Batch
+from nnlo.errors import TrainingError
+from nnlo.logs import LOG
+from nnlo.model.batch_step import StepResult
+from nnlo.model.global_batch.terms.form import Form, FormKeys, read_form
+from nnlo.model.global_batch.terms.shares import Comparison, Plan, Summariser, Summary, find_shares, make_summands
+from nnlo.model.global_batch.terms.weighing import summarise_result, weigh_result
+from nnlo.model.losses import Loss
+from nnlo.roles.compute.step_calls import StepCalls, Turn
+from nnlo.roles.context import RankContext
+from nnlo.tensors.structure import list_arrays
+from nnlo.torch_compat import tensor_version
+from nnlo.training.plan.job_plan import JobPlan
+
+_LATE_GATHER = "nnlo.gather() was not called for the first batch: call it in every step"
+_UNTRIED = "nnlo cannot compare a batch with its parts: if the loss is a sum of means, give --no-gather-loss"
+_UNTRIED += " (gather_loss=False)"
+_DIFFERENT = "the losses of the parts have different terms: compute each term also for no rows, and each column's mean"
+_DIFFERENT += " by itself"
+#: Batches are computed whole for good if so many steps have passed, and no trial has vouched for any form.
+_MOST_UNTRIED = 4
+#: The user is warned once so many single batches have been computed whole, if they are at least this share of all.
+_WARNED_BATCHES = 8
+_WARNED_SHARE = 0.1
+
+
+class LateGather(TrainingError):
+    """The step calls `nnlo.gather`, which it did not in the set-up, so its worker cannot wait for the others."""
+
+    def __init__(self) -> None:
+        super().__init__(_LATE_GATHER)
+
+
+class PartGivenUp(Exception):
+    """The forward pass of a part was in vain. All workers with samples get this from the same call."""
+
+
+class DivisionGuard:
+    """Decides for one worker how each divided batch goes on. For a step, call `begin`, and await what `read` returns.
+
+    Attributes:
+        trial: Repeats the set-up's comparison; None if the user has turned that off, or the job cannot have it.
+    """
+
+    def __init__(self, job: JobPlan, context: RankContext, loss: Loss) -> None:
+        self.trial = context.late_trial
+        self._loss = loss
+        self._may_gather = job.loss_rule.calls_gather or context.plan.syncs_norms
+        self._device = context.device
+        self._torch_group = context.team.torch_group if context.team else context.torch_group
+        self._summarise = Summariser()
+        self._calls: StepCalls
+        self._next_epoch = 0 if context.resuming else 1
+        self._untried: Counter[int] = Counter()  # the steps with each form for which no trial has vouched
+        self._steps = self._whole_steps = 0
+        self._has_warned = False
+        self._new_form: FormKeys | None = None
+        self._weigh: Callable[[StepResult, Form], StepResult] | None = None
+        self._started: tuple[StepResult, Form] | None = None
+
+    def connect(self, calls: StepCalls) -> None:
+        """Go on with a new group of workers."""
+        if hasattr(self, "_calls"):  # whose workers may have been interrupted in a trial
+            self._next_epoch = 0
+        self._calls = calls
+
+    # The trial at the start of some epochs, in which all workers take part.
+
+    def is_trial_due(self, epoch: int) -> bool:
+        return epoch >= self._next_epoch and self.trial is not None and not self._calls.has_given_up
+
+    async def repeat_trial(self, epoch: int, find_fault: Callable[[], str]) -> None:
+        self._next_epoch = 2 ** (epoch + 1).bit_length() - 1
+        await self._agree(Turn.DONE, find_fault())
+
+    async def _agree(self, turn: Turn, fault: str = "") -> None:
+        messages = await self._calls.compare(Turn.GIVE_UP if fault else turn, np.frombuffer(fault.encode(), np.uint8))
+        if self._calls.turn is Turn.GIVE_UP:
+            self._warn_of_giving_up(next(bytes(message).decode() for message in messages if len(message)))
+
+    @property
+    def _is_first(self) -> bool:
+        return self._calls.rank == self._calls.list_callers()[0]
+
+    def _warn_of_giving_up(self, reason: str) -> None:
+        if self._is_first:
+            LOG.warning("from now on, one worker computes each batch whole, so more ranks bring no speed: %s", reason)
+
+    # A step.
+
+    def begin(self, part: Batch) -> None:
+        """Note what the forward pass of `part` may change, so that it can be repeated."""
+        self._steps += 1
+        self._part = part
+        self._versions = _list_versions(part)
+        self.rewind = self.trial.save_variables() if self.trial else lambda: None
+        self._weigh = self._started = None
+
+    def add_loss(self, result: StepResult) -> StepResult:
+        """Return the result of a forward pass with its loss, whose graph has the terms."""
+        return result if result.loss is not None else result._replace(loss=self._loss.of(result))
+
+    def read(self, result: StepResult | None) -> Callable[[], Awaitable[None]]:
+        """Return the meeting with the other workers about a `result` with its loss, which is None after a late gather.
+
+        That meeting raises PartGivenUp if `StepCalls.turn` does not let the step go on.
+        """
+        if result is None:
+            return partial(self._compare, None, Turn.GIVE_UP)
+        assert result.loss is not None
+        form = read_form(result.loss, self._part.samples, self._may_gather)
+        self._started = result, form
+        own = self._summarise_started(reads_devices=self._torch_group is None)
+        turn = self._choose_turn(form)
+        return partial(self._compare, own, Turn.SUM if turn is Turn.DONE and own.needs_device else turn)
+
+    def _summarise_started(self, reads_devices: bool) -> Summary:
+        assert self._started is not None
+        result, form = self._started
+        return summarise_result(result, form, self._summarise, math.nan, reads_devices)
+
+    def _choose_turn(self, form: Form) -> Turn:
+        """Try a new form in its steps 1, 2, 4, 8 and so on, until a trial has shown it."""
+        self._new_form = None
+        if self.trial is None or form.signature in self.trial.signatures or form.is_blank or self._calls.has_given_up:
+            return Turn.DONE
+        self._untried[form.signature] += 1
+        if self._untried[form.signature].bit_count() > 1:
+            return Turn.WHOLE
+        self._new_form = form.keys
+        return Turn.TRY
+
+    async def _compare(self, own: Summary | None, turn: Turn) -> None:
+        calls = self._calls
+        messages = await calls.compare(turn, own.encode() if own else np.zeros(0, np.uint8))
+        if calls.turn is Turn.SUM and calls.has_followers:  # who could not take part in a sum on the devices
+            own = self._summarise_started(reads_devices=True)
+            messages = await calls.compare(Turn.DONE, own.encode())
+        if calls.turn is Turn.GIVE_UP:
+            self._warn_of_giving_up(_LATE_GATHER)
+        if own is None or calls.turn > Turn.SUM:
+            self._give_up_part(_UNTRIED)
+        else:
+            self._follow(own, Comparison(list(map(Summary.decode, messages))))
+
+    def _follow(self, own: Summary, comparison: Comparison) -> None:
+        plan = comparison.choose_plan()
+        if plan is Plan.DIFFERENT:
+            self._calls.turn = Turn.WHOLE
+            self._give_up_part(_DIFFERENT)
+        elif plan is not Plan.KEEP:
+            shares = self._find_shares(own, comparison) if plan is Plan.BY_DIVISORS else None
+            summed = self._loss.step.summed_numbers
+            self._weigh = partial(weigh_result, own=own, comparison=comparison, shares=shares, summed=summed)
+
+    def _find_shares(self, own: Summary, comparison: Comparison) -> Tensor:
+        if self._calls.turn is not Turn.SUM:
+            return comparison.find_shares(own)
+        assert self._started is not None and self._torch_group is not None
+        summands = make_summands(self._started[1], len(comparison.terms), self._device)
+        sums = summands.clone()
+        request = self._torch_group.all_reduce(sums)
+        assert isinstance(request, TorchRequest)
+        request.wait()  # the device does, and the host goes on
+        return find_shares(summands, sums, comparison.share(own, "samples"))
+
+    def _give_up_part(self, reason: str) -> None:
+        self._started = None
+        if self._calls.turn is Turn.WHOLE:
+            self._count_whole(reason)
+        raise PartGivenUp
+
+    def _count_whole(self, reason: str) -> None:
+        self._whole_steps += 1
+        if self._has_warned or self._whole_steps < max(_WARNED_BATCHES, _WARNED_SHARE * self._steps):
+            return
+        self._has_warned = True
+        if self._is_first:
+            LOG.warning("%d of %d batches were computed whole, since %s", self._whole_steps, self._steps, reason)
+
+    async def try_form(self, find_fault: Callable[[Batch, FormKeys], str]) -> None:
+        """After `Turn.TRY`, try the form if it is new to this worker. If the turn stays, repeat the step."""
+        assert self.trial is not None
+        is_intact = _list_versions(self._part) == self._versions
+        fault = ""
+        is_right = True
+        if form := self._new_form:
+            go_on = self.trial.save_variables()
+            self.rewind()
+            fault = find_fault(self._part if is_intact else EMPTY_PART, form)
+            go_on()
+            is_right = form.signature in self.trial.signatures
+            if not (fault or self.trial.signatures) and self._untried.total() >= _MOST_UNTRIED:
+                fault = _UNTRIED
+        await self._agree(Turn.TRY if is_right and is_intact else Turn.WHOLE, fault)
+
+    def complete(self, result: StepResult) -> StepResult:
+        """The `GradientStep.complete` of such a step. One that fp16 repeats has a new graph, and the same shares."""
+        if started := self._started:
+            result, form = started
+            self._started = None
+        elif self._weigh:
+            result = self.add_loss(result)
+            assert result.loss is not None
+            form = read_form(result.loss, self._part.samples, self._may_gather)
+        return self._weigh(result, form) if self._weigh else result
+
+
+def _list_versions(part: Batch) -> list[int]:
+    """What differs once a step has changed its batch in place, or has taken an entry out of it."""
+    return [tensor_version(array) for array in list_arrays((part.x, part.y)) if isinstance(array, Tensor)]

@@ -1,0 +1,155 @@
+"""On real ranks, each term of a loss counts by its own divisor, in `run.backward` and in `fit`."""
+
+import pytest
+import torch
+import torch.nn.functional as F
+from torch.utils.data import DataLoader, TensorDataset
+
+import nnlo
+from nnlo.errors import OptionsError
+from tests.mpi.bodies import bodies_test
+from tests.support.loops import Alone, running
+from tests.support.loss_terms import (
+    ALONE,
+    COUNTED,
+    NONLINEAR,
+    TERMS,
+    Heads,
+    as_step,
+    as_vector,
+    choose_loss_tolerance,
+    draw_sum,
+    look,
+    make_loader,
+    train_plainly,
+)
+
+test = bodies_test(ranks=(3,), seconds=120, others=())
+
+
+def train(run, step, model):
+    model, optimizer, loader = run.prepare(model, torch.optim.SGD(model.parameters(), 0.05), make_loader())
+    for _ in run.epochs(1):
+        for batch in loader:
+            optimizer.zero_grad()
+            run.backward(step(model, batch))
+            optimizer.step()
+
+
+def assert_loop_as_plain(comm, criterion, *names):
+    step = as_step(criterion)
+    expected, loss = train_plainly(step)
+    model = Heads()
+    with running(comm, split_batches=True) as run:
+        train(run, step, model)
+        history = run.finish()
+    assert float((as_vector(model) - expected).abs().max()) < 1e-11, names
+    tolerance = choose_loss_tolerance(names)
+    assert comm.rank or history["epochs"][0]["loss"] == pytest.approx(loss, abs=tolerance), names
+
+
+def body_each_term_of_a_loop_is_exact(comm):
+    for name, criterion in (TERMS | ALONE).items():
+        assert_loop_as_plain(comm, criterion, name)
+
+
+def body_random_sums_in_a_loop(comm):
+    for seed in range(100, 140):
+        criterion, names = draw_sum(seed)
+        assert_loop_as_plain(comm, criterion, *names)
+
+
+def body_random_sums_in_fit(comm):
+    for seed in range(200, 206):
+        criterion, names = draw_sum(seed)
+        model = Heads()
+        options = {"optimizer": "sgd", "lr": 0.05, "epochs": 2, "verbose": False}
+        history = nnlo.fit(model, make_loader(), step=as_step(criterion), comm=comm, **options)
+        assert float((as_vector(model) - train_plainly(as_step(criterion), 2)[0]).abs().max()) < 1e-11, names
+        assert comm.rank or not [text for text in history.get("warnings", []) if "whole" in text], names
+
+
+def body_a_guard_leaves_out_several_terms(comm):
+    def criterion(v):
+        return COUNTED["indexing"](v) + COUNTED["ignored labels"](v) if v.known.any() else v.output.sum() * 0
+
+    assert_loop_as_plain(comm, criterion, "guard")
+
+
+def assert_refused(comm, work, advice):
+    with pytest.raises(OptionsError, match=advice), running(comm, split_batches=True) as run:
+        work(run)
+
+
+@pytest.mark.parametrize("name", NONLINEAR)
+def body_a_nonlinear_form_is_refused_before_its_first_step(comm, name):
+    model = Heads()
+    assert_refused(comm, lambda run: train(run, as_step(NONLINEAR[name]), model), "not linear.*nnlo.gather")
+    assert torch.equal(as_vector(model), as_vector(Heads()))
+
+
+def body_a_nonlinear_form_of_gathered_rows_is_right(comm):
+    def criterion(v):
+        return F.mse_loss(*nnlo.gather((v.output, v.target))).sqrt() + COUNTED["indexing"](v)
+
+    assert_loop_as_plain(comm, criterion, "gathered")
+
+
+def body_a_masked_term_that_a_part_leaves_out_is_refused(comm):
+    step = as_step(lambda v: v.errors.mean() + (v.errors[v.known, 0].mean() if v.known.any() else 0))
+    assert_refused(comm, lambda run: train(run, step, Heads()), "also for no rows")
+
+
+def train_zipped(run, second_term):
+    model = Heads()
+    x = make_loader().dataset.tensors[0]
+    loaders = make_loader(), DataLoader(TensorDataset(2 * x[:33]), 11)
+    model, optimizer, *loaders = run.prepare(model, torch.optim.SGD(model.parameters(), 0.05), *loaders)
+    for _ in run.epochs(2):
+        for labelled, (unlabelled,) in zip(*loaders, strict=True):
+            optimizer.zero_grad()
+            run.backward(COUNTED["class weights"](look(model, labelled)) + second_term(model(unlabelled)))
+            optimizer.step()
+    return as_vector(model)
+
+
+def body_one_loss_over_zipped_loaders(comm):
+    for term in (lambda output: output.pow(2).mean(), lambda output: output.pow(2).sum() / len(output)):
+        with running(comm, split_batches=True) as run:
+            weights = train_zipped(run, term)
+        torch.testing.assert_close(weights, train_zipped(Alone(), term), rtol=0, atol=1e-11)
+    unread = lambda output: output[:, 0] @ output[:, 1] / len(output)  # noqa: E731
+    assert_refused(comm, lambda run: train_zipped(run, unread), "batch=")
+
+
+@pytest.mark.parametrize("habit", ["scaler", "closure", "kept graph"])
+def body_several_terms_are_scaled_or_differentiated_again(comm, habit):
+    def work(run):
+        model = Heads()
+        optimizer = torch.optim.SGD(model.parameters(), 0.05)
+        if habit == "closure":
+            optimizer = torch.optim.LBFGS(model.parameters(), 0.1, max_iter=3, line_search_fn="strong_wolfe")
+        scaler = torch.amp.GradScaler("cpu", enabled=habit == "scaler")
+        model, optimizer, loader, scaler = run.prepare(model, optimizer, make_loader(), scaler)
+        for _ in run.epochs(1):
+            for batch in loader:
+
+                def closure(batch=batch):
+                    optimizer.zero_grad()
+                    loss = COUNTED["stacked heads"](look(model, batch))
+                    if habit == "kept graph":
+                        run.backward(loss, retain_graph=True)
+                    run.backward(scaler.scale(loss))
+                    return loss
+
+                if habit == "closure":
+                    optimizer.step(closure)
+                else:
+                    closure()
+                    scaler.step(optimizer)
+                    scaler.update()
+        return as_vector(model)
+
+    with running(comm, split_batches=True) as run:
+        weights = work(run)
+    torch.testing.assert_close(weights, work(Alone()), rtol=0, atol=1e-9)

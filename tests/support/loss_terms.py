@@ -1,0 +1,175 @@
+"""Terms of losses with all kinds of divisors, data on which those differ between parts, and a plain loop for them."""
+
+import random
+from types import SimpleNamespace
+
+import torch
+import torch.nn.functional as F
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+BATCH = 16
+CLASS_WEIGHTS = torch.tensor([1.0, 3.0, 10.0], dtype=torch.float64)
+
+
+class Heads(nn.Module):
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.body = nn.Sequential(nn.Linear(5, 8), nn.Tanh(), nn.Linear(8, 3))
+        self.log_variances = nn.Parameter(torch.tensor([0.1, -0.2]))
+        self.double()
+
+    def forward(self, x):
+        return self.body(x)
+
+
+def make_loader(seed=0):
+    """45 samples. The first batch has all its labels, and the second has none in the last of three parts."""
+    generator = torch.Generator().manual_seed(seed)
+    x = torch.randn(45, 5, dtype=torch.float64, generator=generator)
+    known = torch.rand(45, generator=generator) < 0.6
+    known[:BATCH] = True
+    known[BATCH + 11 : 2 * BATCH] = False
+    known[2 * BATCH :] = torch.tensor([1, 1, 1, 0, 0, 1, 0, 1, 1, 1, 1, 1, 0], dtype=torch.bool)  # three in each part
+    return DataLoader(TensorDataset(x, known), BATCH)
+
+
+def look(model, batch):
+    """What the terms are made of."""
+    x, known = batch
+    output, classes, target = model(x), x[:, :3].argmax(1), x[:, 2:]
+    return SimpleNamespace(
+        model=model, x=x, known=known, output=output, classes=classes, target=target, mask=known[:, None].double(),
+        labels=classes.masked_fill(~known, -100), errors=(output - target) ** 2, weights=x[:, 0].abs() + 0.1,
+    )  # fmt: skip
+
+
+def _each_sample(v):
+    return [
+        F.mse_loss(row[: 1 + number], target[: 1 + number])
+        for row, target, number in zip(v.output, v.target, v.classes, strict=True)
+    ]
+
+
+def _two_tasks(v):
+    return torch.stack([F.cross_entropy(v.output, v.labels), F.mse_loss(v.output, v.target)])
+
+
+#: Means whose divisors are not the samples.
+COUNTED = {
+    "class weights": lambda v: F.cross_entropy(v.output, v.classes, CLASS_WEIGHTS.to(v.x.device)),
+    "ignored labels": lambda v: F.cross_entropy(v.output, v.labels),
+    "label smoothing": lambda v: F.cross_entropy(v.output, v.labels, label_smoothing=0.1),
+    "indexing": lambda v: v.errors[v.known].mean(),
+    "mse of some rows": lambda v: F.mse_loss(v.output[v.known], v.target[v.known]),
+    "huber of some inputs": lambda v: F.huber_loss(v.model(v.x[v.known]), v.target[v.known]),
+    "mask": lambda v: (v.errors * v.mask).sum() / v.mask.sum(),
+    "clamp": lambda v: (v.errors * v.mask).sum() / v.mask.sum().clamp(min=1),
+    "hidden mask": lambda v: F.mse_loss(v.output * v.mask, v.target * v.mask, reduction="sum") / max(1, int(v.known.sum())),
+    "where": lambda v: torch.where(v.known[:, None], v.errors, 0).sum() / v.known.sum(),
+    "nanmean": lambda v: v.errors.masked_fill(~v.known[:, None], torch.nan).nanmean(),
+    "weighted mean": lambda v: (v.errors.mean(1) * v.weights).sum() / v.weights.sum(),
+    "mean over a mean": lambda v: (v.errors * v.mask).mean() / v.mask.mean(),
+    "divided elements": lambda v: (v.errors * v.mask / v.mask.sum().clamp(min=1e-30)).sum() if v.known.any() else 0 * v.output.sum(),
+    "columns first": lambda v: v.errors[v.known].mean(0).sum(),
+    "chunks": lambda v: sum(chunk.sum() for chunk in (v.errors * v.mask).split(2)) / v.mask.sum(),
+    "stacked heads": lambda v: _two_tasks(v).mean(),
+    "learned weights": lambda v: (_two_tasks(v) * (-v.model.log_variances).exp() + v.model.log_variances).sum(),
+    "a learned divisor": lambda v: v.errors[v.known].mean() / (2 * v.model.log_variances[0].exp()),
+}  # fmt: skip
+#: Forms that are right if the parts count by their samples.
+BY_SAMPLES = {
+    "mse": lambda v: F.mse_loss(v.output, v.target),
+    "soft labels": lambda v: F.cross_entropy(v.output, v.target.softmax(1)),
+    "mean of a scalar": lambda v: F.l1_loss(v.output, v.target).mean(),
+    "mean of means": lambda v: v.errors.mean(0).mean(),
+    "two sums": lambda v: (v.errors.sum() + 0.1 * v.output.exp().sum()) / len(v.x),
+    "times the inverse": lambda v: v.errors.sum() * (1 / len(v.x)) / 3,
+    "a squared norm": lambda v: (v.output - v.target).norm() ** 2 / len(v.x),
+    "norms of rows": lambda v: (v.output - v.target).norm(dim=1).mean(),
+    "a product with 1/N": lambda v: (torch.full_like(v.weights, 1 / len(v.x)) @ v.errors).sum() / 4,
+    "weights of 1/N": lambda v: (v.errors * (v.weights / len(v.x))[:, None]).sum() / 2,
+    "weight decay": lambda v: 0.01 * sum(weights.pow(2).sum() for weights in v.model.parameters()),
+    "norms of weights": lambda v: 0.01 * sum(weights.norm() for weights in v.model.parameters()),
+    "a root of weights": lambda v: sum(weights.pow(2).mean() for weights in v.model.parameters()).sqrt(),
+    "a final squeeze": lambda v: v.errors.mean().reshape(1).squeeze(),
+    "margins": lambda v: F.multi_margin_loss(v.output, v.classes) + F.soft_margin_loss(v.output, v.target.sign()),
+    "kl": lambda v: F.kl_div(v.output.log_softmax(1), v.target.softmax(1), reduction="batchmean"),
+    "cosine": lambda v: 1 - F.cosine_similarity(v.output, v.target).mean(),
+    "touched weights": lambda v: F.mse_loss(v.output, v.target) + 0 * v.output.sum(),
+    "a stack of samples": lambda v: torch.stack([term.sqrt() for term in _each_sample(v)]).mean(),
+}  # fmt: skip
+#: These are right as the whole loss. In a sum, the number of their terms, or their factors, differ between the parts.
+ALONE = {
+    "a term for each sample": lambda v: sum(_each_sample(v)) / len(v.x),
+    "a stack of each sample's mean": lambda v: torch.stack(_each_sample(v)).mean(),
+    "a root for each sample": lambda v: sum(term.sqrt() for term in _each_sample(v)) / len(v.x),
+    "a mean times its share": lambda v: v.errors[v.classes > 0].mean() * (v.classes > 0).double().mean(),
+    "guarded": lambda v: v.errors[v.known].mean() if v.known.any() else v.output.sum() * 0,
+    "divided elements": COUNTED.pop("divided elements"),
+}
+
+
+def _dice(v, axes):
+    probabilities, hot = v.output.softmax(1), F.one_hot(v.classes, 3)
+    return 1 - (2 * (probabilities * hot).sum(axes) / (probabilities + hot).sum(axes)).mean()
+
+
+def _correlation(v):
+    centred = v.output - v.output.mean(0)
+    return (centred.T @ centred / len(centred)).pow(2).sum()
+
+
+#: Nonlinear operations on reductions over samples.
+NONLINEAR = {
+    "rmse": lambda v: F.mse_loss(v.output, v.target).sqrt(),
+    "flooding before it is active": lambda v: (v.errors.mean() - 1e-3).abs() + 1e-3,
+    "dice with the factor 0": lambda v: v.errors.mean() + 0 * _dice(v, (0, 1)),
+    "dice by class": lambda v: _dice(v, 0),
+    "matching of means": lambda v: F.mse_loss(v.output.mean(0), v.target.mean(0)),
+    "a norm": lambda v: (v.output - v.target).norm() / len(v.x),
+    "a variance": lambda v: v.errors.mean() + v.output.var(0).mean(),
+    "a covariance": lambda v: v.errors.mean() + _correlation(v),
+    "a product of means": lambda v: v.errors.mean() * F.cross_entropy(v.output, v.classes),
+}
+TERMS = COUNTED | BY_SAMPLES
+
+
+def draw_sum(seed):
+    """A random sum of two to four terms, and their names."""
+    generator = random.Random(seed)
+    names = generator.sample(sorted(COUNTED), generator.randint(1, 2)) + generator.sample(
+        sorted(BY_SAMPLES), generator.randint(1, 2)
+    )
+    generator.shuffle(names)
+    factors = [generator.choice([1, 0.5, -0.1, 1e-3]) for _ in names]
+    return (lambda v: sum(factor * TERMS[name](v) for factor, name in zip(factors, names, strict=True))), names
+
+
+def choose_loss_tolerance(names):
+    """autograd keeps no entropy of KL's labels, so where a part's loss is NaN, the other parts' value is recorded."""
+    return 0.05 if "kl" in names else 1e-11
+
+
+def as_vector(model):
+    return nn.utils.parameters_to_vector(model.parameters()).detach().cpu()
+
+
+def train_plainly(step, epochs=1, model=None, loader=None):
+    """Return the weights of a plain loop, and the mean loss of its last epoch."""
+    model, loader = model or Heads(), loader or make_loader()
+    optimizer = torch.optim.SGD(model.parameters(), 0.05)
+    for _ in range(epochs):
+        total = 0.0
+        for batch in loader:
+            optimizer.zero_grad()
+            loss = step(model, batch)
+            loss.backward()
+            optimizer.step()
+            total += loss.item() * len(batch[0]) / len(loader.dataset)
+    return as_vector(model), total
+
+
+def as_step(criterion):
+    return lambda model, batch: criterion(look(model, batch))
