@@ -77,7 +77,7 @@ def body_a_guard_leaves_out_several_terms(comm):
 
 
 def assert_refused(comm, work, advice):
-    with pytest.raises(OptionsError, match=advice), running(comm, split_batches=True) as run:
+    with running(comm, split_batches=True) as run, pytest.raises(OptionsError, match=advice):
         work(run)
 
 

@@ -72,8 +72,8 @@ class Alone:
 
     steps = epochs
 
-    def backward(self, loss, samples=None, batch=None):
-        loss.backward()
+    def backward(self, loss, samples=None, batch=None, **keywords):
+        loss.backward(**keywords)
 
     def gather(self, tensor):
         return tensor

@@ -60,7 +60,7 @@ class LoopTerms:
         self._refusal = ""
 
     def count(self, loss: Tensor, batches: LossBatches, rendezvous: StepRendezvous, mean: GradientMean) -> Counting:
-        """Read the loss, and compare it with the others' if need be. Raises OptionsError on all workers."""
+        """Read the loss, and compare it with the others' if need be."""
         has_gathered = self._collectives.state.has_gathered
         form = self._form = read_form(loss, batches.samples if batches.weight else 0, has_gathered)
         is_zipped = batches.is_zipped and not self._collectives.progress.warnings.has_gathered_outputs
@@ -77,18 +77,14 @@ class LoopTerms:
             by_samples = None if has_gathered else math.nan  # which saves a collective; see `GradientMean.foresee`
             return Counting(loss, 0.0 if own.is_blank else next(iter(own.divisors), by_samples))
         weigh, divisor = self._collectives.driver.ask(partial(rendezvous.attempt, compare)) or (None, None)
-        self._raise_refusal()
         return Counting(weigh(loss, form) if weigh and not own.is_blank else loss, divisor)
 
     def end(self, rendezvous: StepRendezvous) -> None:
-        """Take the hooks off a graph that the script may have kept. Raises what a late comparison has found."""
+        """Take the hooks off a graph that the script may have kept. Raises any refusal, on all workers."""
         rendezvous.join_terms = None
         for hook in self._form.hooks if self._form else ():
             hook.remove()
         self._form = None
-        self._raise_refusal()
-
-    def _raise_refusal(self) -> None:
         refusal, self._refusal = self._refusal, ""
         if refusal:
             raise OptionsError(refusal)

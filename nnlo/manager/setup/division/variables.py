@@ -26,7 +26,7 @@ _Undo = Callable[[], object]
 def mark_variables(members: list[Member]) -> dict[str, Any]:
     """Return for each variable, by its path, a value that differs once a step has changed that variable."""
     generators = list_generators(members)
-    marks = {}
+    marks: dict[str, Any] = {}
     for path, owner, _key, value, writer in members:
         if owner is None or writer or isinstance(value, nn.Parameter):
             continue

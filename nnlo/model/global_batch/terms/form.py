@@ -285,7 +285,7 @@ def _count_averaged(node: Any) -> float:
 def _holds_terms(node: Any, output: int) -> bool:
     """Whether a tensor is made of finished means or sums, as a stack of the losses of several heads is."""
     pending = [(node, output)]
-    others = []
+    others: list[Any] = []
     has_term = False
     while pending:
         node, output = pending.pop()

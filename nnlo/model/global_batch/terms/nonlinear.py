@@ -41,7 +41,7 @@ def read_witness(form: Form) -> float:
 def _find_operations(start: Any, samples: int) -> Iterator[tuple[Any, Any]]:
     """Yield each reduction over samples that a nonlinear operation follows, after the last such operation."""
     pending: list[tuple[Any, int, Any]] = [(start, 0, None)]
-    seen = set()
+    seen: set[Any] = set()
     while pending and len(seen) < _MOST_NODES:
         node, output, operation = pending.pop()
         if node in seen or hasattr(node, "variable") or nodes.is_custom(name := node.name()):

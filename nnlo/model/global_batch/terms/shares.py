@@ -120,19 +120,19 @@ def list_numbers(form: Form) -> list[Number]:
 
 def _count_rows(term: Term, samples: int) -> Number:
     """The term's divisor, or 0 if it has no rows although `clamp(min=1)` or an epsilon keeps that divisor above 0."""
-    count = term.count
-    if count is None or (type(count) is float and count > 1):
-        return term.divisor
-    has_rows = reduce(or_, (_has_rows(piece, samples) for piece in term.pieces)) | (count > 1)
-    return term.divisor * (has_rows if isinstance(count, Tensor) else bool(has_rows))
+    count, divisor = term.count, term.divisor
+    if divisor is None or count is None or (type(count) is float and count > 1):
+        return divisor
+    has_rows = reduce(or_, (_has_rows(piece, count, samples) for piece in term.pieces)) | (count > 1)
+    return divisor * (has_rows if isinstance(count, Tensor) else bool(has_rows))
 
 
-def _has_rows(term: Term, samples: int) -> Any:
+def _has_rows(term: Term, count: Number, samples: int) -> Any:
     """Whether a sum has any rows, as a bool or a tensor. Where no mask shows it, its value does."""
     if term.masks:
         return reduce(and_, (mask.any() for mask in term.masks))
-    if any(end.name() in nodes.SELECTIONS for end in term.ends) or (samples == 1 and type(term.count) is float):
-        return 0 not in nodes.list_reduced_axes(term.node)[0] and term.count >= 1
+    if any(end.name() in nodes.SELECTIONS for end in term.ends) or (samples == 1 and type(count) is float):
+        return 0 not in nodes.list_reduced_axes(term.node)[0] and count >= 1
     value = nodes.recompute(term.node)
     return value is None or value.any()
 
@@ -254,7 +254,7 @@ def make_summands(form: Form, terms: int, device: torch.device) -> Tensor:
 
 def _expand(numbers: Tensor, samples: Tensor | int) -> Tensor:
     """The squares are there so that the sums over the parts tell whether a number is equal in all of them."""
-    divisor, factor, is_length, is_doubtful = numbers.unflatten(-1, (-1, _NUMBERS)).unbind(-1)
+    divisor, factor, is_length, is_doubtful = numbers.view(*numbers.shape[:-1], -1, _NUMBERS).unbind(-1)
     ratio = divisor / samples
     scaled = ratio / factor
     one = torch.ones_like(divisor)

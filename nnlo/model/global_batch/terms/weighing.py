@@ -50,7 +50,8 @@ def weigh_result(
     A further number counts as the term that it equals, or else as the loss's only term if that counts rows. The
     `summed` numbers are added up as they are.
     """
-    assert result.loss is not None
+    loss = result.loss
+    assert loss is not None
     sample_share = comparison.share(own, "samples")
     row_share = comparison.share(own, "rows")
     has_labels = result.counted is not None  # by which the numbers count already
@@ -73,7 +74,7 @@ def weigh_result(
                 if mean is not None:
                     share = torch.where(torch.isclose(mean.to(number), number, equal_nan=True), term_share, share)
             numbers[name] = _times(number, share / row_share)
-    loss = result.loss if form.is_blank else weigh_terms(result.loss, form, shares / sample_share, comparison)
+    loss = loss if form.is_blank else weigh_terms(loss, form, shares / sample_share, comparison)
     return result._replace(loss=loss, numbers={**result.numbers, **numbers})
 
 
