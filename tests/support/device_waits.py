@@ -70,7 +70,9 @@ def with_norm(kind):
     return lambda: loops.network(kind(8))
 
 
-def train(run, make=loops.network, gathers=False, by_steps=False, accumulates=1, shards=False, counts=True):
+def train(
+    run, make=loops.network, gathers=False, by_steps=False, accumulates=1, shards=False, counts=True, loss_of=None
+):
     """One pass of the usual loop, which gives `samples` if it `counts`; returns its probe and the final parameters."""
     probe = Probe()
     model = fully_shard(make().to(run.device)) if shards else make()
@@ -81,8 +83,10 @@ def train(run, make=loops.network, gathers=False, by_steps=False, accumulates=1,
     def take_step(number, batch):
         steps = (number + 1) % accumulates == 0
         with run.no_sync(not steps):
-            pair = (model(batch[0]), batch[1])
-            loss = whole_batch_loss(*run.gather(pair)) if gathers else F.cross_entropy(*pair)
+            if gathers:
+                loss = whole_batch_loss(*run.gather((model(batch[0]), batch[1])))
+            else:
+                loss = (loss_of or loops.classify)(model, batch)
             probe.note_loss()
             run.backward(loss, len(batch[1]) if counts and not gathers else None)
         if isinstance(run, nnlo.Run):
@@ -143,12 +147,18 @@ OVERLAPPING = {
 }
 
 
+def masked_terms(model, batch):
+    """Two terms, of which one has a divisor that only the device knows."""
+    output, mask = model(batch[0]), batch[0][:, :3] > 0
+    return (output.square() * mask).sum() / mask.sum().clamp(min=1) + output.abs().mean()
+
+
 def check_waits(comm):
     """These are the counts of docs/reference/communication.md."""
     found = {name: measure_loop(comm, options, **habits) for name, (options, habits) in OVERLAPPING.items()}
     found["fully_shard"] = measure_loop(comm, {}, shards=True)
     assert found == dict.fromkeys(found, Step(1, idles=False)), found
-    assert measure_loop(comm, {}, counts=False).waits == 2  # for the divisor of the cross entropy
+    assert measure_loop(comm, {}, counts=False).waits == 1  # the devices add up the cross entropy's divisors
     through_host = {"collective_backend": "mpi"}
     synchronised = with_norm(nn.SyncBatchNorm)
     found = [
@@ -165,6 +175,8 @@ def check_waits(comm):
         measure_fit(comm, loss=whole_batch_loss),
     ]
     assert found == [1, 1, 3, 3], found
+    assert measure_fit(comm, step=masked_terms) == 1
+    assert measure_loop(comm, {}, counts=False, loss_of=masked_terms).waits == 1
 
 
 def check_ring(comm):

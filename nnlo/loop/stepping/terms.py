@@ -24,7 +24,7 @@ from nnlo.model.global_batch.divisors import is_single_mean
 from nnlo.model.global_batch.terms import nodes
 from nnlo.model.global_batch.terms.form import Form, read_form
 from nnlo.model.global_batch.terms.nonlinear import read_witness
-from nnlo.model.global_batch.terms.shares import Comparison, Plan, Summariser, Summary, find_shares, make_summands
+from nnlo.model.global_batch.terms.shares import LossSummary, PartLosses, Plan, Summariser, find_shares, make_summands
 from nnlo.model.global_batch.terms.weighing import weigh_terms
 
 _NONLINEAR = (
@@ -100,7 +100,7 @@ class LoopTerms:
         rendezvous: StepRendezvous,
         mean: GradientMean,
         loss: Tensor,
-        own: Summary,
+        own: LossSummary,
         is_unclear: bool,
         is_late: bool = False,
     ) -> tuple[Callable[[Tensor, Form], Tensor] | None, float | None]:
@@ -112,8 +112,8 @@ class LoopTerms:
         if rendezvous.is_aborted:
             return None, None
         are_late, are_unclear = rows[:, RECORD : RECORD + 2].T.tolist()
-        summaries = list(map(Summary.decode, await rendezvous.receive()))
-        comparison = Comparison([part for part in summaries if part.samples])
+        summaries = list(map(LossSummary.decode, await rendezvous.receive()))
+        comparison = PartLosses([part for part in summaries if part.samples])
         plan = comparison.choose_plan()
         if any(are_unclear):
             self._refusal = _ZIPPED
@@ -138,7 +138,7 @@ class LoopTerms:
         return partial(weigh_terms, factors=shares / sample_share, comparison=comparison), by_samples
 
 
-def _follows_samples(part: Summary) -> bool:
+def _follows_samples(part: LossSummary) -> bool:
     """False if some divisor of a part is evidently no multiple of its samples."""
     return math.isnan(part.columns) and not any(divisor % part.samples > 1e-3 for divisor in part.divisors)
 

@@ -23,10 +23,10 @@ from nnlo.errors import TrainingError
 from nnlo.logs import LOG
 from nnlo.model.batch_step import StepResult
 from nnlo.model.global_batch.terms.form import Form, FormKeys, read_form
-from nnlo.model.global_batch.terms.shares import Comparison, Plan, Summariser, Summary, find_shares, make_summands
+from nnlo.model.global_batch.terms.shares import LossSummary, PartLosses, Plan, Summariser, find_shares, make_summands
 from nnlo.model.global_batch.terms.weighing import summarise_result, weigh_result
 from nnlo.model.losses import Loss
-from nnlo.roles.compute.step_calls import StepCalls, Turn
+from nnlo.roles.compute.step_calls import Sequel, StepCalls
 from nnlo.roles.context import RankContext
 from nnlo.tensors.structure import list_arrays
 from nnlo.torch_compat import tensor_version
@@ -91,11 +91,13 @@ class DivisionGuard:
 
     async def repeat_trial(self, epoch: int, find_fault: Callable[[], str]) -> None:
         self._next_epoch = 2 ** (epoch + 1).bit_length() - 1
-        await self._agree(Turn.DONE, find_fault())
+        await self._agree(Sequel.DONE, find_fault())
 
-    async def _agree(self, turn: Turn, fault: str = "") -> None:
-        messages = await self._calls.compare(Turn.GIVE_UP if fault else turn, np.frombuffer(fault.encode(), np.uint8))
-        if self._calls.turn is Turn.GIVE_UP:
+    async def _agree(self, sequel: Sequel, fault: str = "") -> None:
+        messages = await self._calls.compare(
+            Sequel.GIVE_UP if fault else sequel, np.frombuffer(fault.encode(), np.uint8)
+        )
+        if self._calls.sequel is Sequel.GIVE_UP:
             self._warn_of_giving_up(next(bytes(message).decode() for message in messages if len(message)))
 
     @property
@@ -123,58 +125,58 @@ class DivisionGuard:
     def read(self, result: StepResult | None) -> Callable[[], Awaitable[None]]:
         """Return the meeting with the other workers about a `result` with its loss, which is None after a late gather.
 
-        That meeting raises PartGivenUp if `StepCalls.turn` does not let the step go on.
+        That meeting raises PartGivenUp if `StepCalls.sequel` does not let the step go on.
         """
         if result is None:
-            return partial(self._compare, None, Turn.GIVE_UP)
+            return partial(self._compare, None, Sequel.GIVE_UP)
         assert result.loss is not None
         form = read_form(result.loss, self._part.samples, self._may_gather)
         self._started = result, form
         own = self._summarise_started(reads_devices=self._torch_group is None)
-        turn = self._choose_turn(form)
-        return partial(self._compare, own, Turn.SUM if turn is Turn.DONE and own.needs_device else turn)
+        sequel = self._choose_sequel(form)
+        return partial(self._compare, own, Sequel.SUM if sequel is Sequel.DONE and own.needs_device else sequel)
 
-    def _summarise_started(self, reads_devices: bool) -> Summary:
+    def _summarise_started(self, reads_devices: bool) -> LossSummary:
         assert self._started is not None
         result, form = self._started
         return summarise_result(result, form, self._summarise, math.nan, reads_devices)
 
-    def _choose_turn(self, form: Form) -> Turn:
+    def _choose_sequel(self, form: Form) -> Sequel:
         """Try a new form in its steps 1, 2, 4, 8 and so on, until a trial has shown it."""
         self._new_form = None
         if self.trial is None or form.signature in self.trial.signatures or form.is_blank or self._calls.has_given_up:
-            return Turn.DONE
+            return Sequel.DONE
         self._untried[form.signature] += 1
         if self._untried[form.signature].bit_count() > 1:
-            return Turn.WHOLE
+            return Sequel.WHOLE
         self._new_form = form.keys
-        return Turn.TRY
+        return Sequel.TRY
 
-    async def _compare(self, own: Summary | None, turn: Turn) -> None:
+    async def _compare(self, own: LossSummary | None, sequel: Sequel) -> None:
         calls = self._calls
-        messages = await calls.compare(turn, own.encode() if own else np.zeros(0, np.uint8))
-        if calls.turn is Turn.SUM and calls.has_followers:  # who could not take part in a sum on the devices
+        messages = await calls.compare(sequel, own.encode() if own else np.zeros(0, np.uint8))
+        if calls.sequel is Sequel.SUM and calls.has_followers:  # who could not take part in a sum on the devices
             own = self._summarise_started(reads_devices=True)
-            messages = await calls.compare(Turn.DONE, own.encode())
-        if calls.turn is Turn.GIVE_UP:
+            messages = await calls.compare(Sequel.DONE, own.encode())
+        if calls.sequel is Sequel.GIVE_UP:
             self._warn_of_giving_up(_LATE_GATHER)
-        if own is None or calls.turn > Turn.SUM:
+        if own is None or calls.sequel > Sequel.SUM:
             self._give_up_part(_UNTRIED)
         else:
-            self._follow(own, Comparison(list(map(Summary.decode, messages))))
+            self._follow(own, PartLosses(list(map(LossSummary.decode, messages))))
 
-    def _follow(self, own: Summary, comparison: Comparison) -> None:
+    def _follow(self, own: LossSummary, comparison: PartLosses) -> None:
         plan = comparison.choose_plan()
         if plan is Plan.DIFFERENT:
-            self._calls.turn = Turn.WHOLE
+            self._calls.sequel = Sequel.WHOLE
             self._give_up_part(_DIFFERENT)
         elif plan is not Plan.KEEP:
             shares = self._find_shares(own, comparison) if plan is Plan.BY_DIVISORS else None
             summed = self._loss.step.summed_numbers
             self._weigh = partial(weigh_result, own=own, comparison=comparison, shares=shares, summed=summed)
 
-    def _find_shares(self, own: Summary, comparison: Comparison) -> Tensor:
-        if self._calls.turn is not Turn.SUM:
+    def _find_shares(self, own: LossSummary, comparison: PartLosses) -> Tensor:
+        if self._calls.sequel is not Sequel.SUM:
             return comparison.find_shares(own)
         assert self._started is not None and self._torch_group is not None
         summands = make_summands(self._started[1], len(comparison.terms), self._device)
@@ -186,7 +188,7 @@ class DivisionGuard:
 
     def _give_up_part(self, reason: str) -> None:
         self._started = None
-        if self._calls.turn is Turn.WHOLE:
+        if self._calls.sequel is Sequel.WHOLE:
             self._count_whole(reason)
         raise PartGivenUp
 
@@ -199,7 +201,7 @@ class DivisionGuard:
             LOG.warning("%d of %d batches were computed whole, since %s", self._whole_steps, self._steps, reason)
 
     async def try_form(self, find_fault: Callable[[Batch, FormKeys], str]) -> None:
-        """After `Turn.TRY`, try the form if it is new to this worker. If the turn stays, repeat the step."""
+        """After `Sequel.TRY`, try the form if it is new to this worker. If the sequel stays, repeat the step."""
         assert self.trial is not None
         is_intact = _list_versions(self._part) == self._versions
         fault = ""
@@ -212,7 +214,7 @@ class DivisionGuard:
             is_right = form.signature in self.trial.signatures
             if not (fault or self.trial.signatures) and self._untried.total() >= _MOST_UNTRIED:
                 fault = _UNTRIED
-        await self._agree(Turn.TRY if is_right and is_intact else Turn.WHOLE, fault)
+        await self._agree(Sequel.TRY if is_right and is_intact else Sequel.WHOLE, fault)
 
     def complete(self, result: StepResult) -> StepResult:
         """The `GradientStep.complete` of such a step. One that fp16 repeats has a new graph, and the same shares."""

@@ -33,7 +33,7 @@ from nnlo.roles.compute.division_guard import DivisionGuard, LateGather, PartGiv
 from nnlo.roles.compute.loss_joiner import LossJoiner, UnjoinableParts
 from nnlo.roles.compute.norm_tracker import NormTracker
 from nnlo.roles.compute.prefetch import Prefetcher
-from nnlo.roles.compute.step_calls import StepCalls, Turn
+from nnlo.roles.compute.step_calls import Sequel, StepCalls
 from nnlo.roles.context import RankContext
 from nnlo.roles.heartbeats import HeartbeatSender
 from nnlo.roles.plan import StepKind
@@ -429,11 +429,11 @@ class GradientEngine:
                 await self._compute_in_halves(part, before, after, self._compare_terms)
                 return part
             undo()
-            if self.calls.turn is Turn.TRY:
+            if self.calls.sequel is Sequel.TRY:
                 await self._wait(partial(guard.try_form, self._try_division))
-            if self.calls.turn is Turn.TRY or self.calls.rank == self.calls.list_callers()[0]:
+            if self.calls.sequel is Sequel.TRY or self.calls.rank == self.calls.list_callers()[0]:
                 guard.rewind()
-            if self.calls.turn is not Turn.TRY:
+            if self.calls.sequel is not Sequel.TRY:
                 return await self._compute_replaced(part, before, after)
 
     async def _compare_terms(self, start: Awaitable[StepResult], samples: int) -> None:

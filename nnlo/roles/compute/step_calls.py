@@ -57,7 +57,7 @@ class CallsDiffer(TrainingError):
     """The workers of a step make different calls. All of them get this error from the same collective."""
 
 
-class Turn(IntEnum):
+class Sequel(IntEnum):
     """How a step goes on after the workers have compared their losses. The highest that any worker asks for holds."""
 
     DONE = 0
@@ -86,8 +86,8 @@ class StepCalls:
 
     Attributes:
         has_followers: Whether some worker has only followed the last call.
-        turn: The outcome of the last `compare`, also on the workers that have only followed it.
-        has_given_up: Whether that has ever been `Turn.GIVE_UP`.
+        sequel: The outcome of the last `compare`, also on the workers that have only followed it.
+        has_given_up: Whether that has ever been `Sequel.GIVE_UP`.
     """
 
     def __init__(self, workers: CollectiveTransport, most_bytes: int = MOST_GATHERED_BYTES) -> None:
@@ -96,7 +96,7 @@ class StepCalls:
         self._meeting = open_meeting(workers, _MOST_BYTES + 1, most_bytes)
         self._are_callers: list[bool] = []
         self.has_followers = False
-        self.turn = Turn.DONE
+        self.sequel = Sequel.DONE
         self.has_given_up = False
 
     def list_callers(self) -> list[int]:
@@ -111,15 +111,15 @@ class StepCalls:
             raise CallsDiffer(_MISMATCH)
         return torch.from_numpy(np.sum(vectors, axis=0))
 
-    async def compare(self, turn: Turn, message: Bytes) -> list[Bytes]:
-        """Ask for a `turn`, and return the messages of all workers that do not only follow."""
-        await self._meet(TERMS, [message], turn)
+    async def compare(self, sequel: Sequel, message: Bytes) -> list[Bytes]:
+        """Ask for a `sequel`, and return the messages of all workers that do not only follow."""
+        await self._meet(TERMS, [message], sequel)
         return list(compress(await self._receive(), self._are_callers))
 
     async def follow_comparisons(self) -> None:
         """Follow the other workers' calls of `compare` in a step that makes no other calls."""
         await self.follow_one()
-        while self.turn in (Turn.SUM, Turn.TRY) and any(self._are_callers):
+        while self.sequel in (Sequel.SUM, Sequel.TRY) and any(self._are_callers):
             await self.follow_one()
 
     async def gather(self, part: Part, weight: float, most_bytes: float) -> Parts | None:
@@ -220,8 +220,8 @@ class StepCalls:
         if len(made) > 1:
             raise CallsDiffer(_MISMATCH)
         if TERMS in made:
-            self.turn = Turn(int(max(self._read_weights())))
-            self.has_given_up |= self.turn is Turn.GIVE_UP
+            self.sequel = Sequel(int(max(self._read_weights())))
+            self.has_given_up |= self.sequel is Sequel.GIVE_UP
         return made.pop() if made else _FOLLOW
 
     def _read_weights(self) -> list[float]:
@@ -289,9 +289,9 @@ class NormCalls(StepCalls):
         await self._call(GATHER)
         return await super().gather(part, weight, most_bytes)
 
-    async def compare(self, turn: Turn, message: Bytes) -> list[Bytes]:
+    async def compare(self, sequel: Sequel, message: Bytes) -> list[Bytes]:
         await self._call(TERMS)
-        return await super().compare(turn, message)
+        return await super().compare(sequel, message)
 
     async def follow_gather(self, dummy: Part) -> Parts | None:
         is_meeting = (await self._call(_FOLLOW)).call in (GATHER, GATHER_BACKWARD)

@@ -29,6 +29,8 @@ EXACT = [
     tasks.masked_lm_that_selects_tokens,
     tasks.question_answering,
     tasks.ctc,
+    tasks.pretraining,
+    tasks.masked_image_modeling,
     *sweep(tasks.causal_lm, tasks.masked_lm, tasks.seq_to_seq_lm, tasks.experts, tasks.experts_with_two_stacks),
     *sweep(tasks.sequence_classification, tasks.sequence_regression, tasks.token_classification),
     *sweep(tasks.multiple_choice, tasks.next_sentence_prediction, tasks.document_question_answering),
@@ -43,8 +45,6 @@ EXACT = [
 ]
 #: The losses that the gathered batch cures. The others have lists of labels, or BatchNorm.
 CURED = [
-    tasks.pretraining,
-    tasks.masked_image_modeling,
     tasks.experts_with_load_balancing,
     *sweep(tasks.zero_shot_image_classification),
 ]
@@ -95,7 +95,7 @@ def assert_warned(model, *batches, **options):
 
 
 @pytest.mark.parametrize("task", EXACT)
-def test_a_loss_with_one_divisor_is_exact(task):
+def test_a_sum_of_means_is_exact(task):
     assert_exact(*task())
 
 
@@ -157,9 +157,10 @@ class MaskedRegression(nn.Linear):
         return {"loss": loss}
 
 
-@pytest.mark.parametrize("options", [{"workers": 8}, {"micro_batch": 2}], ids=["parts of one", "micro-batches"])
-def test_a_small_term_of_training_mode_is_noticed(options):
-    assert_warned(MaskedRegression(), {"x": tasks.floats(tasks.LENGTH), "mask": tasks.first()}, **options)
+def test_a_small_term_of_training_mode_counts_in_parts_of_one_and_is_noticed_in_micro_batches():
+    batch = {"x": tasks.floats(tasks.LENGTH), "mask": tasks.first()}
+    assert_exact(MaskedRegression(), batch, workers=8)
+    assert_warned(MaskedRegression(), batch, micro_batch=2)
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])

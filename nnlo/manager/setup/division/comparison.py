@@ -16,7 +16,7 @@ from torch import Tensor
 
 from nnlo.manager.setup.division.replay import GatheredTensor
 from nnlo.model.global_batch.terms.form import FormKeys
-from nnlo.model.global_batch.terms.shares import Summary
+from nnlo.model.global_batch.terms.shares import LossSummary
 
 _MOST_ELEMENTS = 1024
 _MOST_BUFFER_ELEMENTS = 1 << 14
@@ -36,7 +36,7 @@ _MOST_NUMBER_TOLERANCE = 0.02
 class TermFacts(NamedTuple):
     """The `summary` and the `keys` of the form of a loss, and the factor on the path of each of its terms."""
 
-    summary: Summary
+    summary: LossSummary
     keys: FormKeys
     factors: Sequence[float]
 

@@ -32,7 +32,7 @@ from nnlo.model.global_batch.gathered_loss import LossRule, get_loss_inputs, rep
 from nnlo.model.global_batch.step_group import GatherContext
 from nnlo.model.global_batch.terms.form import Term, read_form
 from nnlo.model.global_batch.terms.nonlinear import read_witness
-from nnlo.model.global_batch.terms.shares import Comparison, Plan, Summariser
+from nnlo.model.global_batch.terms.shares import PartLosses, Plan, Summariser
 from nnlo.model.global_batch.terms.weighing import summarise_result, weigh_result
 from nnlo.model.inspect.state import SavedState
 from nnlo.model.inspect.trial_modes import WithoutNoise, differentiable_rnns, switch_off_scripted_dropout
@@ -127,7 +127,7 @@ class Passes:
     def _run_round(self, whole: WholePass, parts: Sequence[Batch]) -> Deviations:
         outcomes = self._run_parts(whole, parts, whole.outcome.weight)
         total = sum(outcome.weight for outcome in outcomes)
-        comparison = Comparison([outcome.terms.summary for outcome in outcomes if outcome.terms])
+        comparison = PartLosses([outcome.terms.summary for outcome in outcomes if outcome.terms])
         plan = comparison.choose_plan()
         if plan is Plan.NONLINEAR:
             raise NonlinearError
@@ -140,7 +140,7 @@ class Passes:
         return Deviations(whole.outcome, outcomes, whole.recording.tensors)
 
     def _run_parts(
-        self, whole: WholePass, parts: Sequence[Batch], total_weight: float, comparison: Comparison | None = None
+        self, whole: WholePass, parts: Sequence[Batch], total_weight: float, comparison: PartLosses | None = None
     ) -> list[Outcome]:
         recording = whole.recording
         recording.forget_parts()
@@ -175,7 +175,7 @@ class _Pass:
     share: float = 1.0
     total_weight: float | None = None
     whole: TermFacts | None = None
-    comparison: Comparison | None = None
+    comparison: PartLosses | None = None
     terms: TermFacts | None = None
     _factor: float = 1.0  # by which the loss of a part is multiplied
     gradients: dict[str, Tensor] = field(default_factory=dict)

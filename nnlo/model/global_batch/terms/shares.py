@@ -1,6 +1,6 @@
 """Compares the forms of the losses of a batch's parts, and finds the share of each part in each term.
 
-Each part makes a `Summary`, which is a few numbers. All parts draw the same conclusions from all summaries. A divisor
+Each part makes a `LossSummary`, a few numbers. All parts draw the same conclusions from all summaries. A divisor
 that lies on a device is missing in its summary: the parts then add up `make_summands` on their devices instead.
 """
 
@@ -29,7 +29,7 @@ _WITNESS_TOLERANCE = 1e-4
 _NUMBERS = 4
 
 
-class Summary(NamedTuple):
+class LossSummary(NamedTuple):
     """What a part tells the others about its loss.
 
     Attributes:
@@ -60,7 +60,7 @@ class Summary(NamedTuple):
         return np.array([*self[:-1], *self.numbers], np.float64).view(np.uint8)
 
     @classmethod
-    def decode(cls, message: Bytes) -> Summary:
+    def decode(cls, message: Bytes) -> LossSummary:
         numbers = message.view(np.float64).tolist()
         start = len(cls._fields) - 1
         return cls._make([*numbers[:start], numbers[start:]])
@@ -89,15 +89,15 @@ class Summariser:
     def __init__(self) -> None:
         self._fixed_layouts: set[int] = set()
 
-    def __call__(self, loss: Tensor, form: Form, weight: float, rows: float, witness: float = math.nan) -> Summary:
+    def __call__(self, loss: Tensor, form: Form, weight: float, rows: float, witness: float = math.nan) -> LossSummary:
         if form.is_blank or not form.samples:
-            return Summary(form.samples, weight, rows, -1)
+            return LossSummary(form.samples, weight, rows, -1)
         layout = form.layout
         repeats = 0.0 if layout in self._fixed_layouts else _count_repeats(form)
         if not repeats:
             self._fixed_layouts.add(layout)
         columns = [_mix(term.columns) / form.samples for term in form.terms if term.columns is not None]
-        return Summary(
+        return LossSummary(
             *(form.samples, weight, rows, layout, repeats, witness, sum(columns) if columns else math.nan),
             any(term.divisor is None and term.name not in _PENALTIES for term in form.terms),
             not loss.is_cpu or math.isfinite(loss.item()),
@@ -166,13 +166,13 @@ class Plan(Enum):
 
 
 @dataclass(frozen=True)
-class Comparison:
+class PartLosses:
     """The summaries of all parts that count."""
 
-    parts: Sequence[Summary]
+    parts: Sequence[LossSummary]
 
     @property
-    def filled(self) -> list[Summary]:
+    def filled(self) -> list[LossSummary]:
         """The parts whose loss has a gradient."""
         return [part for part in self.parts if not part.is_blank]
 
@@ -183,7 +183,7 @@ class Comparison:
             sum(part.samples for part in self.parts if part.is_finite) / sum(part.samples for part in self.parts) or 1
         )
 
-    def share(self, own: Summary, name: str) -> float:
+    def share(self, own: LossSummary, name: str) -> float:
         """The share of a part in the samples, the weight or the rows of all."""
         total: float = sum(getattr(part, name) for part in self.parts)
         return getattr(own, name) / total if total else own.samples / sum(part.samples for part in self.parts)
@@ -217,7 +217,7 @@ class Comparison:
         """The numbers of the counted terms, if these correspond."""
         return range(max(len(part.divisors) for part in self.parts))
 
-    def find_shares(self, own: Summary) -> Tensor:
+    def find_shares(self, own: LossSummary) -> Tensor:
         """The share of a part in each counted term, if no summary `needs_device`."""
         blank = [0.0] * (_NUMBERS * len(self.terms))
         parts = [own, *self.filled]

@@ -19,14 +19,14 @@ from nnlo.model.batch_step import StepResult
 from nnlo.model.global_batch.backflow import stop_nan
 from nnlo.model.global_batch.terms.form import Form, Term
 from nnlo.model.global_batch.terms.nodes import recompute
-from nnlo.model.global_batch.terms.shares import Comparison, Summariser, Summary
+from nnlo.model.global_batch.terms.shares import LossSummary, PartLosses, Summariser
 
 _Gradients = Sequence[Tensor | None]
 
 
 def summarise_result(
     result: StepResult, form: Form, summarise: Summariser, witness: float, reads_devices: bool = True
-) -> Summary:
+) -> LossSummary:
     """Return the summary of a step's `result`, whose loss has this `form`. With `reads_devices`, it is complete."""
     counted = form.counted
     if result.counted is not None and len(counted) == 1 and isinstance(counted[0].divisor, Tensor):
@@ -43,7 +43,12 @@ def summarise_result(
 
 
 def weigh_result(
-    result: StepResult, form: Form, own: Summary, comparison: Comparison, shares: Tensor | None, summed: Container[str]
+    result: StepResult,
+    form: Form,
+    own: LossSummary,
+    comparison: PartLosses,
+    shares: Tensor | None,
+    summed: Container[str],
 ) -> StepResult:
     """Return the result of a part that counts by its samples, and whose counted terms have these `shares`, if any.
 
@@ -78,7 +83,7 @@ def weigh_result(
     return result._replace(loss=loss, numbers={**result.numbers, **numbers})
 
 
-def _is_whole(part: Summary) -> bool:
+def _is_whole(part: LossSummary) -> bool:
     """False if the part's divisor is evidently a sum of weights, which further numbers do not have."""
     return not 0.001 < part.divisors[0] % 1 < 0.999
 
@@ -88,7 +93,7 @@ def _recompute_mean(term: Term) -> Tensor | None:
     return value if value is None or term.count is None else value / term.count
 
 
-def weigh_terms(loss: Tensor, form: Form, factors: Tensor, comparison: Comparison) -> Tensor:
+def weigh_terms(loss: Tensor, form: Form, factors: Tensor, comparison: PartLosses) -> Tensor:
     """Return the loss to differentiate and to record, in which each counted term has its factor."""
     factors = factors.to(loss.device)
     scaled = [(piece, factor) for term, factor in zip(form.counted, factors, strict=True) for piece in term.pieces]
