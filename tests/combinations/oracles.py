@@ -17,6 +17,8 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.comm.virtual.local import LocalWorld
 from nnlo.errors import DataError, OptionsError, TrainingError
 from nnlo.model.backward.flat_grad import DIRECT_LINEAR_GRAD
+from nnlo.model.batch_step import widen_16_bits
+from nnlo.model.precision import get_amp
 from tests.combinations.cases import NEUTRAL, modes_with_option
 from tests.combinations.plain import count_workers, has_plain_loop, list_steps, train_plainly
 from tests.combinations.problems import ROWS, TRAINED, Problem
@@ -166,8 +168,10 @@ def _check_validation(problem, model, history):
     if problem.case.get("callback") == "anneal":  # on the virtual clock, the callback has changed a copy
         ends = [epoch["samples"] for epoch in history["epochs"]]
         model.gain = 1 + ends.index(ends[-1]) / 2  # epochs that one long round ends together have the first one's gain
-    with torch.no_grad():
-        losses = functional.cross_entropy(model.cpu().eval()(x), y, reduction="none")
+    amp = get_amp(problem.case.get("amp"))
+    with torch.no_grad(), torch.autocast("cpu", amp, enabled=amp is not None):
+        output = model.cpu().eval()(x)
+    losses = functional.cross_entropy(widen_16_bits(output), y, reduction="none")
     expected = float((losses * weights).sum() / weights.sum())
     reported = {entry["samples"]: entry["val_loss"] for entry in history["validations"]}[samples]
     assert abs(reported - expected) < 1e-5 * max(1, expected), f"val_loss is {reported}, not {expected}"

@@ -77,7 +77,12 @@ def _is_substitute(entry: Any, tensor: Tensor) -> bool:
 def _list_quantisers(model: nn.Module) -> dict[str, nn.Module]:
     """The modules of brevitas that may hold a scale or a zero point, by the name of that tensor."""
     modules = ((saved_name(f"{path}.value"), module) for path, module in model.named_modules())
-    return {name: module for name, module in modules if type(module).__module__.startswith("brevitas.core.")}
+    return {name: module for name, module in modules if is_quantiser(module)}
+
+
+def is_quantiser(value: object) -> bool:
+    """Whether a value is a module of brevitas whose phase `run_load_hooks` sets."""
+    return type(value).__module__.startswith("brevitas.core.")
 
 
 def find_scales(model: nn.Module, saved: SavedEntries | None) -> dict[str, Tensor]:
