@@ -1,6 +1,16 @@
 """Finds where the ranks' gradients begin to differ from the single-process run's, and suggests a fix.
 
-A fix (a "cure") is named only for a cause that the records show.
+A fix (a "cure") is named only for a cause that the records show. The check knows these causes:
+
+- Random numbers for the whole batch that differ between ranks, and mixup within a local batch.
+- Datasets or constants that differ between ranks, and data that depend on their reader.
+- A `collate_fn` that pads or mixes each local batch or micro-batch.
+- BatchNorm with local statistics, and other code that relates samples to each other, such as `x - x.mean(0)`.
+- A loss that is not a mean over samples, or a loss or learning rate that is scaled by the world size.
+- A step that clips or scales its local gradient.
+- A gather that reorders rows, repeats a tensor that every rank has whole, or joins indices that each rank counts from
+  zero.
+- A derivative of gathered rows, as for a gradient penalty.
 
 A second cause that the check can neither confirm nor rule out is added to the answer after "; or".
 
