@@ -30,7 +30,6 @@ from nnlo.model.step import eval_mode, in_mode
 from nnlo.roles.model_metrics import is_metric
 from nnlo.runtime.rng import isolated_rng
 from nnlo.tensors.attributes import follow_attributes
-from nnlo.tensors.loading.hooks import is_quantiser
 from nnlo.tensors.named import are_identical, compute_checksum
 from nnlo.tensors.structure import list_arrays, map_tensors
 
@@ -138,9 +137,9 @@ def follow_state(module: nn.Module, facts: AttributeFacts, is_one_worker: bool) 
 
 
 def _list_followed_holders(module: nn.Module) -> list[tuple[str, Any]]:
-    """Keras keeps its state in variables, each rank has its own of a metric, and loading sets a quantiser's count."""
+    """Keras keeps its state in variables, and each rank has its own state of a metric."""
     holders = () if adapter_of(module).is_keras else list_holders(module)
-    return [(path, holder) for path, holder in holders if not (is_metric(holder) or is_quantiser(holder))]
+    return [(path, holder) for path, holder in holders if not is_metric(holder)]
 
 
 def _select_beside(paths: Iterable[str], others: Iterable[str]) -> set[str]:

@@ -11,8 +11,9 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import partial
+from typing import NoReturn
 
 import numpy as np
 from torch import Tensor
@@ -33,10 +34,14 @@ from nnlo.torch_compat import tensor_version
 from nnlo.training.plan.job_plan import JobPlan
 
 _LATE_GATHER = "nnlo.gather() was not called for the first batch: call it in every step"
-_UNTRIED = "nnlo cannot compare a batch with its parts: if the loss is a sum of means, give --no-gather-loss"
-_UNTRIED += " (gather_loss=False)"
-_DIFFERENT = "the losses of the parts have different terms: compute each term also for no rows, and each column's mean"
-_DIFFERENT += " by itself"
+_UNTRIED = (
+    "nnlo cannot compare a batch with its parts: if the loss is a sum of means, give --no-gather-loss "
+    "(gather_loss=False)"
+)
+_DIFFERENT = (
+    "the losses of the parts have different terms, or divide each column by itself: compute each mean as a term of its "
+    "own, also for no rows"
+)
 #: Batches are computed whole for good if so many steps have passed, and no trial has vouched for any form.
 _MOST_UNTRIED = 4
 #: The user is warned once so many single batches have been computed whole, if they are at least this share of all.
@@ -56,7 +61,7 @@ class PartGivenUp(Exception):
 
 
 class DivisionGuard:
-    """Decides for one worker how each divided batch goes on. For a step, call `begin`, and await what `read` returns.
+    """Decides how each divided batch goes on. A step calls `begin`, `read`, `compare` and `complete`.
 
     Attributes:
         trial: Repeats the set-up's comparison; None if the user has turned that off, or the job cannot have it.
@@ -118,23 +123,15 @@ class DivisionGuard:
         self.rewind = self.trial.save_variables() if self.trial else lambda: None
         self._weigh = self._started = None
 
-    def add_loss(self, result: StepResult) -> StepResult:
-        """Return the result of a forward pass with its loss, whose graph has the terms."""
-        return result if result.loss is not None else result._replace(loss=self._loss.of(result))
+    def read(self, result: StepResult) -> StepResult:
+        """Read the terms of a forward pass, in the thread that has run it: a checkpoint may run again for that."""
+        self._started = self._read_form(result)
+        self._own = self._summarise_started(reads_devices=self._torch_group is None)
+        return result
 
-    def read(self, result: StepResult | None) -> Callable[[], Awaitable[None]]:
-        """Return the meeting with the other workers about a `result` with its loss, which is None after a late gather.
-
-        That meeting raises PartGivenUp if `StepCalls.sequel` does not let the step go on.
-        """
-        if result is None:
-            return partial(self._compare, None, Sequel.GIVE_UP)
-        assert result.loss is not None
-        form = read_form(result.loss, self._part.samples, self._may_gather)
-        self._started = result, form
-        own = self._summarise_started(reads_devices=self._torch_group is None)
-        sequel = self._choose_sequel(form)
-        return partial(self._compare, own, Sequel.SUM if sequel is Sequel.DONE and own.needs_device else sequel)
+    def _read_form(self, result: StepResult) -> tuple[StepResult, Form]:
+        loss = self._loss.of(result) if result.loss is None else result.loss
+        return result._replace(loss=loss), read_form(loss, self._part.samples, self._may_gather)
 
     def _summarise_started(self, reads_devices: bool) -> LossSummary:
         assert self._started is not None
@@ -152,18 +149,28 @@ class DivisionGuard:
         self._new_form = form.keys
         return Sequel.TRY
 
-    async def _compare(self, own: LossSummary | None, sequel: Sequel) -> None:
+    async def compare(self) -> None:
+        """Meet the other workers, also if a late gather has kept the step from `read`.
+
+        Raises:
+            PartGivenUp: If `StepCalls.sequel` does not let the step go on.
+        """
         calls = self._calls
-        messages = await calls.compare(sequel, own.encode() if own else np.zeros(0, np.uint8))
+        if self._started is None:
+            await calls.compare(Sequel.GIVE_UP, np.zeros(0, np.uint8))
+            self._warn_of_giving_up(_LATE_GATHER)
+            raise PartGivenUp
+        own = self._own
+        sequel = max(self._choose_sequel(self._started[1]), Sequel.SUM if own.needs_device else Sequel.DONE)
+        messages = await calls.compare(sequel, own.encode())
         if calls.sequel is Sequel.SUM and calls.has_followers:  # who could not take part in a sum on the devices
             own = self._summarise_started(reads_devices=True)
             messages = await calls.compare(Sequel.DONE, own.encode())
         if calls.sequel is Sequel.GIVE_UP:
             self._warn_of_giving_up(_LATE_GATHER)
-        if own is None or calls.sequel > Sequel.SUM:
+        if calls.sequel > Sequel.SUM:
             self._give_up_part(_UNTRIED)
-        else:
-            self._follow(own, PartLosses(list(map(LossSummary.decode, messages))))
+        self._follow(own, PartLosses(list(map(LossSummary.decode, messages))))
 
     def _follow(self, own: LossSummary, comparison: PartLosses) -> None:
         plan = comparison.choose_plan()
@@ -186,7 +193,7 @@ class DivisionGuard:
         request.wait()  # the device does, and the host goes on
         return find_shares(summands, sums, comparison.share(own, "samples"))
 
-    def _give_up_part(self, reason: str) -> None:
+    def _give_up_part(self, reason: str) -> NoReturn:
         self._started = None
         if self._calls.sequel is Sequel.WHOLE:
             self._count_whole(reason)
@@ -218,14 +225,10 @@ class DivisionGuard:
 
     def complete(self, result: StepResult) -> StepResult:
         """The `GradientStep.complete` of such a step. One that fp16 repeats has a new graph, and the same shares."""
-        if started := self._started:
-            result, form = started
-            self._started = None
-        elif self._weigh:
-            result = self.add_loss(result)
-            assert result.loss is not None
-            form = read_form(result.loss, self._part.samples, self._may_gather)
-        return self._weigh(result, form) if self._weigh else result
+        started, self._started = self._started, None
+        if self._weigh:
+            return self._weigh(*started or self._read_form(result))
+        return started[0] if started else result
 
 
 def _list_versions(part: Batch) -> list[int]:

@@ -438,10 +438,9 @@ class GradientEngine:
 
     async def _compare_terms(self, start: Awaitable[StepResult], samples: int) -> None:
         assert self._guard is not None
-        result = None
         with suppress(LateGather):
-            result = await start
-        await self._wait(self._guard.read(result))
+            await start
+        await self._wait(self._guard.compare)
 
     def _prepare_undoing(self) -> Callable[[], None]:
         """Return a function that gives up the step that begins now, and puts the buffers back."""
@@ -545,13 +544,11 @@ class GradientEngine:
 
     def _start_step(self, x: Any, y: Any, samples: int) -> StepResult:
         self._lists.batches.note((x, y), samples)
-        return self._call_step(
-            self._start_with_loss if self._weighs_terms else self.batch_gradient.start, x, y, samples
-        )
+        return self._call_step(self._start_and_read if self._weighs_terms else self.batch_gradient.start, x, y, samples)
 
-    def _start_with_loss(self, x: Any, y: Any, samples: int) -> StepResult:
+    def _start_and_read(self, x: Any, y: Any, samples: int) -> StepResult:
         assert self._guard is not None
-        return self._guard.add_loss(self.batch_gradient.start(x, y, samples))
+        return self._guard.read(self.batch_gradient.start(x, y, samples))
 
     def _run_step(self, x: Any, y: Any, sums: Tensor, samples: int) -> Tensor:
         return self._call_step(self._step, x, y, sums, samples)

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 
 from nnlo.errors import describe_error
 from nnlo.logs import LOG
+from nnlo.tensors.attributes import ATTRIBUTE_PREFIX, read_attributes
 from nnlo.tensors.loading.pruning import refresh_pruned_weights
 from nnlo.tensors.module_state import ModelSnapshot, copy_entry, list_tensors, load_state_dict, read_state_dict
 from nnlo.tensors.named import are_identical, saved_name
@@ -52,7 +53,10 @@ def describe_entries(model: nn.Module) -> SavedEntries | None:
         return None
     tensors = list_tensors(model)
     others = {name for name in state.keys() & tensors.keys() if _is_substitute(state[name], tensors[name])}
-    scales = {name: state[name].detach().to("cpu", copy=True) for name in _list_quantisers(model) if name in others}
+    # A quantiser whose count of steps is saved goes on estimating, and would apply an adopted estimate twice.
+    counting = {f"{key.removeprefix(ATTRIBUTE_PREFIX).rpartition('.')[0]}.value" for key in read_attributes(model)}
+    adopted = _list_quantisers(model).keys() & (others - set(map(saved_name, counting)))
+    scales = {name: state[name].detach().to("cpu", copy=True) for name in sorted(adopted)}
     return {"names": [name for name in state if name in tensors and name not in others], "substitutes": scales}
 
 
@@ -77,12 +81,7 @@ def _is_substitute(entry: Any, tensor: Tensor) -> bool:
 def _list_quantisers(model: nn.Module) -> dict[str, nn.Module]:
     """The modules of brevitas that may hold a scale or a zero point, by the name of that tensor."""
     modules = ((saved_name(f"{path}.value"), module) for path, module in model.named_modules())
-    return {name: module for name, module in modules if is_quantiser(module)}
-
-
-def is_quantiser(value: object) -> bool:
-    """Whether a value is a module of brevitas whose phase `run_load_hooks` sets."""
-    return type(value).__module__.startswith("brevitas.core.")
+    return {name: module for name, module in modules if type(module).__module__.startswith("brevitas.core.")}
 
 
 def find_scales(model: nn.Module, saved: SavedEntries | None) -> dict[str, Tensor]:

@@ -74,10 +74,13 @@ def saved(tmp_path):
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("steps", [2, 100], ids=["learning", "estimating"])
 def test_a_quantiser_goes_on_in_the_phase_that_torch_would_load(way, steps, saved):
+    """`fit` saves its count of steps too, and so goes on as if it had not stopped."""
     first = models.quantised(steps)
     loop(Alone(), first, 1)
-    expected = models.quantised(steps)
-    expected.load_state_dict(first.state_dict())
+    expected = first
+    if way == "loop":
+        expected = models.quantised(steps)
+        expected.load_state_dict(first.state_dict())
     loop(Alone(), expected, 1)
     train(way, models.quantised(steps), 1, **saved)
     resumed = models.quantised(steps)
