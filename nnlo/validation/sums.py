@@ -28,7 +28,7 @@ from nnlo.io_errors import suppress_unless_io_error
 from nnlo.manager.data_probe import list_first_rows, read_first_rows
 from nnlo.manager.setup.division.precision import without_amp, without_tf32
 from nnlo.manager.setup.probe import StepFacts, adapt_to_facts, has_sample_rows
-from nnlo.manager.setup.reachable import SavedMembers, find_irreversible, list_reachable
+from nnlo.manager.setup.reachable import SavedMembers, find_iterator, list_reachable
 from nnlo.model.batch_step import BatchWeight, StepResult
 from nnlo.model.checks import run_step
 from nnlo.model.global_batch.reductions import LossReduction
@@ -90,7 +90,7 @@ def find_summed_scores(
         if loss.reduction is LossReduction.SUM and (loss.step.reduction or is_library_loss(loss.function)):
             return ["loss"]
     members = list_reachable(job, module) if has_step else []
-    if find_irreversible(members, module):
+    if find_iterator(members):
         return []
     saved = SavedMembers(members, module)
     if not gets_outputs:  # micro-batches would be averaged, and so hide a sum
@@ -99,7 +99,9 @@ def find_summed_scores(
 
     def score(positions: list[int]) -> dict[str, float]:
         try:
-            return _score(module, loss, _repeat_samples(plan, sample, positions, parameter_dtype(module)))
+            batch = _repeat_samples(plan, sample, positions, parameter_dtype(module))
+            with saved.guard.undoing():
+                return _score(module, loss, batch)
         finally:
             saved.restore()
 

@@ -13,8 +13,9 @@ inner optimizers (`optim/saved_state.py`) and nested schedulers (`checkpoint/sch
 module has a `TrainerStandIn` during the run (`manager/setup/lightning.py`).
 
 A worker's probe and its trials return to one copy of the model (`SavedState` in `model/inspect/state.py`),
-and of the variables that its code reads (`manager/setup/reachable.py`). If one of these could not be restored, nnlo
-makes no trial, and logs why. No backward pass runs in eval mode, which cuDNN's recurrent layers refuse
+and of the variables that its code reads (`manager/setup/reachable.py`). Large arrays among these are guarded instead
+of copied (`model/inspect/write_guard.py`). With an iterator, nnlo makes no trial, and logs why. No backward pass runs
+in eval mode, which cuDNN's recurrent layers refuse
 (`model/inspect/trial_modes.py`). On a GPU, an index out of range must not reach its kernel
 (`model/inspect/kernel_asserts.py`). Probes run under `amp`, and trials in full float32
 (`manager/setup/division/precision.py`).

@@ -49,7 +49,7 @@ from nnlo.manager.setup.division.samples import TRYING_WORKERS, TrialSamples
 from nnlo.manager.setup.division.trial import SINGLE_SAMPLE, PartsVerdict, Relation, try_parts
 from nnlo.manager.setup.norms import find_whole_micro_batch
 from nnlo.manager.setup.probe import StepFacts, has_sample_rows, repeat_samples
-from nnlo.manager.setup.reachable import SavedMembers, find_irreversible, list_generators, list_reachable
+from nnlo.manager.setup.reachable import SavedMembers, find_iterator, list_generators, list_reachable
 from nnlo.manager.setup.step_kinds import list_fixes_for_pausing
 from nnlo.manager.setup.whole import compute_whole
 from nnlo.model.batch_step import BatchStep, BatchWeight
@@ -463,11 +463,12 @@ def _try_loss(job: JobPlan, state: SavedState, data: TrainingDataPlan, facts: St
     assert data.sample is not None
     members = list_reachable(job, module)
     with warnings.catch_warnings(action="ignore"), without_tf32():
-        if not find_irreversible(members, module):
+        if not find_iterator(members):
             passes = TrialPasses(_choose_trial_loss(job, facts), state, SavedMembers(members, module))
             samples = count_global_batch(job, data)
             whole = repeat_samples(data.sample, module, samples) if facts.failure_on_part else None
-            findings = observe_joining(passes, data, whole)
+            tried = observe_joining(passes, data, whole)
+            findings = findings if "read-only" in tried.obstacle else tried  # a guarded array tells nothing of the loss
             passes.members.restore()
         findings = observe_labels(job, module, findings, facts.ignored_label)
     return replace(findings, can_repeat=job.data.is_full_batch and _can_repeat(module, members, data.sample))

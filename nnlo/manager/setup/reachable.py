@@ -5,8 +5,9 @@ from __future__ import annotations
 import inspect
 import io
 import random
+from collections import deque
 from collections.abc import Iterator, Sequence
-from types import ModuleType
+from types import FunctionType, MethodType, ModuleType
 from typing import Any
 
 import numpy as np
@@ -19,19 +20,28 @@ from nnlo.adapter import is_keras
 from nnlo.model.inspect.attributes import list_attributes, list_plain_tensors
 from nnlo.model.inspect.object_state import ObjectState
 from nnlo.model.inspect.settings import assign_setting, is_plain, list_settings
-from nnlo.model.inspect.walker import MOST_ELEMENTS, SCALARS, Member, count_items, iterate_items, list_members, walk
+from nnlo.model.inspect.walker import (
+    MOST_ELEMENTS,
+    SCALARS,
+    Member,
+    count_items,
+    is_users,
+    iterate_items,
+    list_members,
+    walk,
+)
+from nnlo.model.inspect.write_guard import WriteGuard, can_lock
 from nnlo.model.losses import Loss, torch_losses
 from nnlo.roles.model_metrics import is_metric
 from nnlo.tensors.loss_modules import LossModules, name_loss_module
 from nnlo.tensors.named import named_tensors, saved_name
 from nnlo.tensors.structure import clone_batch
-from nnlo.text.formatting import format_size
 from nnlo.torch_compat import own_buffers
 from nnlo.training.plan.job_plan import JobPlan
 
-#: Arrays of more than this in all are not copied, and so rule out a trial.
+#: The smallest arrays are copied, up to this size in all. The others get a `WriteGuard`.
 _MOST_BYTES = 256 << 20
-#: The items of a longer container are not looked into, since each would be compared after every pass.
+#: The items of a longer container are not looked into or copied, since each would be compared after every pass.
 _MOST_ITEMS = 4096
 #: Larger parameters of other models, such as a teacher, are not copied: a forward pass only reads them.
 _WEIGHT_BYTES = 4 << 20
@@ -123,35 +133,24 @@ def find_iterator(members: Sequence[Member]) -> str:
     return next((member.path for member in iterators if not isinstance(member.value, io.IOBase)), "")
 
 
-def find_irreversible(members: Sequence[Member], module: nn.Module) -> str:
-    """Describe the first of `members` whose changes by a trial step could not be undone; "" if there is none."""
-    if iterator := find_iterator(members):
-        return f"the iterator {iterator}"
-    counted = set(map(id, named_tensors(module).values()))
-    total = 0
-    for path, _owner, _key, value, _writer in _select_values(members):
-        if isinstance(value, np.memmap) and value.flags.writeable:
-            return f"the mapped file {path}"
-        if _has_too_many_arrays(value):
-            return f"the arrays among the {count_items(value)} items of {path}"
-        if id(value) not in counted and not isinstance(value, nn.Parameter):
-            counted.add(id(value))
-            total += _count_bytes(value)
-        if total > _MOST_BYTES:
-            return f"{path}, with which its arrays exceed {format_size(_MOST_BYTES)}"
-    return ""
-
-
 class SavedMembers:
     """The present state of `members`, without the module's parameters and buffers, and other large parameters.
 
-    Of a long container, such as a vocabulary, it has the items, but not what lies within these.
+    Of a long container, such as a vocabulary, it has the items, but not what lies within these. An iterator is not
+    saved; see `find_iterator`.
+
+    Attributes:
+        guard: Each pass has to run within its `undoing`. It is for the arrays that have no copy: large ones, mapped
+            files, and the items of long containers.
     """
 
     def __init__(self, members: Sequence[Member], module: nn.Module) -> None:
         values = [member.value for member in _select_values(members) if type(member.value) not in SCALARS]
         weights = [value for value in values if isinstance(value, nn.Parameter) and _count_bytes(value) > _WEIGHT_BYTES]
-        self._state = ObjectState(values, [*weights, *named_tensors(module).values()], MOST_ELEMENTS)
+        of_model = list(named_tensors(module).values())
+        self.guard, guarded, unguarded = _plan_guard(_select_values(members), of_model)
+        constants = [*weights, *of_model, *guarded]
+        self._state = ObjectState([*values, *unguarded], constants, MOST_ELEMENTS)
         owners = {id(member.owner): member.owner for member in members}.values()
         scopes = [owner for owner in owners if inspect.isroutine(owner) or isinstance(owner, (type, ModuleType))]
         self._variables = [(scope, _list_constants("", scope)) for scope in scopes]
@@ -180,12 +179,50 @@ def _select_values(members: Sequence[Member]) -> list[Member]:
     return [member for member in members if not member.writer and not isinstance(member.value, ModuleType)]
 
 
-def _has_too_many_arrays(value: Any) -> bool:
-    """Return whether `value` is a container that is too long to be looked into, and holds a writable array."""
-    if not isinstance(value, (list, tuple, dict)) or count_items(value) <= _MOST_ITEMS:
-        return False
-    items = (item for _, item in iterate_items(value)) if isinstance(value, dict) else iterate_items(value)
-    return any(type(item) not in SCALARS and _count_bytes(item) for item in items)
+def _plan_guard(members: Sequence[Member], of_model: Sequence[Tensor]) -> tuple[WriteGuard, list[Any], list[Any]]:
+    """Return the guard for the arrays that should not be copied, those that it guards, and those that it cannot."""
+    large = _list_large([member.value for member in members], of_model)
+    places = [(member.owner, member.key, member.value) for member in members if id(member.value) in large]
+    for container in {id(member.value): member.value for member in members}.values():
+        places += [(container, key, item) for key, item in _list_unseen_arrays(container)]
+    uncopied = {id(value): value for _, _, value in places}
+    tensors = [value for value in uncopied.values() if type(value) in (Tensor, nn.Parameter)]
+    arrays = [value for value in uncopied.values() if isinstance(value, np.ndarray) and can_lock(value)]
+    guarded = set(map(id, [*tensors, *arrays]))
+    places = [place for place in places if id(place[2]) not in guarded]
+    unguarded = {id(value): value for owner, _, value in places if isinstance(value, Tensor) or _is_fixed(owner)}
+    places = [place for place in places if id(place[2]) not in unguarded]
+    large_guarded = [value for key, value in large.items() if key not in unguarded]
+    return WriteGuard(tensors, arrays, places, of_model), large_guarded, list(unguarded.values())
+
+
+def _list_large(values: Sequence[Any], of_model: Sequence[Tensor]) -> dict[int, Any]:
+    """Return by their ids the mapped files, which other ranks may read, and the arrays beyond `_MOST_BYTES`."""
+    skipped = set(map(id, of_model))
+    arrays = {id(value): value for value in values if _count_bytes(value) and not isinstance(value, nn.Parameter)}
+    large = {key: value for key, value in arrays.items() if isinstance(value, np.memmap)}
+    total = 0
+    for value in sorted(arrays.values(), key=_count_bytes):
+        if id(value) not in skipped and id(value) not in large:
+            total += _count_bytes(value)
+            if total > _MOST_BYTES:
+                large[id(value)] = value
+    return large
+
+
+def _list_unseen_arrays(value: Any) -> list[tuple[Any, Any]]:
+    """Return the writable arrays, with their keys, in a container that is too long to be looked into."""
+    most = MOST_ELEMENTS if isinstance(value, deque) else _MOST_ITEMS
+    if not isinstance(value, (list, tuple, dict, deque)) or count_items(value) <= most:
+        return []
+    items = iterate_items(value) if isinstance(value, dict) else enumerate(iterate_items(value))
+    return [(key, item) for key, item in items if type(item) not in SCALARS and _count_bytes(item)]
+
+
+def _is_fixed(owner: Any) -> bool:
+    """Return whether `assign_setting` may be unable to replace a member of `owner`."""
+    is_scope = isinstance(owner, (dict, list, type, FunctionType, MethodType, ModuleType))
+    return not is_scope and (isinstance(owner, (tuple, deque)) or not is_users(type(owner).__module__))
 
 
 def _count_bytes(value: Any) -> int:

@@ -38,7 +38,7 @@ LARGE = 1 << 16
 _SPARE_BYTES = 1 << 20
 
 
-class _SavedTensor:
+class SavedTensor:
     """The memory and the values of a tensor.
 
     The values of large frozen weights, and with `waits_for_write` any dense ones, are copied only before a write.
@@ -124,7 +124,8 @@ class SavedState:
         if any(isinstance(owner, getattr(torch.jit, "ScriptModule", ())) for owner in module.modules()):
             is_sparing = False  # no write within TorchScript can be seen
         self._room = _SPARE_BYTES if is_sparing else math.inf
-        self.tensors: dict[str, _SavedTensor] = {}
+        self.tensors: dict[str, SavedTensor] = {}
+        self._undoing_more: Callable[[], AbstractContextManager[object]] = nullcontext
 
     def __enter__(self) -> SavedState:
         return self
@@ -151,7 +152,7 @@ class SavedState:
             fits = nbytes <= self._room
             if fits:
                 self._room -= nbytes
-            self.tensors[name] = _SavedTensor(tensor, waits_for_write=not fits)
+            self.tensors[name] = SavedTensor(tensor, waits_for_write=not fits)
 
     def watching(self, *modes: TorchFunctionMode) -> AbstractContextManager[None]:
         """A context for a real pass, which copies the tensors that it is about to write to; `modes` watch it too."""
@@ -159,6 +160,15 @@ class SavedState:
         if uncopied := [saved for saved in self.tensors.values() if saved.values is saved.memory]:
             modes = (*modes, WriteRecorder(uncopied))
         return _watch_pass(self.module, modes) if modes else nullcontext()
+
+    @contextmanager
+    def also(self, undoing: Callable[[], AbstractContextManager[object]]) -> Iterator[None]:
+        """A context in which each pass also runs within `undoing()`, which is for values beside the model."""
+        before, self._undoing_more = self._undoing_more, undoing
+        try:
+            yield
+        finally:
+            self._undoing_more = before
 
     @contextmanager
     def undoing(self, records_writes: bool = False) -> Iterator[None]:
@@ -175,7 +185,7 @@ class SavedState:
         watched = [saved for saved in self.tensors.values() if records_writes or saved.values is saved.memory]
         try:
             recording = WriteRecorder(watched, list_recurrent_weights(module)) if watched else nullcontext()
-            with keep_attributes(module), catch_kernel_asserts(device_of(module)), recording:
+            with keep_attributes(module), catch_kernel_asserts(device_of(module)), recording, self._undoing_more():
                 yield
         finally:
             for saved in self.tensors.values():
@@ -205,7 +215,7 @@ def keep_attributes(module: nn.Module, tensors: Iterable[Tensor] = (), is_deep: 
         *(value for value in values if type(value) in (list, set, dict, OrderedDict)),
     ]
     unregistered = [value for value in values if type(value) is Tensor and not value.requires_grad]
-    saved_tensors = [_SavedTensor(tensor) for tensor in (*unregistered, *tensors) if not has_escaped(tensor)]
+    saved_tensors = [SavedTensor(tensor) for tensor in (*unregistered, *tensors) if not has_escaped(tensor)]
     # TorchScript keeps its buffers outside of Python, where `keep_contents` does not see one being replaced.
     tables = [table for table in map(own_buffers, owners) if not isinstance(table, dict)]
     scripted = [(table, name, buffer) for table in tables for name, buffer in table.items()]
@@ -340,7 +350,7 @@ class WriteRecorder(TorchFunctionMode):
         if not torch.compiler.is_compiling():
             name = getattr(func, "__name__", "")
             is_in_place = name.endswith("_") and not name.endswith("__") and name not in _METADATA_METHODS
-            if is_in_place or name in _WRITING_OPERATORS:
+            if is_in_place or name in _WRITING_OPERATORS or kwargs.get("inplace"):
                 self._record(args[0] if args else kwargs.get("tensor"))  # `nn.init` passes it by name
             elif name == "__set__" and func == Tensor.data.__set__ and args[0] in self._assignable:  # type: ignore[attr-defined]
                 self._record(args[0])
@@ -355,9 +365,13 @@ class WriteRecorder(TorchFunctionMode):
         for tensor in tensors:
             if isinstance(tensor, Tensor) and type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided:
                 with suppress(RuntimeError):  # the tensors within torch.func's transforms have no memory
-                    for saved in self._by_storage.get(tensor.untyped_storage().data_ptr(), ()):
-                        if 0 <= tensor.data_ptr() - saved.memory.data_ptr() < saved.memory.nbytes:
-                            saved.before_write()
+                    self.before_write(tensor)
+
+    def before_write(self, tensor: Tensor) -> None:
+        """Called with each dense tensor that is about to be written to."""
+        for saved in self._by_storage.get(tensor.untyped_storage().data_ptr(), ()):
+            if 0 <= tensor.data_ptr() - saved.memory.data_ptr() < saved.memory.nbytes:
+                saved.before_write()
 
 
 def find_state_changes(state: SavedState, probe: Callable[[], object]) -> StateChanges:

@@ -289,10 +289,11 @@ class WithExtras(WithTemperature):
         return super().forward(x) | {"task": "pairs", "margin": 0.5}
 
 
-def map_file():
-    """Something whose changes a trial could not undo."""
+def prevent_trial(model):
+    """Have the model write to a mapped file, which a trial does not allow."""
     with tempfile.TemporaryFile() as file:
-        return np.memmap(file, mode="w+", shape=1)
+        table = np.memmap(file, mode="w+", shape=1)
+    model.register_forward_pre_hook(lambda *_: table.fill(0))
 
 
 def with_extras(samples):
@@ -307,7 +308,8 @@ def test_scalars_strings_and_none_pass_through(can_be_tried):
 
     loader = DataLoader(SAMPLES, 10, collate_fn=with_extras)
     model, plain = WithExtras(), WithExtras()
-    model.table = None if can_be_tried else map_file()
+    if not can_be_tried:
+        prevent_trial(model)
     assert "warnings" not in fit(3, model, loader, loss=loss)
     train_plainly(plain, loss, loader)
     assert_same_model(model, plain)
@@ -320,9 +322,11 @@ def test_a_temperature_with_an_axis_gets_its_cure(can_be_tried):
 
     model = WithTemperature()
     model.temperature.data = model.temperature.data.reshape(1)
-    model.table = None if can_be_tried else map_file()
+    if not can_be_tried:
+        prevent_trial(model)
     warnings = fit(3, model, loss=loss).get("warnings", [])
-    assert [WHOLE in text and "as a scalar, by .squeeze()" in text for text in warnings] == [True] * can_be_tried
+    cure = "as a scalar, by .squeeze()" if can_be_tried else "gather_loss=False"
+    assert [WHOLE in text and cure in text for text in warnings] == [True]
     with pytest.raises(OptionsError, match=r"as a scalar, by \.squeeze"):
         fit(3, model, loss=loss, gather_loss=True)
 
@@ -415,12 +419,13 @@ def test_labels_that_belong_to_their_part_are_not_joined(name, can_be_tried, log
     collate, loss = COLLATED[name]
     loader = DataLoader(SAMPLES, 10, collate_fn=collate)
     model, plain = build(), build()
-    model.table = None if can_be_tried else map_file()
+    if not can_be_tried:
+        prevent_trial(model)
     fit(3, model, loader, loss=loss)
     train_plainly(plain, loss, loader)
     assert_same_model(model, plain)
     assert "the loss gets each part" in log.text
-    assert "WARNING" not in log.text
+    assert log.text.count("WARNING") == log.text.count(WHOLE) == (name == "list")  # nothing vouches for that loss
 
 
 @pytest.mark.parametrize("is_given", [True, False])

@@ -212,14 +212,13 @@ def test_the_trial_leaves_the_tensors_of_a_long_list_as_they_were(count, is_nest
 
     caplog.set_level(logging.INFO, "nnlo")
     assert count_calls() == count_calls(gather_loss=False)
-    assert ("the arrays among the 5000 items of step.store" in caplog.text) == (count == 5000)
+    assert "cannot compare" not in caplog.text
 
 
-def test_a_step_that_can_write_to_a_mapped_file_is_not_tried(tmp_path, caplog):
-    caplog.set_level(logging.INFO, "nnlo")
+def test_a_step_that_reads_a_mapped_file_is_tried(tmp_path, caplog):
     store = np.memmap(tmp_path / "store", mode="w+", shape=1)
-    train(step=lambda model, batch: mse(model(batch[0]), batch[1]) + int(store[0]))
-    assert "the mapped file step.store" in caplog.text
+    train(step=lambda model, batch: masked(model(batch[0]), batch[1]) + int(store[0]))
+    assert caplog.text.count(WARNING) == 1
 
 
 def test_a_slice_without_any_counted_label_is_a_sign_of_a_mask(caplog):

@@ -111,12 +111,12 @@ def test_no_recurrent_layer_is_differentiated_in_eval_mode(name, tmp_path, monke
 def test_a_worker_copies_its_weights_once(monkeypatch):
     copied = []
 
-    class Counted(state._SavedTensor):
+    class Counted(state.SavedTensor):
         def __init__(self, tensor, **options):
             copied.append(tensor)
             super().__init__(tensor, **options)
 
-    monkeypatch.setattr(state, "_SavedTensor", Counted)
+    monkeypatch.setattr(state, "SavedTensor", Counted)
     fit(nn.Linear(4, 4, bias=False), (X[:, 0], Y), loss=lambda output, labels: (output - labels).abs().sum())
     assert len(copied) == 2
 

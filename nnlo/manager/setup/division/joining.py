@@ -5,9 +5,7 @@ joined outputs of two slices. This calls the model about 6 times, and the user's
 nnlo restores the model, the random generators and the variables that the user's code reads, but not changes within the
 items of a container that has more than 4,096.
 
-nnlo cannot restore an iterator, a writable `np.memmap`, or a list or dict of more than 4,096 items that holds arrays.
-Nor does it copy more than 256 MiB of arrays beside the model's parameters and buffers. If the model or the loss refers
-to such a value, nnlo tries nothing.
+nnlo cannot restore an iterator. If the model or the loss refers to one, nnlo tries nothing.
 """
 
 from __future__ import annotations

@@ -104,6 +104,7 @@ class TrialPasses:
         with (
             isolated_rng(seed),
             self.state.undoing(),
+            self.members.guard.undoing(),
             in_mode(self.module, self.trains),
             differentiable_rnns(self.module),  # a step may take derivatives itself
         ):

@@ -5,9 +5,9 @@ add up, and then repeats the comparison, to rule out rounding and noise. Afterwa
 and the variables that the user's code reads are as before.
 
 The trial cannot tell if the step fails on the whole batch, if its loss is not finite, if it differentiates through
-`nnlo.gather` or gathers lists of samples, or if the batches of a stream have no row for each sample. It is not made if
-the user's code refers to a value that could not be restored; see `find_irreversible`. An iterator, as over
-a second loader, then counts as a fault, unless the loss gets the whole batch anyway.
+`nnlo.gather` or gathers lists of samples, if it writes to a NumPy array that has no copy (see `SavedMembers`), or if
+the batches of a stream have no row for each sample. It is not made if the user's code refers to an iterator, as over a
+second loader, which could not be restored. That counts as a fault, unless the loss gets the whole batch anyway.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from nnlo.manager.setup.division.replay import UnequalRowsError, UntestableError
 from nnlo.manager.setup.division.samples import TrialSamples
 from nnlo.manager.setup.division.variables import mark_variables
 from nnlo.manager.setup.non_finite import replace_spoiling_values
-from nnlo.manager.setup.reachable import SavedMembers, find_irreversible, find_iterator, list_generators, list_reachable
+from nnlo.manager.setup.reachable import SavedMembers, find_iterator, list_generators, list_reachable
 from nnlo.model.inspect.state import SavedState
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.sync_norm import list_norms
@@ -105,11 +105,10 @@ def try_parts(job: JobPlan, state: SavedState, samples: TrialSamples, buffers: C
     """
     members = list_reachable(job, state.module)
     with warnings.catch_warnings(action="ignore"):
-        is_gathered = job.loss_rule.gathers or job.loss_rule.calls_gather
-        if job.batch_parts > 1 and not is_gathered and (iterator := find_iterator(members)):
-            return PartsVerdict(Relation.ITERATOR, iterator)
-        if irreversible := find_irreversible(members, state.module):
-            return PartsVerdict(detail=f"a change to {irreversible} could not be undone")
+        if iterator := find_iterator(members):
+            if job.batch_parts > 1 and not (job.loss_rule.gathers or job.loss_rule.calls_gather):
+                return PartsVerdict(Relation.ITERATOR, iterator)
+            return PartsVerdict(detail=f"a change to the iterator {iterator} could not be undone")
         generators = [one for one in list_generators(members) if not isinstance(one, torch.Generator)]
         saved = SavedMembers(members, state.module)
         has_norms = bool(list_norms(state.module, includes_plain=True))
@@ -127,7 +126,8 @@ def try_parts(job: JobPlan, state: SavedState, samples: TrialSamples, buffers: C
         try:
             verdict = PartsVerdict(detail=SINGLE_SAMPLE)
             for size in samples.list_sizes():
-                verdict = _try_size(passes, samples, size)
+                with state.also(saved.guard.undoing):
+                    verdict = _try_size(passes, samples, size)
                 if verdict.relation is not Relation.UNKNOWN:
                     break
             return verdict._replace(variables=sorted(changed))
