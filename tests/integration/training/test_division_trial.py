@@ -7,6 +7,7 @@ import itertools
 import logging
 import random
 
+import h5py
 import numpy as np
 import pytest
 import torch
@@ -173,6 +174,29 @@ def test_a_random_collate_fn_gives_the_batches_of_one_worker(log):
     model, _ = program.fit(VirtualWorld(4), seed=0)
     assert read_way(log) == "collated"
     assert_same_model(model, program.fit(VirtualWorld(2), seed=0)[0])
+
+
+def rank_pairs(model, batch):
+    """Its second term is 0 for samples of one class, and has the same form."""
+    x, y = batch
+    output = model(x)
+    differs = (y[:, None] != y).to(output.dtype)
+    return F.cross_entropy(output, y) + (differs * (output[:, None, 0] - output[:, 0]).square()).mean()
+
+
+@pytest.mark.parametrize("shuffle", [None, False])
+def test_the_trial_draws_from_all_over_a_sorted_file_if_training_does(shuffle, tmp_path, log):
+    with h5py.File(tmp_path / "sorted.h5", "w") as file:
+        file["features"] = np.random.default_rng(0).normal(size=(192, 4))
+        file["labels"] = np.arange(192) // 64
+    models = [build(), build()]
+    for ranks, model in zip((2, 4), models, strict=True):
+        options = {"batch": 16, "epochs": 1, "optimizer": "sgd", "lr": 0.02, "seed": 0, "verbose": False}
+        options |= {"step": rank_pairs, "shuffle": shuffle, "split_batches": True}
+        nnlo.fit(model, str(tmp_path / "sorted.h5"), comm=VirtualWorld(ranks), **options)
+    assert read_way(log) == ("divided" if shuffle is False else "whole")
+    assert "from now on" not in log.text
+    assert_same_model(*models)
 
 
 # Noise and rounding.

@@ -10,14 +10,16 @@ import math
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cached_property, partial
+from itertools import pairwise
 from typing import Any
 
 import numpy as np
 from torch import nn
 
-from nnlo.data.base import check_batches, split_batch
+from nnlo.data.base import Arrays, check_batches, concatenate, split_batch
 from nnlo.data.batches.kept_samples import is_empty
 from nnlo.data.batches.stream_parts import PartCollation
+from nnlo.data.buffer import map_arrays
 from nnlo.data.cut import LEAST_PART, choose_probe_rows, cut_global_batch
 from nnlo.data.datasets.layout import BatchLayout
 from nnlo.data.datasets.micro_batches import has_rows
@@ -26,7 +28,7 @@ from nnlo.data.datasets.reading import PartKeys, Reading, has_getitems
 from nnlo.data.datasets.whole_collation import is_joined_from
 from nnlo.data.datasets.wrappers import DatasetData, IterableData
 from nnlo.data.loader import Batch, join_sides, make_batch, take_samples
-from nnlo.data.plan import ProbeBatch, TrainingDataPlan
+from nnlo.data.plan import FileSource, ProbeBatch, TrainingDataPlan
 from nnlo.io_errors import suppress_unless_io_error
 from nnlo.manager.setup.division.replay import UntestableError
 from nnlo.manager.setup.probe import repeat_samples
@@ -43,6 +45,9 @@ _SMALL_WORK = 1 << 26
 
 #: So many collations of the same samples show whether `collate_fn` draws random numbers.
 _COLLATIONS = 4
+
+#: A batch of shuffled files is read in so many runs of rows. Each may cost the decoding of a chunk.
+_RUNS = 8
 
 #: Returns these rows of a batch.
 _Reader = Callable[[slice], Batch]
@@ -227,12 +232,27 @@ class TrialSamples:
             keys = self._choose_keys(size)
             return make_batch(data, *split_batch(data.read_batch(keys, self._worker)), self._dtype, len(keys))
         if (source := self._source) and not source.data.whole_files:
-            size = min(size, source.index.samples)
-            start = min(self._worker * size, source.index.samples - size)
             with isolated_rng(0):
-                x, y = source.index.read(source.data, start, start + size)
+                x, y = self._draw_rows(source, min(size, source.index.samples))
             return replace(self._sample, x=x, y=y).to_batch(self._dtype)
         return self._resize(self._first_batch, size)
+
+    def _draw_rows(self, source: FileSource, size: int) -> tuple[Arrays, Arrays]:
+        """Read rows that training could put into one batch. The first rows of a sorted file may all be alike."""
+        index = source.index
+        random = np.random.default_rng([self._worker, self._epoch])
+        if self._job.config.keeps_order:
+            start = size * int(random.integers(index.samples // size))
+            return index.read(source.data, start, start + size)
+        count = min(_RUNS, size)
+        borders = [(size * run // count, (index.samples - size) * run // count) for run in range(count + 1)]
+        runs = []
+        for (taken, skipped), (next_taken, next_skipped) in pairwise(borders):
+            gap = int(random.integers(skipped, next_skipped, endpoint=True))
+            runs.append(index.read(source.data, gap + taken, gap + next_taken))
+        order = random.permutation(size)
+        x, y = (map_arrays(concatenate(side), lambda array: array[order]) for side in zip(*runs, strict=True))
+        return x, y
 
     def _resize(self, sample: ProbeBatch, size: int) -> Batch:
         """Return so many samples from those at hand. A whole file is slow to load, and a stream may change if read."""
