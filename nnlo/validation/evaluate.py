@@ -168,7 +168,7 @@ class Evaluator:
         """Whether --batch all has cut the data into several batches, although the loss may not be a mean."""
         if not self.job.val_data.is_full_batch or self.job.config.data.val_batch or data.batches < 2:
             return False
-        can_join = facts.output_bytes is not None
+        can_join = facts.has_sample_rows
         return can_join and needs_whole_batch(self.job, [facts], facts.calls_gather)
 
     @property

@@ -32,10 +32,11 @@ also shows the metrics that label, and by its shapes which axis has the classes 
   one more for validation. What the step returns and changes decides the layout of messages.
 - Plain attributes (`manager/setup/attributes.py`). Passes: two to five on those samples. They tell state from caches.
   Skipped if the step's probe has changed no attribute.
-- A loss function (`manager/setup/division/joining.py`). Passes: six, on up to 32 samples. It decides whether the loss
-  gets the global batch. Skipped with `gather_loss=False`, or a known mean.
+- A model that calls `nnlo.gather`, with a loss function (`manager/setup/division/loss_inputs.py`). Passes: two on a few
+  samples. They show whether the outputs are gathered already.
 - A batch and its two parts (`manager/setup/division/trial.py`). Passes: three with a backward pass, the work of two
-  steps; up to three times as many if they differ. It decides whether the parts of split batches are averaged or added,
+  steps; up to three times as many if they differ. It decides whether a loss function gets the gathered outputs, and is
+  repeated without these if they fail. It decides whether the parts of split batches are averaged or added,
   or the batch is collated or computed whole. In other means of gradients, it decides a warning. Skipped with
   `gather_loss=False`, and in a resumed run that has decided, unless the step has further numbers: the trial also shows
   which of these add up. A `collate_fn` of the user's also gets the batch without its last sample, and one sample alone,

@@ -2,9 +2,9 @@
 
 The global batch, of the effective batch size, is cut into a part for each worker or each rank of a team, or into
 micro-batches for gradient accumulation. The mean over the parts is right only if the program treats each sample by
-itself, and its loss is a mean. Two trials before training (`division/`) choose among the other ways:
+itself, and its loss is a mean. A trial before training (`division/`) chooses among the other ways:
 
-1. A loss function that is no known mean gets the gathered outputs and labels, if it works on them. If the parts of a
+1. A loss function that is no known mean gets the gathered outputs and labels, if they give its value. If the parts of a
    later batch cannot be joined, one worker computes that batch whole, and nnlo warns once. With `gather_loss=True`,
    such a batch ends the job with an error. A Keras loss does not count as a known mean if the model has several outputs
    and also uses a mask, `ignore_class` or the reduction `mean_with_sample_weight`.
@@ -12,7 +12,7 @@ itself, and its loss is a mean. Two trials before training (`division/`) choose 
    Where the user has asked for a mean, as over micro-batches or in a named mode, a difference gets a warning.
 
 Outputs of more than 256 MiB are gathered only with `gather_loss=True`. With `batch="all"`, the inputs count too, unless
-the probe has shown that the loss is not a mean. Without `micro_batch`, such a gathered batch runs in micro-batches of
+the trial has shown that the loss is not a mean. Without `micro_batch`, such a gathered batch runs in micro-batches of
 256 samples, but in one forward pass in these cases:
 
 - The model has BatchNorm, or a random generator object of its own.
@@ -24,8 +24,7 @@ from __future__ import annotations
 
 import copy
 import math
-import warnings
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import asdict, replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -38,25 +37,23 @@ from nnlo.comm.agreement import all_gather_object, run_and_gather, run_on_all
 from nnlo.comm.base import Transport
 from nnlo.data.base import DEFAULT_MICRO_BATCH, Data
 from nnlo.data.datasets.wrappers import DatasetData
-from nnlo.data.plan import ProbeBatch, TrainingDataPlan
+from nnlo.data.plan import TrainingDataPlan
 from nnlo.errors import OptionsError
 from nnlo.logs import LOG
 from nnlo.manager.facts import check_facts
-from nnlo.manager.setup.division.joining import LossFindings, observe_joining, observe_labels
-from nnlo.manager.setup.division.joining_passes import TrialPasses
+from nnlo.manager.setup.division.loss_inputs import LossFindings, gathers_itself, observe_labels
 from nnlo.manager.setup.division.precision import without_amp, without_tf32
 from nnlo.manager.setup.division.samples import TRYING_WORKERS, TrialSamples
-from nnlo.manager.setup.division.trial import SINGLE_SAMPLE, PartsVerdict, Relation, try_parts
+from nnlo.manager.setup.division.trial import OTHER_LOSS, READS_MORE, SINGLE_SAMPLE, PartsVerdict, Relation, try_parts
 from nnlo.manager.setup.norms import find_whole_micro_batch
-from nnlo.manager.setup.probe import StepFacts, has_sample_rows, repeat_samples
-from nnlo.manager.setup.reachable import SavedMembers, find_iterator, list_generators, list_reachable
+from nnlo.manager.setup.probe import StepFacts, has_sample_rows
+from nnlo.manager.setup.reachable import list_generators, list_reachable
 from nnlo.manager.setup.step_kinds import list_fixes_for_pausing
 from nnlo.manager.setup.whole import compute_whole
 from nnlo.model.batch_step import BatchStep, BatchWeight
 from nnlo.model.global_batch.gathered_loss import Division, LossRule
 from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.inspect.state import SavedState
-from nnlo.model.inspect.walker import Member
 from nnlo.model.losses import Loss
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.scores.pairing import Pairing
@@ -68,6 +65,7 @@ from nnlo.tensors.attributes import ATTRIBUTE_PREFIX
 from nnlo.tensors.flat import Layout
 from nnlo.tensors.loss_modules import is_of_loss
 from nnlo.tensors.named import parameter_dtype
+from nnlo.tensors.structure import list_arrays
 from nnlo.text.formatting import format_size
 from nnlo.training.plan.findings import BatchDivision, DataReaders, StepObjective
 from nnlo.training.plan.job_plan import JobPlan
@@ -96,8 +94,8 @@ class _Gathering(NamedTuple):
     def sees_batch(self) -> bool:
         """Whether the loss gets the rows of all parts, from nnlo or by the user's own calls of `nnlo.gather`."""
         rule = self.job.loss_rule
-        gathers_itself = any(found.gathers_itself for found in self.findings)
-        return rule.gathers or (rule.calls_gather and (gathers_itself or not _can_defer(self.job, self.steps[0])))
+        is_gathered = any(found.gathers_itself for found in self.findings)
+        return rule.gathers or (rule.calls_gather and (is_gathered or not _can_defer(self.job, self.steps[0])))
 
     @property
     def failure_on_part(self) -> str:
@@ -135,15 +133,14 @@ async def choose_loss_rule(
     if job.division and job.division.collates_whole and _can_collate_whole(job):
         job = _with_whole_collation(job)
     compare = partial(_compare_parts, transport, state, data, facts, layout)
-    gathering = await _choose_gathering(transport, job, state, data, facts)
-    verdict = await compare(gathering)
+    choose = partial(_choose_gathering, transport, state, data, facts, compare)
+    gathering, verdict = await choose(job)
     if _divides(job) and job.division:  # a resumed run keeps its division, and compares only the step's numbers
         verdict = PartsVerdict(summed_numbers=verdict.summed_numbers)
     collates_whole = False
     may_help = verdict.needs_whole_collation or verdict.chooses_samples
     if may_help and _can_compute_whole(job, state) and _can_collate_whole(job):
-        collated = await _choose_gathering(transport, _with_whole_collation(job), state, data, facts)
-        second = await compare(collated)
+        collated, second = await choose(_with_whole_collation(job))
         if second.relation is Relation.FAILURE and verdict.relation is not Relation.FAILURE:
             second = second._replace(relation=Relation.PADDING)
         if verdict.needs_whole_collation or second.is_exact:  # a mere doubt must not stop a program that works
@@ -167,16 +164,57 @@ async def choose_loss_rule(
 
 
 async def _choose_gathering(
-    transport: Transport, job: JobPlan, state: SavedState, data: TrainingDataPlan, facts: StepFacts | None
-) -> _Gathering:
-    own = facts and [asdict(facts), asdict(_try_loss(job, state, data, facts))]
+    transport: Transport,
+    state: SavedState,
+    data: TrainingDataPlan,
+    facts: StepFacts | None,
+    compare: Callable[[_Gathering], Awaitable[PartsVerdict]],
+    job: JobPlan,
+) -> tuple[_Gathering, PartsVerdict]:
+    """Try the gathered loss, and if that fails the loss on each part; return the choice and the verdict on it."""
+    own = facts and [asdict(facts), asdict(_inspect_loss(job, state, data, facts))]
     gathered = [entry for entry in await all_gather_object(transport, own) if entry]
     steps = [StepFacts(**step) for step, _ in gathered]
     growth = Observer.growth if Observer.current else 1.0
-    findings = [LossFindings(**found).shrink(growth) for _, found in gathered]
-    rule = await run_on_all(transport, partial(_decide, job, data, steps, findings, warns=transport.rank == 0))
-    rule = _with_terms(replace(rule, most_bytes=rule.most_bytes * growth), job, steps[0])
-    return _Gathering(job.trying(replace(job.batch_division, loss_rule=rule)), steps, findings)
+    first = [LossFindings(**found).shrink(growth) for _, found in gathered]
+
+    async def decide(**shown: Any) -> _Gathering:
+        findings = [replace(found, **shown) for found in first]
+        rule = await run_on_all(transport, partial(_decide, job, data, steps, findings, warns=transport.rank == 0))
+        rule = _with_terms(replace(rule, most_bytes=rule.most_bytes * growth), job, steps[0])
+        return _Gathering(job.trying(replace(job.batch_division, loss_rule=rule)), steps, findings)
+
+    async def judge(gathering: _Gathering) -> PartsVerdict:
+        return await compare(gathering) if _needs_verdict(gathering, state) else PartsVerdict()
+
+    gathering = await decide()
+    if not gathering.job.loss_rule.gathers:
+        verdict = await judge(gathering)
+        is_too_large = job.data.is_full_batch and gathering.job.loss_rule.decision == "part"
+        if not (is_too_large and verdict.is_no_mean and (gathering := await decide(is_no_mean=True)).sees_batch):
+            return gathering, verdict
+    if job.loss_rule.decision == "batch" and job.step_batches == 1:  # a resumed run has tried that
+        return gathering, await judge(gathering)
+    verdict = await compare(gathering)
+    obstacle = verdict.obstacle or next((found.doubt for found in first if found.doubt and not verdict.has_joined), "")
+    if obstacle == READS_MORE and (job.gather_loss or steps[0].loss_draws):
+        obstacle = ""
+    may_collate = verdict.may_be_collation and _can_compute_whole(job, state) and _can_collate_whole(job)
+    if job.gather_loss and may_collate and (obstacle or verdict.is_fault):  # no refusal before that cure has been tried
+        return gathering, verdict if verdict.is_fault else verdict._replace(relation=Relation.LOSS)
+    has_several = job.step_batches > 1 and not job.data.is_full_batch  # whose losses are averaged, even if gathered
+    if not obstacle and verdict.relation is not Relation.FAILURE and (verdict.is_fault or has_several):
+        local = await compare(_stay_local(gathering, reads_form=not has_several))
+        if verdict.is_fault and local.is_exact:  # as with outputs that number the rows of their part
+            obstacle = OTHER_LOSS
+        elif has_several and local.is_no_mean and not verdict.is_fault:
+            gathering = await decide(is_no_mean=True)
+    if obstacle and job.loss_rule.decision != "batch":
+        gathering = await decide(obstacle=obstacle)
+        return gathering, await judge(gathering)
+    cutter = job.loss.step.micro_batching
+    is_used = _needs_verdict(gathering, state) and not (cutter and cutter.most == 1)
+    return gathering, verdict if is_used else PartsVerdict()
 
 
 def _with_terms(rule: LossRule, job: JobPlan, facts: StepFacts) -> LossRule:
@@ -189,12 +227,23 @@ def _with_terms(rule: LossRule, job: JobPlan, facts: StepFacts) -> LossRule:
     return replace(rule, reads_form=True, may_weigh_terms=is_one_pass and step.weight is not BatchWeight.GIVEN)
 
 
-def _stay_local(gathering: _Gathering) -> _Gathering:
+def _stay_local(gathering: _Gathering, reads_form: bool = True) -> _Gathering:
     """Give the loss each part. It is a mean, and a gather in vain would have one worker compute the batch whole."""
     job = gathering.job
     summary = "the loss gets each part: it is a mean over samples, whose outputs differ in length"
-    rule = replace(job.loss_rule, most_bytes=0, summary=summary, decision="part")
+    rule = replace(job.loss_rule, most_bytes=0, is_required=False, summary=summary, decision="part")
+    rule = rule if reads_form else replace(rule, reads_form=False, may_weigh_terms=False)
     return gathering._replace(job=job.trying(replace(job.batch_division, loss_rule=rule)))
+
+
+def _needs_verdict(gathering: _Gathering, state: SavedState) -> bool:
+    """Return whether the trial could change how batches are divided, or cause a warning."""
+    job = gathering.job
+    is_decided = _divides(job) and job.division is not None and not job.loss.step.names
+    is_decided |= bool(job.whole_reason) and not _accumulates(job)
+    if is_decided or job.gather_loss is False:
+        return False
+    return _can_compute_whole(job, state) or _may_warn(gathering, state)
 
 
 async def _compare_parts(
@@ -205,13 +254,9 @@ async def _compare_parts(
     layout: Layout,
     gathering: _Gathering,
 ) -> PartsVerdict:
-    """Return what the first few workers find when they compare a batch with its parts, if the job needs to know."""
+    """Return what the first few workers find when they compare a batch with its parts."""
     job = gathering.job
     can_compute_whole = _can_compute_whole(job, state)
-    is_decided = _divides(job) and job.division is not None and not job.loss.step.names
-    is_decided |= bool(job.whole_reason) and not _accumulates(job)
-    if is_decided or job.gather_loss is False or not (can_compute_whole or _may_warn(gathering, state)):
-        return PartsVerdict()
     failure = "" if gathering.sees_batch else gathering.failure_on_part
     if failure and not _pools_norms(job, state):
         return PartsVerdict(Relation.FAILURE, failure)
@@ -221,7 +266,8 @@ async def _compare_parts(
     def try_own_samples() -> list[Any]:
         if facts is None or worker >= TRYING_WORKERS:
             return list(PartsVerdict())
-        samples = TrialSamples(job, data, state.module, count_global_batch(job, data), worker)
+        needs_most = bool(gathering.failure_on_part) and job.loss_rule.gathers
+        samples = TrialSamples(job, data, state.module, count_global_batch(job, data), worker, needs_most=needs_most)
         return list(run_trial(job, state, samples, facts, list_changing(layout) if can_compute_whole else None))
 
     found = await run_and_gather(transport, try_own_samples)
@@ -234,6 +280,8 @@ async def _compare_parts(
         summed_numbers=sorted({name for one in verdicts for name in one.summed_numbers}),
         forms=[form for one in verdicts for form in one.forms],
         variables=sorted({path for one in verdicts for path in one.variables}),
+        obstacle=next((one.obstacle for one in verdicts if one.obstacle), ""),
+        has_joined=any(one.has_joined for one in verdicts),
     )
     return PartsVerdict(Relation.FAILURE, failure) if failure and verdict.relation is Relation.UNKNOWN else verdict
 
@@ -285,7 +333,7 @@ def _conclude(
     if not (has_batch and (job.step_batches == 1 or job.data.is_full_batch)):
         is_sum = job.loss.reduction is LossReduction.SUM
         check_facts(job, {SUMMED_LOSS: is_sum, AVERAGING: _averages(job), "loss": job.loss.name})
-    is_no_mean = verdict.relation in (Relation.LOSS, Relation.GRADIENT, Relation.SUM)
+    is_no_mean = verdict.is_no_mean
     has_several_means = job.loss.reduction is LossReduction.SEVERAL_MEANS
     if job.step_batches > 1 and not job.data.is_full_batch:  # to gather, add or compute whole cures only one batch
         is_no_mean |= has_several_means or any(found.is_no_mean for found in findings)
@@ -451,34 +499,30 @@ def _can_read_one_batch(job: JobPlan) -> bool:
     return not (job.data.is_full_batch and (job.data.makes_batches or has_own_samples))
 
 
-def _try_loss(job: JobPlan, state: SavedState, data: TrainingDataPlan, facts: StepFacts) -> LossFindings:
-    """Return what this worker can tell about gathering: from the probe's `facts`, and from a trial."""
+def _inspect_loss(job: JobPlan, state: SavedState, data: TrainingDataPlan, facts: StepFacts) -> LossFindings:
+    """Return what this worker can tell about gathering before the trial."""
     if not (_may_need_batch(job, facts) and _can_read_one_batch(job)):
         return LossFindings()
     module = state.module
-    obstacle = "the outputs or labels are not tensors with a row for each sample" if facts.output_bytes is None else ""
-    findings = LossFindings(obstacle=obstacle, gathers_itself=facts.calls_gather, output_bytes=facts.output_bytes or 0)
+    doubt = "" if facts.has_sample_rows else "the outputs or labels are not tensors with a row for each sample"
     if job.gather_loss is False:
-        return findings
+        return LossFindings(obstacle=doubt, gathers_itself=facts.calls_gather, output_bytes=facts.output_bytes)
     assert data.sample is not None
-    members = list_reachable(job, module)
-    with warnings.catch_warnings(action="ignore"), without_tf32():
-        if not find_iterator(members):
-            passes = TrialPasses(_choose_trial_loss(job, facts), state, SavedMembers(members, module))
-            samples = count_global_batch(job, data)
-            whole = repeat_samples(data.sample, module, samples) if facts.failure_on_part else None
-            tried = observe_joining(passes, data, whole)
-            findings = findings if "read-only" in tried.obstacle else tried  # a guarded array tells nothing of the loss
-            passes.members.restore()
-        findings = observe_labels(job, module, findings, facts.ignored_label)
-    return replace(findings, can_repeat=job.data.is_full_batch and _can_repeat(module, members, data.sample))
+    batch = data.sample.to_batch(parameter_dtype(module))
+    findings = LossFindings(
+        is_no_mean=job.loss.reduction in (LossReduction.SUM, LossReduction.SEVERAL_MEANS),
+        doubt=doubt,
+        gathers_itself=facts.calls_gather and gathers_itself(job, state, data.sample),
+        input_bytes=sum(array.nbytes for array in list_arrays([batch.x, batch.y])) / batch.samples,
+        output_bytes=facts.output_bytes,
+        can_repeat=job.data.is_full_batch and has_sample_rows(batch) and _can_repeat(job, module),
+    )
+    return observe_labels(job, module, findings, facts.ignored_label)
 
 
-def _can_repeat(module: nn.Module, members: Sequence[Member], sample: ProbeBatch) -> bool:
-    """Return whether two forward passes over micro-batches are safe: rows to slice, no BatchNorm, no private RNG."""
-    if list_norms(module, includes_plain=True) or list_generators(members):
-        return False
-    return has_sample_rows(sample.to_batch(parameter_dtype(module)))
+def _can_repeat(job: JobPlan, module: nn.Module) -> bool:
+    """Return whether two forward passes over micro-batches are safe: without BatchNorm and private generators."""
+    return not (list_norms(module, includes_plain=True) or list_generators(list_reachable(job, module)))
 
 
 def _add_padding(rule: LossRule, facts: StepFacts, findings: Sequence[LossFindings]) -> LossRule:
@@ -499,11 +543,11 @@ def _decide(
     wanted = job.gather_loss
     calls_gather = any(step.calls_gather for step in steps)
     rule = LossRule(calls_gather=calls_gather and (job.batch_parts > 1 or job.data.is_full_batch or _accumulates(job)))
-    gathers_itself = any(found.gathers_itself for found in findings)
+    is_gathered = any(found.gathers_itself for found in findings)
     needs_batch = all(_may_need_batch(job, step) for step in steps)
     samples = count_global_batch(job, data)
     nbytes = samples * max(found.output_bytes for found in findings)
-    if not (needs_batch and _can_read_one_batch(job)) or (gathers_itself and wanted is not False):
+    if not (needs_batch and _can_read_one_batch(job)) or (is_gathered and wanted is not False):
         if wanted and not calls_gather:
             _check_idle_option(job, steps[0], warns)
     elif reason := _find_reason_to_stay_local(job, samples, steps[0], findings):
@@ -543,7 +587,7 @@ def _name_cure(job: JobPlan, facts: StepFacts, findings: Sequence[LossFindings],
         cures.append("give --collate-whole (collate_whole=True)")
     elif any(found.obstacle for found in findings) and facts.has_single_value:
         cures.append("return an output of the shape (1,), such as a temperature, as a scalar, by .squeeze()")
-    elif any(found.obstacle or found.doubt for found in findings):
+    elif any(found.obstacle for found in findings):
         cures.append(f"give the loss only tensors with a row for each sample, or in a step, {_GATHER_IN_STEP}")
     elif is_optional:
         cures.append("give --gather-loss (gather_loss=True)")
@@ -575,7 +619,7 @@ def _find_reason_to_stay_local(job: JobPlan, samples: int, facts: StepFacts, fin
     nbytes = outputs if any(found.is_no_mean for found in findings) else total
     if nbytes > _MOST_BYTES:
         return f"a batch takes {format_size(nbytes)}, which is more than {format_size(_MOST_BYTES)}"
-    return next((found.doubt for found in findings if found.doubt), "")
+    return ""
 
 
 def _check_idle_option(job: JobPlan, facts: StepFacts, warns: bool) -> None:

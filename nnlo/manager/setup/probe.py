@@ -47,7 +47,7 @@ from nnlo.model.replica import batch_on_device, try_on_device
 from nnlo.model.scores.pairing import Pairing, TokenLayout, find_class_axis, read_label_use
 from nnlo.model.scores.threshold import is_told_by_loss, observe_threshold, refuse_unused_kind
 from nnlo.model.step import eval_mode, in_mode
-from nnlo.runtime.rng import isolated_rng
+from nnlo.runtime.rng import fingerprint_rng, isolated_rng
 from nnlo.tensors.flat import StateChanges, is_all_finite
 from nnlo.tensors.loss_modules import get_loss_modules
 from nnlo.tensors.named import parameter_dtype
@@ -79,7 +79,8 @@ class StepFacts:
         pairing: Which output the loss compares with which label.
         is_pairing_seen: False if the batch has not shown that.
         gives_loss: Whether the step or the model computes the loss, in place of the job's loss function.
-        output_bytes: The size of a sample's output; None unless the rows of output and labels are the samples.
+        output_bytes: The size of a sample's output.
+        has_sample_rows: Whether output and labels are tensors whose rows are the samples.
         has_single_value: Whether the output for several samples has a tensor of the shape (1,).
         calls_gather: Whether the step, the model or the loss calls `nnlo.gather`.
         failure_on_part: The error on one worker's part of a batch, if the step works only on a whole batch.
@@ -87,6 +88,7 @@ class StepFacts:
         ignored_label: What gathered parts may be padded with, as in `LossRule`; None if that could change the loss.
         compared_inputs: As in `LossRule`.
         has_finite_loss: False if the loss of the training step was inf or NaN, so that training would skip the batch.
+        loss_draws: Whether the loss function draws from the global random generators.
         needs_autocast: Whether the step fails in float32, as with a kernel that takes only 16 bits.
         summed_scores: As in `BatchStep`.
     """
@@ -107,7 +109,8 @@ class StepFacts:
     pairing: Pairing = Pairing.SAME
     is_pairing_seen: bool = False
     gives_loss: bool = False
-    output_bytes: float | None = None
+    output_bytes: float = 0
+    has_sample_rows: bool = False
     has_single_value: bool = False
     calls_gather: bool = False
     failure_on_part: str = ""
@@ -115,6 +118,7 @@ class StepFacts:
     ignored_label: int | None = None
     compared_inputs: Collection[tuple[int, int]] = ()
     has_finite_loss: bool = True
+    loss_draws: bool = False
     needs_autocast: bool = False
     summed_scores: Collection[str] = ()
 
@@ -295,9 +299,10 @@ def _try_training(
             facts = replace(facts, reads_divisor=True, has_class_weights=has_weights, is_weight_known=True)
     may_pad = job.divides_batches and result.loss is None and loss.reduction is not LossReduction.MEAN
     in_loss = TargetRecorder()
+    generators = fingerprint_rng()
     with in_loss if may_pad else nullcontext():
         value = require_gradient(result, loss) if needs_gradient else loss.of(result)
-    facts = replace(facts, has_finite_loss=is_all_finite(value.detach()))
+    facts = replace(facts, has_finite_loss=is_all_finite(value.detach()), loss_draws=fingerprint_rng() != generators)
     if in_loss.calls:
         inputs = list_loss_rows(result)
         facts = replace(
@@ -528,8 +533,8 @@ def _read_result(
     facts = replace(facts, has_several_means=result.has_several_means)
     has_rows = all(tensor.size(0) == batch.samples for tensor in list_loss_rows(result))
     values = {"output": result.output, "labels": result.labels}
-    if has_rows and not _has_sample_items(values, batch.samples):
-        facts = replace(facts, output_bytes=sum(tensor.numel() * tensor.itemsize for tensor in outputs) / batch.samples)
+    facts = replace(facts, has_sample_rows=has_rows and not _has_sample_items(values, batch.samples))
+    facts = replace(facts, output_bytes=sum(tensor.numel() * tensor.itemsize for tensor in outputs) / batch.samples)
     if result.loss is not None and type(step) is BatchStep and not step.function(validates):
         facts = _with_loss_weight(facts, module, loss, result, recorder, batch, validates)
     taken = {*NON_METRIC_KEYS, "training_set", *(metric.name for metric in adapt_to_facts(job, facts).metrics)}

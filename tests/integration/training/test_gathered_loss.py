@@ -73,9 +73,8 @@ def test_a_loss_may_need_more_samples_than_a_part_has():
 
 
 @pytest.mark.parametrize("wanted", [None, True])
-def test_a_loss_whose_state_cannot_be_restored_is_gathered_without_a_trial(wanted, monkeypatch):
+def test_a_loss_whose_state_cannot_be_restored_is_gathered_without_a_trial(wanted):
     factors = itertools.repeat(1.0)
-    monkeypatch.delattr(loss_rule, "TrialPasses")
     model, plain = build(), build()
     history = fit(3, model, loss=lambda output, labels: dice(output, labels) * next(factors), gather_loss=wanted)
     train_plainly(plain, dice)
@@ -199,6 +198,95 @@ def test_a_mean_that_joined_rows_would_change_stays_local(name, log):
     assert reason in log.text
     assert "WARNING" not in log.text
     assert not fit(3, kind(*build()), loss=loss, gather_loss=False).get("warnings")
+
+
+class Squeezed(nn.Sequential):
+    def forward(self, x):
+        return super().forward(x)[:, :1].squeeze()
+
+
+class Numbered(nn.Sequential):
+    def forward(self, x):
+        return super().forward(x), torch.arange(len(x))
+
+
+class ByItem(nn.Sequential):
+    def forward(self, x):
+        return [{"scores": row, "size": row.square().sum()} for row in super().forward(x)]
+
+
+def with_names(samples):
+    x, y = default_collate(samples)
+    return x, (y, [f"row {float(row[0])}" for row in x])
+
+
+def with_items(samples):
+    x, y = default_collate(samples)
+    return x, [label.expand(1 + label) for label in y]
+
+
+def dice_by_item(output, labels):
+    sizes = torch.stack([item["size"] for item in output])
+    return dice(torch.stack([item["scores"] for item in output]), torch.stack([y[0] for y in labels])) + sizes.std()
+
+
+#: The model, the loss, the `collate_fn`, the options, and what the loss has to get.
+CHOICES = {
+    "a sum, by single samples": (*LOCAL["a sum over the part"][:2], None, {"micro_batch": 1}, "each micro-batch"),
+    "a sum, in the full batch": (*LOCAL["a sum over the part"][:2], None, {"batch": "all"}, "each micro-batch"),
+    "a sum and names": (
+        WithSum,
+        lambda out, y: LOCAL["a sum over the part"][1](out, y[0]),
+        with_names,
+        {},
+        "each part",
+    ),
+    "row numbers": (Numbered, lambda out, y: mean_loss(out[0][out[1]], y), None, {}, "each part"),
+    "names": (nn.Sequential, lambda out, y: dice(out, y[0]), with_names, {}, "the global batch"),
+    "items": (ByItem, dice_by_item, with_items, {}, "the global batch"),
+    "squeezed": (Squeezed, lambda out, y: (out - y).norm(), None, {"micro_batch": 3}, "the global batch"),
+}
+
+
+@pytest.mark.parametrize("name", CHOICES)
+def test_the_trial_chooses_what_the_loss_gets(name, log):
+    kind, loss, collate, options, gets = CHOICES[name]
+    is_full = "batch" in options
+    loader = DataLoader(SAMPLES, 33 if is_full else 11, collate_fn=collate)
+    model, plain = kind(*build()), kind(*build())
+    fit(2, model, (X, Y) if is_full else loader, loss=loss, **options)
+    train_plainly(plain, loss, loader)
+    assert_same_model(model, plain)
+    assert f"the loss gets {gets}" in log.text
+    assert WHOLE not in log.text
+    assert "cannot compare" not in log.text
+
+
+class Noisy(nn.Sequential):
+    def forward(self, x):
+        output = super().forward(x) + torch.tensor(np.random.randn(len(x), 3))
+        return output, output.square().sum()
+
+
+@pytest.mark.parametrize(
+    ("loss", "gets"),
+    [
+        (LOCAL["a sum over the part"][1], "each part"),
+        (lambda out, y: dice(out[0], y), "the global batch"),
+        (lambda out, y: dice(out[0] * np.random.rand(), y), "the global batch"),
+    ],
+)
+def test_noise_does_not_decide_what_the_loss_gets(loss, gets, log):
+    fit(3, Noisy(*build()), loss=loss, epochs=1, seed=0)
+    assert f"the loss gets {gets}" in log.text
+    assert WHOLE not in log.text
+
+
+def test_a_gathered_loss_that_is_averaged_over_several_batches_gets_a_warning_unless_it_is_a_mean(log):
+    fit(2, build(), loss=mean_loss, sync_every=2)
+    assert NO_MEAN not in log.text
+    fit(2, build(), loss=dice, sync_every=2)
+    assert log.text.count(NO_MEAN) == 1
 
 
 WORDS = [f"word {number}" for number in range(1000)]

@@ -1,6 +1,6 @@
 """Compares a batch with its parts before training, so that batches are divided only if that keeps the result.
 
-- `joining.py` comes first, and tries whether a loss function can get the gathered outputs, by `joining_passes.py`.
+- `loss_inputs.py` comes first, and looks for reasons not to gather the outputs and labels for a loss function.
 - `samples.py` reads a batch, and its parts as the workers would get them.
 - `passes.py` computes the gradient and the buffers of the batch, and then those of each part.
 - `replay.py` stands in for the other workers, so that a worker runs the parts one after the other, without a message.

@@ -21,7 +21,7 @@ from torch import Tensor
 from nnlo.model.global_batch.gathered_loss import LossRule
 from nnlo.model.global_batch.step_group import read_part
 from nnlo.tensors.gather.joining import Joined, Joining
-from nnlo.tensors.gather.parts import ListMemory
+from nnlo.tensors.gather.parts import ListMemory, Outline, Part
 from nnlo.tensors.structure import list_non_tensors
 from nnlo.torch_compat import is_transformed
 
@@ -30,8 +30,24 @@ class UntestableError(Exception):
     """The program does something that a replay cannot answer, so the trial cannot tell."""
 
 
+class ListsError(UntestableError):
+    """A gather gets lists whose lengths follow the batch, of which a part has these `outlines`."""
+
+    def __init__(self, outlines: list[Outline]) -> None:
+        super().__init__("a gather gets lists of samples")
+        self.outlines = outlines
+
+
 class UnequalRowsError(Exception):
-    """The tensors that the parts give a gather differ in more than their first axis."""
+    """The tensors that the parts give a gather differ in more than their first axis.
+
+    Attributes:
+        has_rows: False if a part has the whole first axis, which therefore is not that of the samples.
+    """
+
+    def __init__(self, has_rows: bool) -> None:
+        super().__init__("the parts give a gather tensors that differ in more than their first axis")
+        self.has_rows = has_rows
 
 
 @dataclass
@@ -65,16 +81,31 @@ class Recording:
         sums: The vectors of each BatchNorm layer by its number, which is negative for the backward pass.
         gathers: The tensors of each gather, and the number of its other values.
         has_inner_derivative: Whether the step itself has differentiated through a gather, which no replay can follow.
+        outlines: Those of the last gather.
+        items: The tensors that these describe, also the scalars in lists.
+        joining: How the last gather is packed, once `join_lists` has been called.
+        calls: The number of gathers that the latest part has begun.
     """
 
     sums: defaultdict[int, list[Tensor]] = field(default_factory=lambda: defaultdict(list))
     gathers: list[tuple[list[GatheredTensor], int]] = field(default_factory=list)
     has_inner_derivative: bool = False
+    outlines: list[Outline] = field(default_factory=list)
+    items: list[GatheredTensor] = field(default_factory=list)
+    joining: Joining | None = None
+    calls: int = 0
 
     @property
     def tensors(self) -> list[GatheredTensor]:
         """The tensors of all gathers."""
         return [tensor for tensors, _ in self.gathers for tensor in tensors]
+
+    def join_lists(self, joining: Joining) -> None:
+        """Have the last gather join lists item by item, as the workers do whose outlines `joining` has."""
+        rows = joining.pack(self.outlines, [item.rows for item in self.items])
+        gradients = [torch.zeros_like(item.rows) if item.gradient is None else item.gradient for item in self.items]
+        self.gathers[-1] = list(map(GatheredTensor, rows, joining.pack(self.outlines, gradients))), 0
+        self.joining = joining
 
     def forget_parts(self) -> None:
         """Prepare for another round of parts."""
@@ -116,17 +147,23 @@ class WholeGroup:
 
     def gather(self, value: Any, padding: LossRule | None = None) -> Joined:
         """Return the tensors of `value` as they are, and note them."""
-        own = self._list_rows(value)
-        tensors = [GatheredTensor(rows.detach().clone()) for rows in own]
-        self._recording.gathers.append((tensors, len(list_non_tensors(value))))
-        joined = [rows.clone() for rows in own]
-        for rows, tensor in zip(joined, tensors, strict=True):
-            if rows.requires_grad:
-                rows.register_hook(partial(self._note_gradient, tensor))  # type: ignore[no-untyped-call]
-        return Joined(Joining(), joined)
+        part = self._read(value)
+        own = part.pieces[0].tensors
+        items = [GatheredTensor(tensor.detach().clone()) for tensor in own]
+        self._recording.gathers.append(([item for item in items if item.rows.dim()], len(list_non_tensors(value))))
+        self._recording.outlines, self._recording.items = part.outlines, items
+        joined = [tensor.clone() if tensor.dim() else tensor for tensor in own]
+        for tensor, item in zip(joined, items, strict=True):
+            if tensor.grad_fn:
+                tensor.register_hook(partial(self._note_gradient if tensor.dim() else self._note_scalar, item))  # type: ignore[no-untyped-call]
+        return Joined(Joining(), [tensor for tensor in joined if tensor.dim()])
 
-    def _list_rows(self, value: Any) -> list[Tensor]:
-        return read_part(value, [self._samples], ListMemory()).pieces[0].rows
+    def _read(self, value: Any) -> Part:
+        return read_part(value, [self._samples], ListMemory())
+
+    def _note_scalar(self, tensor: GatheredTensor, gradient: Tensor | None) -> None:
+        if self.seed is not None:  # it may lie in a list of fields, and then is not gathered
+            self._note_gradient(tensor, gradient)
 
     def _note_gradient(self, tensor: GatheredTensor, gradient: Tensor | None) -> None:
         if self.seed is None:  # an exception within a backward pass can abort the process on some devices
@@ -143,6 +180,7 @@ class PartGroup(WholeGroup):
         self._share = share
         self._calls: Counter[int] = Counter()
         self._gathers = iter(recording.gathers)
+        recording.calls = 0
 
     @property
     def has_skipped_layers(self) -> bool:
@@ -162,18 +200,22 @@ class PartGroup(WholeGroup):
 
     def gather(self, value: Any, padding: LossRule | None = None) -> Joined:
         """Return the tensors of the whole batch. With a `padding`, those of `value` may be shorter along any axis."""
-        own = self._list_rows(value)
+        recording = self._recording
+        recording.calls += 1
+        part = self._read(value)
+        joining = recording.joining if recording.calls == len(recording.gathers) else None
+        own = joining.pack_own(part) if joining else part.pieces[0].rows
         tensors, others = next(self._gathers, ([], -1))
-        if len(tensors) != len(own) or others != len(list_non_tensors(value)):
-            raise UntestableError("a gather gets lists of samples")
-        return Joined(Joining(), [self._join(*pair, padding) for pair in zip(tensors, own, strict=True)])
+        if len(tensors) != len(own) or not (joining or others == len(list_non_tensors(value))):
+            raise ListsError(part.outlines)
+        return Joined(joining or Joining(), [self._join(*pair, padding) for pair in zip(tensors, own, strict=True)])
 
     def _join(self, tensor: GatheredTensor, own: Tensor, padding: LossRule | None) -> Tensor:
         whole = tensor.rows
         if tensor.filled + len(own) > len(whole):
             raise UntestableError("a gather gets a row for each worker")
         if own.dim() != whole.dim() or (padding is None and own.shape[1:] != whole.shape[1:]):
-            raise UnequalRowsError("the parts give a gather tensors that differ in more than their first axis")
+            raise UnequalRowsError(has_rows=len(own) < len(whole))
         ends = whole.shape if padding and padding.pads_at_start else own.shape
         others = [slice(end - size, end) for end, size in zip(ends[1:], own.shape[1:], strict=True)]
         place = (slice(tensor.filled, tensor.filled + len(own)), *others)

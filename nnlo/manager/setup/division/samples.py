@@ -16,7 +16,7 @@ from typing import Any
 import numpy as np
 from torch import nn
 
-from nnlo.data.base import Arrays, check_batches, concatenate, split_batch
+from nnlo.data.base import DEFAULT_MICRO_BATCH, Arrays, check_batches, concatenate, split_batch
 from nnlo.data.batches.kept_samples import is_empty
 from nnlo.data.batches.stream_parts import PartCollation
 from nnlo.data.buffer import map_arrays
@@ -57,6 +57,7 @@ class TrialSamples:
     """The samples on which a `worker` makes its trial. A global batch has `full` samples.
 
     During the training, they are the worker's present `part` in an `epoch`, unless the user's code has to collate them.
+    With `needs_most`, the loss is known to fail on a worker's part.
 
     Attributes:
         most: The most samples that a pass may get: those of a global batch, or of a micro-batch.
@@ -71,6 +72,7 @@ class TrialSamples:
         worker: int,
         part: Batch | None = None,
         epoch: int = 0,
+        needs_most: bool = False,
     ) -> None:
         assert data.sample is not None
         self._job = job
@@ -84,7 +86,11 @@ class TrialSamples:
         self._epoch = epoch
         self._part = part if part and part.samples >= 2 * LEAST_PART and not self.collates_parts else None
         cutter = job.loss.step.micro_batching
-        self.most = min(full, cutter.most) if cutter else full
+        most = cutter.most if cutter else DEFAULT_MICRO_BATCH if job.data.is_full_batch else full
+        # A gather is tried on two parts with rows, of which `squeeze()` would leave none for a single sample.
+        self._least = 2 * LEAST_PART if job.loss_rule.gathers else 1
+        self.most = min(full, max(most, self._least))
+        self._needs_most = needs_most
         shares = job.config.ranks.first_shares(job.topology.workers) if job.splits_batches else (1,) * job.batch_parts
         parts = [rows.stop - rows.start for rows in cut_global_batch(full, shares, full, None)]
         self._least_part: int = min(filter(None, parts))
@@ -98,7 +104,7 @@ class TrialSamples:
         first = self._sample.to_batch(self._dtype)
         elements = max(1, sum(map(_count_elements, list_arrays([first.x, first.y]))) / first.samples)
         is_small = self.most * elements * sum(map(nn.Parameter.numel, self._module.parameters())) <= _SMALL_WORK
-        sizes = [self.most] * is_small + [min(self.most, max(size, 2))]
+        sizes = [self.most] * (is_small or self._needs_most) + [min(self.most, max(size, 2, self._least))]
         return [size for size in dict.fromkeys(sizes) if size > 1]
 
     def is_too_few(self, part: Batch) -> bool:
@@ -124,6 +130,15 @@ class TrialSamples:
         if self.collates_parts and not self.can_cut(whole):
             cut = _find_telling_cut(whole, read, cut, size)
         return whole, lambda: [read(slice(0, cut)), read(slice(cut, size))]
+
+    def cut_for_gather(self, batch: Batch) -> list[Batch]:
+        """Return two slices of a collated batch if a gathered loss gets its micro-batches that way; else nothing."""
+        job = self._job
+        is_cut = job.loss_rule.gathers and job.loss.step.micro_batching and not job.config.ranks.fixed_micro_batches
+        if not (is_cut and self.collates_parts and batch.samples > 1 and self.can_cut(batch)):
+            return []
+        cut = self._choose_cut(batch.samples)
+        return [take_samples(batch, rows, self._make_layout()) for rows in (slice(cut), slice(cut, batch.samples))]
 
     @cached_property
     def collates_parts(self) -> bool:

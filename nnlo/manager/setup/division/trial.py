@@ -5,7 +5,7 @@ add up, and then repeats the comparison, to rule out rounding and noise. Afterwa
 and the variables that the user's code reads are as before.
 
 The trial cannot tell if the step fails on the whole batch, if its loss is not finite, if it differentiates through
-`nnlo.gather` or gathers lists of samples, if it writes to a NumPy array that has no copy (see `SavedMembers`), or if
+`nnlo.gather` or gives it lists of samples, if it writes to a NumPy array that has no copy (see `SavedMembers`), or if
 the batches of a stream have no row for each sample. It is not made if the user's code refers to an iterator, as over a
 second loader, which could not be restored. That counts as a fault, unless the loss gets the whole batch anyway.
 """
@@ -25,17 +25,22 @@ from nnlo.errors import describe_error
 from nnlo.io_errors import raise_if_io_error
 from nnlo.manager.setup.division.comparison import Deviations, Quantity
 from nnlo.manager.setup.division.passes import NonlinearError, Passes, WholePass
-from nnlo.manager.setup.division.replay import UnequalRowsError, UntestableError
+from nnlo.manager.setup.division.replay import ListsError, UnequalRowsError, UntestableError
 from nnlo.manager.setup.division.samples import TrialSamples
 from nnlo.manager.setup.division.variables import mark_variables
 from nnlo.manager.setup.non_finite import replace_spoiling_values
 from nnlo.manager.setup.reachable import SavedMembers, find_iterator, list_generators, list_reachable
+from nnlo.model.global_batch.gathered_loss import describe_shapes
 from nnlo.model.inspect.state import SavedState
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.sync_norm import list_norms
+from nnlo.tensors.gather.joining import Joining
 from nnlo.training.plan.job_plan import JobPlan
 
 SINGLE_SAMPLE = "a pass takes a single sample"
+OTHER_LOSS = "joined rows do not give the loss of the whole batch"
+#: An obstacle that noise keeps the trial from confirming. A loss that draws random numbers seems to have it too.
+READS_MORE = "it reads more than the outputs and labels"
 
 
 class Relation(StrEnum):
@@ -65,6 +70,8 @@ class PartsVerdict(NamedTuple):
         summed_numbers: The further numbers of the step that add up over the parts.
         forms: The outline and the signature of each form of the loss that has been found right; see `FormKeys`.
         variables: The paths of the variables that the step has changed, if its terms are to count apart.
+        obstacle: Why the loss cannot be computed from the joined outputs and labels of the parts, if it was to be.
+        has_joined: Whether these have reached the loss, so that the lack of an obstacle means something.
     """
 
     relation: Relation = Relation.UNKNOWN
@@ -75,6 +82,8 @@ class PartsVerdict(NamedTuple):
     summed_numbers: Collection[str] = ()
     forms: Collection[tuple[int, int]] = ()
     variables: Collection[str] = ()
+    obstacle: str = ""
+    has_joined: bool = False
 
     @property
     def needs_whole_collation(self) -> bool:
@@ -86,6 +95,11 @@ class PartsVerdict(NamedTuple):
     def is_exact(self) -> bool:
         """Whether the parts are known to give the result of the batch."""
         return self.relation in (Relation.SUM, Relation.MEAN)
+
+    @property
+    def is_no_mean(self) -> bool:
+        """Whether the gradient of the batch is known not to be the mean over its parts."""
+        return self.relation in (Relation.LOSS, Relation.GRADIENT, Relation.SUM)
 
     @property
     def is_fault(self) -> bool:
@@ -141,11 +155,15 @@ def _try_size(passes: Passes, samples: TrialSamples, size: int) -> PartsVerdict:
     try:
         batch, read_parts = samples.read(size)
         verdict = _read_and_judge(passes, batch, read_parts, parts)
+        if verdict.is_exact and not verdict.obstacle and (slices := samples.cut_for_gather(batch)):
+            sliced = _read_and_judge(passes, batch, slices.copy, [])
+            verdict = verdict._replace(obstacle=sliced.obstacle or (OTHER_LOSS if sliced.is_no_mean else ""))
         if samples.collates_parts and (verdict.relation is not Relation.MEAN or verdict.has_unequal_rows):
             verdict = verdict._replace(may_be_collation=samples.can_cut(batch))
             if samples.has_random_collation(size):
                 relation = Relation.RANDOM_COLLATION if verdict.may_be_collation else Relation.UNKNOWN
-                return verdict._replace(relation=relation, detail="collate_fn draws random numbers")
+                obstacle = "" if verdict.has_joined else verdict.obstacle  # the parts may have other items by chance
+                return verdict._replace(relation=relation, detail="collate_fn draws random numbers", obstacle=obstacle)
         if samples.collates_parts and not verdict.is_fault:
             verdict = verdict._replace(chooses_samples=samples.chooses_samples(batch, size))
     except Exception as error:
@@ -176,12 +194,21 @@ def _read_and_judge(
         return _judge(passes, batch, usable)
     except _PartError as error:
         return PartsVerdict(Relation.FAILURE, str(error))
+    except _JoinError as error:
+        return error.verdict
     except NonlinearError:
         return PartsVerdict(Relation.LOSS)
 
 
 class _PartError(Exception):
     """The step works on a batch, and fails on a part of it."""
+
+
+class _JoinError(Exception):
+    """The loss works on a batch, and cannot be computed from the joined outputs and labels of its parts."""
+
+    def __init__(self, relation: Relation, obstacle: str, has_joined: bool = False) -> None:
+        self.verdict = PartsVerdict(relation, obstacle, obstacle=obstacle, has_joined=has_joined)
 
 
 def _judge(passes: Passes, batch: Batch, parts: list[Batch]) -> PartsVerdict:
@@ -193,7 +220,7 @@ def _judge(passes: Passes, batch: Batch, parts: list[Batch]) -> PartsVerdict:
             raise _PartError(str(error)) from error
         # If the loss is a mean, training calls it on each part.
         verdict = _judge(replace(passes, rule=replace(passes.rule, most_bytes=0)), batch, parts)
-        return verdict._replace(has_unequal_rows=True)
+        return verdict._replace(has_unequal_rows=True, has_joined=True)
     summed = comparison.list_summed_numbers()
     can_add = not (passes.rule.adds_parts or isinstance(passes.loss.step.training, TrialStep))
     if can_add and comparison.may_be_sum:
@@ -202,7 +229,11 @@ def _judge(passes: Passes, batch: Batch, parts: list[Batch]) -> PartsVerdict:
             return PartsVerdict(Relation.SUM, summed_numbers=summed)
     fault = _find_fault(passes, batch, parts, comparison)
     verdict = fault or PartsVerdict(Relation.SUM if passes.rule.adds_parts else Relation.MEAN, forms=comparison.forms)
-    return verdict._replace(summed_numbers=summed)
+    # Each part's loss has got the rows of the whole batch, so it can differ only by reading something else. That of
+    # Keras does, since it includes the added terms.
+    if passes.rule.gathers and not comparison.has_mean_loss and passes.loss.step.reduction is None:
+        verdict = verdict._replace(obstacle=OTHER_LOSS if fault else READS_MORE if comparison.is_noisy else "")
+    return verdict._replace(summed_numbers=summed, has_joined=True)
 
 
 def _run_whole(passes: Passes, batch: Batch) -> WholePass:
@@ -222,10 +253,44 @@ def _run_whole(passes: Passes, batch: Batch) -> WholePass:
 def _compare(passes: Passes, whole: WholePass, parts: list[Batch]) -> Deviations:
     try:
         return passes.run_parts(whole, parts)
-    except (UntestableError, UnequalRowsError, NonlinearError):
+    except NonlinearError:
         raise
     except Exception as error:
+        recording = whole.recording
+        if passes.rule.gathers and recording.calls == len(recording.gathers):  # the last gather is that for the loss
+            if isinstance(error, ListsError) and _join_lists(passes, whole, parts):
+                return _compare(passes, whole, parts)
+            _raise_if_obstacle(error, whole)
+        if isinstance(error, (UntestableError, UnequalRowsError)):
+            raise
         raise _PartError(describe_error(error)) from error
+
+
+def _join_lists(passes: Passes, whole: WholePass, parts: list[Batch]) -> bool:
+    """Have the replay join the lists that the loss gets; return whether the workers would take them for samples."""
+    outlines = []
+    for part in parts if whole.recording.joining is None else ():
+        try:
+            passes.run_parts(whole, [part])
+        except ListsError as error:
+            outlines.append(error.outlines)
+    joining = Joining(outlines if len(outlines) == len(parts) else ())
+    if joining.joins_items:
+        whole.recording.join_lists(joining)
+    return joining.joins_items
+
+
+def _raise_if_obstacle(error: Exception, whole: WholePass) -> None:
+    """Raise _JoinError if the `error` of a part that has begun to gather for the loss is due to that gather."""
+    tensors, _ = whole.recording.gathers[-1]
+    is_filled = all(tensor.filled == len(tensor.rows) for tensor in tensors)
+    has_no_rows = isinstance(error, UnequalRowsError) and not error.has_rows
+    if has_no_rows or (isinstance(error, UntestableError) and not is_filled):
+        shapes = describe_shapes([tensor.rows for tensor in tensors])
+        has_lists = whole.recording.joining is not None
+        raise _JoinError(Relation.UNKNOWN, f"the tensors of a batch cannot be joined by rows: {shapes}", has_lists)
+    if not isinstance(error, (UntestableError, UnequalRowsError, torch.OutOfMemoryError)):
+        raise _JoinError(Relation.FAILURE, f"it fails on joined rows ({describe_error(error)})")
 
 
 def _find_fault(passes: Passes, batch: Batch, parts: list[Batch], comparison: Deviations) -> PartsVerdict | None:
