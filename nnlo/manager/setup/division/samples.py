@@ -10,14 +10,16 @@ import math
 from collections.abc import Callable
 from dataclasses import replace
 from functools import cached_property, partial
+from itertools import pairwise
 from typing import Any
 
 import numpy as np
 from torch import nn
 
-from nnlo.data.base import check_batches, split_batch
+from nnlo.data.base import DEFAULT_MICRO_BATCH, Arrays, check_batches, concatenate, split_batch
 from nnlo.data.batches.kept_samples import is_empty
 from nnlo.data.batches.stream_parts import PartCollation
+from nnlo.data.buffer import map_arrays
 from nnlo.data.cut import LEAST_PART, choose_probe_rows, cut_global_batch
 from nnlo.data.datasets.layout import BatchLayout
 from nnlo.data.datasets.micro_batches import has_rows
@@ -26,7 +28,7 @@ from nnlo.data.datasets.reading import PartKeys, Reading, has_getitems
 from nnlo.data.datasets.whole_collation import is_joined_from
 from nnlo.data.datasets.wrappers import DatasetData, IterableData
 from nnlo.data.loader import Batch, join_sides, make_batch, take_samples
-from nnlo.data.plan import ProbeBatch, TrainingDataPlan
+from nnlo.data.plan import FileSource, ProbeBatch, TrainingDataPlan
 from nnlo.io_errors import suppress_unless_io_error
 from nnlo.manager.setup.division.replay import UntestableError
 from nnlo.manager.setup.probe import repeat_samples
@@ -44,6 +46,9 @@ _SMALL_WORK = 1 << 26
 #: So many collations of the same samples show whether `collate_fn` draws random numbers.
 _COLLATIONS = 4
 
+#: A batch of shuffled files is read in so many runs of rows. Each may cost the decoding of a chunk.
+_RUNS = 8
+
 #: Returns these rows of a batch.
 _Reader = Callable[[slice], Batch]
 
@@ -52,6 +57,7 @@ class TrialSamples:
     """The samples on which a `worker` makes its trial. A global batch has `full` samples.
 
     During the training, they are the worker's present `part` in an `epoch`, unless the user's code has to collate them.
+    With `needs_most`, the loss is known to fail on a worker's part.
 
     Attributes:
         most: The most samples that a pass may get: those of a global batch, or of a micro-batch.
@@ -66,6 +72,7 @@ class TrialSamples:
         worker: int,
         part: Batch | None = None,
         epoch: int = 0,
+        needs_most: bool = False,
     ) -> None:
         assert data.sample is not None
         self._job = job
@@ -79,7 +86,11 @@ class TrialSamples:
         self._epoch = epoch
         self._part = part if part and part.samples >= 2 * LEAST_PART and not self.collates_parts else None
         cutter = job.loss.step.micro_batching
-        self.most = min(full, cutter.most) if cutter else full
+        most = cutter.most if cutter else DEFAULT_MICRO_BATCH if job.data.is_full_batch else full
+        # A gather is tried on two parts with rows, of which `squeeze()` would leave none for a single sample.
+        self._least = 2 * LEAST_PART if job.loss_rule.gathers else 1
+        self.most = min(full, max(most, self._least))
+        self._needs_most = needs_most
         shares = job.config.ranks.first_shares(job.topology.workers) if job.splits_batches else (1,) * job.batch_parts
         parts = [rows.stop - rows.start for rows in cut_global_batch(full, shares, full, None)]
         self._least_part: int = min(filter(None, parts))
@@ -93,7 +104,7 @@ class TrialSamples:
         first = self._sample.to_batch(self._dtype)
         elements = max(1, sum(map(_count_elements, list_arrays([first.x, first.y]))) / first.samples)
         is_small = self.most * elements * sum(map(nn.Parameter.numel, self._module.parameters())) <= _SMALL_WORK
-        sizes = [self.most] * is_small + [min(self.most, max(size, 2))]
+        sizes = [self.most] * (is_small or self._needs_most) + [min(self.most, max(size, 2, self._least))]
         return [size for size in dict.fromkeys(sizes) if size > 1]
 
     def is_too_few(self, part: Batch) -> bool:
@@ -119,6 +130,15 @@ class TrialSamples:
         if self.collates_parts and not self.can_cut(whole):
             cut = _find_telling_cut(whole, read, cut, size)
         return whole, lambda: [read(slice(0, cut)), read(slice(cut, size))]
+
+    def cut_for_gather(self, batch: Batch) -> list[Batch]:
+        """Return two slices of a collated batch if a gathered loss gets its micro-batches that way; else nothing."""
+        job = self._job
+        is_cut = job.loss_rule.gathers and job.loss.step.micro_batching and not job.config.ranks.fixed_micro_batches
+        if not (is_cut and self.collates_parts and batch.samples > 1 and self.can_cut(batch)):
+            return []
+        cut = self._choose_cut(batch.samples)
+        return [take_samples(batch, rows, self._make_layout()) for rows in (slice(cut), slice(cut, batch.samples))]
 
     @cached_property
     def collates_parts(self) -> bool:
@@ -227,12 +247,27 @@ class TrialSamples:
             keys = self._choose_keys(size)
             return make_batch(data, *split_batch(data.read_batch(keys, self._worker)), self._dtype, len(keys))
         if (source := self._source) and not source.data.whole_files:
-            size = min(size, source.index.samples)
-            start = min(self._worker * size, source.index.samples - size)
             with isolated_rng(0):
-                x, y = source.index.read(source.data, start, start + size)
+                x, y = self._draw_rows(source, min(size, source.index.samples))
             return replace(self._sample, x=x, y=y).to_batch(self._dtype)
         return self._resize(self._first_batch, size)
+
+    def _draw_rows(self, source: FileSource, size: int) -> tuple[Arrays, Arrays]:
+        """Read rows that training could put into one batch. The first rows of a sorted file may all be alike."""
+        index = source.index
+        random = np.random.default_rng([self._worker, self._epoch])
+        if self._job.config.keeps_order:
+            start = size * int(random.integers(index.samples // size))
+            return index.read(source.data, start, start + size)
+        count = min(_RUNS, size)
+        borders = [(size * run // count, (index.samples - size) * run // count) for run in range(count + 1)]
+        runs = []
+        for (taken, skipped), (next_taken, next_skipped) in pairwise(borders):
+            gap = int(random.integers(skipped, next_skipped, endpoint=True))
+            runs.append(index.read(source.data, gap + taken, gap + next_taken))
+        order = random.permutation(size)
+        x, y = (map_arrays(concatenate(side), lambda array: array[order]) for side in zip(*runs, strict=True))
+        return x, y
 
     def _resize(self, sample: ProbeBatch, size: int) -> Batch:
         """Return so many samples from those at hand. A whole file is slow to load, and a stream may change if read."""
