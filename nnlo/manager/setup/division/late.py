@@ -23,6 +23,7 @@ from nnlo.model.inspect.walker import is_users
 from nnlo.observer import Observer
 from nnlo.roles.context import LateTrial, RankContext
 from nnlo.roles.plan import StepKind
+from nnlo.runtime.rng import RNG_LOCK
 from nnlo.training.plan.job_plan import JobPlan
 
 
@@ -71,7 +72,7 @@ class _LateTrial:
         if form and form.is_hidden:  # the trial runs compiled code eagerly, and must not count on its divisors
             job = job.trying(job.objective.with_step(reads_divisor=False))
             job = job.trying(replace(job.batch_division, loss_rule=replace(job.loss_rule, may_weigh_terms=False)))
-        with SavedState(self._module) as state:
+        with RNG_LOCK, SavedState(self._module) as state:  # the lock keeps a stream's thread out of the user's code
             verdict = run_trial(job, state, self._make_samples(part, epoch), self._facts, self._buffers)
         self._variables.follow(verdict.variables, draws=form is not None)
         if verdict.is_fault or (verdict.relation is Relation.SUM and not job.loss_rule.adds_parts):
@@ -80,6 +81,6 @@ class _LateTrial:
         if form is None:
             return ""
         is_shown = form.is_hidden or any(outline == form.outline for outline, _ in verdict.forms)
-        if is_shown if verdict.is_exact else form.is_of_torch or job.loss_rule.calls_gather:
+        if is_shown if verdict.is_exact else job.loss_rule.calls_gather:
             self.signatures.add(form.signature)
         return ""

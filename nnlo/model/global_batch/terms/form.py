@@ -103,13 +103,11 @@ class FormKeys(NamedTuple):
         outline: A number for its kinds of terms. It is also equal for two losses that have a term for each sample.
         signature: As `Form.signature`, which may depend on how the model is run, as by `torch.compile`.
         is_hidden: Whether some term hides its operations, as compiled code does.
-        is_of_torch: Whether all terms are torch's own losses.
     """
 
     outline: int
     signature: int
     is_hidden: bool
-    is_of_torch: bool
 
 
 @dataclass(slots=True)
@@ -165,7 +163,7 @@ class Form:
     def keys(self) -> FormKeys:
         outline = _digest_kinds(tuple((term.name, term.divisor is None) for term in self.terms))
         is_hidden = any(nodes.is_custom(term.name) for term in self.terms)
-        return FormKeys(outline, self.signature, is_hidden, all(term.name in nodes.LOSSES for term in self.terms))
+        return FormKeys(outline, self.signature, is_hidden)
 
     @property
     def signature(self) -> int:
