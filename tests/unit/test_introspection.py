@@ -41,6 +41,7 @@ WALKERS = {
     "validation/rounds.py",
     "manager/setup/held_generators.py",
     "manager/setup/reachable.py",
+    "manager/setup/division/variables.py",
     "optimize/training/shared_objects.py",
     "roles/attributes.py",
     "roles/coordinator/controller.py",

@@ -3,6 +3,7 @@
 Only these modules outside `check/` and this package walk the user's objects:
 
 - `manager/setup/reachable.py`: to undo the probes of the loss, and to find the loss modules that keep state.
+- `manager/setup/division/variables.py`: to put back what a step has changed, before that step is run once more.
 - `manager/setup/held_generators.py`: to keep nnlo's own reads from advancing the user's generators and streams.
 - `roles/attributes.py`, `roles/coordinator/controller.py`: to send what a callback changes on rank 0 to the workers.
 - `validation/dispatcher.py`, `validation/rounds.py`: to see whether a validation changes the model, so that

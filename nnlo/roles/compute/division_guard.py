@@ -4,6 +4,10 @@ Between the forward and the backward pass, the workers compare the forms of thei
 (`model/global_batch/terms/`). A form that no trial has seen is tried before it is applied. The trial is also repeated
 at the start of the epochs 2, 4, 8 and so on. Once it finds a fault, one worker computes each batch whole.
 
+That meeting would cost a small step on a CPU a fifth of its time. There, a worker takes the usual case for granted, and
+sends a `digest` of its loss with the round's statistics. If the digests differ, the workers compute the batch again,
+and meet in each step until the next of those epochs.
+
 No checkpoint holds any of this. A resumed run, and a group that has lost a worker, begin with a trial.
 """
 
@@ -12,25 +16,34 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
-from typing import NoReturn
+from typing import Any, NoReturn
 
 import numpy as np
 from torch import Tensor
 
 from nnlo.comm.torch_group import TorchRequest
-from nnlo.data.loader import EMPTY_PART, Batch
+from nnlo.data.loader import Batch
 from nnlo.errors import TrainingError
 from nnlo.logs import LOG
 from nnlo.model.batch_step import StepResult
 from nnlo.model.global_batch.terms.form import Form, FormKeys, read_form
-from nnlo.model.global_batch.terms.shares import LossSummary, PartLosses, Plan, Summariser, find_shares, make_summands
+from nnlo.model.global_batch.terms.shares import (
+    ANY_DIGEST,
+    UNUSUAL_DIGEST,
+    LossSummary,
+    PartLosses,
+    Plan,
+    Summariser,
+    find_shares,
+    make_summands,
+)
 from nnlo.model.global_batch.terms.weighing import summarise_result, weigh_result
 from nnlo.model.losses import Loss
 from nnlo.roles.compute.step_calls import Sequel, StepCalls
 from nnlo.roles.context import RankContext
-from nnlo.tensors.structure import list_arrays
-from nnlo.torch_compat import tensor_version
+from nnlo.tensors.structure import clone_batch
 from nnlo.training.plan.job_plan import JobPlan
 
 _LATE_GATHER = "nnlo.gather() was not called for the first batch: call it in every step"
@@ -65,6 +78,8 @@ class DivisionGuard:
 
     Attributes:
         trial: Repeats the set-up's comparison; None if the user has turned that off, or the job cannot have it.
+        defers: Whether the workers compare their digests after the step, in the place of `compare`.
+        digest: That of the present part's loss, if they do.
     """
 
     def __init__(self, job: JobPlan, context: RankContext, loss: Loss) -> None:
@@ -72,6 +87,7 @@ class DivisionGuard:
         self._loss = loss
         self._may_gather = job.loss_rule.calls_gather or context.plan.syncs_norms
         self._device = context.device
+        self._copies_parts = self.trial is not None and context.device.type == "cpu"  # a device gets copies anyway
         self._torch_group = context.team.torch_group if context.team else context.torch_group
         self._summarise = Summariser()
         self._calls: StepCalls
@@ -79,6 +95,8 @@ class DivisionGuard:
         self._untried: Counter[int] = Counter()  # the steps with each form for which no trial has vouched
         self._steps = self._whole_steps = 0
         self._has_warned = False
+        self._may_defer = self.defers = False
+        self.digest = ANY_DIGEST
         self._new_form: FormKeys | None = None
         self._weigh: Callable[[StepResult, Form], StepResult] | None = None
         self._started: tuple[StepResult, Form] | None = None
@@ -88,6 +106,11 @@ class DivisionGuard:
         if hasattr(self, "_calls"):  # whose workers may have been interrupted in a trial
             self._next_epoch = 0
         self._calls = calls
+        self._may_defer = self.defers = False
+
+    def allow_deferring(self) -> None:
+        """Say that the round of each batch can be taken back. Only a trial knows what else a step changes."""
+        self._may_defer = self.defers = self.trial is not None
 
     # The trial at the start of some epochs, in which all workers take part.
 
@@ -97,6 +120,7 @@ class DivisionGuard:
     async def repeat_trial(self, epoch: int, find_fault: Callable[[], str]) -> None:
         self._next_epoch = 2 ** (epoch + 1).bit_length() - 1
         await self._agree(Sequel.DONE, find_fault())
+        self.defers = self._may_defer
 
     async def _agree(self, sequel: Sequel, fault: str = "") -> None:
         messages = await self._calls.compare(
@@ -119,9 +143,30 @@ class DivisionGuard:
         """Note what the forward pass of `part` may change, so that it can be repeated."""
         self._steps += 1
         self._part = part
-        self._versions = _list_versions(part)
-        self.rewind = self.trial.save_variables() if self.trial else lambda: None
+        self._sides = (_clone(part.x), _clone(part.y)) if self._copies_parts else (part.x, part.y)
+        self._rewind = self.trial.save_variables() if self.trial else lambda: None
+        self.forget()
+
+    def forget(self) -> None:
+        """Drop what is known of the last part's loss."""
+        self.digest = ANY_DIGEST
         self._weigh = self._started = None
+
+    def rewind(self) -> Batch:
+        """Put the variables and the generators back as they were at `begin`, and return the part as it was."""
+        self._rewind()
+        return replace(self._part, x=self._sides[0], y=self._sides[1])
+
+    def defer(self) -> bool:
+        """In the place of `compare`, set the `digest`; returns False if a late gather has kept the step from `read`."""
+        if self._started is None or self._is_new(self._started[1]):
+            self.digest = UNUSUAL_DIGEST
+        else:
+            self.digest = self._own.digest()
+        return self._started is not None
+
+    def _is_new(self, form: Form) -> bool:
+        return self.trial is not None and form.signature not in self.trial.signatures and not form.is_blank
 
     def read(self, result: StepResult) -> StepResult:
         """Read the terms of a forward pass, in the thread that has run it: a checkpoint may run again for that."""
@@ -141,7 +186,7 @@ class DivisionGuard:
     def _choose_sequel(self, form: Form) -> Sequel:
         """Try a new form in its steps 1, 2, 4, 8 and so on, until a trial has shown it."""
         self._new_form = None
-        if self.trial is None or form.signature in self.trial.signatures or form.is_blank or self._calls.has_given_up:
+        if not self._is_new(form) or self._calls.has_given_up:
             return Sequel.DONE
         self._untried[form.signature] += 1
         if self._untried[form.signature].bit_count() > 1:
@@ -210,18 +255,16 @@ class DivisionGuard:
     async def try_form(self, find_fault: Callable[[Batch, FormKeys], str]) -> None:
         """After `Sequel.TRY`, try the form if it is new to this worker. If the sequel stays, repeat the step."""
         assert self.trial is not None
-        is_intact = _list_versions(self._part) == self._versions
         fault = ""
         is_right = True
         if form := self._new_form:
             go_on = self.trial.save_variables()
-            self.rewind()
-            fault = find_fault(self._part if is_intact else EMPTY_PART, form)
+            fault = find_fault(self.rewind(), form)
             go_on()
             is_right = form.signature in self.trial.signatures
             if not (fault or self.trial.signatures) and self._untried.total() >= _MOST_UNTRIED:
                 fault = _UNTRIED
-        await self._agree(Sequel.TRY if is_right and is_intact else Sequel.WHOLE, fault)
+        await self._agree(Sequel.TRY if is_right else Sequel.WHOLE, fault)
 
     def complete(self, result: StepResult) -> StepResult:
         """The `GradientStep.complete` of such a step. One that fp16 repeats has a new graph, and the same shares."""
@@ -231,6 +274,6 @@ class DivisionGuard:
         return started[0] if started else result
 
 
-def _list_versions(part: Batch) -> list[int]:
-    """What differs once a step has changed its batch in place, or has taken an entry out of it."""
-    return [tensor_version(array) for array in list_arrays((part.x, part.y)) if isinstance(array, Tensor)]
+def _clone(side: Any) -> Any:
+    """A copy of the features or the labels, which a step may change in place."""
+    return side.clone() if type(side) is Tensor else clone_batch(side)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import weakref
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
@@ -24,6 +24,7 @@ from nnlo.model.global_batch.gathered_loss import read_loss_part
 from nnlo.model.global_batch.same_random import SameNumbers
 from nnlo.model.global_batch.step_group import GatherContext
 from nnlo.model.global_batch.terms.form import FormKeys
+from nnlo.model.global_batch.terms.shares import ANY_DIGEST, are_usual
 from nnlo.model.manual.step import ManualStep
 from nnlo.model.metric_sums import update_weight
 from nnlo.model.replica import place_objective
@@ -174,6 +175,8 @@ class GradientEngine:
             self._joiner = LossJoiner(job.loss_rule, self.batch_gradient.step.loss, context.local_state.warns)
             self.batch_gradient.step.complete = self._joiner
         self._guard: DivisionGuard | None = None
+        self._taken = EMPTY_PART
+        self._undo_step: Callable[[], None] | None = None
         self._weighs_terms = job.loss_rule.weighs_terms and not self._has_whole_batches
         if self._weighs_terms or context.late_trial:
             self._guard = DivisionGuard(job, context, self.batch_gradient.step.loss)
@@ -357,8 +360,11 @@ class GradientEngine:
 
     async def choose_part(self, part: Batch) -> Batch:
         """Return the samples to compute: the `part` that was taken last, unless batches are no longer divided."""
+        self._taken = part
+        self._undo_step = None
         if self._guard is None:
             return part
+        self._guard.forget()
         epoch = self.prefetcher.taken[0]
         if self._guard.is_trial_due(epoch):
             await self._wait(partial(self._guard.repeat_trial, epoch, partial(self._try_division, part)))
@@ -395,7 +401,7 @@ class GradientEngine:
         """Take part in what the other workers exchange within a batch that has no samples for this worker."""
         if self._joiner:
             await self._wait(self.calls.follow_one)
-        elif self._weighs_terms:
+        elif self._weighs_terms and self._guard and not self._guard.defers:
             await self._wait(self.calls.follow_comparisons)
 
     async def _compute_with_loss_of_all(
@@ -422,6 +428,8 @@ class GradientEngine:
         """
         guard = self._guard
         assert guard is not None
+        if guard.defers:
+            return await self._compute_unchecked(guard, part, before, after)
         while True:
             undo = self._prepare_undoing()
             guard.begin(part)
@@ -432,9 +440,53 @@ class GradientEngine:
             if self.calls.sequel is Sequel.TRY:
                 await self._wait(partial(guard.try_form, self._try_division))
             if self.calls.sequel is Sequel.TRY or self.calls.rank == self.calls.list_callers()[0]:
-                guard.rewind()
+                part = guard.rewind()
             if self.calls.sequel is not Sequel.TRY:
                 return await self._compute_replaced(part, before, after)
+
+    async def _compute_unchecked(self, guard: DivisionGuard, part: Batch, before: BatchHook, after: BatchHook) -> Batch:
+        """Compute a part as if all losses were usual, which `take_back_if_unusual` finds out later."""
+        if part is not self._taken:  # the whole batch
+            await self._run(partial(self._forward_backward, part, before, after), part.samples)
+            return part
+        self._undo_step = self._prepare_undoing()
+        guard.begin(part)
+        with suppress(PartGivenUp):
+            await self._compute_in_halves(part, before, after, self._defer_terms)
+            return part
+        return EMPTY_PART
+
+    async def _defer_terms(self, start: Awaitable[StepResult], samples: int) -> None:
+        assert self._guard is not None
+        with suppress(LateGather):
+            await start
+        if not self._guard.defer():
+            raise PartGivenUp
+
+    def defer_comparisons(self) -> None:
+        """Compare the terms of the workers' losses after each round, which has one batch and can be repeated."""
+        if self._guard and self._weighs_terms:
+            self._guard.allow_deferring()
+
+    @property
+    def loss_digest(self) -> float:
+        """That of the last batch, for the round's statistics."""
+        return self._guard.digest if self._guard else ANY_DIGEST
+
+    def _forget_loss(self) -> None:
+        """Say that the part that was computed last has been given up."""
+        if self._guard:
+            self._guard.forget()
+
+    def take_back_if_unusual(self, digests: Iterable[float]) -> bool:
+        """Given each worker's `loss_digest`, return whether the last batch has been undone, to be computed again."""
+        if not (self._guard and self._guard.defers) or are_usual(digests):
+            return False
+        self._guard.defers = False
+        if self._undo_step:
+            self._undo_step()
+        self.prefetcher.put_back(self._guard.rewind() if self._undo_step else self._taken)
+        return True
 
     async def _compare_terms(self, start: Awaitable[StepResult], samples: int) -> None:
         assert self._guard is not None

@@ -68,6 +68,11 @@ class Prefetcher:
         self._fill()
         return batch
 
+    def put_back(self, batch: Batch) -> None:
+        """Have `batch` be taken once more, in the place of the one that was taken last."""
+        insort(self.spans, BatchSpan(*self.taken, 1))
+        self._pending[self.taken] = PendingBatch([], lambda: batch)
+
     async def peek(self) -> Batch | None:
         """The next batch, without taking it."""
         span = self.spans[0]

@@ -100,6 +100,7 @@ class RetryingEngine(PausingEngine):
         await self._wait(self._note_difference)
         await self._wait(self.undo_exchange)
         self._restore(start)
+        self._forget_loss()
         return await self._compute_whole(batch, before, after)
 
     async def _attempt_in_any_graph(self, batch: Batch, before: BatchHook, after: BatchHook, start: _Start) -> Batch:

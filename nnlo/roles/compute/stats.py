@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from nnlo.comm.base import CollectiveTransport, Waitable
+from nnlo.model.global_batch.terms.shares import ANY_DIGEST
 from nnlo.roles.compute.step_calls import StepCalls
 from nnlo.tensors.ops import write_weighted_mean
 from nnlo.tensors.rows import view_tensor
@@ -37,6 +38,7 @@ class RoundStats:
         report_reason: NO_FULL_REPORT, REQUESTED by rank 0, or SIGNALLED if the job is preempted.
         unread: The samples of a batch that could not be read.
         order: Once it has no more batches in this epoch, the digest of their order; else -1.
+        loss_digest: See `GradientEngine.loss_digest`.
         sums: Loss and metrics, summed over samples.
     """
 
@@ -51,14 +53,15 @@ class RoundStats:
     report_reason: int = NO_FULL_REPORT
     unread: int = 0
     order: int = -1
+    loss_digest: float = ANY_DIGEST
     sums: list[float] = field(default_factory=list)
 
     @classmethod
     def from_row(cls, row: Sequence[float]) -> RoundStats:
-        samples, non_finite, batches, has_batches, busy, up, down, poisoned_sum, reason, unread, order, *sums = row
+        samples, non_finite, batches, has_batches, busy, up, down, poisoned_sum, reason, unread, order, *rest = row
         return cls(
             int(samples), int(non_finite), int(batches), bool(has_batches), busy, int(up), int(down),
-            bool(poisoned_sum), int(reason), int(unread), int(order), sums,
+            bool(poisoned_sum), int(reason), int(unread), int(order), rest[0], rest[1:],
         )  # fmt: skip
 
     def to_row(self) -> list[float]:

@@ -7,7 +7,7 @@ are a `BatchGroup`, which averages their updates and buffers.
 worker gets only the gradients of its own rows. With one gather and a short gradient, that makes three. More come with:
 
 - rows of more than 64 KiB for all workers together, between hosts: one more in each direction;
-- a step or a model that computes the loss: one, in which the workers compare its terms (`division_guard.py`);
+- on GPUs, with buckets, or with gaps in the labels: one to compare the terms of the loss (`division_guard.py`);
 - a loss whose divisor depends on the labels: one for that divisor;
 - a loss scale, as for float16: one, by which the workers decide together whether to repeat the step;
 - GPUs, or several hosts with a model that has buffers or without buckets: one, by which the workers learn that all
@@ -26,6 +26,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from nnlo.algos.allreduce import Allreduce
 from nnlo.algos.base import Algorithm, SlicewiseMerge, Update
 from nnlo.comm.base import CollectiveTransport
 from nnlo.comm.messages import Flag
@@ -94,6 +95,10 @@ class CollectiveWorker(PeerWorker):
         super()._set_group(workers)
         self._group.reducer = self._reducer
         self._group.stats_gather = self._stats_gather
+        keeps_no_state = type(self._reducer) in (FusedStatsMean, SharedMemoryMean, AllReduceMean)
+        is_one_batch = self._plan.step is StepKind.GRADIENT and self._job.step_batches == 1 and not self._job.has_teams
+        if keeps_no_state and is_one_batch and isinstance(self._job.algorithm, Allreduce):
+            engine.defer_comparisons()
 
     @property
     def _merge(self) -> Callable[[Sequence[Update]], Tensor]:

@@ -11,6 +11,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -24,6 +25,7 @@ from nnlo.comm.messages import Flag, Kind
 from nnlo.comm.torch_group import count_group_ranks
 from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import PeerLost
+from nnlo.model.global_batch.terms.shares import ANY_DIGEST
 from nnlo.model.sync_norm.layers import list_norms, without_process_group
 from nnlo.roles.attributes import AttributeFollower
 from nnlo.roles.compute.engine import ComputeResult
@@ -260,7 +262,11 @@ class PeerWorker(ABC):
         exchange = self._reducer.start_stats_exchange(self._stats_gather, own_stats)
         self._prepare_next_batch()
         stats = await self._reducer.finish_stats_exchange(self._workers, self._stats_gather, exchange)
-        self._commit_round(stats, await self._reduce(stats))
+        if self._engine.take_back_if_unusual(worker.loss_digest for worker in stats):
+            again = self._finalize_update(await self._compute())
+            await self._exchange(replace(again, report_reason=max(again.report_reason, own_stats.report_reason)))
+        else:
+            self._commit_round(stats, await self._reduce(stats))
 
     def _before_batch(self, samples: int) -> None:
         if samples:
@@ -306,6 +312,7 @@ class PeerWorker(ABC):
             report_reason=report_reason,
             unread=result.unread,
             order=-1 if order is None else order,
+            loss_digest=self._engine.loss_digest if result.count else ANY_DIGEST,
             sums=model.host_sums.tolist(),
         )
 

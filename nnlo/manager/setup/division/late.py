@@ -74,7 +74,7 @@ class _LateTrial:
             job = job.trying(replace(job.batch_division, loss_rule=replace(job.loss_rule, may_weigh_terms=False)))
         with RNG_LOCK, SavedState(self._module) as state:  # the lock keeps a stream's thread out of the user's code
             verdict = run_trial(job, state, self._make_samples(part, epoch), self._facts, self._buffers)
-        self._variables.follow(verdict.variables, draws=form is not None)
+        self._variables.follow(verdict.variables)
         if verdict.is_fault or (verdict.relation is Relation.SUM and not job.loss_rule.adds_parts):
             return describe_late_fault(job, self._facts, verdict)
         self.signatures.update(signature for _, signature in verdict.forms)

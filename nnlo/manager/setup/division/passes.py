@@ -77,7 +77,7 @@ class Passes:
             they still do, so that the trial judges the rest of the program.
         may_reorder: Whether the user's code collates each part, and may thereby change the order of the rows.
         compares_attributes: Whether the tensors in the followed plain attributes are compared too.
-        after_step: Called in each pass over the whole batch, while the variables are as the step has left them.
+        after_step: Called in a first pass over the whole batch, while the variables are as the step has left them.
         shift: The relative change of the weights before each pass.
         draws_anew: Whether the random numbers are to differ from those of the passes without this setting.
     """
@@ -194,7 +194,7 @@ class _Pass:
             with isolated_rng(int(passes.draws_anew)):
                 torch_generators = fingerprint_torch_rng()
                 loss, weight = self._compute()
-                if self.total_weight is None:
+                if self.total_weight is None and not passes.shift:
                     passes.after_step()
                 # torch's generator of a GPU does not show how many numbers it has given.
                 has_drawn = fingerprint_torch_rng() != torch_generators

@@ -27,13 +27,14 @@ from nnlo.manager.setup.division.comparison import Deviations, Quantity
 from nnlo.manager.setup.division.passes import NonlinearError, Passes, WholePass
 from nnlo.manager.setup.division.replay import ListsError, UnequalRowsError, UntestableError
 from nnlo.manager.setup.division.samples import TrialSamples
-from nnlo.manager.setup.division.variables import mark_variables
+from nnlo.manager.setup.division.variables import GLOBAL_DRAWS, mark_variables
 from nnlo.manager.setup.non_finite import replace_spoiling_values
 from nnlo.manager.setup.reachable import SavedMembers, find_iterator, list_generators, list_reachable
 from nnlo.model.global_batch.gathered_loss import describe_shapes
 from nnlo.model.inspect.state import SavedState
 from nnlo.model.manual.trial import TrialStep
 from nnlo.model.sync_norm import list_norms
+from nnlo.runtime.rng import fingerprint_rng, isolated_rng
 from nnlo.tensors.gather.joining import Joining
 from nnlo.training.plan.job_plan import JobPlan
 
@@ -131,9 +132,11 @@ def try_parts(job: JobPlan, state: SavedState, samples: TrialSamples, buffers: C
         changed: set[str] = set()
         if job.loss_rule.weighs_terms:
             before = mark_variables(members)
+            with isolated_rng(0):
+                before[GLOBAL_DRAWS] = fingerprint_rng()[1:]
 
             def note_changes() -> None:
-                after = mark_variables(list_reachable(job, state.module))
+                after = mark_variables(list_reachable(job, state.module)) | {GLOBAL_DRAWS: fingerprint_rng()[1:]}
                 changed.update(path for path, mark in before.items() if after.get(path) != mark)
 
             passes = replace(passes, after_step=note_changes)

@@ -20,6 +20,8 @@ from nnlo.model.inspect.walker import MOST_ELEMENTS, SCALARS, Member
 from nnlo.runtime.accelerator import global_generators
 from nnlo.runtime.rng import RngState
 
+#: Stands among the paths of the variables if the step draws from NumPy's or Python's global generator.
+GLOBAL_DRAWS = "global generators"
 _Undo = Callable[[], object]
 
 
@@ -49,10 +51,10 @@ class StepVariables:
         self._members: dict[str, Member] = {}
         self._saves_all_generators = False
 
-    def follow(self, paths: Collection[str], draws: bool = False) -> None:
-        """Save these variables from now on. With `draws`, also save NumPy's and Python's generators, which is slow."""
-        self._saves_all_generators |= draws
-        if set(paths) - self._members.keys():
+    def follow(self, paths: Collection[str]) -> None:
+        """Save these variables from now on."""
+        self._saves_all_generators |= GLOBAL_DRAWS in paths
+        if set(paths) - self._members.keys() - {GLOBAL_DRAWS}:
             self._members |= {member.path: member for member in self._list_members() if member.path in paths}
 
     def save(self) -> Callable[[], None]:

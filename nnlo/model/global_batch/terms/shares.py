@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import reduce
@@ -27,6 +27,9 @@ from nnlo.tensors.rows import Bytes
 _TOLERANCE = 1e-6
 _WITNESS_TOLERANCE = 1e-4
 _NUMBERS = 4
+#: The digest of a part that suits any others, since it adds nothing; and that of one which suits none.
+ANY_DIGEST = -1.0
+UNUSUAL_DIGEST = -2.0
 
 
 class LossSummary(NamedTuple):
@@ -81,6 +84,22 @@ class LossSummary(NamedTuple):
     @property
     def is_blank(self) -> bool:
         return self.layout < 0
+
+    def digest(self) -> float:
+        """A number that is equal for parts whose weights give each term its share; see `are_usual`."""
+        if not self.weight:
+            return UNUSUAL_DIGEST if any(self.divisors) or self.needs_samples else ANY_DIGEST
+        ratios = [divisor / self.weight for divisor in self.divisors]
+        ratios += [self.samples / self.weight] if self.needs_samples or self.repeats else []
+        columns = [] if math.isnan(self.columns) else [self.columns]
+        values = (*ratios, *self.factors, *columns)
+        return float(hash((self.layout, *(round(value, 12) for value in values))) % 2**52)
+
+
+def are_usual(digests: Iterable[float]) -> bool:
+    """Whether parts with these digests need no comparison."""
+    found = set(digests) - {ANY_DIGEST}
+    return len(found) < 2 and UNUSUAL_DIGEST not in found
 
 
 class Summariser:
