@@ -60,8 +60,9 @@ A checkpoint opens without any of these keys; docs/reference/files.md says how i
   `batch`, `part`, or `none` if there was nothing to decide. A resumed run keeps that decision, unless you give
   `gather_loss`. A team's record without this key is replayed with neither gathers nor synchronised BatchNorm.
 - `seeded_batches` (`job`, with a Keras `PyDataset`): marks that the run's seed shuffles the batches.
-- `division` (`job`, with batches that `fit` has compared with their parts): `adds_parts`, `collates_whole`, and
-  the `whole_reason` for which batches are computed whole. Without this key, a resumed run makes the comparison.
+- `division` (`job`, with batches that `fit` has compared with their parts): `adds_parts`, `collates_whole`, the
+  `whole_reason` for which batches are computed whole, and optionally `is_tried`, without which a loss function that
+  got each part goes on as it was. Without this key, a resumed run makes the comparison.
 - `counts_sums` (`job`, in `fit`): marks that a summed validation score counts each sample equally. Without this key, a
   resumed run weights such a score like a mean, so that it compares with the stored scores.
 - `order_settings` (`job`, with files that pass through the shuffle buffer): the settings from which a resumed run

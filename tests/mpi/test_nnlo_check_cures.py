@@ -59,16 +59,14 @@ def test_a_cure_includes_the_options_that_stand_in_its_way(words, cure, tmp_path
 
 
 WEIGHT_AS_OUTPUT = """
-import nnlo, numpy, torch
+import nnlo, torch
 
 class Net(torch.nn.Linear):
     def forward(self, x):
         return super().forward(x), self.weight.clone()
 
-store = numpy.memmap(f"store{nnlo.rank()}", mode="w+", shape=1)  # so fit makes no trial, and divides the batches
-
 def loss(outputs, y):
-    return int(store[0]) + (outputs[0] - y).norm() + outputs[1].norm()
+    return (outputs[0] - y).norm() + outputs[1].norm()
 
 torch.manual_seed(0)
 nnlo.fit(Net(6, 3), (torch.randn(32, 6), torch.randn(32, 3)), loss=loss, batch=16, split_batches=True)
@@ -79,4 +77,5 @@ nnlo.fit(Net(6, 3), (torch.randn(32, 6), torch.randn(32, 3)), loss=loss, batch=1
 def test_gather_loss_is_not_named_for_outputs_without_rows(tmp_path):
     (tmp_path / "train.py").write_text(WEIGHT_AS_OUTPUT)
     result = launch(2, ["nnlo", "check", "--steps", "1", "train.py"], cwd=tmp_path)
-    assert "cure: give the loss only tensors with a row for each sample" in result.stdout, result
+    assert "give the loss only tensors with a row for each sample" in result.stderr, result
+    assert "gather_loss" not in result.stdout + result.stderr, result

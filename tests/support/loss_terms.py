@@ -66,12 +66,12 @@ COUNTED = {
     "huber of some inputs": lambda v: F.huber_loss(v.model(v.x[v.known]), v.target[v.known]),
     "mask": lambda v: (v.errors * v.mask).sum() / v.mask.sum(),
     "clamp": lambda v: (v.errors * v.mask).sum() / v.mask.sum().clamp(min=1),
-    "hidden mask": lambda v: F.mse_loss(v.output * v.mask, v.target * v.mask, reduction="sum") / max(1, int(v.known.sum())),
+    "hidden mask": lambda v: ((v.output * v.mask - v.target * v.mask) ** 2).sum() / max(1, int(v.known.sum())),
     "where": lambda v: torch.where(v.known[:, None], v.errors, 0).sum() / v.known.sum(),
     "nanmean": lambda v: v.errors.masked_fill(~v.known[:, None], torch.nan).nanmean(),
     "weighted mean": lambda v: (v.errors.mean(1) * v.weights).sum() / v.weights.sum(),
     "mean over a mean": lambda v: (v.errors * v.mask).mean() / v.mask.mean(),
-    "divided elements": lambda v: (v.errors * v.mask / v.mask.sum().clamp(min=1e-30)).sum() if v.known.any() else 0 * v.output.sum(),
+    "divided elements": lambda v: (v.errors * v.mask / v.mask.sum()).sum(),
     "columns first": lambda v: v.errors[v.known].mean(0).sum(),
     "chunks": lambda v: sum(chunk.sum() for chunk in (v.errors * v.mask).split(2)) / v.mask.sum(),
     "stacked heads": lambda v: _two_tasks(v).mean(),
@@ -107,7 +107,6 @@ ALONE = {
     "a root for each sample": lambda v: sum(term.sqrt() for term in _each_sample(v)) / len(v.x),
     "a mean times its share": lambda v: v.errors[v.classes > 0].mean() * (v.classes > 0).double().mean(),
     "guarded": lambda v: v.errors[v.known].mean() if v.known.any() else v.output.sum() * 0,
-    "divided elements": COUNTED.pop("divided elements"),
 }
 
 

@@ -220,11 +220,16 @@ async def _choose_gathering(
 def _with_terms(rule: LossRule, job: JobPlan, facts: StepFacts) -> LossRule:
     """Return `rule` with whether the graph of the loss is to be read."""
     step = job.loss.step
-    is_of_user = facts.gives_loss or job.loss.reduction is LossReduction.UNKNOWN
+    is_of_user = facts.gives_loss or (job.loss.reduction is LossReduction.UNKNOWN and not keeps_parts(job, rule))
     if not (_divides(job) and is_of_user and type(step) is BatchStep) or isinstance(step.training, TrialStep):
         return rule
     is_one_pass = not (_accumulates(job) or job.config.ranks.fixed_micro_batches or job.config.devices.compile)
     return replace(rule, reads_form=True, may_weigh_terms=is_one_pass and step.weight is not BatchWeight.GIVEN)
+
+
+def keeps_parts(job: JobPlan, rule: LossRule) -> bool:
+    """Return whether the loss function is to be averaged over the parts, as asked for or as in the earlier run."""
+    return rule.decision == "part" and job.division is not None and not job.division.is_tried
 
 
 def _stay_local(gathering: _Gathering, reads_form: bool = True) -> _Gathering:
@@ -326,7 +331,9 @@ def _conclude(
         reason = _describe_fault(gathering, verdict, cure) if is_whole else ""
         if is_whole and _accumulates(job):
             reason += "; until then, micro-batches change the result too"
-        job = _divide(gathering, job.division or Division(verdict.relation is Relation.SUM, collates_whole, reason))
+        job = _divide(
+            gathering, job.division or Division(verdict.relation is Relation.SUM, collates_whole, reason, True)
+        )
     has_batch = gathering.sees_batch or job.loss_rule.adds_parts or (bool(job.whole_reason) and not _accumulates(job))
     if gathering.failure_on_part and not (has_batch or _pools_norms(job, state)):
         raise OptionsError(gathering.failure_on_part)

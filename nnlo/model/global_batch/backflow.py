@@ -96,6 +96,7 @@ class _Gathered(torch.autograd.Function):
     ) -> tuple[Tensor, ...]:
         context.set_materialize_grads(False)
         context.backflow = flow
+        context.joins_rows = True
         context.is_recomputed = is_in_backward_pass()
         context.lengths = lengths
         context.forms = [(tensor.shape, tensor.dtype, tensor.device) for tensor in joined]
@@ -267,8 +268,8 @@ def walk_graph(roots: list[Any], is_left_out: Callable[[Any], bool]) -> Iterator
 
 
 def is_gather(node: Any) -> bool:
-    """Whether an autograd node is that of a gather."""
-    return bool(node.name() == f"{_Gathered.__name__}Backward")
+    """Whether an autograd node is that of a gather, or stands in for one in a trial."""
+    return hasattr(node, "joins_rows")
 
 
 def stop_nan(loss: Tensor) -> None:

@@ -74,11 +74,13 @@ class Division:
         adds_parts: Whether the losses of the parts are added, instead of averaged.
         collates_whole: Whether each batch is collated whole, and then cut by its rows.
         whole_reason: Why each batch is computed whole; empty if it is divided.
+        is_tried: False if the user has turned the comparison off, and in the runs of releases before 0.16.0.
     """
 
     adds_parts: bool = False
     collates_whole: bool = False
     whole_reason: str = ""
+    is_tried: bool = False
 
 
 def get_loss_inputs(result: StepResult) -> dict[int, Any]:

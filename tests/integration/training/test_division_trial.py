@@ -93,7 +93,7 @@ def test_without_the_trial_the_loss_stays_on_local_batches():
 def test_a_resumed_run_keeps_the_decision(name, tmp_path, log, monkeypatch):
     program = PROGRAMS[name]
     program.fit(VirtualWorld(4), epochs=1, checkpoint=tmp_path)
-    monkeypatch.delattr(loss_rule, "try_parts")
+    monkeypatch.delattr(loss_rule, "TrialSamples")  # of the set-up's trial; the first step has its own
     program.fit(VirtualWorld(2), epochs=2, checkpoint=tmp_path, restore=tmp_path)
     log.clear()
     model, _ = program.fit(VirtualWorld(3), epochs=3, checkpoint=tmp_path, restore=tmp_path)

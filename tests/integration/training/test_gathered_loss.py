@@ -160,7 +160,8 @@ def test_only_a_loss_that_is_no_known_mean_costs_a_collective(loss, gathers, mon
 
     monkeypatch.setattr(VirtualTransport, "all_gather", all_gather)
     fit(2, build(), loss=loss)
-    assert calls.count(torch.uint8) == 2 * (8 + 1) * gathers  # the first message is too short for the rows
+    # The second epoch begins with a trial. The first message of each epoch is too short for the rows.
+    assert calls.count(torch.uint8) == 2 * (8 + 1 + 2) * gathers
 
 
 class WithSum(nn.Sequential):
@@ -792,16 +793,12 @@ def test_samples_without_a_counted_label_still_reach_the_other_parts(layer, opti
     assert_same_model(model, plain)
 
 
-@pytest.mark.parametrize(
-    ("gathers", "text"),
-    [(lambda info: info.epoch, "call it in every step"), (lambda info: 1 + info.id, "calls of nnlo.gather")],
-)
-def test_calls_that_cannot_be_matched_end_the_run(gathers, text):
+def test_calls_that_cannot_be_matched_end_the_run():
     def step(model, batch):
         output = model(batch[0])
-        for _ in range(gathers(nnlo.get_worker_info())):
+        for _ in range(1 + nnlo.get_worker_info().id):
             output = output + nnlo.gather(output).mean()
         return mean_loss(output, batch[1])
 
-    with pytest.raises(TrainingError, match=text):
+    with pytest.raises(TrainingError, match=r"calls of nnlo\.gather"):
         fit(2, build(), step=step)

@@ -138,13 +138,14 @@ def pool(model, graphs):
 @pytest.mark.parametrize(
     ("collate", "loss", "is_warned"),
     [
-        (MovableGraphs, masked, True),
-        (Graphs, masked, True),
+        (MovableGraphs, lambda *rows: masked(*rows).sqrt(), True),
+        (Graphs, lambda *rows: masked(*rows).sqrt(), True),
+        (MovableGraphs, masked, False),
         (MovableGraphs, mse, False),
         (lambda samples: MovableGraphs(samples, noise=1.0), mse, False),
         (MovableGraphs, lambda *rows: masked(*nnlo.gather(rows)), False),
     ],
-    ids=["graphs", "opaque", "mean", "random collation", "cure"],
+    ids=["graphs", "opaque", "masked", "mean", "random collation", "cure"],
 )
 def test_the_parts_of_a_graph_batch_are_collated_from_samples(collate, loss, is_warned, caplog):
     loader = DataLoader(list(zip(X, Y, strict=True)), 32, collate_fn=collate)

@@ -106,10 +106,8 @@ def mean_step(model, batch):
 @pytest.mark.parametrize(
     ("loss", "ignored"),
     [
-        (with_z_loss, -100),
-        (mask_by_zero, 0),
+        (lambda logits, labels: with_z_loss(logits, labels).sqrt(), -100),
         (flat, 0),
-        (lambda logits, labels: flat(logits, labels - 1, ignore_index=-1), 0),
         (lambda logits, labels: flat(logits, labels) + flat(logits, labels.clamp(min=0)), -100),
     ],
 )
@@ -119,6 +117,17 @@ def test_a_loss_that_padding_could_change_gets_cures_that_go_with_sample_sizes(l
     assert "differ in more than their first axis" in warning
     assert "'samples'" in warning and "nnlo.gather((output[mask], labels[mask]))" in warning
     assert "collate_whole" not in warning
+
+
+@pytest.mark.parametrize(
+    ("loss", "ignored"),
+    [(with_z_loss, -100), (mask_by_zero, 0), (lambda logits, labels: flat(logits, labels - 1, ignore_index=-1), 0)],
+)
+def test_means_over_the_tokens_of_parts_that_cannot_be_joined_count_by_their_divisors(loss, ignored):
+    tagging = Tagging(ignored)
+    model, history = tagging.fit(VirtualWorld(3), loss=loss)
+    assert "warnings" not in history
+    torch.testing.assert_close(model.state_dict(), tagging.fit(VirtualWorld(2), loss=loss)[0].state_dict())
 
 
 def test_a_sum_over_parts_that_cannot_be_joined_is_added():

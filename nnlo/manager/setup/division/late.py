@@ -14,7 +14,7 @@ from nnlo.data.loader import Batch
 from nnlo.manager.setup.division.samples import TrialSamples
 from nnlo.manager.setup.division.trial import Relation
 from nnlo.manager.setup.division.variables import StepVariables
-from nnlo.manager.setup.loss_rule import count_global_batch, describe_late_fault, list_changing, run_trial
+from nnlo.manager.setup.loss_rule import count_global_batch, describe_late_fault, keeps_parts, list_changing, run_trial
 from nnlo.manager.setup.probe import StepFacts
 from nnlo.manager.setup.reachable import list_reachable
 from nnlo.model.global_batch.terms.form import FormKeys
@@ -31,6 +31,8 @@ def plan_late_trial(job: JobPlan, context: RankContext, facts: StepFacts) -> Lat
     """Return this rank's trial; None if nothing can change, or if computing a batch whole would not be the cure."""
     step = job.loss.step
     if job.batch_parts == 1 or job.division is None or job.gather_loss is False or Observer.current:
+        return None
+    if keeps_parts(job, job.loss_rule):
         return None
     is_whole_possible = not (step.micro_batching or job.data.is_full_batch or context.plan.is_in_place)
     is_whole_possible &= context.plan.step is StepKind.GRADIENT or job.loss_rule.weighs_terms

@@ -265,7 +265,7 @@ class _Pass:
             return result
         is_by_divisors = self.comparison.choose_plan() is Plan.BY_DIVISORS
         shares = self.comparison.find_shares(own) if is_by_divisors else None
-        return weigh_result(result._replace(numbers={}), form, own, self.comparison, shares, ())
+        return weigh_result(result, form, own, self.comparison, shares, ())
 
     def _add_weight(self, term: Term, weight: float) -> None:
         """Have the backward pass take `term` with a further `weight`."""

@@ -244,6 +244,7 @@ class _Replayed(torch.autograd.Function):
     @staticmethod
     def forward(context: Any, own: Tensor, joined: list[Tensor], exchange: Any) -> Tensor:
         context.exchange = exchange
+        context.joins_rows = True
         return joined[0]
 
     @staticmethod

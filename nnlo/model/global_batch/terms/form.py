@@ -17,6 +17,7 @@ import torch
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
+from nnlo.model.global_batch.backflow import is_gather
 from nnlo.model.global_batch.terms import nodes
 from nnlo.model.global_batch.terms.nodes import list_operands, may_be_of_weights
 from nnlo.tensors.placement import sum_dtype
@@ -168,7 +169,12 @@ class Form:
     @property
     def signature(self) -> int:
         """A number that changes with the kinds of terms, and with the operations whose results they reduce."""
-        return _digest_kinds(tuple((one.name, one.divisor is None, one.ends[0].name()) for one in self.terms))
+        return _digest_kinds(tuple((one.name, one.divisor is None, _name_end(one)) for one in self.terms))
+
+
+def _name_end(term: Term) -> str:
+    """The operation whose result a term reduces. A trial has nodes of its own for a gather."""
+    return "" if is_gather(term.ends[0]) else str(term.ends[0].name())
 
 
 @lru_cache(maxsize=256)
@@ -201,12 +207,14 @@ def read_form(loss: Tensor, samples: int, may_gather: bool = False) -> Form:
             continue
         term = _read_term(Term(node, output, name, path, factor=path.factor), samples)
         form.has_factors |= term.factor is not _ONE
-        if may_gather and not nodes.reads_own_rows(node):
-            term.divisor = term.count = None
         if term.divisor is None and term.is_off and name in nodes.SUMS:  # as `output.sum() * 0` only touches weights
             continue
         is_sibling = form.terms and _are_siblings(form.terms[-1], term)
         (form.terms[-1].siblings if is_sibling else form.terms).append(term)
+    for term in form.counted if may_gather else ():
+        if not any(nodes.reads_own_rows(piece.node) for piece in term.pieces):
+            for piece in term.pieces:
+                piece.divisor = piece.count = None
     return form
 
 
