@@ -95,6 +95,19 @@ def body_a_nonlinear_form_of_gathered_rows_is_right(comm):
     assert_loop_as_plain(comm, criterion, "gathered")
 
 
+def body_a_guard_leaves_out_terms_behind_batch_norm(comm):
+    def build():
+        model = Heads()
+        model.body.insert(1, torch.nn.BatchNorm1d(8, dtype=torch.float64))
+        return model
+
+    step = as_step(lambda v: COUNTED["indexing"](v) + COUNTED["mask"](v) if v.known.any() else v.output.sum() * 0)
+    model = build()
+    with running(comm, split_batches=True) as run:
+        train(run, step, model)
+    torch.testing.assert_close(as_vector(model), train_plainly(step, 1, build())[0], rtol=0, atol=1e-10)
+
+
 def body_a_masked_term_that_a_part_leaves_out_is_refused(comm):
     step = as_step(lambda v: v.errors.mean() + (v.errors[v.known, 0].mean() if v.known.any() else 0))
     assert_refused(comm, lambda run: train(run, step, Heads()), "also for no rows")

@@ -6,6 +6,7 @@ With `split_batches`, the steps must also equal the steps of a single process, e
 from __future__ import annotations
 
 import copy
+import math
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager, nullcontext
 from functools import cached_property, partial
@@ -265,7 +266,7 @@ class AveragedStepping(Stepping):
             if needs_all:
                 if not weight and not loss.isfinite().all():
                     stop_nan(loss)
-                self._differentiate_together(differentiate, weight, keywords)
+                self._differentiate_together(differentiate, batches.weight if math.isnan(weight) else weight, keywords)
             elif weight:
                 self.call_backward(differentiate, **keywords)
         for parameter in untouched:

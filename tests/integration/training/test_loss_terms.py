@@ -1,5 +1,8 @@
 """In `fit`, each term of a loss counts by its own divisor, and a form that comes late is tried before it is applied."""
 
+import random
+
+import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
@@ -90,6 +93,25 @@ def test_terms_count_with_batch_norm(options):
     fit(step, model, loader=loader, epochs=2, **options)
     train_plainly(step, 2, plain, loader)
     torch.testing.assert_close(model.state_dict(), plain.state_dict(), rtol=0, atol=1e-10)
+
+
+def test_a_gathered_term_and_a_masked_one_stay_divided():
+    def criterion(v):
+        return F.cross_entropy(*nnlo.gather((v.output, v.labels))) + COUNTED["indexing"](v)
+
+    assert_divided_as_plain(criterion)
+
+
+def test_a_repeated_step_draws_the_same_numbers(tmp_path):
+    """The first step with a gap runs twice, and so does the first one of a resumed run."""
+
+    def step(model, batch):
+        noise = torch.rand(()) + np.random.rand() + random.random()
+        return COUNTED["indexing"](look(model, (batch[0] + noise, batch[1])))
+
+    options = {"seed": 1, "checkpoint": tmp_path / "run"}
+    fit(step, epochs=2, **options)
+    assert torch.equal(fit(step, epochs=3, restore=tmp_path / "run", **options)[0], fit(step, epochs=3, seed=1)[0])
 
 
 def test_further_numbers_are_those_of_one_process():

@@ -125,9 +125,9 @@ def test_a_loss_that_padding_could_change_gets_cures_that_go_with_sample_sizes(l
 )
 def test_means_over_the_tokens_of_parts_that_cannot_be_joined_count_by_their_divisors(loss, ignored):
     tagging = Tagging(ignored)
-    model, history = tagging.fit(VirtualWorld(3), loss=loss)
+    weights, history = tagging.fit(VirtualWorld(3), loss=loss)
     assert "warnings" not in history
-    torch.testing.assert_close(model.state_dict(), tagging.fit(VirtualWorld(2), loss=loss)[0].state_dict())
+    torch.testing.assert_close(weights, tagging.fit(VirtualWorld(2), loss=loss)[0])
 
 
 def test_a_sum_over_parts_that_cannot_be_joined_is_added():

@@ -199,8 +199,6 @@ def _read_and_judge(
         return PartsVerdict(Relation.FAILURE, str(error))
     except _JoinError as error:
         return error.verdict
-    except NonlinearError:
-        return PartsVerdict(Relation.LOSS)
 
 
 class _PartError(Exception):
@@ -218,6 +216,8 @@ def _judge(passes: Passes, batch: Batch, parts: list[Batch]) -> PartsVerdict:
     whole = _run_whole(passes, batch)
     try:
         comparison = _compare(passes, whole, parts)
+    except NonlinearError:
+        return PartsVerdict(Relation.LOSS, has_joined=True)
     except UnequalRowsError as error:
         if passes.rule.calls_gather or passes.rule.is_required:
             raise _PartError(str(error)) from error
