@@ -1,7 +1,8 @@
-"""On a device too, the cross entropy in a model's own loss counts by its divisor."""
+"""On a device too, the terms of a loss count by their divisors."""
 
 import copy
 
+import pytest
 import torch
 import torch.nn.functional as F
 from torch import nn
@@ -9,6 +10,7 @@ from torch.utils.data import DataLoader
 
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
+from tests.support import loss_terms
 
 
 class Positions(nn.Linear):
@@ -32,3 +34,15 @@ def test_a_label_is_first_ignored_in_the_last_batch(device):
     options = {"mode": "allreduce", "split_batches": True, "optimizer": "sgd", "lr": 0.1, "epochs": 1, "verbose": False}
     nnlo.fit(model, loader, device=device.type, comm=VirtualWorld(4), **options)
     torch.testing.assert_close(model.cpu().state_dict(), plain.state_dict())
+
+
+@pytest.mark.parametrize("name", ["clamp", "label smoothing", "learned weights", "nanmean"])
+def test_each_term_counts_by_its_divisor(device, name):
+    step = loss_terms.as_step(lambda v: loss_terms.COUNTED[name](v) + v.errors.mean())
+    expected, loss = loss_terms.train_plainly(step)
+    model = loss_terms.Heads()
+    options = {"optimizer": "sgd", "lr": 0.05, "epochs": 1, "verbose": False}
+    history = nnlo.fit(model, loss_terms.make_loader(), step=step, device=device.type, comm=VirtualWorld(4), **options)
+    torch.testing.assert_close(loss_terms.as_vector(model), expected)
+    assert history["epochs"][0]["loss"] == pytest.approx(loss)
+    assert not [text for text in history.get("warnings", []) if "whole" in text]

@@ -116,7 +116,8 @@ def measure_loop(comm, options, is_exact=True, **habits):
         loops.assert_close(weights, train(loops.Alone(), **habits | {"shards": False})[1])
         [epoch] = run.finish()["epochs"]
         assert epoch["samples"] == SAMPLES
-        loops.assert_close(2 * epoch["loss"], epoch["twice"])
+        if "loss_of" not in habits:  # `run.log` counts the local losses by their samples
+            loops.assert_close(2 * epoch["loss"], epoch["twice"])
     return probe.step
 
 

@@ -20,8 +20,8 @@ in eval mode, which cuDNN's recurrent layers refuse
 (`model/inspect/kernel_asserts.py`). Probes run under `amp`, and trials in full float32
 (`manager/setup/division/precision.py`).
 
-If the probe finds a cross entropy in the loss of a step or a model, the parts of a
-batch count by its divisor (`model/global_batch/divisors.py`).
+If the probe finds a cross entropy in the loss of a step or a model, micro-batches and the means of an epoch count by
+its divisor (`model/global_batch/divisors.py`). The parts of a batch count term by term (`model/global_batch/terms/`).
 The probe's call of a loss function also shows which label its cross entropies
 ignore. Gathered parts of unequal length are padded with that label (`model/global_batch/token_padding.py`). The probe
 also shows the metrics that label, and by its shapes which axis has the classes (`model/scores/pairing.py`).
@@ -40,7 +40,7 @@ also shows the metrics that label, and by its shapes which axis has the classes 
   or the batch is collated or computed whole. In other means of gradients, it decides a warning. Skipped with
   `gather_loss=False`, and in a resumed run that has decided, unless the step has further numbers: the trial also shows
   which of these add up. A `collate_fn` of the user's also gets the batch without its last sample, and one sample alone,
-  since equal parts hide a choice among the samples.
+  since equal parts hide a choice among the samples. The training repeats this trial (`manager/setup/division/late.py`).
 - Sums in a validation (`validation/sums.py`). Passes: two on up to 16 samples; up to six if a score grows with
   the batch. It decides how a short batch and micro-batches count. Skipped with equal batches, or a known reduction.
 - Logits or probabilities (`model/scores/threshold.py`). Passes: up to 19 each for training and validation, most with
