@@ -496,17 +496,18 @@ class GradientEngine:
 
     def _prepare_undoing(self) -> Callable[[], None]:
         """Return a function that gives up the step that begins now, and puts the buffers back."""
-        layout = self.flat.layout
-        has_state = layout.counters or self.flat.buffers.numel()
-        saved = (self._read_counters(), self.flat.buffers.clone()) if has_state else None
+        flat, gradient = self.flat, self.batch_gradient  # a cycle through the engine would hold its memory
+        has_state = flat.layout.counters or flat.buffers.numel()
+        saved = (self._read_counters(), flat.buffers.clone()) if has_state else None
 
         def undo() -> None:
             if saved:
-                self._read_counters()  # the step may have replaced a float buffer by a new tensor
-                self.flat.buffers.copy_(saved[1])
-                self.flat.write_counters(saved[0])
-            self.batch_gradient.step.abandon()
-            self.batch_gradient.gradients.abandon()
+                counters, buffers = saved
+                flat.gather(counters.clone())  # the step may have replaced a float buffer by a new tensor
+                flat.buffers.copy_(buffers)
+                flat.write_counters(counters)
+            gradient.step.abandon()
+            gradient.gradients.abandon()
 
         return undo
 
