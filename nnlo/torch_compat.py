@@ -156,9 +156,24 @@ def forget_iterator(loader: Any) -> None:
     loader._iterator = None
 
 
+_SMALLER_SCALARS = {
+    torch.int64: torch.zeros((), dtype=torch.uint8, device="cpu"),
+    torch.float64: torch.zeros((), dtype=torch.float16, device="cpu"),
+}
+
+
 def saved_argument(node: object, name: str) -> Any:
     """An argument that an autograd node has kept; None if torch does not tell."""
     return getattr(node, f"_saved_{name}", None)
+
+
+def was_python_number(saved: Tensor) -> bool:
+    """Whether an operand that an autograd node has kept was an int or a float, and no tensor.
+
+    Only such an operand yields to a smaller dtype in type promotion.
+    """
+    smaller = _SMALLER_SCALARS.get(saved.dtype)
+    return smaller is not None and torch.result_type(saved, smaller) == smaller.dtype
 
 
 def is_packed(node: object, name: str) -> bool:

@@ -167,7 +167,7 @@ class BatchStep:
         counts_terms: The weight of a batch holds only among the batches or parts behind one optimizer step. In the
             means of an epoch, each optimizer step counts by its samples, as in Keras.
         reads_divisor: In training, a result has the divisor of its loss's cross entropy as its weight.
-        reads_any_mean: That holds for the divisor of any loss that is a single mean.
+        reads_any_mean: That holds for the divisor of any loss that is a single mean over a mask.
         hides_graph: The step is compiled, so that this divisor has to be recorded while the step runs.
         micro_batching: With `micro_batch`, what cuts the batches for `run_in_micro_batches`, and for training.
         amp: The 16-bit type of autocast in `run_with_amp`, and so in validations and probes; None for no autocast.

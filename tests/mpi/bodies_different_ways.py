@@ -64,8 +64,13 @@ def body_buckets_have_left_before_the_difference_shows(comm, compress):
         early.append(worker._reducer.has_early_sums)
         return undo(worker)
 
+    def counted_step(model, batch):
+        """With `samples`, the workers do not compare their terms, which would show the difference in time."""
+        return {**step(model, batch), "samples": len(batch[0])}
+
+    options = {"step": counted_step, "compress": compress, **BUCKETS}
     with mock.patch.object(CollectiveWorker, "_undo_exchange", note):
-        check(place(comm, [0, 0, 1]), "no second loss", 1e-3 if compress else 1e-9, compress=compress, **BUCKETS)
+        check(place(comm, [0, 0, 1]), "no second loss", 1e-3 if compress else 1e-9, **options)
     assert len(early) == 3 and any(comm.allgather(any(early[:2])))
 
 

@@ -108,15 +108,16 @@ def body_one_of_two_loaders_may_give_each_worker_one_sample(comm):
     compare(comm, script, sync_batchnorm=False)
 
 
-def body_one_loss_of_unequal_parts_of_two_loaders_gets_a_warning_unless_it_is_gathered(comm):
-    with loops.warnings_of_nnlo() as texts, running(comm, split_batches=True) as run:
+def body_one_loss_of_unequal_parts_of_two_loaders_is_exact(comm):
+    def script(run):
         model = network()
         model, optimizer, *loaders = run.prepare(model, loops.plain_sgd(model), batches(16), batches(18, size=9))
         for gathers, pair in zip((True, False), zip(*loaders, strict=True), strict=True):
-            assert not texts
             run.backward(sum((loss_of if gathers else F.cross_entropy)(model(x), y) for x, y in pair))
             optimizer.step()
-    assert ["sharded unequally" in text for text in texts] == [True]
+        return model.state_dict()
+
+    compare(comm, script)
 
 
 def body_a_tensor_of_both_kinds_of_batch_is_warned_of(comm):

@@ -11,8 +11,10 @@ from tests.mpi.bodies import bodies_test
 from tests.support.loops import Alone, running
 from tests.support.loss_terms import (
     ALONE,
+    BATCH,
     COUNTED,
     NONLINEAR,
+    OVER_ALL_SAMPLES,
     TERMS,
     Heads,
     as_step,
@@ -27,8 +29,8 @@ from tests.support.loss_terms import (
 test = bodies_test(ranks=(3,), seconds=120, others=())
 
 
-def train(run, step, model):
-    model, optimizer, loader = run.prepare(model, torch.optim.SGD(model.parameters(), 0.05), make_loader())
+def train(run, step, model, loader=None):
+    model, optimizer, loader = run.prepare(model, torch.optim.SGD(model.parameters(), 0.05), loader or make_loader())
     for _ in run.epochs(1):
         for batch in loader:
             optimizer.zero_grad()
@@ -36,12 +38,12 @@ def train(run, step, model):
             optimizer.step()
 
 
-def assert_loop_as_plain(comm, criterion, *names):
+def assert_loop_as_plain(comm, criterion, *names, size=BATCH):
     step = as_step(criterion)
-    expected, loss = train_plainly(step)
+    expected, loss = train_plainly(step, loader=make_loader(size=size))
     model = Heads()
     with running(comm, split_batches=True) as run:
-        train(run, step, model)
+        train(run, step, model, make_loader(size=size))
         history = run.finish()
     assert float((as_vector(model) - expected).abs().max()) < 1e-11, names
     tolerance = choose_loss_tolerance(names)
@@ -51,6 +53,13 @@ def assert_loop_as_plain(comm, criterion, *names):
 def body_each_term_of_a_loop_is_exact(comm):
     for name, criterion in (TERMS | ALONE).items():
         assert_loop_as_plain(comm, criterion, name)
+
+
+@pytest.mark.parametrize("size", [3, 4, BATCH])
+def body_a_mean_over_all_samples_stays_one_with_gaps_and_single_samples(comm, size):
+    lists = {name: ALONE[name] for name in ("a term for each sample", "a stack of each sample's mean")}
+    for name, criterion in (OVER_ALL_SAMPLES | lists).items():
+        assert_loop_as_plain(comm, criterion, name, size=size)
 
 
 def body_random_sums_in_a_loop(comm):

@@ -13,6 +13,8 @@ from tests.support.rank_files import shared_folder
 test = bodies_test(ranks=(3,), seconds=90, others=())
 
 FILES = 40
+#: A worker draws the samples of its trial from so many places, however many files there are.
+TRIAL_RUNS = 8
 
 
 def body_each_file_is_opened_once_before_training(comm):
@@ -21,8 +23,9 @@ def body_each_file_is_opened_once_before_training(comm):
         with count_setup_calls() as calls:
             history = nnlo.fit(nn.Linear(8, CLASSES), folder, comm=comm, classes="0-2", rounds=1, verbose=False)
         assert history["train_samples"] == 15 * FILES
-        assert FILES <= comm.allreduce(calls["opens"]) < 1.2 * FILES
-        assert comm.allreduce(calls["stats"]) < 5 * FILES
+        in_trials = (comm.size - 1) * TRIAL_RUNS
+        assert comm.allreduce(calls["opens"]) == FILES + in_trials
+        assert comm.allreduce(calls["stats"]) < 5 * FILES + 2 * in_trials
 
 
 def body_each_rank_expands_its_own_variables_in_a_list(comm):

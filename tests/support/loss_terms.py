@@ -24,7 +24,7 @@ class Heads(nn.Module):
         return self.body(x)
 
 
-def make_loader(seed=0):
+def make_loader(seed=0, size=BATCH):
     """45 samples. The first batch has all its labels, and the second has none in the last of three parts."""
     generator = torch.Generator().manual_seed(seed)
     x = torch.randn(45, 5, dtype=torch.float64, generator=generator)
@@ -32,7 +32,7 @@ def make_loader(seed=0):
     known[:BATCH] = True
     known[BATCH + 11 : 2 * BATCH] = False
     known[2 * BATCH :] = torch.tensor([1, 1, 1, 0, 0, 1, 0, 1, 1, 1, 1, 1, 0], dtype=torch.bool)  # three in each part
-    return DataLoader(TensorDataset(x, known), BATCH)
+    return DataLoader(TensorDataset(x, known), size)
 
 
 def look(model, batch):
@@ -50,6 +50,13 @@ def _each_sample(v):
         F.mse_loss(row[: 1 + number], target[: 1 + number])
         for row, target, number in zip(v.output, v.target, v.classes, strict=True)
     ]
+
+
+def _fill_slots(*terms):
+    slots = terms[0].new_zeros(len(terms))
+    for place, term in enumerate(terms):
+        slots[place] += term
+    return slots
 
 
 def _two_tasks(v):
@@ -73,6 +80,8 @@ COUNTED = {
     "mean over a mean": lambda v: (v.errors * v.mask).mean() / v.mask.mean(),
     "divided elements": lambda v: (v.errors * v.mask / v.mask.sum()).sum(),
     "columns first": lambda v: v.errors[v.known].mean(0).sum(),
+    "a mask on means": lambda v: (v.errors.mean(1) * v.known).sum() / v.known.sum().clamp(min=1),
+    "heads out of a stack": lambda v: sum(_two_tasks(v)),
     "chunks": lambda v: sum(chunk.sum() for chunk in (v.errors * v.mask).split(2)) / v.mask.sum(),
     "stacked heads": lambda v: _two_tasks(v).mean(),
     "learned weights": lambda v: (_two_tasks(v) * (-v.model.log_variances).exp() + v.model.log_variances).sum(),
@@ -107,6 +116,20 @@ ALONE = {
     "a root for each sample": lambda v: sum(term.sqrt() for term in _each_sample(v)) / len(v.x),
     "a mean times its share": lambda v: v.errors[v.classes > 0].mean() * (v.classes > 0).double().mean(),
     "guarded": lambda v: v.errors[v.known].mean() if v.known.any() else v.output.sum() * 0,
+    "guarded by an empty sum": lambda v: v.errors[v.known].mean() if v.known.any() else v.output[v.known].sum(),
+    "a mean times its rows": lambda v: (COUNTED["ignored labels"](v).nan_to_num() * v.known.sum()) / len(v.x),
+    "two terms for each sample": lambda v: sum(term.sqrt() + term for term in _each_sample(v)) / (2 * len(v.x)),
+    "a stack of two for each": lambda v: torch.stack([row[:end].norm() for row in v.errors for end in (2, 3)]).mean(),
+    "slots": lambda v: _fill_slots(v.errors.mean(), F.cross_entropy(v.output, v.classes)).sum(),
+    "a dot product of columns": lambda v: v.errors.mean(0) @ CLASS_WEIGHTS.to(v.x.device),
+    "a trace": lambda v: torch.trace(v.errors.T @ v.errors) / len(v.x),
+    "an anchor as wide as a part": lambda v: v.errors.mean() + (v.model.body[0].weight.T - torch.ones(5, 8)).norm(),
+}
+#: Sums over a mask that count by all samples, which a part without rows cannot show.
+OVER_ALL_SAMPLES = {
+    "a sum": lambda v: v.errors[v.known].sum() / len(v.x) if v.known.any() else v.output.sum() * 0,
+    "a mean": lambda v: (v.errors * v.mask).mean() if v.known.any() else v.output.sum() * 0,
+    "no guard": lambda v: (v.errors * v.mask).sum() / len(v.x),
 }
 
 

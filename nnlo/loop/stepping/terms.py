@@ -71,8 +71,7 @@ class LoopTerms:
         own = self._summarise(loss, form, batches.weight, form.samples, self._read_witness(form))
         is_unclear = is_zipped and _is_unclear(form, batches)
         compare = partial(self._compare, rendezvous, mean, loss, own, is_unclear)
-        is_simple = form.is_blank or not form.counted or (is_single_mean(form) and not own.needs_device)
-        if is_simple and not is_zipped and math.isnan(own.witness):
+        if _is_simple(form, own) and not is_zipped and math.isnan(own.witness):
             rendezvous.join_terms = partial(compare, is_late=True)
             by_samples = None if has_gathered else math.nan  # which saves a collective; see `GradientMean.foresee`
             return Counting(loss, 0.0 if own.is_blank else next(iter(own.divisors), by_samples))
@@ -131,11 +130,28 @@ class LoopTerms:
             sums = summands.clone()
             await mean.add_up(sums.view(-1))
             shares = find_shares(summands, sums, sample_share)
-        elif any(late and not part.is_blank for late, part in zip(are_late, summaries, strict=True)):
-            return None, next(iter(own.divisors), 0.0)
+        elif decided := [part for late, part in zip(are_late, summaries, strict=True) if late and not part.is_blank]:
+            return None, _match_divisor(comparison, own, decided)
         else:
             shares = comparison.find_shares(own)
         return partial(weigh_terms, factors=shares / sample_share, comparison=comparison), by_samples
+
+
+def _is_simple(form: Form, own: LossSummary) -> bool:
+    """Whether a worker knows by itself how its loss counts. Without rows, the others tell whether its samples count."""
+    if form.is_blank:
+        return not form.samples
+    if not form.counted or not form.samples:
+        return True
+    return is_single_mean(form) and not own.needs_device and bool(own.divisors[0] or not own.may_count_samples[0])
+
+
+def _match_divisor(comparison: PartLosses, own: LossSummary, decided: list[LossSummary]) -> float:
+    """The divisor that gives a single mean its share beside parts that have `decided` to count by their divisors."""
+    largest = max(decided, key=lambda part: part.divisors[0])
+    if not largest.divisors[0]:
+        return next(iter(own.divisors), 0.0)
+    return largest.divisors[0] * float(comparison.find_shares(own)[0] / comparison.find_shares(largest)[0])
 
 
 def _follows_samples(part: LossSummary) -> bool:

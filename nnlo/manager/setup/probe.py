@@ -30,7 +30,7 @@ from nnlo.model.checks import (
     with_input_names,
 )
 from nnlo.model.global_batch.backflow import walk_graph
-from nnlo.model.global_batch.divisors import is_single_mean, list_cross_entropies
+from nnlo.model.global_batch.divisors import is_mean_of_rows, list_cross_entropies
 from nnlo.model.global_batch.gathered_loss import list_loss_rows
 from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.global_batch.step_group import GatherCalls
@@ -294,7 +294,7 @@ def _try_training(
     if _may_read_divisor(job, loss.step, result) and result.loss is not None:
         form = read_form(result.loss, batch.samples, may_gather=True)
         cross_entropies = list_cross_entropies(form)
-        if cross_entropies or (_has_micro_batches(job) and is_single_mean(form)):
+        if cross_entropies or (_has_micro_batches(job) and is_mean_of_rows(form)):
             has_weights = any(map(has_nll_weights, cross_entropies))
             facts = replace(facts, reads_divisor=True, has_class_weights=has_weights, is_weight_known=True)
     may_pad = job.divides_batches and result.loss is None and loss.reduction is not LossReduction.MEAN

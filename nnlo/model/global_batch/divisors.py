@@ -37,12 +37,12 @@ class Divisor(NamedTuple):
 def read_divisor(loss: Tensor, reads_any_mean: bool = False) -> Divisor | None:
     """Return the divisor of `loss`, before its backward pass. If there is one, this waits for the device.
 
-    It is None if the loss has no cross entropy of this rank's rows, and is no single mean or `reads_any_mean` is False.
+    It is None if the loss has no cross entropy of this rank's rows, unless `reads_any_mean` and `is_mean_of_rows`.
     """
     form = read_form(loss, 0, may_gather=True)
     if cross_entropies := list_cross_entropies(form):
         return _add_up(list(map(read_nll_divisor, cross_entropies)))
-    if not (reads_any_mean and is_single_mean(form)):
+    if not (reads_any_mean and is_mean_of_rows(form)):
         return None
     divisor = list_numbers(form.read_devices())[0]
     return Divisor(divisor, divisor) if 0 <= divisor < math.inf else None
@@ -55,7 +55,15 @@ def list_cross_entropies(form: Form) -> list[Any]:
 
 def is_single_mean(form: Form) -> bool:
     """Whether the loss is one term whose divisor counts its rows, with no factor that could make up for that."""
-    return len(form.terms) == len(form.counted) == 1 and form.terms[0].is_count and not form.has_factors
+    if not len(form.terms) == len(form.counted) == 1 or form.has_factors:
+        return False
+    is_list_of_one = form.samples == 1 and form.terms[0].path.is_listed  # in which other parts have more terms
+    return form.terms[0].is_count and not is_list_of_one
+
+
+def is_mean_of_rows(form: Form) -> bool:
+    """Whether the loss is a single mean whose form shows that it is not over all samples."""
+    return is_single_mean(form) and form.terms[0].counts_rows
 
 
 def _add_up(terms: Sequence[tuple[Tensor, Tensor]]) -> Divisor | None:

@@ -219,7 +219,7 @@ class DivisionGuard:
 
     def _follow(self, own: LossSummary, comparison: PartLosses) -> None:
         plan = comparison.choose_plan()
-        if plan is Plan.DIFFERENT:
+        if plan is Plan.DIFFERENT or (plan is Plan.BY_DIVISORS and comparison.is_ambiguous):
             self._calls.sequel = Sequel.WHOLE
             self._give_up_part(_DIFFERENT)
         elif plan is not Plan.KEEP:

@@ -367,7 +367,7 @@ class GradientEngine:
         self._guard.forget()
         epoch = self.prefetcher.taken[0]
         if self._guard.is_trial_due(epoch):
-            await self._wait(partial(self._guard.repeat_trial, epoch, partial(self._try_division, part)))
+            await self._wait(partial(self._guard.repeat_trial, epoch, partial(self._try_division, part)), "setup")
         if not self.calls.has_given_up:
             return part
         whole = EMPTY_PART if self.calls.rank else await self.prefetcher.read_whole(part)
@@ -438,7 +438,7 @@ class GradientEngine:
                 return part
             undo()
             if self.calls.sequel is Sequel.TRY:
-                await self._wait(partial(guard.try_form, self._try_division))
+                await self._wait(partial(guard.try_form, self._try_division), "setup")
             if self.calls.sequel is Sequel.TRY or self.calls.rank == self.calls.list_callers()[0]:
                 part = guard.rewind()
             if self.calls.sequel is not Sequel.TRY:
@@ -557,11 +557,11 @@ class GradientEngine:
         joiner.parts = await self._wait(partial(self.calls.gather, part, weight, joiner.most_bytes))
         joiner.is_alone = len(self.calls.list_callers()) == 1
 
-    async def _wait(self, operation: Callable[[], Awaitable[T]]) -> T:
-        """Await an exchange with the other workers within a batch. The wait does not count as computing."""
+    async def _wait(self, operation: Callable[[], Awaitable[T]], span: str = "collective") -> T:
+        """Await an exchange or a trial with the other workers within a batch. That does not count as computing."""
         self._watchdog.end()
         began = self._transport.clock()
-        with self._transport.trace.span("collective"):
+        with self._transport.trace.span(span):
             result = await operation()
         self.waited_seconds += self._transport.clock() - began
         self._watchdog.begin()

@@ -16,6 +16,7 @@ from tests.support.loss_terms import (
     BATCH,
     COUNTED,
     NONLINEAR,
+    OVER_ALL_SAMPLES,
     TERMS,
     Heads,
     as_step,
@@ -69,6 +70,13 @@ def test_terms_count_without_a_trial():
 @pytest.mark.parametrize("name", ["indexing", "clamp", "weighted mean"])
 def test_micro_batches_of_a_single_mean_count_by_its_divisor(name):
     assert_divided_as_plain(COUNTED[name], micro_batch=2)
+
+
+@pytest.mark.parametrize("name", OVER_ALL_SAMPLES)
+@pytest.mark.parametrize("options", [{}, {"micro_batch": 1}, {"micro_batch": 3}])
+def test_the_samples_of_a_part_without_rows_count_in_a_mean_over_all_samples(name, options):
+    step = as_step(OVER_ALL_SAMPLES[name])
+    torch.testing.assert_close(fit(step, **options)[0], train_plainly(step)[0], rtol=0, atol=1e-11)
 
 
 def test_workers_without_samples_follow():
@@ -177,6 +185,20 @@ def test_a_term_that_is_switched_on_later_is_tried_first(late_term, is_whole, ra
     weights, _, warnings = fit(step, Counting(), ranks, epochs=2)
     torch.testing.assert_close(weights, train_plainly(step, 2, Counting())[0], rtol=0, atol=1e-11)
     assert bool(warnings) == is_whole
+
+
+def test_a_counter_of_a_late_term_counts_each_step_once():
+    def step(model, batch):
+        v = look(model, batch)
+        model.calls += 1
+        if model.calls < 3:
+            return v.errors.mean()
+        model.late_calls = getattr(model, "late_calls", 0) + 1
+        return v.errors.mean() + 0.3 * model.late_calls * F.cross_entropy(v.output, v.classes)
+
+    weights, _, warnings = fit(step, Counting(), epochs=2)
+    torch.testing.assert_close(weights, train_plainly(step, 2, Counting())[0], rtol=0, atol=1e-11)
+    assert not warnings
 
 
 def test_a_step_whose_parts_have_different_terms_is_computed_whole():

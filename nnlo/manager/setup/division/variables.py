@@ -1,13 +1,16 @@
 """Follows the variables that a step changes, such as a count of its calls, so that a step can be run once more.
 
-A trial shows which variables these are. Most steps have none, and then only torch's generators are saved.
+A trial shows which variables these are. No trial has seen the first step of a new form, so the numbers in the nearest
+of the user's objects are always saved, as are torch's generators.
 """
 
 from __future__ import annotations
 
 import pickle
+from collections import deque
 from collections.abc import Callable, Collection
-from functools import partial
+from functools import cached_property, partial
+from types import CellType, FunctionType
 from typing import Any
 
 from torch import Tensor, nn
@@ -16,12 +19,15 @@ from nnlo.manager.setup.reachable import list_generators
 from nnlo.model.inspect.object_state import ObjectState
 from nnlo.model.inspect.settings import assign_setting, is_plain, list_settings
 from nnlo.model.inspect.state import LARGE, read_version
-from nnlo.model.inspect.walker import MOST_ELEMENTS, SCALARS, Member
+from nnlo.model.inspect.walker import MOST_ELEMENTS, SCALARS, Member, is_users
 from nnlo.runtime.accelerator import global_generators
 from nnlo.runtime.rng import RngState
 
 #: Stands among the paths of the variables if the step draws from NumPy's or Python's global generator.
 GLOBAL_DRAWS = "global generators"
+_NUMBERS = (bool, int, float)
+#: Each costs a step about a microsecond.
+_MOST_SCOPES = 8
 _Undo = Callable[[], object]
 
 
@@ -36,8 +42,8 @@ def mark_variables(members: list[Member]) -> dict[str, Any]:
             marks[path] = read_version(value) if value.numel() < LARGE else 0
         elif is_plain(value):
             marks[path] = repr(value)
-        elif isinstance(value, list):
-            marks[path] = len(value)
+        elif isinstance(value, list | deque):
+            marks[path] = len(value), repr(value[-1]) if value and is_plain(value[-1]) else ""
         elif any(value is generator for generator in generators):
             marks[path] = repr(value.get_state().tolist()) if hasattr(value, "manual_seed") else pickle.dumps(value)
     return marks
@@ -57,9 +63,31 @@ class StepVariables:
         if set(paths) - self._members.keys() - {GLOBAL_DRAWS}:
             self._members |= {member.path: member for member in self._list_members() if member.path in paths}
 
+    @cached_property
+    def _nearest(self) -> tuple[list[dict[Any, Any]], list[CellType]]:
+        """The small dicts, attributes and globals in which a step may count, and the cells that hold numbers."""
+        scopes, cells = [], []
+        for _, owner, key, value, writer in sorted(self._list_members(), key=lambda member: member.path.count(".")):
+            if writer:
+                continue
+            if type(value) is dict and len(value) <= MOST_ELEMENTS:
+                scopes.append(value)
+            elif is_users(type(value).__module__) and type(getattr(value, "__dict__", None)) is dict:
+                scopes.append(vars(value))
+            elif type(value) in _NUMBERS and isinstance(function := getattr(owner, "__func__", owner), FunctionType):
+                closure = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
+                if key in closure:
+                    cells.append(closure[key])
+                elif not any(scope is function.__globals__ for scope in scopes):
+                    scopes.append(function.__globals__)
+        return scopes[:_MOST_SCOPES], cells[:_MOST_SCOPES]
+
     def save(self) -> Callable[[], None]:
         """Return a function that gives the variables and the global generators their present states."""
         undoing = [undo for member in self._members.values() for undo in _save(member)]
+        scopes, cells = self._nearest
+        undoing += [partial(_restore_numbers, scope, scope.copy()) for scope in scopes]
+        undoing += [partial(setattr, cell, "cell_contents", cell.cell_contents) for cell in cells]
         if self._saves_all_generators:
             undoing.append(RngState().restore)
         else:
@@ -77,6 +105,14 @@ def _save(member: Member) -> list[_Undo]:
     elif type(value) not in SCALARS:
         undoing.append(ObjectState([value], most_elements=0).restore)
     return undoing
+
+
+def _restore_numbers(scope: dict[Any, Any], saved: dict[Any, Any]) -> None:
+    for key, value in list(scope.items()):
+        if type(value) in _NUMBERS and key in saved:
+            scope[key] = saved[key]
+        elif type(value) in _NUMBERS:
+            del scope[key]
 
 
 def _run_all(undoing: list[_Undo]) -> None:

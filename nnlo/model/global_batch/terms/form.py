@@ -21,7 +21,7 @@ from nnlo.model.global_batch.backflow import is_gather
 from nnlo.model.global_batch.terms import nodes
 from nnlo.model.global_batch.terms.nodes import list_operands, may_be_of_weights
 from nnlo.tensors.placement import sum_dtype
-from nnlo.torch_compat import read_output_shape, saved_argument
+from nnlo.torch_compat import read_output_shape, saved_argument, was_python_number
 
 #: A float, or a tensor without axes on a device.
 Number: TypeAlias = Any
@@ -41,6 +41,7 @@ class Path(NamedTuple):
         divisor: The product of the constants that it is divided by.
         factor: The product of those that it is multiplied by.
         first_divisor: The first of these divisors, which is a bare sum's own; None without one.
+        is_tensor: Whether that divisor is a tensor, as `mask.sum()` is and `len(x)` is not.
         averagings: How many of these constants average over the samples, as in `sum(losses) / len(x)`.
         is_listed: Whether it has been stacked, or added to a constant as by Python's `sum`.
     """
@@ -48,6 +49,7 @@ class Path(NamedTuple):
     divisor: Number = _ONE
     factor: Number = _ONE
     first_divisor: Number | None = None
+    is_tensor: bool = False
     averagings: int = 0
     is_listed: bool = False
 
@@ -95,6 +97,13 @@ class Term:
     def is_off(self) -> bool:
         """Whether its factor is known to be 0."""
         return type(self.factor) is float and not self.factor
+
+    @property
+    def counts_rows(self) -> bool:
+        """Whether its form shows that its divisor counts labels or selected rows, even if these are all samples."""
+        if self.count is not None:
+            return self.path.is_tensor
+        return self.name in nodes.CROSS_ENTROPIES or nodes.has_masked_rows(self.node)
 
 
 class FormKeys(NamedTuple):
@@ -153,7 +162,7 @@ class Form:
     @property
     def is_blank(self) -> bool:
         """Whether the loss has no gradient, as when a step returns `output.sum() * 0` for lack of labels."""
-        return all(term.is_off for term in self.terms)
+        return all(term.is_off or all(map(_is_empty_sum, term.pieces)) for term in self.terms)
 
     @property
     def layout(self) -> int:
@@ -170,6 +179,10 @@ class Form:
     def signature(self) -> int:
         """A number that changes with the kinds of terms, and with the operations whose results they reduce."""
         return _digest_kinds(tuple((one.name, one.divisor is None, _name_end(one)) for one in self.terms))
+
+
+def _is_empty_sum(term: Term) -> bool:
+    return term.divisor is None and term.name in nodes.SUMS and 0 in nodes.list_reduced_axes(term.node)[0]
 
 
 def _name_end(term: Term) -> str:
@@ -236,6 +249,8 @@ def _pass(node: Any, name: str, path: Path, form: Form) -> tuple[list[tuple[Any,
     if name in nodes.LINEAR:
         is_list = name in nodes.STACKS or (name in nodes.ADDITIONS and len(operands) < len(node.next_functions))
         return operands, path._replace(is_listed=True) if is_list else path
+    if name in nodes.SLICES and _holds_terms(*operands[0]):  # whose other terms may have other factors
+        return operands, path._replace(factor=_ONE)
     if name in nodes.MEANS or name in nodes.SUMS:
         if not _holds_terms(*operands[0]):
             return None
@@ -256,14 +271,16 @@ def _pass(node: Any, name: str, path: Path, form: Form) -> tuple[list[tuple[Any,
     if isinstance(constant, Tensor) and constant.dim():  # the weights of a stack of terms
         return operands, path
     if not is_product:
-        return operands, _divide(path, constant, form.samples)
+        divisor = saved_argument(node, "other")
+        is_tensor = isinstance(divisor, Tensor) and not was_python_number(divisor)
+        return operands, _divide(path, constant, form.samples, is_tensor)
     is_averaging = type(constant) is float and form.samples > 1 and math.isclose(constant * form.samples, 1)
     return operands, path._replace(factor=_times(path.factor, constant), averagings=path.averagings + is_averaging)
 
 
-def _divide(path: Path, divisor: Number, samples: int) -> Path:
+def _divide(path: Path, divisor: Number, samples: int, is_tensor: bool = False) -> Path:
     averagings = path.averagings + (type(divisor) is float and divisor == samples)
-    return Path(_times(path.divisor, divisor), path.factor, divisor, averagings, path.is_listed)
+    return Path(_times(path.divisor, divisor), path.factor, divisor, is_tensor, averagings, path.is_listed)
 
 
 def _times(first: Number, second: Number) -> Number:
@@ -320,6 +337,7 @@ def _read_term(term: Term, samples: int) -> Term:
         term.divisor = _times(term.path.divisor, divisor)
     elif term.path.first_divisor is not None:
         term.divisor = term.path.divisor
+    if divisor is None or (name in nodes.SUMS and term.masks and term.path.is_tensor):  # as for a masked mean of means
         term.count = term.path.first_divisor
     if term.count is not None and term.is_count and type(term.count) is float:
         term.is_count = all(_may_select(mask, term.count) for mask in term.masks)

@@ -1,8 +1,9 @@
-"""What torch's autograd nodes compute, by their names. A node that is not listed here counts as not linear."""
+"""What torch's autograd nodes compute, by their names. A node that is not listed here counts as it is."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from itertools import islice
 from typing import Any
 
 import torch
@@ -27,7 +28,8 @@ COPIES = _name("ToCopy", "Clone", "View", "UnsafeView", "ReshapeAlias", "Alias",
 COPIES |= _name("Squeeze", "Transpose", overloads=6) | _name("Neg", "NanToNum", "Where", "MaskedFill")
 LINEAR = ADDITIONS | STACKS | COPIES
 SELECTIONS = _name("Index", "MaskedSelect", "IndexSelect")
-SLICES = _name("Select", "Slice", "Unbind")
+_PICKS = _name("Select", "Unbind")
+SLICES = _PICKS | _name("Slice")
 MEANS = _name("Mean", overloads=2)
 SUMS = _name("Sum", overloads=2) | _name("Nansum")
 CROSS_ENTROPIES = _name("NllLoss", "NllLoss2D")
@@ -39,6 +41,12 @@ NORMS = _name("LinalgVectorNorm", "Norm", "Dist", overloads=2)
 POWER = "PowBackward0"
 #: The reductions that are no sum.
 STATISTICS = NORMS | _name("Std", "Var", "Max", "Min", "Amax", "Amin", "Median", "Logsumexp", "Prod", overloads=2)
+#: The common operations that are not linear in any operand. A rare one passes, so that no right loss is refused.
+NONLINEAR = STATISTICS | LOSSES | _name("Pow", "Clamp", "ClampMin", "ClampMax", "Xlogy", overloads=3)
+NONLINEAR |= _name("Sqrt", "Rsqrt", "Reciprocal", "Abs", "Exp", "Expm1", "Log", "Log1P", "Log2", "Log10", "Logaddexp")
+NONLINEAR |= _name("Relu", "Softplus", "Sigmoid", "LogSigmoid", "Tanh", "Softmax", "LogSoftmax", "Maximum", "Minimum")
+NONLINEAR |= _name("Sin", "Cos", "Acos", "Atan", "Atan2", "Cosh", "Asinh", "Hypot", "Hardtanh", "Topk", "Sort")
+NONLINEAR |= _name("LinalgSlogdet", "LinalgDet", "LinalgCholeskyEx", "LinalgInvEx", "LinalgEigh", "LinalgSvd")
 MATRIX_PRODUCT = "MmBackward0"
 #: These can average samples by themselves, as a product with a vector of 1/N does.
 CONTRACTIONS = _name("Mm", "Mv", "Bmm", "Dot", "Trace")
@@ -46,6 +54,7 @@ _LOOKUPS = _name("Embedding", "EmbeddingBag", "Index", "IndexSelect", "Gather")
 LAYERS = _name("Addmm", "Mm", "Bmm", "Linear", "Convolution", "Embedding", "MkldnnRnnLayer", "CudnnRnn")
 #: The values of a loss's `reduction`.
 MEAN_REDUCTION = 1
+_MOST_DEPTH = 10
 
 
 def is_custom(name: str) -> bool:
@@ -75,6 +84,32 @@ def may_be_of_weights(node: Any) -> bool:
     return True
 
 
+def _list_last_nodes(node: Any) -> Iterator[Any]:
+    """The few nodes that lie between the model's outputs and `node`."""
+    return islice(walk_graph([node], lambda earlier: earlier.name() in LAYERS), _MOST_DEPTH)
+
+
+def has_masked_rows(node: Any) -> bool:
+    """Whether a value is evidently computed from a selection, as `x[mask]` is."""
+
+    def selects(earlier: Any) -> bool:
+        indices = saved_argument(earlier, "indices") if earlier.name() == "IndexBackward0" else ()
+        is_masked = any(index is not None and index.dtype is torch.bool for index in indices)
+        return is_masked or earlier.name() == "MaskedSelectBackward0"
+
+    return any(map(selects, _list_last_nodes(node)))
+
+
+def is_of_one_sample(node: Any, samples: int) -> bool:
+    """Whether a value is evidently computed from one sample, as in a loop over the rows of the outputs."""
+    return any(
+        earlier.name() in _PICKS
+        and saved_integer(earlier, "dim") == 0
+        and read_output_shape(*list_operands(earlier)[0])[0] == samples
+        for earlier in _list_last_nodes(node)
+    )
+
+
 def reads_own_rows(node: Any) -> bool:
     """False for a value of gathered rows alone, which is the same on all workers."""
     return any(hasattr(earlier, "variable") for earlier in walk_graph([node], is_gather))
@@ -83,16 +118,20 @@ def reads_own_rows(node: Any) -> bool:
 def reads_samples(node: Any, samples: int) -> bool:
     """Whether a value depends on this worker's samples, other than through a gather. This may walk the whole graph.
 
-    The samples have no gradient, so they show only as an operand that a node lacks.
+    The samples have no gradient, so they show only as an operand that a node lacks, and that gives it their number.
     """
 
     def has_samples(earlier: Any) -> bool:
         if hasattr(earlier, "variable"):
             return not isinstance(earlier.variable, nn.Parameter)
         name = earlier.name()
-        if len(list_operands(earlier)) == len(earlier.next_functions):
+        operands = list_operands(earlier)
+        if len(operands) == len(earlier.next_functions):
             return name in _LOOKUPS
-        return name in LAYERS or is_custom(name) or read_output_shape(earlier, 0)[:1] == (samples,)
+        if name in LAYERS or is_custom(name):
+            return True
+        shape = read_output_shape(earlier, 0)
+        return shape[:1] == (samples,) and all(read_output_shape(*operand) != shape for operand in operands)
 
     return any(map(has_samples, walk_graph([node], is_gather)))
 
@@ -123,7 +162,6 @@ _OPERATORS: dict[str, Callable[..., Any]] = {
 _RESHAPES = _name("ToCopy", "Clone", "View", "UnsafeView", "Unsqueeze", "Squeeze", overloads=6)
 #: What these have put in the place of masked values is not kept. In a loss, it is 0.
 _FILLINGS = _name("Where", "MaskedFill")
-_MOST_DEPTH = 10
 
 
 @torch.no_grad()
@@ -158,11 +196,7 @@ def _list_arguments(node: Any, arguments: list[Any], operands: Iterator[Any], de
     fills = node.name() in _FILLINGS
     for name, is_integer in arguments:
         value = (saved_integer if is_integer else saved_argument)(node, name)
-        if name in (
-            "self",
-            "other",
-            "mat2",
-        ):  # the arguments that can have a gradient come in the order of the operands
+        if name in ("self", "other", "mat2"):  # which can have a gradient, and come in the order of the operands
             operand = next(operands, None)
             if value is None:
                 value = torch.zeros(()) if fills and operand is None else _recompute(operand, depth + 1)

@@ -53,7 +53,8 @@ def _find_operations(start: Any, samples: int) -> Iterator[tuple[Any, Any]]:
         if _reduces_samples(node, name, shape, samples):
             is_nonlinear = name in nodes.STATISTICS
             if (operation or is_nonlinear) and reads_samples(node, samples):
-                yield operation or node, node
+                if not nodes.is_of_one_sample(node, samples):
+                    yield operation or node, node
                 continue
         if name not in nodes.LAYERS:
             operation = operation or (None if _is_linear(node, name, samples) else node)
@@ -80,7 +81,7 @@ def _reduces_samples(node: Any, name: str, result: tuple[int, ...], samples: int
 
 def _is_linear(node: Any, name: str, samples: int) -> bool:
     """Whether a node is linear in those of its operands that depend on the samples."""
-    if name in nodes.PRODUCTS or name in nodes.QUOTIENTS:
+    if name in nodes.PRODUCTS or name in nodes.QUOTIENTS or name in nodes.CONTRACTIONS:
         first, *others = (bool(operand) and reads_samples(operand, samples) for operand, _ in node.next_functions)
         return not (any(others) and (first or name in nodes.QUOTIENTS))
-    return any(name in kind for kind in (nodes.LINEAR, nodes.MEANS, nodes.SUMS, nodes.SELECTIONS, nodes.SLICES))
+    return name not in nodes.NONLINEAR or (name == nodes.POWER and saved_argument(node, "exponent") == 1)

@@ -26,7 +26,7 @@ from nnlo.tensors.rows import Bytes
 #: Ratios and witnesses that differ by less than this are equal but for rounding.
 _TOLERANCE = 1e-6
 _WITNESS_TOLERANCE = 1e-4
-_NUMBERS = 4
+_NUMBERS = 5
 #: The digest of a part that suits any others, since it adds nothing; and that of one which suits none.
 ANY_DIGEST = -1.0
 UNUSUAL_DIGEST = -2.0
@@ -75,6 +75,11 @@ class LossSummary(NamedTuple):
     @property
     def factors(self) -> Sequence[float]:
         return self.numbers[1::_NUMBERS]
+
+    @property
+    def may_count_samples(self) -> list[bool]:
+        """For each counted term, whether its divisor may follow the samples, and not the rows that it has."""
+        return list(map(any, zip(self.numbers[2::_NUMBERS], self.numbers[3::_NUMBERS], strict=True)))
 
     @property
     def needs_device(self) -> bool:
@@ -128,12 +133,18 @@ _PENALTIES = nodes.SUMS | nodes.NORMS
 
 
 def list_numbers(form: Form) -> list[Number]:
-    """For each counted term: its divisor, its factor, whether it is divided by the samples, and if it is in doubt."""
+    """For each counted term: its divisor, its factor, and three answers.
+
+    These tell whether it is a sum that is divided by the samples, whether it may be a mean over all samples, and
+    whether it may hide a further mean.
+    """
     numbers = []
     for term in form.counted:
-        is_length = type(term.count) is float and term.count == form.samples
+        is_length = type(term.count) is float and term.count == form.samples and not term.counts_rows
+        is_multiple = term.count is None and type(term.divisor) is float and not term.divisor % max(1, form.samples)
+        may_span = is_multiple and term.divisor > 0 and not term.counts_rows
         is_count = all(piece.is_count for piece in term.pieces)
-        numbers += [_count_rows(term, form.samples), term.factor, float(is_length), float(not is_count)]
+        numbers += [_count_rows(term, form.samples), term.factor, *map(float, (is_length, may_span, not is_count))]
     return numbers
 
 
@@ -171,7 +182,16 @@ def _count_repeats(form: Form) -> float:
         if term.path.averagings > (type(term.count) is float and term.count == form.samples)
         and (form.samples > 1 or term.path.is_listed)
     ]
+    if not averaged and len(form.pieces) >= form.samples:
+        averaged = [term.name for term in form.pieces if _averages_one_sample(term, form.samples)]
     return max(Counter(averaged).values()) / form.samples if averaged else 0.0
+
+
+def _averages_one_sample(term: Term, samples: int) -> bool:
+    """Whether a term is that of one sample in a mean of several for each, as in `sum(losses) / (2 * len(x))`."""
+    divisor = term.path.divisor
+    is_averaged = term.path.is_listed and type(divisor) is float and not divisor % samples
+    return is_averaged and nodes.is_of_one_sample(term.node, samples)
 
 
 class Plan(Enum):
@@ -236,6 +256,22 @@ class PartLosses:
         """The numbers of the counted terms, if these correspond."""
         return range(max(len(part.divisors) for part in self.parts))
 
+    @property
+    def is_ambiguous(self) -> bool:
+        """Whether some part has no rows for a term, and the others do not show if its samples count all the same.
+
+        If they have all their rows, `x[rows].mean()` looks like `(x * mask).mean()`. If only one has any, its factor
+        may make up for its divisor.
+        """
+        filled = self.filled
+        for index in self.terms:
+            with_rows = [part for part in filled if part.divisors[index]]
+            if 0 < len(with_rows) < len(self.parts):
+                is_alone = len(with_rows) == 1 and with_rows[0].factors[index] != 1 and len(filled) == 1
+                if is_alone or all(part.may_count_samples[index] for part in filled):
+                    return True
+        return False
+
     def find_shares(self, own: LossSummary) -> Tensor:
         """The share of a part in each counted term, if no summary `needs_device`."""
         blank = [0.0] * (_NUMBERS * len(self.terms))
@@ -273,11 +309,12 @@ def make_summands(form: Form, terms: int, device: torch.device) -> Tensor:
 
 def _expand(numbers: Tensor, samples: Tensor | int) -> Tensor:
     """The squares are there so that the sums over the parts tell whether a number is equal in all of them."""
-    divisor, factor, is_length, is_doubtful = numbers.view(*numbers.shape[:-1], -1, _NUMBERS).unbind(-1)
+    divisor, factor, *answers = numbers.view(*numbers.shape[:-1], -1, _NUMBERS).unbind(-1)
     ratio = divisor / samples
-    scaled = ratio / factor
+    has_factor = factor != 0
+    scaled = torch.where(has_factor, ratio / factor, 0)
     one = torch.ones_like(divisor)
-    return torch.stack([one, divisor, divisor**2, ratio, ratio**2, scaled, scaled**2, is_length, is_doubtful], -1)
+    return torch.stack([one, divisor, divisor**2, ratio, ratio**2, has_factor, scaled, scaled**2, *answers], -1)
 
 
 def find_shares(own: Tensor, sums: Tensor, sample_share: float) -> Tensor:
@@ -285,16 +322,19 @@ def find_shares(own: Tensor, sums: Tensor, sample_share: float) -> Tensor:
 
     A term counts by samples if its divisor counts nothing else:
 
-    - It is the number of samples.
+    - It is the number of samples, or one multiple of it in all parts.
     - It does not grow with the parts, and the term may hide the mean that does.
     - The factor makes up for it, as in `x[mask].mean() * mask.float().mean()`.
     """
-    parts, divisors, squares, ratios, ratio_squares, scaled, scaled_squares, lengths, doubts = sums.unbind(1)
+    parts, divisors, squares, ratios, ratio_squares, factors, scaled, scaled_squares, *answers = sums.unbind(1)
+    lengths, spans, doubts = answers
 
-    def are_equal(total: Tensor, total_of_squares: Tensor) -> Tensor:
-        return (parts * total_of_squares - total**2).abs() < (_TOLERANCE * total) ** 2
+    def are_equal(count: Tensor, total: Tensor, total_of_squares: Tensor) -> Tensor:
+        return (count * total_of_squares - total**2).abs() < (_TOLERANCE * total) ** 2
 
-    is_constant = (doubts > 0) & are_equal(divisors, squares)
-    is_made_up = are_equal(scaled, scaled_squares) & ~are_equal(ratios, ratio_squares)
-    counts_samples = (lengths == parts) | is_constant | is_made_up | ~(divisors > 0)
+    has_one_ratio = are_equal(parts, ratios, ratio_squares)
+    is_length = (lengths == parts) | ((spans == parts) & has_one_ratio)
+    is_constant = (doubts > 0) & are_equal(parts, divisors, squares)
+    is_made_up = are_equal(factors, scaled, scaled_squares) & ~has_one_ratio
+    counts_samples = is_length | is_constant | is_made_up | ~(divisors > 0)
     return torch.where(counts_samples, sample_share, own[:, 1] / divisors)
