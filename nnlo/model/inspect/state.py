@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
 from copy import copy
@@ -212,7 +212,7 @@ def keep_attributes(module: nn.Module, tensors: Iterable[Tensor] = (), is_deep: 
         values = list(_iter_nested(owners))
     containers = [
         *map(vars, (*owners, *helpers)),
-        *(value for value in values if type(value) in (list, set, dict, OrderedDict)),
+        *(value for value in values if type(value) in (list, set, deque, dict, OrderedDict)),
     ]
     unregistered = [value for value in values if type(value) is Tensor and not value.requires_grad]
     saved_tensors = [SavedTensor(tensor) for tensor in (*unregistered, *tensors) if not has_escaped(tensor)]
@@ -234,7 +234,7 @@ def keep_attributes(module: nn.Module, tensors: Iterable[Tensor] = (), is_deep: 
 
 @contextmanager
 def keep_contents(containers: Sequence[Any]) -> Iterator[None]:
-    """Afterwards, these lists, sets and dicts hold the same objects as before."""
+    """Afterwards, these containers hold the same objects as before."""
     contents = [copy(container) for container in containers]
     try:
         yield
