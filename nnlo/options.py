@@ -286,6 +286,8 @@ def _describe_type(kind: type) -> str:
     return TYPE_DESCRIPTIONS.get(kind, f"a {kind.__name__}")
 
 
+#: The longest time that an option takes, about 30 years. Python cannot wait for ten times as long.
+MOST_SECONDS = 10**9
 LIMITS = {"at_least": operator.ge, "at_most": operator.le, "above": operator.gt, "below": operator.lt}
 
 

@@ -11,7 +11,7 @@ from typing import NoReturn
 
 from nnlo.cli.command import Command, run
 from nnlo.errors import OptionsError
-from nnlo.options import Options, build_options, option
+from nnlo.options import MOST_SECONDS, Options, build_options, option
 from nnlo.runtime.launcher import is_launched
 from nnlo.version import __version__
 
@@ -37,7 +37,11 @@ class CheckOptions(Options):
 
     steps: int = option(3, help="steps of each optimizer to compare", metavar="N", at_least=1)
     timeout: float = option(
-        600.0, help="seconds to wait for a step; the first includes the start of the script", metavar="S", above=0
+        600.0,
+        help="seconds to wait for a step; the first includes the start of the script",
+        metavar="S",
+        above=0,
+        at_most=MOST_SECONDS,
     )
 
 

@@ -260,8 +260,6 @@ class H5Data(Data):
             with reader.__open_files.use(file, reader.schema) as handle:
                 selections = reader.__select_stored(file, handle)
                 return [[place for array in each.arrays for place in list_places(array.dataset)] for each in selections]
-        except (KeyError, RuntimeError, ValueError) as error:
-            raise DataError(f"{file}: cannot be read: damaged ({error.args[0]})") from None
         finally:
             reader.drop_handles()
 
@@ -316,16 +314,13 @@ class H5Data(Data):
         if self.whole_files and not self.__open_files.has_selections(file):  # a subclass has read it in its own way
             return super().describe_file(file)
         with self.__open_files.use_layout(file, self.schema) as handle:
-            try:
-                selections = self.__select_stored(file, handle)
-                layout = describe_layout(handle, selections, self.reads_stored_rows)
-                layout = replace(layout, chunk_rows=_find_largest(selections).chunk_rows)
-                if len(selections) == 1:
-                    contents = describe_contents(file, handle, self.__labels_spec)
-                    layout.missing_labels.extend([self.labels_name, contents, self.__labels_spec.name_flag])
-                return replace(layout, input_keys=list(list_input_keys(self))) if self.whole_files else layout
-            except (KeyError, RuntimeError, ValueError) as error:
-                raise DataError(f"{file}: cannot be read: damaged ({error.args[0]})") from None
+            selections = self.__select_stored(file, handle)
+            layout = describe_layout(handle, selections, self.reads_stored_rows)
+            layout = replace(layout, chunk_rows=_find_largest(selections).chunk_rows)
+            if len(selections) == 1:
+                contents = describe_contents(file, handle, self.__labels_spec)
+                layout.missing_labels.extend([self.labels_name, contents, self.__labels_spec.name_flag])
+            return replace(layout, input_keys=list(list_input_keys(self))) if self.whole_files else layout
 
     @_retried
     def chunk_rows(self, file: str) -> int:

@@ -95,7 +95,8 @@ def _shorten(path: str | Path) -> str:
 def _is_list(name: str) -> bool:
     if not _exists(name):
         return not _WILDCARD.search(name)
-    return not (os.path.isdir(name) or _is_hdf5(name) or is_netcdf3(name))
+    is_named_as_data = name.lower().endswith((*_HDF5_SUFFIXES, ".nc"))  # whose text would be taken for names of files
+    return not (is_named_as_data or os.path.isdir(name) or _is_hdf5(name) or is_netcdf3(name))
 
 
 def _is_hdf5(name: str) -> bool:

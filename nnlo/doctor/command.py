@@ -19,7 +19,7 @@ from nnlo.cli.command import Command, run
 from nnlo.doctor.run import CheckRunner
 from nnlo.doctor.verdict import exit_code, format_verdicts, verdicts_to_json
 from nnlo.errors import OptionsError
-from nnlo.options import Options, build_options, option, split_paths
+from nnlo.options import MOST_SECONDS, Options, build_options, option, split_paths
 from nnlo.runtime.launcher import launched_rank
 from nnlo.version import __version__
 
@@ -70,7 +70,11 @@ class DoctorOptions(Options):
         "about a minute, and implies --split-batches",
     )
     timeout: float = option(
-        60.0, help="seconds to wait for MPI to start, for ranks to answer and for each training", metavar="S", above=0
+        60.0,
+        help="seconds to wait for MPI to start, for ranks to answer and for each training",
+        metavar="S",
+        above=0,
+        at_most=MOST_SECONDS,
     )
     json: bool = option(False, help="print a JSON document instead of lines of text")
 

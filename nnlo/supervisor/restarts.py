@@ -25,7 +25,7 @@ from types import FrameType
 from typing import Any, NamedTuple
 
 from nnlo.errors import Cause, FileSystemError, OptionsError, Preempted, StorageError, TrainingError
-from nnlo.options import Options, option
+from nnlo.options import MOST_SECONDS, Options, option
 from nnlo.runtime.clock import running_time
 from nnlo.runtime.launcher import list_time_limit_signals
 from nnlo.runtime.reservation import LEASE_SECONDS, LOCK_FILE, Reservation
@@ -80,7 +80,11 @@ class SuperviseOptions(Options):
     )
     requeue: bool = option(False, help="requeue the Slurm job when it is preempted")
     host_timeout: float = option(
-        3.0, help="seconds after which a host that does not answer counts as dead", metavar="SECONDS", at_least=1
+        3.0,
+        help="seconds after which a host that does not answer counts as dead",
+        metavar="SECONDS",
+        at_least=1,
+        at_most=MOST_SECONDS,
     )
     ssh: str = option(
         "ssh -o BatchMode=yes -o ConnectTimeout=10",

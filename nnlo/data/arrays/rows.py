@@ -18,7 +18,7 @@ from torch import Tensor
 
 from nnlo.data.arrays.names import ArrayNames, find_order
 from nnlo.data.hdf5.netcdf import read_dimensions
-from nnlo.data.hdf5.unwritten import UNWRITTEN_FIX, describe_unwritten, find_empty_rows
+from nnlo.data.hdf5.unwritten import UNWRITTEN_FIX, describe_unwritten, has_empty_rows
 from nnlo.data.hdf5.virtual import VirtualDataset
 from nnlo.errors import DataError, OptionsError
 from nnlo.io_errors import suppress_unless_io_error
@@ -53,7 +53,7 @@ def require_written_rows(array: Any) -> None:
         if isinstance(part, _IndexedArray | _VirtualArray) and type(part.stored) is h5py.Dataset:
             dataset: h5py.Dataset = part.stored
             with _READ_LOCK:
-                if (text := describe_unwritten(dataset, axis=0)) and find_empty_rows(dataset, axis=0).any():
+                if (text := describe_unwritten(dataset, axis=0)) and has_empty_rows(dataset, axis=0):
                     raise DataError(f"{dataset.file.filename}: {text}: {UNWRITTEN_FIX}")
 
 

@@ -33,6 +33,8 @@ from nnlo.io_errors import find_io_error, is_file, raise_if_io_error, stat_file
 LISTED_NAMES = 20
 #: A dataset's filter as HDF5 describes it: number, flags, settings and name.
 Filter = tuple[int, int, tuple[int, ...], bytes]
+_LFS_START = b"version https://git-lfs"
+_LFS_FAULT = "not an HDF5 file, but a pointer of Git LFS (fetch it by 'git lfs pull')"
 _NOT_FOUND = "is not there or cannot be read (--cache-data copies only the files of the list)"
 
 
@@ -279,11 +281,17 @@ def open_file(file: str) -> OpenFile:
     try:
         handle = _open_handle(file, is_shared)
     except OSError as error:
-        fault = NETCDF3_FAULT if is_netcdf3(file) else describe_error(error)
+        fault = NETCDF3_FAULT if is_netcdf3(file) else _LFS_FAULT if _is_lfs_pointer(file) else describe_error(error)
         raise DataError(f"{file}: cannot be read: {fault}") from None
     handle.version = version
     handle.is_shared = is_shared
     return handle
+
+
+def _is_lfs_pointer(file: str) -> bool:
+    with suppress(OSError), open(file, "rb") as stream:
+        return stream.read(len(_LFS_START)) == _LFS_START
+    return False
 
 
 def _open_handle(file: str, is_shared: bool) -> OpenFile:

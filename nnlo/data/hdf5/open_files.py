@@ -65,6 +65,8 @@ class OpenFiles:
                     self._limit_caches(file)
             except OSError as error:
                 raise DataError(f"{file}: cannot be read: {describe_error(error)}") from None
+            except (KeyError, RuntimeError, ValueError) as error:  # which h5py raises for broken metadata
+                raise DataError(f"{file}: cannot be read: damaged ({error.args[0]})") from None
             finally:
                 if self._shared.is_closed:
                     self.drop_handles()

@@ -29,7 +29,7 @@ from nnlo.data.hdf5.files import (
 )
 from nnlo.data.hdf5.netcdf import read_dimensions, read_packing
 from nnlo.data.hdf5.tables import block_columns, is_data_frame, is_series, open_series, open_table, read_categories
-from nnlo.data.hdf5.unwritten import describe_unwritten, find_empty_rows
+from nnlo.data.hdf5.unwritten import describe_unwritten, has_empty_rows
 from nnlo.data.hdf5.virtual import VirtualDataset
 from nnlo.data.schema import FileLayout, Schema
 from nnlo.errors import DataError, OptionsError
@@ -449,8 +449,8 @@ def describe_layout(handle: h5py.File, selections: Sequence[ArraySelection], rea
     for dataset, axis in {array.dataset: array.axis for selection in selections for array in selection.arrays}.items():
         if text := describe_unwritten(dataset, axis):
             layout.unwritten.append(text)
-            rows = slice(None) if reads_all_rows else slice(-1, None)
-            if dataset in feature_datasets and find_empty_rows(dataset, axis)[rows].any():
+            first = 0 if reads_all_rows else dataset.shape[axis] - 1
+            if dataset in feature_datasets and has_empty_rows(dataset, axis, first):
                 layout = replace(layout, empty_rows=text)
     features = selections[0].arrays[0].dataset
     paths = [path for _, path, _ in find_sources(features) if path]

@@ -11,13 +11,14 @@ from __future__ import annotations
 import errno
 import math
 from collections import defaultdict
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
-from itertools import count
+from itertools import compress, count
 from typing import Any
 
 import h5py
+import numpy as np
 from h5py import h5g, h5s
 
 from nnlo.data.hdf5.files import VirtualMapping, find_member, find_source_file, is_pattern, iterate_mappings, open_file
@@ -99,13 +100,27 @@ class StoredCells:
     is_whole: bool = True
     cells: Region | None = None
 
-    def overlaps(self, other: StoredCells) -> bool:
-        """Whether both places are known to have a cell in common."""
-        if (self.file, self.dataset) != (other.file, other.dataset):
-            return False
-        if self.is_whole or other.is_whole:
-            return True
-        return self.cells is not None and other.cells is not None and _intersect(self.cells, other.cells)
+
+def share_cells(places: Sequence[StoredCells], others: Sequence[StoredCells]) -> bool:
+    """Whether two lists of places in one dataset are known to have a cell in common."""
+    if not (places and others):
+        return False
+    if any(place.is_whole for place in (*places, *others)):
+        return True
+    first, second = ([place.cells for place in side if place.cells is not None] for side in (places, others))
+    if not (first and second):
+        return False
+    # Comparing all pairs would take minutes for thousands of slices, which one axis usually tells apart.
+    suspects = np.logical_and.reduce([_meet_along(first, second, axis) for axis in range(len(first[0].axes))])
+    return any(_intersect(region, other) for region in compress(first, suspects) for other in second)
+
+
+def _meet_along(regions: Sequence[Region], others: Sequence[Region], axis: int) -> list[bool]:
+    """For each region, whether it has an index along `axis` in common with any of the `others`."""
+    starts = np.sort(np.concatenate([other.axes[axis].starts for other in others]))
+    stops = np.sort(np.concatenate([other.axes[axis].stops for other in others]))
+    runs = (region.axes[axis] for region in regions)
+    return [bool(np.any(stops.searchsorted(one.starts, side="right") < starts.searchsorted(one.stops))) for one in runs]
 
 
 def identify_file(path: str) -> Hashable:
@@ -121,11 +136,9 @@ def list_places(dataset: h5py.Dataset, cells: Region | None = None, is_exact: bo
     is_whole = is_exact and (cells is None or cells.size >= dataset.size)
     number = h5g.get_objinfo(dataset.id).objno
     places = [StoredCells(identify_file(dataset.file.filename), number, is_whole, cells if is_exact else None)]
-    by_dataset = defaultdict(list)
-    for source in list_sources(dataset) if dataset.is_virtual else []:
-        if cells is None or _intersect(cells, source.target):
-            by_dataset[source.file, source.name].append(source)
-    for (file, name), mapped in by_dataset.items():
+    sources = list_sources(dataset) if dataset.is_virtual else []
+    sources = [source for source in sources if cells is None or _intersect(cells, source.target)]
+    for (file, name), mapped in group_sources(sources).items():
         with open_source(dataset, file, name) as stored:
             for source in mapped:
                 places += list_places(stored, source.find_cells(dataset, stored), is_whole)
@@ -144,6 +157,14 @@ def list_sources(virtual: h5py.Dataset) -> list[MappedSource]:
     """
     sources = (source for mapping in iterate_mappings(virtual) for source in _expand(virtual, mapping))
     return [source for source in sources if source.target.size]
+
+
+def group_sources(sources: Sequence[MappedSource]) -> dict[tuple[str, str], list[MappedSource]]:
+    """Group mappings by the file and the name of their dataset, so that each is opened once."""
+    groups = defaultdict(list)
+    for source in sources:
+        groups[source.file, source.name].append(source)
+    return groups
 
 
 @contextmanager

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import math
-from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import TypeAlias
 
 import h5py
@@ -13,12 +13,17 @@ from h5py import h5d
 from numpy.typing import NDArray
 
 from nnlo.data.hdf5.regions import Indices, Region, Runs
-from nnlo.data.hdf5.sources import MappedSource, list_sources, open_source
+from nnlo.data.hdf5.sources import MappedSource, group_sources, list_sources, open_source
 from nnlo.io_errors import find_io_error
 
 Point: TypeAlias = tuple[int, ...]
 #: The first and the last point of a region.
 Box: TypeAlias = tuple[Point, Point]
+_Search: TypeAlias = Callable[[Box], Point | None]
+
+#: Rows are looked at in blocks, up to the first empty one, since a small file may declare any number.
+_BLOCK_ROWS = 1 << 22
+_NO_INDICES = np.zeros(0, np.int64)
 
 UNWRITTEN_FIX = "write these rows or cut them off; if zeros are meant, create the dataset with fillvalue=0"
 
@@ -40,41 +45,61 @@ def has_own_fill(dataset: h5py.Dataset) -> bool:
     return bool(dataset.id.get_create_plist().fill_value_defined() == h5d.FILL_VALUE_USER_DEFINED)
 
 
-def find_empty_rows(dataset: h5py.Dataset, axis: int) -> NDArray[np.bool_]:
-    """For each row along `axis`, whether none of it was written and no fill value stands for it.
+def has_empty_rows(dataset: h5py.Dataset, axis: int, first: int = 0) -> bool:
+    """Whether some row along `axis`, from the `first` on, has nothing written and no fill value that stands for it.
 
     A row that was written in part is not empty: sparse data leave out their chunks of zeros.
     """
     length = dataset.shape[axis]
-    is_empty = np.full(length, not has_own_fill(dataset))
-    if not is_empty.any():
-        return is_empty
+    blocks = (np.arange(start, min(start + _BLOCK_ROWS, length)) for start in range(first, length, _BLOCK_ROWS))
+    return not has_own_fill(dataset) and any(_are_empty(dataset, axis, rows).any() for rows in blocks)
+
+
+def _are_empty(dataset: h5py.Dataset, axis: int, rows: Indices) -> NDArray[np.bool_]:
+    """The same for each of these ascending rows. Those beyond its end, which a source has yet to get, are empty."""
+    if has_own_fill(dataset):
+        return np.zeros(len(rows), np.bool_)
     if dataset.is_virtual:
-        for source in list_sources(dataset):
-            rows = _list_indices(source.target.axes[axis])
-            is_inside = rows < length
-            is_empty[rows[is_inside]] &= _find_empty_targets(dataset, source, axis)[is_inside]
+        is_written = np.zeros(len(rows), np.bool_)
+        for (file, name), mapped in group_sources(list_sources(dataset)).items():
+            with open_source(dataset, file, name) as stored:
+                is_written[_find_written(dataset, stored, mapped, axis, rows)] = True
     elif dataset.chunks:
-        for start in {offset[axis] for offset in _list_chunks(dataset)}:
-            is_empty[start : start + dataset.chunks[axis]] = False
-    elif dataset.id.get_storage_size() or dataset.external:
-        is_empty[:] = False
-    return is_empty
+        is_written = np.isin(rows // dataset.chunks[axis], _list_positions(dataset)[:, axis])
+    else:
+        is_written = np.full(len(rows), bool(dataset.id.get_storage_size() or dataset.external))
+    return ~is_written | (rows >= dataset.shape[axis])
 
 
-def _find_empty_targets(virtual: h5py.Dataset, source: MappedSource, axis: int) -> NDArray[np.bool_]:
-    """For each row that a source is mapped to, whether the source has nothing for it."""
-    count = len(source.target.axes[axis])
-    with open_source(virtual, source.file, source.name) as stored:
+def _find_written(
+    virtual: h5py.Dataset, stored: h5py.Dataset, mapped: Sequence[MappedSource], axis: int, rows: Indices
+) -> Indices:
+    """The places in `rows` for which the mappings of one source find something in it."""
+    reshaped = []  # the places of mappings whose rows are not those of the source
+    aligned, stored_rows = [_NO_INDICES], [_NO_INDICES]
+    for source in mapped:
         cells = source.find_cells(virtual, stored)
-        if cells.shape != source.target.shape:  # its rows are not those of the virtual dataset
-            return np.full(count, bool(cells.axes) and find_empty_rows(stored, 0).all())
-        is_empty = np.append(find_empty_rows(stored, axis), not has_own_fill(stored))  # for rows that it has yet to get
-    return is_empty[np.minimum(_list_indices(cells.axes[axis]), len(is_empty) - 1)]
+        places, positions = source.target.axes[axis].find(rows)
+        if cells.shape == source.target.shape:
+            aligned.append(places)
+            stored_rows.append(cells.axes[axis].indices_at(positions))
+        else:
+            reshaped.append(places)
+    unique, inverse = np.unique(np.concatenate(stored_rows), return_inverse=True)
+    written = np.concatenate(aligned)[~_are_empty(stored, axis, unique)[inverse]]
+    return np.concatenate([written, *reshaped]) if reshaped and _has_values(stored) else written
 
 
-def _list_indices(runs: Runs) -> Indices:
-    return runs.indices_at(np.arange(len(runs)))
+def _has_values(dataset: h5py.Dataset) -> bool:
+    """False if evidently no cell has been written, and no fill value stands for them."""
+    is_stored = dataset.id.get_storage_size() or dataset.external or dataset.is_virtual
+    return bool(is_stored or has_own_fill(dataset) or not dataset.ndim)
+
+
+def _list_positions(dataset: h5py.Dataset) -> Indices:
+    """A row for each chunk that has been written, with its position in the grid of chunks; sorted by the first axis."""
+    positions = np.array(_list_chunks(dataset), np.int64).reshape(-1, dataset.ndim) // dataset.chunks
+    return positions[positions[:, 0].argsort()]
 
 
 def _list_chunks(dataset: h5py.Dataset) -> list[Point]:
@@ -86,15 +111,11 @@ def _list_chunks(dataset: h5py.Dataset) -> list[Point]:
     return offsets
 
 
-def find_unwritten(dataset: h5py.Dataset, box: Box | None = None) -> Point | None:
+def find_unwritten(dataset: h5py.Dataset) -> Point | None:
     """Look for storage that was never allocated, and for gaps in a virtual dataset or its sources.
 
     This reads the index of all chunks, so it is done once for a job. HDF5 does not record which elements of a chunk or
     of a contiguous dataset were written, if any was.
-
-    Args:
-        dataset: The dataset to search.
-        box: The region to search; None for all of it.
 
     Returns:
         The lowest coordinates of what is missing, or of the part of a virtual dataset whose source is incomplete; None
@@ -103,46 +124,53 @@ def find_unwritten(dataset: h5py.Dataset, box: Box | None = None) -> Point | Non
     Raises:
         DataError: If a source of a virtual dataset is missing, or does not fit its mapping.
     """
-    if box is None and not dataset.size:
-        return None
-    box = box or ((0,) * dataset.ndim, tuple(size - 1 for size in dataset.shape))
+    whole = (0,) * dataset.ndim, tuple(size - 1 for size in dataset.shape)
+    return _make_search(dataset)(whole) if dataset.size else None
+
+
+def _make_search(dataset: h5py.Dataset) -> _Search:
+    """Return `find_unwritten` for any box of the dataset, which reads the index of the chunks only once."""
     if dataset.is_virtual:
-        return _find_gap(dataset, box)
-    if dataset.chunks:
-        return _find_missing_chunk(dataset, box)
-    is_allocated = dataset.id.get_space_status() != h5d.SPACE_STATUS_NOT_ALLOCATED or dataset.external
-    return None if is_allocated else box[0]
-
-
-def _find_missing_chunk(dataset: h5py.Dataset, box: Box) -> Point | None:
-    chunk = np.array(dataset.chunks)
-    grid = (-(-np.array(dataset.shape) // chunk)).tolist()
+        return partial(_find_gap, dataset)
+    if not dataset.chunks:
+        is_allocated = dataset.id.get_space_status() != h5d.SPACE_STATUS_NOT_ALLOCATED or dataset.external
+        return lambda box: None if is_allocated else box[0]
+    grid = -(-np.array(dataset.shape) // dataset.chunks)
     try:
         count = dataset.id.get_num_chunks()
     except (OSError, RuntimeError) as error:
         if find_io_error(error):
             raise
-        return None  # a damaged index is reported by the reads that it affects, which may be skipped
-    if count == math.prod(grid):
+        return lambda _: None  # a damaged index is reported by the reads that it affects, which may be skipped
+    if count == math.prod(grid.tolist()):
+        return lambda _: None
+    return partial(_find_missing_chunk, np.asfortranarray(_list_positions(dataset)), np.array(dataset.chunks), grid)
+
+
+def _find_missing_chunk(written: Indices, chunk: Indices, grid: Indices, box: Box) -> Point | None:
+    """This counts the `written` chunks, since a small file may declare more than the memory could list."""
+    first, last = np.array(box[0]) // chunk, np.minimum(np.array(box[1]) // chunk, grid - 1)
+    inside = written[slice(*written[:, 0].searchsorted([first[0], last[0] + 1]))]
+    inside = inside[((first <= inside) & (inside <= last)).all(axis=1)] - first
+    lengths = np.maximum(last - first + 1, 0).tolist()
+    if len(inside) == math.prod(lengths):
         return None
-    missing = np.ones(grid, bool)
-    missing[tuple((np.array(_list_chunks(dataset), int).reshape(-1, len(grid)) // chunk).T)] = False
-    first = np.array(box[0]) // chunk
-    positions = np.argwhere(missing[tuple(map(slice, first, np.array(box[1]) // chunk + 1))])
-    return tuple(((positions.min(axis=0) + first) * chunk).tolist()) if len(positions) else None
+    lowest = []
+    for axis, length in enumerate(lengths):
+        layers, counts = np.unique(inside[:, axis], return_counts=True)
+        full = layers[counts == math.prod(lengths) // length]
+        lowest.append(np.count_nonzero(full == np.arange(len(full))))
+    return tuple(((first + lowest) * chunk).tolist())
 
 
 def _find_gap(virtual: h5py.Dataset, box: Box) -> Point | None:
     sources = list_sources(virtual)
-    by_dataset = defaultdict(list)
-    for source in sources:
-        by_dataset[source.file, source.name].append(source)
     points = list(_find_unmapped([source.target for source in sources], box))
-    for (file, name), mapped in by_dataset.items():
+    for (file, name), mapped in group_sources(sources).items():
         with open_source(virtual, file, name) as dataset:
-            is_complete = dataset is not None and find_unwritten(dataset) is None
+            search = None if dataset is None or find_unwritten(dataset) is None else _make_search(dataset)
             for source in mapped:
-                points += _find_lacking(source, source.find_cells(virtual, dataset), dataset, is_complete)
+                points += _find_lacking(source, source.find_cells(virtual, dataset), dataset, search)
     return tuple(np.min(points, axis=0).tolist()) if points else None
 
 
@@ -165,7 +193,9 @@ def _find_unmapped(targets: Sequence[Region], box: Box) -> Iterator[Point]:
         yield tuple(int(cuts[first]) for cuts, first in zip(corners, np.argwhere(is_gap).min(axis=0), strict=True))
 
 
-def _find_lacking(source: MappedSource, cells: Region, dataset: h5py.Dataset, is_complete: bool) -> Iterator[Point]:
+def _find_lacking(
+    source: MappedSource, cells: Region, dataset: h5py.Dataset, search: _Search | None
+) -> Iterator[Point]:
     """Yield the points of a source's target from which `dataset` has not grown yet, or has unwritten `cells`."""
     low = tuple(int(runs.starts[0]) for runs in cells.axes)
     high = tuple(int(runs.stops[-1]) - 1 for runs in cells.axes)
@@ -175,5 +205,5 @@ def _find_lacking(source: MappedSource, cells: Region, dataset: h5py.Dataset, is
             positions = [np.array([present if other == axis else 0]) for other in range(dataset.ndim)]
             matches = cells.match(positions, source.target)
             yield tuple(indices.item() for indices in map(Runs.indices_at, source.target.axes, matches))
-    if not is_complete and find_unwritten(dataset, (low, high)) is not None:
+    if search and search((low, high)) is not None:
         yield tuple(int(runs.starts[0]) for runs in source.target.axes)

@@ -17,7 +17,7 @@ from typing import TypeAlias
 from nnlo.comm.agreement import run_and_broadcast
 from nnlo.comm.base import Transport
 from nnlo.data import Data, H5Data
-from nnlo.data.hdf5.sources import StoredCells, identify_file
+from nnlo.data.hdf5.sources import StoredCells, identify_file, share_cells
 from nnlo.data.lists import FileList, MatchedFile, resolve_files
 from nnlo.errors import DataError
 from nnlo.io_errors import suppress_bad_file
@@ -72,11 +72,11 @@ class _Files:
         return self._locate(name)[0]
 
     def group_features(self, name: str) -> dict[Hashable, list[StoredCells]]:
-        """The same places by their files, of which a virtual dataset may have thousands."""
+        """The same places by their files and datasets, of which a virtual dataset may have thousands."""
         if name not in self._groups:
             self._groups[name] = {}
             for place in self.list_features(name):
-                self._groups[name].setdefault(place.file, []).append(place)
+                self._groups[name].setdefault((place.file, place.dataset), []).append(place)
         return self._groups[name]
 
     def list_sources(self, name: str) -> set[Hashable]:
@@ -96,8 +96,8 @@ class _Files:
 
     def share_rows(self, name: str, others: _Files, other_name: str) -> bool:
         """Whether a file has rows in common with a file of `others`."""
-        by_file = others.group_features(other_name)
-        return any(place.overlaps(other) for place in self.list_features(name) for other in by_file.get(place.file, []))
+        groups = others.group_features(other_name)
+        return any(share_cells(places, groups.get(key, [])) for key, places in self.group_features(name).items())
 
 
 def _find_scored_twin(train: _Files, name: str, scored: _Files) -> str | None:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from nnlo.errors import OptionsError
-from nnlo.options import Options, option
+from nnlo.options import MOST_SECONDS, Options, option
 
 AUTO = "auto"
 _SECONDS = {"s": 1.0, "m": 60.0, "h": 3600.0}
@@ -18,7 +18,10 @@ def parse_duration(flag: str, text: str) -> float:
     match = re.fullmatch(r"(\d+(?:\.\d+)?)([smh])", text.strip())
     if not match or not float(match[1]):
         raise OptionsError(f"{flag} {text!r}: give a time, as 90s, 10m or 2h")
-    return float(match[1]) * _SECONDS[match[2]]
+    seconds = float(match[1]) * _SECONDS[match[2]]
+    if seconds > MOST_SECONDS:
+        raise OptionsError(f"{flag} {text!r}: give at most {MOST_SECONDS}s, or leave it out for no limit")
+    return seconds
 
 
 @dataclass(frozen=True, kw_only=True)

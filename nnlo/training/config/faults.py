@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from nnlo.options import Options, build_options, option
+from nnlo.options import MOST_SECONDS, Options, build_options, option
 
 _ON_WORKER_LOSS = ("continue", "stop")
 _ON_BAD_FILE = ("stop", "skip")
@@ -33,6 +33,7 @@ class FaultToleranceArguments(Options):
         "NCCL or gloo may take to start; 0: no limit",
         metavar="SECONDS",
         at_least=0,
+        at_most=MOST_SECONDS,
     )
     on_bad_file: str = option(
         "stop",

@@ -8,7 +8,7 @@ from importlib.util import find_spec
 from typing import Any
 
 from nnlo.errors import OptionsError
-from nnlo.options import Options, option
+from nnlo.options import MOST_SECONDS, Options, option
 
 TRACKER_NAMES = ("mlflow", "wandb")
 #: With an older wandb, `wandb sync` replaces the curves of a resumed offline run with those of its last job.
@@ -28,6 +28,7 @@ class MonitoringArguments(Options):
         "every second",
         metavar="SECONDS",
         at_least=0.01,
+        at_most=MOST_SECONDS,
         as_switch=1.0,
     )
     log_every: int | None = option(

@@ -17,7 +17,7 @@ from numpy import s_
 import nnlo
 from nnlo import H5Data
 from nnlo.data.hdf5.regions import Runs
-from nnlo.data.hdf5.unwritten import find_unwritten
+from nnlo.data.hdf5.unwritten import _make_search, find_unwritten
 from nnlo.data.hdf5.virtual import VirtualDataset
 from nnlo.data.sources import as_data
 from nnlo.errors import DataError
@@ -123,8 +123,8 @@ def test_selections_that_are_no_grids():
         h5py.h5d.create(file.id, b"features", h5py.h5t.NATIVE_FLOAT, target, properties)
     assert np.count_nonzero(assert_reads_as_hdf5()) == 14
     with h5py.File("whole.h5") as file:
-        assert find_unwritten(file["features"], ((0, 1), (1, 4))) is None
-        assert find_unwritten(file["features"], ((3, 0), (5, 4))) == (3, 2)
+        assert _make_search(file["features"])(((0, 1), (1, 4))) is None
+        assert _make_search(file["features"])(((3, 0), (5, 4))) == (3, 2)
 
 
 def test_growing_sources_of_unequal_lengths():

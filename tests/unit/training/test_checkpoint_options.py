@@ -6,7 +6,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
+from torch import nn
 
+import nnlo
 from nnlo.errors import OptionsError
 from nnlo.training.config.checkpoint import CheckpointArguments
 
@@ -104,3 +107,9 @@ def test_the_record_is_what_was_given() -> None:
         "checkpoint": "base", "checkpoint_interval": None, "checkpoint_every": "10m", "keep": 2, "keep_best": [],
         "restore": "auto",
     }  # fmt: skip
+
+
+@pytest.mark.parametrize("option", [{"checkpoint_every": "99999999999h"}, {"stall_timeout": 1e12}, {"monitor": 1e12}])
+def test_a_time_for_which_python_cannot_wait_is_refused(option, tmp_path):
+    with pytest.raises(OptionsError, match=f"{next(iter(option))}.* at most"):
+        nnlo.fit(nn.Linear(1, 1), (torch.ones(4, 1), torch.ones(4, 1)), checkpoint=tmp_path, **option)
