@@ -68,7 +68,7 @@ def _are_empty(dataset: h5py.Dataset, axis: int, rows: Indices) -> NDArray[np.bo
         is_written = np.isin(rows // dataset.chunks[axis], _list_positions(dataset)[:, axis])
     else:
         is_written = np.full(len(rows), bool(dataset.id.get_storage_size() or dataset.external))
-    return ~is_written | (rows >= dataset.shape[axis])
+    return np.asarray(~is_written | (rows >= dataset.shape[axis]))
 
 
 def _find_written(
@@ -98,7 +98,7 @@ def _has_values(dataset: h5py.Dataset) -> bool:
 
 def _list_positions(dataset: h5py.Dataset) -> Indices:
     """A row for each chunk that has been written, with its position in the grid of chunks; sorted by the first axis."""
-    positions = np.array(_list_chunks(dataset), np.int64).reshape(-1, dataset.ndim) // dataset.chunks
+    positions: Indices = np.array(_list_chunks(dataset), np.int64).reshape(-1, dataset.ndim) // dataset.chunks
     return positions[positions[:, 0].argsort()]
 
 

@@ -142,7 +142,7 @@ def list_numbers(form: Form) -> list[Number]:
     for term in form.counted:
         is_length = type(term.count) is float and term.count == form.samples and not term.counts_rows
         is_multiple = term.count is None and type(term.divisor) is float and not term.divisor % max(1, form.samples)
-        may_span = is_multiple and term.divisor > 0 and not term.counts_rows
+        may_span = is_multiple and bool(term.divisor) and not term.counts_rows
         is_count = all(piece.is_count for piece in term.pieces)
         numbers += [_count_rows(term, form.samples), term.factor, *map(float, (is_length, may_span, not is_count))]
     return numbers
