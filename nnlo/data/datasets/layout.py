@@ -62,6 +62,8 @@ class BatchLayout:
     warns: bool = True
     lengths: dict[str, int] = field(default_factory=dict)
     flag: str = "--split-batches"
+    #: The places and lengths of the lists in a batch of one sample. Those with several items can only hold fields.
+    _lists_of_single: set[tuple[str, int]] = field(default_factory=set, init=False)
 
     def take(self, batch: Any, rows: slice, samples: int) -> Any:
         """Some rows of a batch of `samples` samples, as views. Raises OptionsError unless it has one way to be cut."""
@@ -82,6 +84,8 @@ class BatchLayout:
         cut = None  # type: ignore[assignment]  # it refers to itself, and so would keep the batch until a collection
         if samples > 1 and _PER_SAMPLE in lengths.values():
             self.lengths |= lengths
+        elif samples == 1:
+            self._lists_of_single = set(lengths.items())
         return part
 
     def require_rows(self, batch: Any, samples: int) -> None:
@@ -104,6 +108,7 @@ class BatchLayout:
             return next((samples for samples in sizes if fits(batch, samples)), guess)
         for place, items in lists:
             is_open = len(items) not in (guess, self.lengths.get(place)) and _are_alike(items)
+            is_open &= not (guess == 1 and (place, len(items)) in self._lists_of_single)
             if is_open and _has_rows(items, guess) and (place == _TOP or fits(batch, len(items))):
                 self._check_fields(batch, place, items, guess)
         return guess

@@ -53,7 +53,8 @@ class MicroBatchCutter:
         batch = join_sides(x, y)
         layout = self._layouts.setdefault(describe_batch(batch), BatchLayout(_WAY, self.stacks))
         if samples is None:  # the set-up's sample, which is short already if it cannot be cut
-            if is_array(y) and y.ndim and count_samples(batch) <= self.most:  # so few rows may not show the layout
+            has_rows = (is_array(y) and y.ndim) or (y is not None and count_samples(batch) == 1)
+            if has_rows and count_samples(batch) <= self.most:  # so few rows may not show the layout
                 return [(x, y, count_samples(batch))]
             samples = layout.count(batch, count_samples(batch))
             if not fits(batch, samples):
