@@ -113,7 +113,7 @@ class KerasCallbacks(ScoreKeeper):
         self.may_save_optimizer = any(map(_may_save_optimizer, callbacks))
         for callback in callbacks:
             name = type(callback).__name__
-            if hook := next((hook for hook in _IMPOSSIBLE_HOOKS if _overrides(callback, hook)), None):
+            if hook := next((hook for hook in _IMPOSSIBLE_HOOKS if _needs_hook(callback, hook)), None):
                 fix = "give tensorboard='folder' in its place" if is_keras(callback, "TensorBoard") else "drop it"
                 raise OptionsError(f"callback {name}: {hook} would never be called, as workers have the batches: {fix}")
             if getattr(callback, "save_freq", "epoch") != "epoch":
@@ -163,7 +163,8 @@ class KerasCallbacks(ScoreKeeper):
         self._view = _ModelView(model, self._optimizer)
         for callback in self._callbacks:
             callback.set_model(self._view)
-            callback.set_params({"epochs": self.manager.job.epochs, "steps": None, "verbose": 0})
+            verbose = int(is_keras(callback, "ProgbarLogger"))  # which would show nothing otherwise
+            callback.set_params({"epochs": self.manager.job.epochs, "steps": None, "verbose": verbose})
             if self.manager.restored and is_keras(callback, "CSVLogger"):
                 callback.append = True
         self._epoch = None
@@ -402,8 +403,14 @@ def _list_names(name: str) -> list[str]:
     return [name, *(name.removesuffix(bare) + alias for alias in _ALIASES.get(bare, ()))]
 
 
-def _overrides(callback: Any, hook: str) -> bool:
-    return getattr(getattr(callback, hook), "__func__", None) is not getattr(import_keras().callbacks.Callback, hook)
+def _overrides(callback: Any, hook: str, base: str = "Callback") -> bool:
+    inherited = getattr(getattr(import_keras().callbacks, base), hook)
+    return getattr(getattr(callback, hook), "__func__", None) is not inherited
+
+
+def _needs_hook(callback: Any, hook: str) -> bool:
+    """Whether the hook may do anything in a training. `ProgbarLogger` shows test batches only in Keras' `evaluate`."""
+    return _overrides(callback, hook) and _overrides(callback, hook, "ProgbarLogger")
 
 
 def join_callbacks(callbacks: Sequence[Any]) -> KerasCallbacks:

@@ -36,6 +36,26 @@ def test_model_and_metrics_are_shown_by_the_users_names(capsys):
     assert history["epochs"][0]["val_acc"] == history["epochs"][0]["val_accuracy"]
 
 
+@pytest.mark.parametrize("ranks", [None, 3])
+def test_a_progress_bar_shows_the_training_and_leaves_it_alone(ranks, capsys):
+    plain, model = make_model(), make_model()
+    nnlo.fit(plain, DATA, DATA, epochs=2, batch=4, comm=ranks and VirtualWorld(ranks))
+    callbacks = [keras.callbacks.ProgbarLogger()]
+    nnlo.fit(model, DATA, DATA, epochs=2, batch=4, comm=ranks and VirtualWorld(ranks), callbacks=callbacks)
+    shown = capsys.readouterr().out
+    assert "Epoch 2/2" in shown and "4/4" in shown and "val_loss" in shown
+    np.testing.assert_allclose(model.get_weights()[0], plain.get_weights()[0], atol=1e-6)
+
+
+def test_a_progress_bar_with_its_own_hook_for_test_batches_is_refused():
+    class Bar(keras.callbacks.ProgbarLogger):
+        def on_test_batch_end(self, batch, logs=None):
+            print(batch)
+
+    with pytest.raises(nnlo.errors.OptionsError, match="on_test_batch_end would never be called"):
+        nnlo.fit(make_model(), DATA, DATA, epochs=1, callbacks=[Bar()])
+
+
 def test_the_files_have_their_released_names(tmp_path):
     nnlo.fit(make_model(), DATA, epochs=1, output=tmp_path, trial_name="a", verbose=False)
     assert (tmp_path / "KerasModule_a_weights.pt").is_file()
