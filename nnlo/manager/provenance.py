@@ -126,7 +126,7 @@ def check_held_out(job: JobPlan, plan: TrainingDataPlan, data: DataFingerprint) 
     if isinstance(job.data, DatasetData):
         files = [entry | {"data": data} for entry in files]
     if plan.held_out and job.earlier_split:
-        refuse_trained_rows(job, files, plan.held_out.samples, _fingerprint_as_trained(job, plan, data))
+        refuse_trained_rows(job, files, plan, _fingerprint_as_trained(job, plan, data))
     return files
 
 

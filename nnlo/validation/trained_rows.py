@@ -3,7 +3,8 @@
 A training notes which rows of which files it holds out (`describe_files`). A later job takes the split of its weights
 over (`keep_split`), and holds out the same rows of the files that it recognizes. Where that is not possible, as for a
 file that was trained on whole, `refuse_trained_rows` ends the job. Arrays are recognized by their first rows, files by
-their first rows or their paths, and a `Dataset` by its length and a few samples, or by its first sample.
+their first rows or their paths, and a `Dataset` by its length and a few samples, or by its first sample. A pretraining
+without labels does not count for a job that has labels.
 
 The entry "split" of a provenance lists, as "files", what all trainings of the weights have read. A dataset counts as
 one file. Each entry of that list has:
@@ -12,6 +13,7 @@ one file. Each entry of that list has:
 - `rows`, `trained`, `classes`: the number of its samples, the number that were trained on, and the option `classes`.
 - `held_out`: a digest of the rows that were held out; None if there were none.
 - `share`, `stream`: with `--train-split`, its value and the file's `FileSplit.stream`; otherwise None.
+- `unlabelled_parts`: optional, and only if a sample has nothing that nnlo takes for labels: the number of its parts.
 - `data`: optional, and only for a dataset: its fingerprint; empty if none was taken.
 """
 
@@ -22,13 +24,14 @@ import hashlib
 import os
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from typing import Any, TypeAlias
 
 import numpy as np
 
 from nnlo.comm.agreement import run_and_broadcast
 from nnlo.comm.base import Transport
-from nnlo.data.base import Data, split_batch
+from nnlo.data.base import Data, are_empty_labels, split_batch
 from nnlo.data.datasets.order_digest import to_numpy
 from nnlo.data.datasets.wrappers import DatasetData
 from nnlo.data.fold import Fold
@@ -41,7 +44,7 @@ from nnlo.errors import OptionsError
 from nnlo.io_errors import suppress_unless_io_error
 from nnlo.migrations.held_out import upgrade_split
 from nnlo.storage.provenance import DataFingerprint, Provenance, has_other_samples
-from nnlo.tensors.structure import list_arrays
+from nnlo.tensors.structure import find_label_key, is_array, list_arrays, list_non_tensors
 from nnlo.training.plan.job_plan import JobPlan
 
 _NEW_SAMPLES = "validate on new samples with --val-data instead"
@@ -71,17 +74,18 @@ async def keep_split(transport: Transport, read: Callable[[], Provenance | None]
 
 
 def refuse_trained_rows(
-    job: JobPlan, files: Sequence[FileEntry], held_out: int, fingerprints: Iterable[DataFingerprint]
+    job: JobPlan, files: Sequence[FileEntry], plan: TrainingDataPlan, fingerprints: Iterable[DataFingerprint]
 ) -> None:
     """Raise OptionsError if a job holds out samples that its weights were trained on.
 
     Args:
         job: The job, with its `earlier_split`.
         files: Its training files.
-        held_out: The number of samples that it holds out.
+        plan: Its training data, of which some are held out.
         fingerprints: Of this job's data, in each form that the last training may have stored; read only if needed.
     """
     earlier = job.earlier_split
+    held_out = plan.held_out.samples if plan.held_out else 0
     if not earlier.get("files"):  # as from a custom loop, a stream, or version 0.10.0
         resumes_fold = isinstance(job.config.train_split, Fold) and job.earlier.stored_digest is not None
         share = None if resumes_fold else job.config.train_split
@@ -89,7 +93,10 @@ def refuse_trained_rows(
         if not is_split_alike and _has_same_samples(earlier, fingerprints, default=earlier["held_out"] == held_out):
             raise _make_error(job, earlier, f"give --train-split {earlier['share']} and the same form of the data")
         return
-    resplit = _find_resplit_files(earlier["files"], files)
+    # With no further part than a pretraining without labels, this job scores just what that has trained.
+    parts = _count_parts(plan.sample) if plan.sample else 0
+    trained = [old for old in earlier["files"] if old.get("unlabelled_parts", parts) >= parts]
+    resplit = _find_resplit_files(trained, files)
     certain = [pair for pair in resplit if _has_same(*pair, "content") or _has_same(*pair, "path")]
     # Otherwise only a name or a length agrees, which is common among the data of a pretraining without a split.
     if resplit and not certain:
@@ -98,8 +105,8 @@ def refuse_trained_rows(
     if certain:
         old, new = certain[0]
         raise _make_error(job, old, _advise(old, new))
-    if not (earlier["is_of_files"] or job.train_files) and files:
-        old, new = earlier["files"][0], files[0]
+    if not (earlier["is_of_files"] or job.train_files) and files and trained:
+        old, new = trained[0], files[0]
         if old["name"] != new["name"] and _has_common_class(old, new) and _begins_alike(earlier, fingerprints):
             raise _make_error(job, old, _advise(old, new))
 
@@ -200,12 +207,38 @@ def describe_files(job: JobPlan, plan: TrainingDataPlan) -> list[FileEntry]:
     most_read = len(whole.files) if held_out else _MOST_READ_FILES
     entries = _identify_files(job, data, whole, most_read if job.identifies_files else 0)
     share = None if isinstance(job.config.train_split, Fold) else job.config.train_split
+    unlabelled = {"unlabelled_parts": _count_parts(plan.sample)} if plan.sample and _lacks_labels(plan.sample) else {}
     for number, entry in enumerate(entries):
+        entry |= unlabelled
         entry["trained"] = _count_rows(trained, number)
         entry["held_out"] = _digest_held_out(plan, number)
         entry["share"] = share
         entry["stream"] = find_stream(held_out, number) if held_out and share else None
     return entries
+
+
+def _count_parts(sample: ProbeBatch) -> int:
+    """Count a sample's arrays, without copies of the first as in (x, x). All other values are one more part."""
+    batch = sample.x, None if are_empty_labels(sample.y) else sample.y
+    arrays = list_arrays(batch)
+    copies = sum(_is_copy(array, arrays[0]) for array in arrays[1:])
+    return len(arrays) - copies + any(not is_array(value) for value in list_non_tensors(batch))
+
+
+def _is_copy(array: Any, original: Any) -> bool:
+    with suppress(RuntimeError, TypeError):  # numpy lacks some kinds of tensors
+        if array.shape == original.shape:
+            values = to_numpy(array)
+            # Blank images equal their blank masks.
+            return np.array_equal(values, to_numpy(original)) and bool((values != values.ravel()[:1]).any())
+    return False
+
+
+def _lacks_labels(sample: ProbeBatch) -> bool:
+    if _count_parts(sample) == 1:
+        return True
+    ends_with_labels = type(sample.x) in (list, tuple)
+    return (sample.y is None or are_empty_labels(sample.y)) and not (ends_with_labels or find_label_key(sample.x))
 
 
 def merge_files(current: Sequence[FileEntry], earlier: Sequence[FileEntry]) -> list[FileEntry]:
@@ -214,7 +247,7 @@ def merge_files(current: Sequence[FileEntry], earlier: Sequence[FileEntry]) -> l
     for entry in (*current, *earlier):
         key = entry["content"] or entry["path"], entry["name"], entry["rows"], entry["classes"], entry["held_out"]
         if entry["rows"]:
-            merged.setdefault((*key, str(entry.get("data"))), entry)
+            merged.setdefault((*key, str(entry.get("data")), entry.get("unlabelled_parts")), entry)
     return list(merged.values())
 
 

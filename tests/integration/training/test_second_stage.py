@@ -15,6 +15,7 @@ import nnlo
 from nnlo.data.fold import Fold
 from nnlo.errors import OptionsError
 from nnlo.model.weight_files import PROVENANCE_KEY
+from nnlo.tensors.structure import list_arrays
 
 OPTIONS = {"epochs": 1, "split_batches": True, "verbose": False}
 FILES = ["0.h5", "1.h5", "2.h5"]
@@ -318,3 +319,51 @@ def test_samples_without_labels_are_recognized():
     fit_unlabelled(output="first")
     with pytest.raises(OptionsError, match="all rows"):
         fit_unlabelled(weights=find_weights(), **SPLIT)
+
+
+def store_features(x):
+    with h5py.File("features.h5", "w") as file:
+        file["features"] = x
+    return ["features.h5"]
+
+
+def pretrain(model, data):
+    def step(model, batch):
+        return model(list_arrays(batch)[0]).square().mean()
+
+    nnlo.fit(model, data, step=step, output="pretrained", overwrite=True, **OPTIONS)
+
+
+@pytest.mark.parametrize(
+    "unlabelled",
+    [
+        lambda x: x,
+        lambda x: (x, x),
+        lambda x: TensorDataset(torch.from_numpy(x)),
+        lambda x: [{"image": row} for row in x],
+        store_features,
+    ],
+    ids=["array", "autoencoder", "dataset", "dicts", "file"],
+)
+def test_a_pretraining_without_labels_counts_only_for_a_job_without_labels(unlabelled):
+    x, y = make_rows(0)
+    model = build()
+    pretrain(model, unlabelled(x))
+    with pytest.raises(OptionsError, match="were trained on all rows"):
+        nnlo.fit(model, unlabelled(x), step=lambda model, batch: model.weight.sum(), train_split=0.8, **OPTIONS)
+    first = fit((x, y), model, train_split=0.8)
+    assert fit((x, y), model, train_split=0.8, seed=5)[:2] == first[:2]
+    with pytest.raises(OptionsError, match="with another split"):
+        fit((x, y), model, train_split=0.6)
+
+
+@pytest.mark.parametrize("key", ["label", "species"])
+def test_a_pretraining_does_not_undo_a_training_on_labels(key):
+    x, y = make_rows(0)
+    samples = [{"image": row, key: label} for row, label in zip(x, y, strict=True)]
+    for labelled in ((x, y), samples):
+        model = build()
+        pretrain(model, labelled)
+        pretrain(model, x)
+        with pytest.raises(OptionsError, match="were trained on all rows"):
+            nnlo.fit(model, labelled, step=lambda model, batch: model.weight.sum(), train_split=0.8, **OPTIONS)
