@@ -89,10 +89,6 @@ def write_predictions(command_line: Command, user_options: Values, comm: Any) ->
 def _prepare(
     command_line: Command, user_options: Values, source: ModelSpec, rank: int
 ) -> tuple[Predictor, list[Path], list[dict[str, str]]]:
-    if source.training_step and not source.predict_step:
-        raise OptionsError(
-            f"--predict cannot tell what the training_step of {source.what} gives the model: {PREDICT_STEP_FIX}"
-        )
     weights = build_options(WeightsArguments, user_options)
     output = build_options(OutputArguments, user_options)
     layers = resolve_layers(command_line, source, {}, user_options)
@@ -115,8 +111,13 @@ def _prepare(
             "--predict needs trained weights: give --weights FILE, or --restore FOLDER for a checkpoint; if "
             "get_model() loads trained weights itself, save the model's state_dict as that file"
         )
+    provenance = builder.read_provenance() or {}
+    if source.training_step and not (source.predict_step or provenance.get("passes_features")):
+        raise OptionsError(
+            f"--predict cannot tell what the training_step of {source.what} gives the model: {PREDICT_STEP_FIX}"
+        )
     if own_reader is None:
-        require_training_inputs(source, builder.read_provenance() or {})
+        require_training_inputs(source, provenance)
     devices = build_options(DeviceArguments, user_options)
     model = builder.build_model()
     if (description := source.describe_output(model)) and rank == 0:

@@ -73,6 +73,8 @@ def describe_provenance(
         "split": _describe_split(job, context.train_data, data),
     }
     provenance |= _find_trained_loss(job).describe()
+    if job.loss.step.passes_features:
+        provenance["passes_features"] = True
     if names := get_trained_names(context.module):
         provenance["names"] = names
     if isinstance(job.loss, LabelWeightedLoss) and has_balanced_weights(job):

@@ -21,6 +21,7 @@ from nnlo.model.global_batch.divisors import Divisor, DivisorRecorder, read_divi
 from nnlo.model.global_batch.reductions import LossReduction
 from nnlo.model.inputs import forward, split_labels
 from nnlo.model.inspect.batch_hooks import apply_batch_hooks, has_batch_hooks
+from nnlo.model.inspect.feature_calls import LabelWatcher, watch_feature_calls
 from nnlo.model.inspect.kernel_asserts import catch_kernel_asserts
 from nnlo.runtime.forks import EndForks
 from nnlo.tensors.placement import HOST, device_of, forget_host_values
@@ -172,6 +173,11 @@ class BatchStep:
         micro_batching: With `micro_batch`, what cuts the batches for `run_in_micro_batches`, and for training.
         amp: The 16-bit type of autocast in `run_with_amp`, and so in validations and probes; None for no autocast.
         widens_inputs: Floats of 16 bits in a batch become float32, for a trial of such a step without autocast.
+        passes_features: The training step has given the model the features of a first batch as they are.
+        finds_output: In validation, a user's step that returns no "output" gets that of its call of the model with
+            the features as they are, and the labels of the batch.
+        asked_metrics: With `finds_output`, the metrics that the user has named. They replace the step's numbers of
+            these names, and a batch without an output is refused.
     """
 
     training: StepFunction | None = None
@@ -200,6 +206,9 @@ class BatchStep:
     micro_batching: MicroBatching | None = None
     amp: torch.dtype | None = None
     widens_inputs: bool = False
+    passes_features: bool = False
+    finds_output: bool = False
+    asked_metrics: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         for name, function in (("step", self.training), ("validation_step", self.validation)):
@@ -284,9 +293,8 @@ class BatchStep:
             x, y = batch if is_still_pair and not function else (batch, None)
         if function:
             forget_host_values((x, y))
-            returned = call_with_derivatives(function, module, x if y is None else (x, y))
-            is_validation_step = function is self.validation
-            return read_result(returned, "validation_step" if is_validation_step else "the step", is_validation_step)
+            run = self._run_for_output if validates and self.finds_output else self._run_function
+            return run(function, module, x, y)
         if y is None:
             x, y = split_labels(module, x)
         forget_host_values((x, y) if self.label_name else x)
@@ -294,6 +302,39 @@ class BatchStep:
         if y is not None and self.weight is BatchWeight.SAMPLES and isinstance(output, Tensor) and output.dim():
             return StepResult(output, y)
         return self._read_output(output, y)
+
+    def _run_function(self, function: StepFunction, module: nn.Module, x: Any, y: Any) -> StepResult:
+        returned = call_with_derivatives(function, module, x if y is None else (x, y))
+        is_validation_step = function is self.validation
+        return read_result(returned, "validation_step" if is_validation_step else "the step", is_validation_step)
+
+    def _run_for_output(self, function: StepFunction, module: nn.Module, x: Any, y: Any) -> StepResult:
+        """The result of the user's step, with the output and the labels for metrics if the step shows them."""
+        features, labels = split_labels(module, x) if y is None else (x, y)
+        watcher = LabelWatcher(labels)
+        with watch_feature_calls(module, features) as outputs, watcher.watch_around(module):
+            result = self._run_function(function, module, x, y)
+        if result.output is not None:
+            return result
+        if result.labels is not None:
+            labels = result.labels
+        elif watcher.has_other_labels:
+            labels = None
+        if not outputs or labels is None:
+            if self.asked_metrics:
+                raise OptionsError(
+                    f"metric '{self.asked_metrics[0]}' needs the model's output and the labels, and nnlo does not "
+                    "see the step call model(features) and use the labels unchanged: return 'output' and 'labels' from "
+                    "the step"
+                )
+            return result
+        # Between several calls, the step may have switched something in the model, such as an adapter.
+        is_unique = len(outputs) == 1 and outputs[0] is not None
+        output = outputs[0] if is_unique else call_with_derivatives(forward, module, features)
+        if not isinstance(output, tuple) and get_entry(output, "logits") is not None:
+            output = get_entry(output, "logits")
+        numbers = {name: number for name, number in result.numbers.items() if name not in self.asked_metrics}
+        return result._replace(output=output, labels=labels, numbers=numbers)
 
     def function(self, validates: bool) -> StepFunction | None:
         """The user's function for validation or for training; None if the default is used."""

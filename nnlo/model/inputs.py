@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.nn.utils.rnn import PackedSequence
 
 from nnlo.errors import OptionsError
-from nnlo.tensors.structure import LABEL_NAMES, Inputs, find_label_key, get_entry
+from nnlo.tensors.structure import LABEL_NAMES, Inputs, find_label_key, get_entry, is_dense
 from nnlo.torch_compat import COMPILED_MODULE
 
 
@@ -92,6 +92,35 @@ def forward(module: nn.Module, x: Any, keywords: Mapping[str, Any] = {}) -> Any:
     if len(signature.required) > 1:
         return module(**_match_keys(signature, x._asdict()), **keywords)
     return _call_with_container(module, x, keywords)
+
+
+def are_arguments_of(module: nn.Module, x: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+    """Whether a call of the module with these arguments is the call that `forward` makes for `x`."""
+    signature = _signature_of(module)
+    places = {name: position for position, name in enumerate(signature.positional)}
+    given = dict(enumerate(args)) | {places.get(name, name): value for name, value in kwargs.items()}
+    forms: list[dict[Any, Any]] = [{0: x}]
+    if isinstance(x, (list, tuple)):
+        forms.append(dict(enumerate(x)))
+    elif isinstance(x, Mapping):
+        with suppress(OptionsError):
+            forms.append({places.get(name, name): value for name, value in _match_keys(signature, x).items()})
+    return any(_is_same(given, form) for form in forms)
+
+
+def _is_same(first: Any, second: Any) -> bool:
+    """Whether two structures hold the same objects. A view that changes nothing counts as its tensor."""
+    if first is second:
+        return True
+    if isinstance(first, Mapping) and isinstance(second, Mapping):
+        return first.keys() == second.keys() and all(_is_same(first[key], second[key]) for key in first)
+    if isinstance(first, (list, tuple)) and isinstance(second, (list, tuple)):
+        return len(first) == len(second) and all(map(_is_same, first, second))
+    if not (is_dense(first) and is_dense(second)):
+        return False
+    with suppress(RuntimeError):  # the tensors within torch.func's transforms have no memory of their own
+        return len({(each.data_ptr(), each.dtype, each.shape, each.stride()) for each in (first, second)}) == 1
+    return False
 
 
 class _WatchedMapping(Mapping[str, Any]):

@@ -251,7 +251,9 @@ class Evaluation:
             result = apart
             value = loss.of(result)
         sums = torch.zeros(1 + len(self._metrics), dtype=sum_dtype(device), device=device)
-        _add_sums(sums, value, result, self._metrics, weight)
+        if result.output is None and loss.step.finds_output:  # only default metrics get here
+            sums[1:] = torch.nan
+        _add_sums(sums, value, result, () if result.output is None else self._metrics, weight)
         if weight and "loss" in self._summed:
             sums[0] = value.detach()
         return BatchScore(result, weight, sums, samples=samples or weight, batch_size=samples or weight)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
@@ -83,12 +84,15 @@ def score_model(model: nn.Module, data: Any, keywords: Values, comm: Any, seeds:
         manager = _build_manager(model, data, values, comm, trained)
         if keywords.get("seed") is None:
             manager.job = replace(manager.job, seeds=seeds)
-        return manager.evaluate_in_place(model)
+        scores = manager.evaluate_in_place(model)
     except OptionsError as error:
         if trained and trained.is_users:  # the message may blame code that this call does not show
             origin = f"evaluate() has taken the {trained.keyword} '{trained.name}' from fit()"
             error.args = (f"{error} ({origin}: to score without it, give loss=)",)
         raise
+    if manager.job.has_default_metrics and values.get("step") and math.isnan(scores.get("acc", 0.0)):
+        del scores["acc"]  # the step has prepared the features of a later batch
+    return scores
 
 
 def _build_manager(model: nn.Module, data: Any, values: Values, comm: Any, trained: TrainedLoss | None) -> MPIManager:
@@ -108,7 +112,7 @@ def _build_manager(model: nn.Module, data: Any, values: Values, comm: Any, train
     job = manager.job
     if trained and trained.kind is LossKind.UNKNOWN:
         manager.job = require_class_labels(job)
-    elif trained and job.has_default_metrics and job.loss.labels is None:
+    elif trained and job.has_default_metrics and (job.loss.labels is None or trained.kind is LossKind.STEP):
         manager.job = replace(job, metrics=get_metrics(["acc"], job.loss))  # which is dropped unless the labels fit it
     return manager
 

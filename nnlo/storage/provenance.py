@@ -5,6 +5,7 @@ A provenance is a dict of JSON values, each of which may be missing:
 - `model`, `model_params`: the model's name, and the arguments of `get_model()`.
 - `layers`, `loss`: the innermost modules and the loss, with their settings.
 - `loss_kind`, `loss_name`: a `LossKind`, and the name of a built-in loss that has the same values.
+- `passes_features`: true if the user's step has given the model the features of a first batch as they are.
 - `class_weights`: with `--class-weights balanced`: for each output, the weights of its classes.
 - `split`: how the samples were divided: the `share` of `--train-split`, the `seed`, what was `held_out`, whether the
   split `is_of_files`, and for all trainings of the weights, the `held_out_seed` and the `files` with their splits.

@@ -132,6 +132,9 @@ class RankScoring:
             job = adapter_of(self._module).adapt_job(self.job, self.sample)
             placed = job.objective.to(device_of(self._module), self._module)
             loss = with_input_names(placed.loss, self._module, self.sample.feature_names)
+            if loss.step.function(validates=True) and placed.metrics:
+                asked = () if placed.has_default_metrics else tuple(metric.name for metric in placed.metrics)
+                loss = loss.with_step(replace(loss.step, finds_output=True, asked_metrics=asked))
             self.job = job.add(placed_objective=replace(placed, loss=loss))
 
     async def _learn_from(self, find_facts: Callable[[], StepFacts], ranks: Sequence[int]) -> None:
@@ -304,9 +307,10 @@ class _FirstBatch:
         def run() -> StepResult:
             if unused:
                 return unused.pop()
-            warn_once(
-                "the step is called again on its first batch, to tell logits from probabilities: give --output-kind"
-            )
+            if not self._job.has_default_metrics:  # those go with a training's step, which `fit` has repeated too
+                warn_once(
+                    "the step is called again on its first batch, to tell logits from probabilities: give --output-kind"
+                )
             with isolated_rng(0), preserve_state(self._module, is_sparing=True):
                 return self._run_step()
 

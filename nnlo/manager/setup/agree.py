@@ -131,6 +131,7 @@ def _adapt_to_all(job: JobPlan, training: Sequence[StepFacts], validation: Seque
         weights = [step.weight for step in training if step.weight != BatchWeight.SAMPLES]
         first = max(training, key=lambda step: step.reads_divisor)  # a batch without labels may lack the cross entropy
         facts = replace(first, weight=weights[0] if weights else BatchWeight.SAMPLES)
+        facts = replace(facts, passes_features=all(step.passes_features for step in training))
         fits = all(step.fits_default_metrics for step in (*training, *validation))
         shown = max((*training, *validation), key=_rate_token_facts)
         facts = replace(facts, class_axis=shown.class_axis, unscored_label=shown.unscored_label)

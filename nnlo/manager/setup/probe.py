@@ -37,7 +37,9 @@ from nnlo.model.global_batch.step_group import GatherCalls
 from nnlo.model.global_batch.terms.form import read_form
 from nnlo.model.global_batch.token_padding import find_ignored_label, list_compared_inputs
 from nnlo.model.inputs import split_labels
+from nnlo.model.inspect.batch_hooks import has_batch_hooks
 from nnlo.model.inspect.cross_entropies import TargetRecorder
+from nnlo.model.inspect.feature_calls import watch_feature_calls
 from nnlo.model.inspect.state import SavedState, find_state_changes
 from nnlo.model.inspect.trial_modes import differentiable_rnns
 from nnlo.model.manual.trial import TrialStep
@@ -91,6 +93,7 @@ class StepFacts:
         loss_draws: Whether the loss function draws from the global random generators.
         needs_autocast: Whether the step fails in float32, as with a kernel that takes only 16 bits.
         summed_scores: As in `BatchStep`.
+        passes_features: As in `BatchStep`; observed only if the job stores weights.
     """
 
     input_names: Collection[str] = ()
@@ -121,6 +124,7 @@ class StepFacts:
     loss_draws: bool = False
     needs_autocast: bool = False
     summed_scores: Collection[str] = ()
+    passes_features: bool = False
 
 
 @dataclass(frozen=True)
@@ -277,10 +281,13 @@ def _runs_without_amp(state: SavedState, loss: Loss, batch: Batch) -> bool:
 def _try_training(
     job: JobPlan, module: nn.Module, batch: Batch, loss: Loss, finds_unused: bool, needs_gradient: bool = True
 ) -> StepFacts:
-    result, recorder = _run_recorded(module, *batch_on_device(batch, module), loss, for_metrics=_has_given_metrics(job))
+    watched, plain_calls = _watch_features(job, module, loss, is_pair=batch.y is not None)
+    x, y = batch_on_device(batch, module)
+    result, recorder = _run_recorded(module, x, y, watched, for_metrics=_has_given_metrics(job))
     if any(parameter.grad is not None for parameter in module.parameters()):
         raise OptionsError("the step calls backward(): just return the loss, since nnlo differentiates it and steps")
     facts = _read_result(job, module, loss, result, recorder, batch)
+    facts = replace(facts, passes_features=bool(plain_calls) and all(plain_calls))
     facts = _check_loss_for_tokens(job, facts, loss, result, recorder)
     metrics = adapt_to_facts(job, facts).metrics
     if loss.step.validation:
@@ -312,6 +319,23 @@ def _try_training(
             pairing=read_label_use(in_loss.calls, result.output, result.labels).pairing,
         )
     return replace(facts, unused=_list_unused(module, value)) if finds_unused else facts
+
+
+def _watch_features(job: JobPlan, module: nn.Module, loss: Loss, is_pair: bool) -> tuple[Loss, list[bool]]:
+    """Return a loss whose step notes for each call whether the model gets the features as they are, and these notes."""
+    step = loss.step.training
+    plain_calls: list[bool] = []
+    is_stored = job.stores_provenance or job.config.is_trial
+    if step is None or isinstance(step, TrialStep) or has_batch_hooks(module) or not is_stored:
+        return loss, plain_calls
+
+    def run(model: nn.Module, batch: Any) -> Any:
+        with watch_feature_calls(model, batch[0] if is_pair else split_labels(model, batch)[0]) as outputs:
+            returned = step(model, batch)
+        plain_calls.append(bool(outputs))
+        return returned
+
+    return loss.with_step(replace(loss.step, training=run)), plain_calls
 
 
 def _may_read_divisor(job: JobPlan, step: BatchStep, result: StepResult) -> bool:
@@ -447,6 +471,7 @@ def adapt_to_facts(job: JobPlan, facts: StepFacts) -> StepObjective:
     metrics = job.metrics
     if job.has_default_metrics:
         metrics = tuple(map(make_lenient, metrics)) if facts.fits_default_metrics else ()
+    step = replace(step, passes_features=facts.passes_features, finds_output=step.finds_output and bool(metrics))
     if facts.threshold is not None:
         metrics = tuple(replace(metric, threshold=facts.threshold) for metric in metrics)
     if facts.class_axis:
@@ -505,8 +530,12 @@ def _unadapted_loss(job: JobPlan, state: SavedState, sample: ProbeBatch, label_n
 
 
 def _fits_default_metrics(job: JobPlan, loss: Loss, result: StepResult) -> bool:
-    """Return whether the default metrics work on `result`; they need a loss function, or a model that takes labels."""
-    if not job.has_default_metrics or (result.loss is not None and not loss.step.label_name):
+    """Return whether the default metrics work on `result`.
+
+    They need a loss function, a model that takes labels, or a step whose output is found and that lacks their names.
+    """
+    is_found = loss.step.finds_output and not any(metric.name in result.numbers for metric in job.metrics)
+    if not job.has_default_metrics or (result.loss is not None and not (loss.step.label_name or is_found)):
         return False
     try:
         check_result(result, loss, job.metrics)

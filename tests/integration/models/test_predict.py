@@ -369,6 +369,25 @@ def test_code_that_prepares_the_batches_of_the_training_needs_a_predict_step(mod
     torch.testing.assert_close(read(path), model(2 * X))
 
 
+@pytest.mark.parametrize(
+    ("inputs", "is_plain"),
+    [("x", True), ("input=x.float()", True), ("2 * x", False), ("x.mul_(2)", False), ("x.clamp(-9, 9)", False)],
+)
+@pytest.mark.parametrize("ranks", [None, 3])
+def test_a_step_that_passes_the_features_on_needs_no_predict_step(model, inputs, is_plain, ranks):
+    code = f"def training_step(model, batch):\n    x, y = batch\n    return (model({inputs})[:, 0] - y).square().mean()"
+    Path("net.py").write_text(f"{MODEL_FILE}\n{code}")
+    exec(code, names := {})
+    nnlo.fit(model, (X, Y), step=names["training_step"], epochs=1, output="run", comm=ranks and VirtualWorld(ranks))
+    write_h5("a.h5", features=X.numpy())
+    flags = ("--predict", "a.h5", "--weights", str(next(Path("run").glob("*weights.safetensors"))))
+    if is_plain:
+        torch.testing.assert_close(read(*write(*flags)), model(X))
+    else:
+        with pytest.raises(OptionsError, match="add a predict_step"):
+            write(*flags)
+
+
 def test_a_prediction_without_weights_is_refused(model):
     write_h5("a.h5", features=X.numpy())
     with pytest.raises(OptionsError, match="--predict needs trained weights"):

@@ -10,6 +10,7 @@ import torch.nn.functional as F
 from torch import nn
 
 import nnlo
+from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import OptionsError
 from nnlo.model.scores.trained_loss import LossKind, TrainedLoss
 from nnlo.model.weight_files import load_weights
@@ -83,10 +84,86 @@ def test_a_model_that_its_loss_refers_to_is_freed_after_the_next_training():
     assert first() is None
 
 
-def test_a_refusal_says_that_the_step_is_from_the_training():
-    model = train(CLASSES, step=lambda model, batch: F.cross_entropy(model(batch[0]), batch[1]))
-    with pytest.raises(OptionsError, match=r"has taken the step '<lambda>' from fit\(\).*give loss="):
-        nnlo.evaluate(model, (X, CLASSES), metrics=["acc"])
+def accuracy(model):
+    return (model(X).argmax(1) == CLASSES).float().mean().item()
+
+
+def classify(model, batch):
+    return F.cross_entropy(model(batch[0]), batch[1]) + 0.01 * sum(each.abs().sum() for each in model.parameters())
+
+
+def overwrite_output(model, batch):
+    return F.cross_entropy(model(batch[0]).neg_().neg(), batch[1])
+
+
+def call_twice(model, batch):
+    x, y = batch
+    return F.cross_entropy(model(-x), y) + F.cross_entropy(model(input=x.view(-1, 6)), y) + model(x).mean()
+
+
+@pytest.mark.parametrize("step", [classify, overwrite_output, call_twice])
+@pytest.mark.parametrize("options", [{}, {"metrics": ["acc"]}, {"micro_batch": 4}, {"comm": VirtualWorld(3)}])
+def test_a_step_that_passes_the_features_on_has_metrics(step, options, caplog):
+    model = train(CLASSES, step=step)
+    expected = {"loss": step(model, (X, CLASSES)).item(), "acc": accuracy(model)}
+    assert nnlo.evaluate(model, (X, CLASSES), batch=16, **options) == pytest.approx(expected)
+    assert "WARNING" not in caplog.text
+    assert not (model._forward_hooks or model._forward_pre_hooks)
+
+
+def test_a_step_on_dicts_has_metrics():
+    samples = [{"image": x, "label": y} for x, y in zip(X, CLASSES, strict=True)]
+    model = nn.Linear(6, 3)
+    nnlo.fit(model, samples, step=lambda model, batch: classify(model, (batch["image"], batch["label"])), epochs=1)
+    assert nnlo.evaluate(model, samples, metrics=["acc", "f1"])["acc"] == pytest.approx(accuracy(model))
+
+
+def test_a_step_under_inference_mode_has_metrics():
+    model = nn.Linear(6, 3)
+    scores = nnlo.evaluate(model, (X, CLASSES), step=torch.inference_mode()(classify), metrics=["acc"])
+    assert scores["acc"] == pytest.approx(accuracy(model))
+
+
+def test_only_a_named_metric_replaces_the_number_of_a_step():
+    model = train(CLASSES, step=lambda model, batch: {"loss": classify(model, batch), "acc": 7.0})
+    assert nnlo.evaluate(model, (X, CLASSES))["acc"] == 7
+    assert nnlo.evaluate(model, (X, CLASSES), metrics=["acc"])["acc"] == pytest.approx(accuracy(model))
+
+
+def test_a_single_logit_of_a_step_has_an_accuracy(caplog):
+    def hinge(model, batch):
+        return (1 - model(batch[0]).squeeze(1) * (2 * batch[1] - 1)).relu().mean()
+
+    model = nn.Linear(6, 1)
+    labels = (CLASSES == 0).long()
+    nnlo.fit(model, (X, labels), step=hinge, epochs=1)
+    expected = ((model(X)[:, 0] > 0) == labels).float().mean().item()
+    assert nnlo.evaluate(model, (X, labels))["acc"] == pytest.approx(expected)
+    assert "WARNING" not in caplog.text
+
+
+def test_a_regression_by_a_step_has_no_accuracy():
+    model = train(X[:, :3], step=step)
+    assert list(nnlo.evaluate(model, (X, X[:, :3]))) == ["loss"]
+    error = F.l1_loss(model(X), X[:, :3]).item()
+    assert nnlo.evaluate(model, (X, X[:, :3]), metrics=["mae"])["mae"] == pytest.approx(error)
+
+
+@pytest.mark.parametrize(
+    "prepare",
+    [
+        lambda x, y: (x - 1, y),
+        lambda x, y: (x.sub_(1), y),
+        lambda x, y: (x, 2 - y),
+        lambda x, y: (x - 1 if len(x) == 2 else x, y),
+    ],
+    ids=["features", "in place", "labels", "last batch"],
+)
+def test_a_step_that_prepares_its_batch_has_no_metrics(prepare):
+    model = train(CLASSES, step=lambda model, batch: classify(model, prepare(*batch)))
+    assert list(nnlo.evaluate(model, (X, CLASSES), batch=16)) == ["loss"]
+    with pytest.raises(OptionsError, match=r"'output' and 'labels'.* the step '<lambda>' from fit\(\).*give loss="):
+        nnlo.evaluate(model, (X, CLASSES), batch=16, metrics=["acc"])
     scores = nnlo.evaluate(model, (X, CLASSES), metrics=["acc"], loss=F.cross_entropy)
     assert scores["acc"] == pytest.approx((model(X).argmax(1) == CLASSES).float().mean().item())
 

@@ -44,6 +44,9 @@ def test_watching_the_first_batch_leaves_a_transformer_its_fast_path():
     with torch.no_grad():
         expected = step(model, (X, Y))["loss"].item()
     assert nnlo.evaluate(model, (X, Y), step=step, metrics=["acc"])["loss"] == pytest.approx(expected)
+    scores = nnlo.evaluate(model, (X, Y), step=lambda *arguments: step(*arguments)["loss"], metrics=["acc"], batch=7)
+    assert scores["loss"] == pytest.approx(expected)
+    assert not torch.overrides.has_torch_function((X,))
 
 
 def test_batch_all_gives_the_loss_all_samples():
