@@ -73,6 +73,8 @@ def describe_provenance(
         "split": _describe_split(job, context.train_data, data),
     }
     provenance |= _find_trained_loss(job).describe()
+    if job.loss.step.passes_features:
+        provenance["passes_features"] = True
     if names := get_trained_names(context.module):
         provenance["names"] = names
     if isinstance(job.loss, LabelWeightedLoss) and has_balanced_weights(job):
@@ -126,7 +128,7 @@ def check_held_out(job: JobPlan, plan: TrainingDataPlan, data: DataFingerprint) 
     if isinstance(job.data, DatasetData):
         files = [entry | {"data": data} for entry in files]
     if plan.held_out and job.earlier_split:
-        refuse_trained_rows(job, files, plan.held_out.samples, _fingerprint_as_trained(job, plan, data))
+        refuse_trained_rows(job, files, plan, _fingerprint_as_trained(job, plan, data))
     return files
 
 
