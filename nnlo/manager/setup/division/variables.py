@@ -6,11 +6,11 @@ of the user's objects are always saved, as are torch's generators.
 
 from __future__ import annotations
 
+import inspect
 import pickle
 from collections import deque
 from collections.abc import Callable, Collection
 from functools import cached_property, partial
-from types import CellType, FunctionType
 from typing import Any
 
 from torch import Tensor, nn
@@ -26,8 +26,9 @@ from nnlo.runtime.rng import RngState
 #: Stands among the paths of the variables if the step draws from NumPy's or Python's global generator.
 GLOBAL_DRAWS = "global generators"
 _NUMBERS = (bool, int, float)
-#: Each costs a step about a microsecond.
+#: Each step pays for saving these.
 _MOST_SCOPES = 8
+_MOST_FUNCTIONS = 2
 _Undo = Callable[[], object]
 
 
@@ -64,30 +65,26 @@ class StepVariables:
             self._members |= {member.path: member for member in self._list_members() if member.path in paths}
 
     @cached_property
-    def _nearest(self) -> tuple[list[dict[Any, Any]], list[CellType]]:
-        """The small dicts, attributes and globals in which a step may count, and the cells that hold numbers."""
-        scopes, cells = [], []
-        for _, owner, key, value, writer in sorted(self._list_members(), key=lambda member: member.path.count(".")):
+    def _nearest(self) -> tuple[list[dict[Any, Any]], list[Any]]:
+        """The small dicts and the attributes in which a step may count, and the functions whose variables it may."""
+        scopes, functions = [], []
+        for _, owner, _key, value, writer in sorted(self._list_members(), key=lambda member: member.path.count(".")):
             if writer:
                 continue
             if type(value) is dict and len(value) <= MOST_ELEMENTS:
                 scopes.append(value)
             elif is_users(type(value).__module__) and type(getattr(value, "__dict__", None)) is dict:
                 scopes.append(vars(value))
-            elif type(value) in _NUMBERS and isinstance(function := getattr(owner, "__func__", owner), FunctionType):
-                closure = dict(zip(function.__code__.co_freevars, function.__closure__ or (), strict=True))
-                if key in closure:
-                    cells.append(closure[key])
-                elif not any(scope is function.__globals__ for scope in scopes):
-                    scopes.append(function.__globals__)
-        return scopes[:_MOST_SCOPES], cells[:_MOST_SCOPES]
+            elif type(value) in _NUMBERS and inspect.isroutine(owner) and owner not in functions:
+                functions.append(owner)
+        return scopes[:_MOST_SCOPES], functions[:_MOST_FUNCTIONS]
 
     def save(self) -> Callable[[], None]:
         """Return a function that gives the variables and the global generators their present states."""
         undoing = [undo for member in self._members.values() for undo in _save(member)]
-        scopes, cells = self._nearest
+        scopes, functions = self._nearest
         undoing += [partial(_restore_numbers, scope, scope.copy()) for scope in scopes]
-        undoing += [partial(setattr, cell, "cell_contents", cell.cell_contents) for cell in cells]
+        undoing += [partial(_restore_variables, function, list_settings("", function)) for function in functions]
         if self._saves_all_generators:
             undoing.append(RngState().restore)
         else:
@@ -113,6 +110,12 @@ def _restore_numbers(scope: dict[Any, Any], saved: dict[Any, Any]) -> None:
             scope[key] = saved[key]
         elif type(value) in _NUMBERS:
             del scope[key]
+
+
+def _restore_variables(function: Any, saved: dict[Any, Any]) -> None:
+    for key, value in saved.items():
+        if type(value) in _NUMBERS:
+            assign_setting(function, key, None, value)
 
 
 def _run_all(undoing: list[_Undo]) -> None:
