@@ -104,10 +104,10 @@ def fit(
 
     These are the twenty options that most trainings need:
 
-    - `mode`: How ranks exchange updates. By default, rank 0 is the master, and the workers share each batch and take
-      the steps of one process. In a named mode, such as "downpour" or "local", each worker takes batches of its own.
-    - `split_batches`: True lets rank 0 compute a part of every batch too, with the same result. It does
-      so by default if it has a GPU to itself, unless you give `master_trains=False`.
+    - `mode`: How ranks exchange updates. In "split", the default, the workers share each batch and take the steps of
+      one process. In other modes, such as "allreduce" or "downpour", each worker takes batches of its own.
+    - `master_trains`: Whether rank 0, the master, computes gradients too. In "split", the result is the same, and it
+      does so by default if it has a GPU to itself.
     - `epochs`: The passes over the training data; 10 by default.
     - `batch`: The samples in a batch; by default the `batch_size` of a `DataLoader`, or else 100.
     - `micro_batch`: Gradient accumulation: the most samples that the model gets at once.

@@ -159,7 +159,7 @@ def _unread(subjects: str, reason: str, beside: str = "", without: str = "") -> 
     return Rule(subjects, f"{{subject}} has no effect {reason}: drop it", beside, without, warns=True)
 
 
-_TO_SPLIT = "leave out the mode, or in a custom loop give --split-batches too"
+_TO_SPLIT = "leave out the mode, or in a custom loop give --mode split"
 _FOR_PARTS = "{subject} is for the parts of a global batch: " + _TO_SPLIT
 _CLASH = "{subject} does not go with {other}: drop one"
 _LATE = "--staleness | --max-staleness | --delay-compensation"
@@ -184,8 +184,8 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
         Rule("--split-batches", _CLASH, beside="--data-split", without="--data-split shared"),
         Rule("--split-batches", _CLASH, beside="--scale auto | --n-processes | --on-bad-file skip"),
         Rule(OWN_SHARDS,
-             "--split-batches cuts each batch itself, and {fault}: let every rank yield the same batches, or drop "
-             "--split-batches"),
+             "--mode split (--split-batches) cuts each batch itself, and {fault}: let every rank yield the same "
+             "batches, or drop that option"),
         Rule(NO_ROWS,
              "{flag} cuts batches along their first axis, and a batch of {samples} has an array of "
              "shape {shape}, {place}: put the samples first, or {way}"),
@@ -198,7 +198,7 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
         Rule(UNSPLIT_LOADER,
              "split_batches=True cuts the batches of this loader only for training: write run.prepare(loader, "
              "train=True)"),
-        Rule(NO_SPLIT, "run.split() cuts a global batch: give nnlo.init() split_batches=True"),
+        Rule(NO_SPLIT, "run.split() cuts a global batch: give nnlo.init() mode='split'"),
         Rule("--gather-loss", _FOR_PARTS, without="--split-batches | --n-processes | --batch all | --micro-batch"),
         Rule("--collate-whole", _FOR_PARTS, without="--split-batches | --n-processes | --micro-batch"),
         Rule("--batch-shares", without="--split-batches",

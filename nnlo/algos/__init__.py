@@ -81,7 +81,10 @@ MODES.register(
     "easgd", Mode(EasgdOptions, Easgd, needs_optimizer=False, instead=ELASTIC, scale=scale_elastic, refit=refit_elastic)
 )
 MODES.register("gem", Mode(GemOptions, Gem, needs_optimizer=False, instead=ENERGY, scale=scale_gem))
-MODES.register("allreduce", Mode(AllreduceOptions, Allreduce, needs_optimizer=True, scale=scale_gradients))
+# "split" has the same maths; how its workers get their batches is up to `nnlo.training.default_mode`.
+MODES.register(
+    "allreduce", Mode(AllreduceOptions, Allreduce, needs_optimizer=True, scale=scale_gradients), aliases=("split",)
+)
 MODES.register("local", Mode(LocalOptions, Local, needs_optimizer=False, instead=WORKERS_OWN, scale=scale_local))
 MODES.register(
     "sign",

@@ -28,7 +28,7 @@ BUCKET_MIB = 1.0
 
 @dataclass(frozen=True, kw_only=True)
 class AllreduceOptions(SyncEveryOptions, CompressOptions):
-    """Synchronous data parallel (--mode allreduce)."""
+    """Synchronous data parallel (--mode split, allreduce)."""
 
     reduces = True
 

@@ -177,7 +177,7 @@ class Recorder(Observer):
     @_own_code
     def adapt_ranks(self, splits_batches: bool) -> dict[str, Any]:
         if not splits_batches:
-            fix = "name no mode; in a custom loop or for a ready-made model, give split_batches=True or --split-batches"
+            fix = "give mode='split' or --mode split"
             self.end(f"trains without split batches, so more ranks take other steps: {fix}", is_wrong_use=True)
         # The steps do not depend on the number of workers, so the master trains too, and every rank has a record.
         return {"split_batches": True, "master_trains": True, **self._choose_shares()}

@@ -32,6 +32,7 @@ from nnlo.storage.provenance import (
     has_other_samples,
 )
 from nnlo.tensors.flat import Layout
+from nnlo.training.config.core import SPLIT_MODE
 from nnlo.training.plan.job_plan import JobPlan
 
 #: In the fingerprint of a job, a part that fits that of any checkpoint.
@@ -55,8 +56,8 @@ OPTIONS_OF_ALL_MODES = (*Easgd.must_agree, *Gem.must_agree)
 _FINGERPRINT_LABELS = {
     "sharded": "fully_shard: {}",
     "digest": "another model",
-    "split_batches": "--split-batches: {}",
     "mode": "--mode {}",
+    "split_batches": "--split-batches: {}",
     "optimizer": "--optimizer {}",
     "drop_last": "--drop-last: {}",
     "cycle_data": "--cycle-data: {}",
@@ -147,6 +148,8 @@ def check_fingerprint(
 ) -> list[str]:
     """Raise OptionsError if the checkpoint in `base` is another job's; return the differences that allow a resume."""
     saved = {**dict.fromkeys(("sharded", "split_batches", "in_order", "drop_last", "cycle_data"), False), **saved}
+    # A fingerprint has the algorithm, and the user knows the mode.
+    saved, current = ({**one, "mode": SPLIT_MODE} if one.get("split_batches") else one for one in (saved, current))
     if "left_out" in current and "left_out" not in saved and _has_other_files(saved, current):
         raise OptionsError(
             f"--restore {base}: the saved run had other training files than this run, which leaves out "

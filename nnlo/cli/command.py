@@ -47,7 +47,7 @@ class _ShortHelp:
 
 
 _COMMON = """
-    help help_all config model loss data train_data val_data features_name labels_name batch split_batches epochs
+    help help_all config model loss data train_data val_data features_name labels_name batch master_trains epochs
     metrics early_stopping mode optimizer lr device output trial_name overwrite dry_run
 """
 _TRAINING = "test_data train_split restore_best_weights seed checkpoint restore weights evaluate predict"
@@ -82,7 +82,7 @@ Examples:
 
   # your own model, files and search space, on two blocks of three ranks
   mpirun -np 7 OptimizationDriver --model net.py --train-data train/ \\
-      --val-data val/ --block-size 3 --split-batches --search-space space.yaml
+      --val-data val/ --block-size 3 --master-trains --search-space space.yaml
 
   # space.yaml has a range or a list of choices for each hyperparameter
   lr: {low: 1.0e-4, high: 0.1, log: true}

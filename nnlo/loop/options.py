@@ -66,7 +66,7 @@ def check_options(options: dict[str, Any]) -> None:
             continue
         if name in _INSTEAD or not (name in _TAKEN or modes_with_option(name)):
             refuse(FIT_OPTION, option=name, fix=_INSTEAD.get(name, "drop it"))
-    if options["mode"] == "allreduce" and options.get("sync_every", 1) != 1:
+    if MODES.canonical(options["mode"]) == "allreduce" and options.get("sync_every", 1) != 1:
         refuse(LOOP_ACCUMULATION)
 
 

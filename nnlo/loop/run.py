@@ -15,7 +15,7 @@ from weakref import WeakSet
 
 from torch import Tensor, nn
 
-from nnlo.algos import MODES, Algorithm, Pattern
+from nnlo.algos import Algorithm, Pattern
 from nnlo.algos.allreduce import Allreduce
 from nnlo.combinations import DISTRIBUTED_LOSS, FIT_OPTION, IDLE_RANK, TRIAL_GROUP, TRIAL_SERVER, VIRTUAL_LOOP, refuse
 from nnlo.comm import choose_comm
@@ -64,10 +64,11 @@ from nnlo.runtime.rng import RngState
 from nnlo.signatures.training import InitKeywords
 from nnlo.signatures.values import Callbacks
 from nnlo.torch_compat import outside_compiler
-from nnlo.training.config.core import ModelArguments, OutputArguments, TrainingArguments
+from nnlo.training.config.core import SPLIT_MODE, ModelArguments, OutputArguments, TrainingArguments, name_mode
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.faults import FaultToleranceArguments, choose_start_timeout
 from nnlo.training.config.ranks import RanksArguments
+from nnlo.training.default_mode import refuse_split_mode, with_implied_mode
 from nnlo.training.history import History
 from nnlo.training.seeds import GeneratorState, JobSeeds, read_script_seed, seed_construction
 
@@ -98,9 +99,10 @@ def init(
             "cpu:gloo,cuda:nccl" for shards that are offloaded to the CPU.
         **options: The options of `fit` that are not about the data, the loss or the optimizer: `mode`, which is
             "allreduce" by default, the options of that mode, `checkpoint`, `restore`, `device`, `output` and others.
-            With `split_batches=True`, a loader's batch is the global batch (the effective batch size), and any number
-            of workers gives the weights of one process. All ranks then leave this call with rank 0's states of the
-            global generators of torch, NumPy and Python. `batch` states the size of ready batches, such as the
+            With `mode="split"`, or `split_batches=True`, a loader's batch is the global batch (the effective batch
+            size), and any number of workers gives the weights of one process. All ranks then leave this call with
+            rank 0's states of the global generators of torch, NumPy and Python.
+            `batch` states the size of ready batches, such as the
             items of a loader with `batch_size=None`. `batch_shares`, a list or "auto", gives workers unequal parts.
             BatchNorm sees the global batch unless `sync_batchnorm=False`, and a `collate_fn` with `collate_whole`.
             `micro_batch` and `fixed_micro_batches` are for gradient accumulation with `Run.accumulate`.
@@ -112,7 +114,7 @@ def init(
         OptionsError: If an option is unknown, or cannot work.
 
     Example:
-        >>> run = nnlo.init(split_batches=True, checkpoint="checkpoints", restore="auto")
+        >>> run = nnlo.init(mode="split", checkpoint="checkpoints", restore="auto")
         >>> model, optimizer, loader = run.prepare(model, optimizer, loader)
         >>> for epoch in run.epochs(10):
         ...     for x, y in loader:
@@ -125,8 +127,10 @@ def init(
     given = {name: value for name, value in options.items() if value is not None}
     if "sample_sizes" in given:  # whose array the check of the types would take for a wrong name of a dataset
         refuse(FIT_OPTION, option="sample_sizes", fix="give it to run.prepare(), with the loader")
-    values = training_options().checked({"mode": "allreduce"} | given)
-    values["mode"] = MODES.canonical(values["mode"])
+    if str(given.get("mode")).lower() == SPLIT_MODE and not given.setdefault("split_batches", True):
+        refuse_split_mode("--no-split-batches")
+    values = training_options().checked({"mode": "allreduce"} | with_implied_mode(given))
+    values["mode"] = name_mode(values["mode"])
     check_options(values)
     values = adapt_to_trial(values)
     if process_group and values.get("on_worker_loss") == "continue":
@@ -186,7 +190,7 @@ class Run:
         device: The device that this worker computes on.
 
     Example:
-        >>> with nnlo.init(split_batches=True) as run:
+        >>> with nnlo.init(mode="split") as run:
         ...     model, optimizer, loader = run.prepare(model, optimizer, loader)
         ...     for epoch in run.epochs(2):
         ...         for x, y in loader:
@@ -454,7 +458,7 @@ class Run:
             OptionsError: If the batch cannot be cut, or the gradient would not be that of the whole batch.
 
         Example:
-            >>> run = nnlo.init(split_batches=True, micro_batch=8)
+            >>> run = nnlo.init(mode="split", micro_batch=8)
             >>> loss = run.accumulate(lambda batch: F.cross_entropy(model(batch[0]), batch[1]), batch)
         """
         return self._accumulator(function, batch, return_dict)

@@ -118,9 +118,9 @@ class MPIManager(LegacyAttributes):
 
     Args: Batches
         split_batches: Makes the batch size refer to the global batch, of which each worker takes a part. Any number of
-            ranks then gives the weights of one process. That is the default without a mode; with True, rank 0 trains
+            ranks then gives the weights of one process. That is the default mode, "split"; with True, rank 0 trains
             too. False without a mode means "downpour".
-        master_trains: Whether rank 0 computes a part of each batch too. Without a mode, it does by default if it has a
+        master_trains: Whether rank 0 computes a part of each batch too. In "split", it does by default if it has a
             GPU to itself. A parameter server cannot train.
         batch_shares: With split batches, each worker's share of a batch, such as [3, 3, 2, 2]; or "auto", to follow
             the workers' speeds.
@@ -627,7 +627,7 @@ class MPIManager(LegacyAttributes):
         if Observer.current and not (config.ranks.split_batches and config.ranks.master_trains):
             settled, _ = settle_mode(config, algo, describe_data(data))
             changes = Observer.current.adapt_ranks(bool(settled.ranks.split_batches))
-            config = replace(settled, ranks=replace(settled.ranks, **changes))
+            config = replace(settled, ranks=replace(settled.ranks, **changes), splits_by_mode=False)
         if isinstance(comm, World) and not comm.hosts_coordinator and "--master-trains" in config.default_flags:
             config = replace(config, ranks=replace(config.ranks, master_trains=False))
         make_world = partial(choose_world, comm, config.training.wait, config.training.transport)
@@ -703,7 +703,7 @@ class MPIManager(LegacyAttributes):
         return None if means is None else {f"val_{name}": value for name, value in means.items()}
 
     def _make_session(self, earlier_start: Start | None = None) -> Session:
-        is_layout_open = self.job.algo.is_mode_open and self.job.config.ranks.master_trains is None
+        is_layout_open = self.job.config.splits_by_mode and self.job.config.ranks.master_trains is None
         return Session(
             world=self.world,
             job=self.job,

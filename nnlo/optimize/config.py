@@ -80,7 +80,7 @@ from nnlo.runtime.watchdog import Hung, interrupt_hangs, watched_build
 from nnlo.topology import Blocks
 from nnlo.training.algo import Algo
 from nnlo.training.config.checkpoint import CheckpointArguments
-from nnlo.training.config.core import ModelArguments, OutputArguments, model_option_names, option_names
+from nnlo.training.config.core import SPLIT_MODE, ModelArguments, OutputArguments, model_option_names, option_names
 from nnlo.training.config.devices import DeviceArguments
 from nnlo.training.config.monitoring import TrackingArguments
 from nnlo.training.config.reading import DataLoadingArguments
@@ -636,7 +636,7 @@ class SearchConfig:
             workers |= masters_with_gpu
         is_chosen = "block_size" in self._options or self.roles.options.split_batches
         is_wasteful = not is_chosen and len(workers) < blocks.ranks - 1
-        has_other_mode = "mode" in space.names or self._options.get("mode") not in (None, "allreduce")
+        has_other_mode = "mode" in space.names or self._options.get("mode") not in (None, SPLIT_MODE, "allreduce")
         may_split = not (has_other_mode or self._options.get("hogwild"))
         return Allocation(self.source.name, blocks, workers, is_wasteful=is_wasteful, may_split=may_split)
 

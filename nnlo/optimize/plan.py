@@ -50,6 +50,7 @@ from nnlo.storage.provenance import Provenance, find_changed_params, has_other_s
 from nnlo.text.formatting import pluralize
 from nnlo.text.redaction import equal_but_for_secrets, redact
 from nnlo.topology import Blocks, Topology
+from nnlo.training.config.core import SPLIT_MODE
 from nnlo.training.signals import SignalCatcher
 from nnlo.version import __version__
 
@@ -334,6 +335,9 @@ def _drop_free_options(current: dict[str, Any], previous: dict[str, Any]) -> Non
     free = {"cache_data", "read_threads"}
     if current["training"].get("on_bad_file") == "skip":
         free.add("on_bad_file")
+    modes = {settings["training"].get("mode") for settings in (current, previous)}
+    if modes <= {None, SPLIT_MODE} and "mode" not in current.get("of the model", {}):  # the default, named or not
+        free.add("mode")
     for flag, name in (("--train-data", "train_data"), ("--val-data", "val_data")):
         has_summary = not previous.get(flag, "0 files").startswith("0 files")
         if has_summary and not current["training"].get("copy_command"):  # a summary has only the names of remote files

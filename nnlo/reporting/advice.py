@@ -58,7 +58,7 @@ def describe_global_batch(job: JobPlan, data: TrainingDataPlan) -> str:
 
 def describe_repeated_reading(job: JobPlan, data: TrainingDataPlan) -> str:
     """Say that Downpour would divide the reading, if by default each worker reads all data; else empty."""
-    if not (job.is_mode_open and data.is_replicated and job.batch_parts > 1):
+    if not (job.config.splits_by_mode and data.is_replicated and job.batch_parts > 1):
         return ""
     gain = "divides the files among the workers"
     if not job.train_files:

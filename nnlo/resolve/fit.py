@@ -29,7 +29,7 @@ from nnlo.resolve.option_set import OptionSet, Values
 from nnlo.resolve.training import ResolvedConfig, build_manager
 from nnlo.storage.io.weights import recall_training
 from nnlo.tensors.sharded import has_shards
-from nnlo.training.config.core import TrainingArguments, option_names
+from nnlo.training.config.core import SPLIT_MODE, TrainingArguments, option_names
 from nnlo.training.config.weights import ScoreArguments
 
 _NO_MODEL = ": if it is the model of an MPIManager, which only rank 0 has, pass comm.bcast(manager.model)"
@@ -149,7 +149,7 @@ def build_fit_manager(
     """
     # On virtual ranks, rank 0 does not train.
     has_several_virtual_workers = isinstance(comm, VirtualWorld) and comm.size > 2
-    if has_several_virtual_workers and options.get("split_batches", "mode" not in options):
+    if has_several_virtual_workers and options.get("split_batches", options.get("mode") in (None, SPLIT_MODE)):
         data = read_on_virtual_ranks(data[0]), data[1]
     steps: Values = {"training_step": options.get("step"), "validation_step": options.get("validation_step")}
     source = ModelSpec(type(model).__name__, "fit()", lambda: model, get_datasets=lambda: data, **steps)

@@ -34,7 +34,7 @@ from nnlo.resolve.option_set import OptionSet, Values
 from nnlo.resolve.readers import find_shared_datasets, name_files
 from nnlo.resolve.training import ResolvedConfig, build_manager
 from nnlo.runtime.rng import RngState
-from nnlo.training.config.core import DataArguments, ModelArguments, option_names
+from nnlo.training.config.core import SPLIT_MODE, DataArguments, ModelArguments, option_names
 from nnlo.training.config.reading import DataLoadingArguments
 from nnlo.training.config.scored_set import TEST_SET
 from nnlo.training.plan.findings import Files
@@ -171,7 +171,7 @@ class HeldOutFiles:
         manager = self._build_manager(comm, None, **further)
         manager.close()  # it stays unused if another rank cannot build its own
         manager.signals = SignalCatcher(signals)
-        if self.options.get("split_batches", self.resolved.algo().is_mode_open):
+        if self.options.get("split_batches", self.resolved.algo().mode == SPLIT_MODE):
             rank_batch = JobPlan.of(manager.job).find_rank_batch(self.workers)
             manager.job = replace(manager.job, tested_rank_batch=rank_batch, kept_val_batch=kept_batch)
         if not isinstance(weights, Path):

@@ -66,6 +66,7 @@ from nnlo.training.algo import Algo
 from nnlo.training.callbacks import Callback
 from nnlo.training.config.checkpoint import CheckpointArguments
 from nnlo.training.config.core import (
+    SPLIT_MODE,
     DataArguments,
     ModelArguments,
     OptimizerArguments,
@@ -471,6 +472,8 @@ def build_manager(
     facts = {TRAINING_FILES: resolved.has_training_files, FILES: has_files}
     config = replace(config, facts=config.facts | facts)
     algo = resolved.algo()
+    if changes.get("split_batches") is False and algo.mode == SPLIT_MODE:  # which a model's defaults may have named
+        algo = algo.with_open_mode("")
     defaults = model_defaults(option_set, resolved.source)
     algo.unused_optimizer = describe_unused_defaults(algo, resolved.source, defaults, ChainMap(*map(dict, layers)))
     manager = MPIManager.from_config(

@@ -31,6 +31,7 @@ from nnlo.training.config.core import (
     TrainingArguments,
     check_mode_options,
     find_downpour_setting,
+    name_mode,
 )
 from nnlo.training.metric_monitor import custom_modes
 from nnlo.training.scale import AutoScale, has_rate
@@ -57,8 +58,8 @@ class Algo:
         optimizer: The name or class of a torch optimizer, or a function from the model to an optimizer. By default, the
             builder's `get_optimizer`, a compiled Keras model's own, or else "adam". In modes with a `worker_optimizer`,
             it stands for the workers' optimizer. In modes without an optimizer, omit it or give None.
-        mode: The name of the algorithm. By default, the workers share each batch and take the steps of one process;
-            a setting that only "downpour" has, such as `pipeline`, names that mode.
+        mode: The name of the algorithm. By default "split": the workers share each batch and take the steps of one
+            process. A setting that only "downpour" has, such as `pipeline`, names that mode.
         loss: A Keras name, a class of torch.nn, "module:callable" or a function of (output, labels). By default, the
             `loss` in the model's output, or else "categorical_crossentropy".
         metrics: Names, "module:callable", functions of (output, labels), or objects with `update`, `compute` and
@@ -127,7 +128,7 @@ class Algo:
             self.downpour_reason = find_downpour_setting([*options, *_changed_options(mode_options)])
             if type(mode_options) is MODES[DOWNPOUR].options:
                 self.downpour_reason = self.downpour_reason or "mode_options"
-        self.mode = str(MODES.canonical(mode or (DOWNPOUR if self.downpour_reason else SPLIT_MODE)))
+        self.mode = str(name_mode(mode or (DOWNPOUR if self.downpour_reason else SPLIT_MODE)))
         with RunWarnings() as self.warnings:
             optimizer, options = _read_legacy_arguments(optimizer, self.mode if mode else DOWNPOUR, options)
         self._scale = ScheduleArguments(scale=scale).scale
@@ -248,6 +249,7 @@ class Algo:
         return {
             **mode_facts,
             **describe_option("mode", self.mode, None),
+            f"--mode {MODES.canonical(self.mode)}": True,  # so that the rules of allreduce hold for split
             "--clip-norm": self._clip.norm is not None,
             "--clip-value": self._clip.value is not None,
             "--amp": self.amp is not None,
@@ -316,6 +318,13 @@ class Algo:
         algo.downpour_reason = downpour_reason
         algo.mode_options = MODES[mode].options(**settings)
         algo.algorithm = MODES[mode].build(algo.mode_options)
+        return algo
+
+    def with_split_batches(self) -> Algo:
+        """Return the `Algo` for `split_batches=True`, with which "allreduce" is "split". Another given mode stays."""
+        algo = copy.copy(self.with_default_mode(SPLIT_MODE))
+        if MODES[algo.mode] is MODES[SPLIT_MODE]:
+            algo.mode = SPLIT_MODE
         return algo
 
     def with_open_mode(self, downpour_reason: str) -> Algo:

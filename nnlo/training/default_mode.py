@@ -1,7 +1,8 @@
 """Decides how a run trains if the user has named no mode.
 
-By default, rank 0 is the master, and the workers share each batch: they take the steps of one process. A mode in the
-options or in a model's defaults is never changed. Without a mode, these name Downpour, and the log says which has:
+The default is the mode "split": allreduce, whose workers share each batch, and so take the steps of one process. A mode
+in the options or in a model's defaults is never changed. Without a mode, these name Downpour, and the log says which
+has; if "split" is named, they are refused:
 
 - a setting that only Downpour declares, such as `synchronous` (`Algo` is then built in that mode);
 - `split_batches=False`, or an option that `nnlo.combinations` refuses only for shared batches (`settle_mode`);
@@ -15,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from typing import Any
+from typing import Any, NoReturn
 
 from nnlo.combinations import OWN_SHARDS, Facts, find_conflicts
 from nnlo.errors import OptionsError
@@ -54,12 +55,19 @@ def settle_mode(config: RunConfig, algo: Algo, facts: Facts) -> tuple[RunConfig,
         OptionsError: If the options do not fit the mode.
     """
     if config.ranks.split_batches:
-        return config, algo.with_default_mode(SPLIT_MODE)
-    if not algo.is_mode_open:
+        return config, algo.with_split_batches()
+    if algo.mode != SPLIT_MODE:
         return _with_split_batches(config, False), algo
     if reason := _find_reason(config, algo, facts):
+        if not algo.is_mode_open:
+            refuse_split_mode(reason)
         return choose_downpour(config, algo, reason)
     return _with_split_batches(config, True), algo
+
+
+def refuse_split_mode(reason: str) -> NoReturn:
+    """Raise the OptionsError for a named mode "split" beside `reason`, which rules shared batches out."""
+    raise OptionsError(f"--mode {SPLIT_MODE} does not go with {reason}: drop that, or choose another mode")
 
 
 def choose_downpour(config: RunConfig, algo: Algo, reason: str) -> tuple[RunConfig, Algo]:
@@ -90,7 +98,7 @@ def _find_reason(config: RunConfig, algo: Algo, facts: Facts) -> str:
     conflicts = list(find_conflicts(known | algo.facts() | {_SPLIT: True}))
     if not conflicts:
         return ""
-    of_downpour = known | algo.with_default_mode(DOWNPOUR).facts() | {_SPLIT: False}
+    of_downpour = known | algo.with_open_mode("").with_default_mode(DOWNPOUR).facts() | {_SPLIT: False}
     in_any_mode = set(find_conflicts(of_downpour))
     for conflict in conflicts:
         if conflict not in in_any_mode and not conflict.rule.warns:
@@ -100,4 +108,5 @@ def _find_reason(config: RunConfig, algo: Algo, facts: Facts) -> str:
 
 def _with_split_batches(config: RunConfig, splits: bool, further: Facts | None = None) -> RunConfig:
     ranks = replace(config.ranks, split_batches=splits)
-    return replace(config, ranks=ranks, facts=config.facts | (further or {}) | {_SPLIT: splits})
+    facts = config.facts | (further or {}) | {_SPLIT: splits}
+    return replace(config, ranks=ranks, facts=facts, splits_by_mode=splits)

@@ -47,7 +47,7 @@ async def shares_by_default(transport: Transport, job: JobPlan, module: nn.Modul
     They do not if a validation runs a step, a hook or a loss of the user's, which may collect the batches that it sees.
     """
     ranks = job.config.ranks
-    all_train_on_gpus = job.is_mode_open and ranks.master_trains and CPU not in devices
+    all_train_on_gpus = job.config.splits_by_mode and ranks.master_trains and CPU not in devices
     if ranks.share_validation is not None or not all_train_on_gpus or transport.is_one_process:
         return False
     loss = job.given_loss
@@ -78,7 +78,7 @@ def find_fixed_obstacle(transport: Transport, job: JobPlan, context: RankContext
         return "there are no validation data"
     if ranks.share_validation is False:
         return "--no-share-validation (share_validation=False) says so"
-    has_master = job.is_mode_open and not ranks.master_trains  # whose waiting workers assist it, as in other modes
+    has_master = job.config.splits_by_mode and not ranks.master_trains  # whose waiting workers assist it
     if ranks.split_batches and not (has_master or job.shares_validation):
         return SHARING_IS_OFF
     if data.samples and not data.batches:

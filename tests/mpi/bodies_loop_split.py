@@ -188,6 +188,15 @@ def body_a_later_pass_may_begin_with_a_short_batch(comm):
         assert_close(script(run), script(Alone()))
 
 
+def body_the_mode_split_takes_the_steps_of_one_process(comm):
+    def script(run):
+        return train(run, network(), batches(14))
+
+    with running(comm, mode="split") as run:
+        assert_close(script(run), script(Alone()))
+    assert comm.rank or run.history["arguments"]["mode"] == "split"
+
+
 def body_a_shuffle_with_global_random_numbers_is_explained(comm):
     stream = Stream(list(loops.dataset()))
     advice = r"each worker other global random numbers.*random\.Random\(epoch\)"

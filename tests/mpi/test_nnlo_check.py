@@ -134,9 +134,10 @@ nnlo.fit(model, (torch.randn(48, 6), torch.randint(4, (48,))), batch=16, epochs=
     ("options", "code", "text"),
     [
         ("", 0, "the same:"),
+        ("mode='split'", 0, "the same:"),
         ("split_batches=True, master_trains=False", 0, "the same:"),
         ("sync_batchnorm=False", 1, "it begins in the layer '1' (BatchNorm1d)"),
-        ("synchronous=True", 2, "name no mode"),
+        ("synchronous=True", 2, "give mode='split'"),
     ],
 )
 def test_a_script_with_a_master(options, code, text, tmp_path_factory):
@@ -150,7 +151,7 @@ def test_a_script_with_a_master(options, code, text, tmp_path_factory):
 def test_a_script_without_split_batches_is_wrong_use(tmp_path):
     result = check(tmp_path, SCRIPT, "whole")
     assert (result.code, result.stdout) == (2, ""), result
-    assert result.stderr.count("give split_batches=True") == 1, result
+    assert result.stderr.count("give mode='split'") == 1, result
 
 
 @pytest.mark.sampled(1)

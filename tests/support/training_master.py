@@ -95,6 +95,8 @@ def own_gpus(folder):
     without = check(False, False, master_trains=False)
     assert history["devices"][1:] == without["devices"]
     check(True, True, master_trains=True)
+    check(True, True, mode="split")
+    check(False, False, mode="split", master_trains=False)
     check(True, False, share_validation=False)
     check(True, False, split_batches=True)
     check(False, False, device="cpu")

@@ -17,6 +17,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from nnlo import combinations as terms
+from nnlo.algos import MODES
 from nnlo.combinations import refuse
 from nnlo.comm.torch_group import count_group_ranks
 from nnlo.loop.collectives import Collectives
@@ -106,7 +107,7 @@ class Adoption:
     def _check_options(self, is_sharded: bool) -> None:
         options = self.options
         kind = "fully_shard" if is_sharded else "DistributedDataParallel"
-        if options["mode"] != "allreduce":
+        if MODES.canonical(options["mode"]) != "allreduce":
             refuse(terms.DISTRIBUTED_MODE, kind=kind, mode=options["mode"])
         if options.get("compress") not in (None, "none"):
             refuse(terms.DISTRIBUTED_CODEC, kind=kind)

@@ -653,7 +653,7 @@ def _inspect_generator(job: JobPlan, data: Data, probe: _GeneratorProbe) -> None
         )
     if job.splits_batches and probe.sample:
         _plan_parts(job, data, probe)
-        if job.is_mode_open and has_own_count(data) and data.reads_files and len(job.train_files) > 1:
+        if job.config.splits_by_mode and has_own_count(data) and data.reads_files and len(job.train_files) > 1:
             probe.order = _digest_restarts(data, probe.order)
         return
     if probe.sample:

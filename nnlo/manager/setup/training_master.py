@@ -1,7 +1,7 @@
 """Lets the master compute a part of each batch by default, if its GPU would otherwise rest.
 
-The roles of the ranks follow from their world, which is chosen before they know each other's devices. So a job that
-names neither a mode nor `master_trains` may be begun up to three times:
+The roles of the ranks follow from their world, which is chosen before they know each other's devices. So a job in the
+mode "split" without `master_trains` may be begun up to three times:
 
 1. With a master that does not train. The ranks take their devices. If rank 0 has a GPU to itself, and no stored run has
    another layout, all raise `MasterCanTrain`. On CPUs, the training simply goes on.

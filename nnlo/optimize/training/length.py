@@ -17,7 +17,7 @@ from nnlo.optimize.trial import Parameters
 from nnlo.options import build_options
 from nnlo.resolve.training import ResolvedConfig
 from nnlo.runtime.rng import RngState
-from nnlo.training.config.core import DataArguments
+from nnlo.training.config.core import SPLIT_MODE, DataArguments
 from nnlo.training.config.ranks import RanksArguments
 from nnlo.training.config.reading import DataLoadingArguments
 
@@ -62,7 +62,7 @@ class TrialLengths:
         algorithm = algo.algorithm
         ranks = build_options(RanksArguments, *resolved.layers)
         batches = rounds * algorithm.sync_every
-        is_synchronous = algorithm.synchronous and not algo.is_mode_open  # shared batches, or asynchronous Downpour
+        is_synchronous = algorithm.synchronous and algo.mode != SPLIT_MODE  # whose workers share each batch
         if (is_synchronous or ranks.n_masters > 1) and not ranks.split_batches:
             batches *= self._workers
         with suppress(DataError), RngState():  # the trials report a bad file, or skip it

@@ -128,7 +128,7 @@ class TrialChecks:
     def leaves_layout_open(self) -> bool:
         """Whether a trial's master trains if it has a GPU to itself. One point stands for all."""
         training = next(self._iterate_trainings(), None)
-        return training is not None and training.algo.is_mode_open and training.config.ranks.master_trains is None
+        return training is not None and training.config.splits_by_mode and training.config.ranks.master_trains is None
 
     def _check_workers(self, workers: int) -> None:
         tried = set()

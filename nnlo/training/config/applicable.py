@@ -78,7 +78,7 @@ def _find_unread(options: Mapping[str, Any]) -> Iterator[tuple[str, str, Any]]:
 
     rest: the settings that it does read.
     """
-    mode = find_mode(options)
+    mode = MODES.canonical(find_mode(options))
     unused = set[str]() if MODES[mode].needs_optimizer else optimizer_names()
     unused |= set() if MODES[mode].clips else {"clip_norm", "clip_value"}
     if mode in modes_with_option("graph") and mode not in modes_with_option("cycle_data"):

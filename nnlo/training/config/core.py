@@ -20,10 +20,17 @@ from nnlo.options import Options, fields_of, flag_of, option
 
 _LOG_LEVELS = ("debug", "info", "warning", "warn", "error")
 
-#: The mode in which the workers can share each batch, as they do by default; see `nnlo.training.default_mode`.
-SPLIT_MODE = "allreduce"
+#: The default mode, in which the workers share each batch; see `nnlo.training.default_mode`.
+SPLIT_MODE = "split"
 #: The mode of a run that has no mode, and whose workers cannot share each batch.
 DOWNPOUR = "downpour"
+
+
+class _ModeChoices(list[str]):
+    """The modes that the help lists. Every name in `MODES` is accepted, also NNLO's "sgd"."""
+
+    def __contains__(self, name: object) -> bool:
+        return name in MODES
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -234,9 +241,9 @@ class TrainingArguments(Options):
     seed: int = option(0, help="seed for all random numbers", metavar="N", at_least=0)
     mode: str = option(
         SPLIT_MODE,
-        help="how ranks exchange updates. Without a mode, the workers split each batch and take the steps of one "
+        help="how ranks exchange updates. In split, the workers share each batch and take the steps of one "
         "process. Try local on a slow network, or downpour if workers stall",
-        choices=lambda: MODES,
+        choices=lambda: _ModeChoices(sorted([*MODES, SPLIT_MODE])),
     )
     wait: str = option(
         "sleep",
@@ -389,11 +396,16 @@ def find_downpour_setting(names: Iterable[str]) -> str:
     return next((flag_of(name) for name in names if name in own), "")
 
 
+def name_mode(name: str) -> str:
+    """The primary name of a mode. "split" keeps its own, though it shares the entry of "allreduce" in `MODES`."""
+    return name if name == SPLIT_MODE else MODES.canonical(name)
+
+
 def find_mode(*layers: Mapping[str, Any]) -> str:
     """The mode that layers of options name, or else the mode that has their settings."""
     options = ChainMap(*map(dict, layers))
     if "mode" in options:
-        return str(MODES.canonical(options["mode"]))
+        return str(name_mode(options["mode"]))
     return DOWNPOUR if find_downpour_setting(options) else SPLIT_MODE
 
 

@@ -19,8 +19,8 @@ class RanksArguments(Options):
 
     split_batches: bool | None = option(
         None,
-        help="let rank 0 take a part of each batch too; any number of ranks gives the weights of one process. Turned "
-        "off without --mode, it means --mode downpour",
+        help="--mode split, in which rank 0 trains too, as with --master-trains. Turned off without --mode, it means "
+        "--mode downpour",
     )
     batch_shares: str | None = option(
         None,
@@ -68,12 +68,12 @@ class RanksArguments(Options):
         None,
         help="let all ranks share the batches of validation, --test-data and --evaluate; your steps, hooks and "
         "loss then see only the batches of their rank. Without these, it is the default for a validation on GPUs if "
-        "rank 0 trains and no mode is named",
+        "rank 0 trains in --mode split",
     )
     master_trains: bool | None = option(
         None,
-        help="make rank 0 a worker too, so that N ranks are N workers; not with a parameter server. It is the default "
-        "with --split-batches, and without --mode if rank 0 has a GPU to itself",
+        help="make rank 0 a worker too, so that N ranks are N workers; not with a parameter server. In split, it is "
+        "the default if rank 0 has a GPU to itself",
     )
     n_masters: int = option(
         1,

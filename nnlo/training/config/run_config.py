@@ -87,6 +87,8 @@ class RunConfig:
         default_flags: The options whose values are not the user's choice, but that of a model or a data set.
         downpour_reason: What names Downpour, apart from the options, if they name no mode; "" if nothing does.
         shares_gpu: In a trial, whether the search has given this rank's GPU to another rank too.
+        splits_by_mode: Whether the mode "split", named or by default, has turned on `split_batches`. The devices then
+            decide whether rank 0 trains and who validates, which the option itself would settle.
     """
 
     training: TrainingArguments
@@ -123,6 +125,7 @@ class RunConfig:
     default_flags: frozenset[str]
     downpour_reason: str
     shares_gpu: bool
+    splits_by_mode: bool = False
 
     def __post_init__(self) -> None:
         check_callbacks(self.callbacks)

@@ -175,7 +175,7 @@ class JobPlan(FindingHolder):
     def has_master(self) -> bool:
         """Whether the log marks the lines of rank 0 with "master", and not with "rank"."""
         ranks = self.config.ranks
-        return self.has_server or self.is_mode_open or (bool(ranks.split_batches) and not ranks.master_trains)
+        return self.has_server or self.config.splits_by_mode or (bool(ranks.split_batches) and not ranks.master_trains)
 
     @property
     def downpour_reason(self) -> str:

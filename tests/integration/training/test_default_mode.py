@@ -1,4 +1,4 @@
-"""Without a mode, the workers share each batch; some options, data and stored runs name Downpour instead."""
+"""By default, the workers share each batch; some options, data and stored runs name Downpour instead."""
 
 import pytest
 import torch
@@ -66,8 +66,62 @@ def test_fit_takes_the_steps_of_a_plain_loop_with_adam(ranks):
     assert_same(fit(ranks)[0], plain_loop())
 
 
-def test_an_empty_algo_trains_as_fit_does():
-    assert_same(manage(nnlo.Algo()).model, plain_loop())
+@pytest.mark.parametrize("options", [{}, {"mode": "split"}], ids=str)
+def test_an_empty_algo_trains_as_fit_does(options):
+    assert_same(manage(nnlo.Algo(**options)).model, plain_loop())
+
+
+@pytest.mark.parametrize(
+    "options", [{}, {"mode": "split"}, {"split_batches": True}, {"mode": "allreduce", "split_batches": True}], ids=str
+)
+def test_the_log_and_the_history_call_shared_batches_split(options, capfd):
+    model, history = fit(verbose=True, **options)
+    assert_same(model, plain_loop())
+    assert history["arguments"]["mode"] == "split"
+    assert "mode split, " in "".join(capfd.readouterr())
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"split_batches": False}, {"synchronous": True}, {"n_servers": 2}, {"n_processes": 2}, {"scale": "auto"}],
+    ids=str,
+)
+def test_a_named_split_is_refused_where_the_default_gives_way(options):
+    with pytest.raises(OptionsError, match="mode='split'") as refusal:
+        fit(5, mode="split", **options)
+    assert next(iter(options)) in str(refusal.value)
+
+
+def test_a_custom_loop_refuses_split_without_split_batches():
+    with pytest.raises(OptionsError, match="mode='split' does not go with split_batches=False"):
+        nnlo.init(mode="split", split_batches=False)
+
+
+def test_the_manager_splits_no_batches_of_another_mode():
+    with pytest.raises(OptionsError, match="does not take the steps of one process"):
+        manage(nnlo.Algo(mode="local"), split_batches=True)
+
+
+@pytest.mark.parametrize(("first", "then"), [(None, "split"), ("split", None)])
+def test_a_run_resumes_with_and_without_the_name(first, then, tmp_path):
+    fit(epochs=1, mode=first, checkpoint=tmp_path)
+    model, history = fit(mode=then, restore=tmp_path)
+    assert history["restored"]
+    assert_same(model, plain_loop())
+
+
+@pytest.mark.parametrize(("first", "then"), [(None, "split"), ("split", None)])
+def test_a_search_resumes_with_and_without_the_name(first, then, tmp_path):
+    arguments = network, {"lr": (0.01, 0.1)}, loader(), loader()
+    options = {"epochs": 1, "output": tmp_path, "verbose": False}
+    nnlo.search(*arguments, trials=1, mode=first, **options)
+    assert len(nnlo.search(*arguments, trials=2, mode=then, opt_restore=True, **options).trials) == 2
+
+
+def test_a_named_split_refuses_a_checkpoint_of_downpour(tmp_path):
+    fit(epochs=1, mode="downpour", checkpoint=tmp_path)
+    with pytest.raises(OptionsError, match="the saved run had mode='downpour', and this run has mode='split'"):
+        fit(mode="split", restore=tmp_path)
 
 
 def test_shuffled_samples_have_one_order_on_any_ranks():
@@ -79,7 +133,7 @@ def test_shuffled_samples_have_one_order_on_any_ranks():
 )
 def test_options_that_shared_batches_can_take_name_no_mode(options):
     arguments = fit(**options)[1]["arguments"]
-    assert (arguments["mode"], arguments["split_batches"]) == ("allreduce", True)
+    assert (arguments["mode"], arguments["split_batches"]) == ("split", True)
 
 
 @pytest.mark.parametrize(
@@ -130,6 +184,8 @@ def test_data_that_shard_themselves_name_downpour_unless_batches_must_be_split()
     assert manage(nnlo.Algo(), Shards(BATCH)).history["arguments"]["mode"] == "downpour"
     with pytest.raises(OptionsError, match="shards_itself"):
         manage(nnlo.Algo(), Shards(BATCH), split_batches=True)
+    with pytest.raises(OptionsError, match="does not go with data that shard themselves"):
+        manage(nnlo.Algo(mode="split"), Shards(BATCH))
 
 
 @pytest.mark.parametrize("first", [{}, {"mode": "downpour", "scale": "off"}])
@@ -150,7 +206,7 @@ def test_an_empty_algo_goes_on_with_the_sgd_of_a_checkpoint(tmp_path):
 def test_ready_made_models_share_each_batch(name):
     """With Downpour, 8 workers end far below the score of one process."""
     resolved = ResolvedConfig(load_model(name), None, None, {}, []).with_options(training_options(), {})
-    assert resolved.algo().mode == "allreduce"
+    assert resolved.algo().mode == "split"
 
 
 @pytest.mark.slow
@@ -175,7 +231,7 @@ def test_an_empty_algo_takes_the_optimizer_of_a_compiled_keras_model():
     torch.testing.assert_close(manager.model(torch.tensor(x)), expected(x))
 
 
-@pytest.mark.parametrize(("is_old", "expected"), [(False, "allreduce"), (True, "downpour")])
+@pytest.mark.parametrize(("is_old", "expected"), [(False, "split"), (True, "downpour")])
 @pytest.mark.parametrize("has_managers", [False, True])
 def test_a_resumed_search_names_the_algorithm_of_its_trials(has_managers, is_old, expected, tmp_path):
     modes = []
@@ -201,4 +257,4 @@ def test_a_resumed_search_names_the_algorithm_of_its_trials(has_managers, is_old
     if is_old:
         journal.write_text(journal.read_text().replace(', "shares_batches": true', ""))
     search(2, True)
-    assert modes == ["allreduce", expected]
+    assert modes == ["split", expected]

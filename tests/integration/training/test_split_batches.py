@@ -101,7 +101,7 @@ def test_a_manager_implies_the_mode():
             VirtualWorld(ranks), data, algo, Builder(), 2, None, None, split_batches=True, output=None
         )
         history = manager.train()
-        assert (history["arguments"]["mode"], history["epochs"][0]["updates"]) == ("allreduce", 3)
+        assert (history["arguments"]["mode"], history["epochs"][0]["updates"]) == ("split", 3)
         return manager.model.state_dict(), history
 
     assert_same_training(train(4), train(2))
@@ -227,7 +227,8 @@ def test_data_that_cannot_be_cut_are_refused(data, batch, text):
 @pytest.mark.parametrize("splits", [False, True])
 def test_a_resumed_run_keeps_the_option(splits, tmp_path):
     fit(2, mode="allreduce", split_batches=splits, checkpoint=tmp_path)
-    with pytest.raises(OptionsError, match=f"the saved run had `split_batches`: {splits}"):
+    saved, current = ("split", "allreduce") if splits else ("allreduce", "split")
+    with pytest.raises(OptionsError, match=f"the saved run had mode='{saved}', and this run has mode='{current}'"):
         fit(2, mode="allreduce", split_batches=not splits, restore=tmp_path, epochs=3)
 
 

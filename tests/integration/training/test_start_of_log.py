@@ -35,7 +35,7 @@ def build_rmsprop(model):
 @pytest.mark.parametrize(
     ("options", "line"),
     [
-        ({}, "mode allreduce, optimizer adam, learning rate 0.001"),
+        ({}, "mode split, optimizer adam, learning rate 0.001"),
         ({"mode": "downpour"}, "mode downpour, optimizer adam, learning rate 0.001"),
         (
             {"optimizer": "sgd", "lr": 0.02, "mode": "downpour", "synchronous": True},
@@ -44,7 +44,7 @@ def build_rmsprop(model):
         ({"aggregate": 2, "sync_every": 3}, "learning rate 0.001; each step takes 6 batches"),
         ({"workers": 8, "mode": "downpour"}, "learning rate 0.001; each step takes 4 batches"),
         ({"workers": 8, "synchronous": True}, "learning rate 0.004; each step takes 8 batches"),
-        ({"optimizer": build_rmsprop, "split_batches": True}, "mode allreduce, optimizer rmsprop, learning rate 0.004"),
+        ({"optimizer": build_rmsprop, "split_batches": True}, "mode split, optimizer rmsprop, learning rate 0.004"),
         ({"mode": "easgd"}, "mode easgd, optimizer sgd on each worker, learning rate 0.1"),
         ({"mode": "easgd", "optimizer": build_rmsprop}, "optimizer rmsprop on each worker, learning rate 0.004"),
         (

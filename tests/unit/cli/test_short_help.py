@@ -49,7 +49,7 @@ def test_examples_parse(prog):
 def test_the_help_of_training_is_short_and_shows_how_to_use_weights(capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "80")
     text = print_help("TrainingDriver", "--help", capsys)
-    assert {"weights", "predict", "evaluate", "split_batches"} <= listed_options(text)
+    assert {"weights", "predict", "evaluate", "master_trains"} <= listed_options(text)
     assert len(text.splitlines()) < 110
 
 

@@ -70,7 +70,7 @@ def test_the_defaults_of_a_model_do_not_disturb_a_mode_without_optimizer() -> No
             ("--mode", "toy", "--sync-every", "2", "--local-lr", "1"),
             "--local-lr is not read by --mode toy, but by downpour",
         ),
-        (("--pull", "1"), "--pull is not read by --mode allreduce, but by toy"),
+        (("--pull", "1"), "--pull is not read by --mode split, but by toy"),
         (("--mode", "toy", "--lr", "1"), "--lr is not read by --mode toy, but by allreduce, choco"),
     ],
 )

@@ -141,7 +141,7 @@ def test_a_run_that_failed_before_its_first_epoch_shows_its_load() -> None:
 
 def test_options_at_their_defaults_come_last() -> None:
     given = {
-        "mode": "allreduce", "batch": 64, "loss": "mse", "metrics": [], "seed": 12345, "epochs": 10, "sync_every": 1,
+        "mode": "split", "batch": 64, "loss": "mse", "metrics": [], "seed": 12345, "epochs": 10, "sync_every": 1,
         "csv": False, "save_model": False, "lr": None, "schedule": {"name": "constant", "warmup": 0.0}, "mine": 0.5,
     }  # fmt: skip
     chosen, left = option_lists(full(arguments=given))
