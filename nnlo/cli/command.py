@@ -53,6 +53,7 @@ _COMMON = """
 _TRAINING = "test_data train_split restore_best_weights seed checkpoint restore weights evaluate predict"
 _SEARCH = """
     model_params block_size num_iterations hyper_opt search_space figure_of_merit n_fold pruner checkpoint opt_restore
+    split_batches
 """
 
 #: By the name of the command.

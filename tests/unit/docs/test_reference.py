@@ -43,7 +43,7 @@ def test_the_settings_of_the_table_of_modes_train(flags: str, tmp_path: Path, mo
 
 def test_every_mode_has_settings_and_a_row() -> None:
     assert set(MODES) == {"downpour", *re.findall(r"--mode ([\w-]+)", str(settings_of_modes()))}
-    assert set(MODES) == set(re.findall(r"^\| `(\w[\w-]*)[ `]", MODES_PAGE, re.MULTILINE))
+    assert {*MODES, "split"} == set(re.findall(r"^\| `(\w[\w-]*)[ `]", MODES_PAGE, re.MULTILINE))
 
 
 def test_the_public_names_can_be_imported() -> None:
