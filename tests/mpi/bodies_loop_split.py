@@ -194,7 +194,7 @@ def body_the_mode_split_takes_the_steps_of_one_process(comm):
 
     with running(comm, mode="split") as run:
         assert_close(script(run), script(Alone()))
-    assert comm.rank or run.history["arguments"]["mode"] == "split"
+        assert run.finish()["arguments"]["mode"] == "split"
 
 
 def body_a_shuffle_with_global_random_numbers_is_explained(comm):
