@@ -140,7 +140,7 @@ BAD_SEARCHES = {
     "--figure-of-merit loss --search-space empty.yaml": "--search-space empty.yaml: ",
     "--figure-of-merit loss --search-space crossed.yaml": "--search-space crossed.yaml: lr: ",
     "--figure-of-merit loss --search-space misspelt.yaml": "the search space: --optimizer: unknown value 'adamm'",
-    "--figure-of-merit loss --search-space unread.yaml": "has gem_lr 0.1: --gem-lr is not read by --mode allreduce",
+    "--figure-of-merit loss --search-space unread.yaml": "has gem_lr 0.1: --gem-lr is not read by --mode split",
 }
 
 

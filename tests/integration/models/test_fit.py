@@ -121,7 +121,7 @@ def test_an_experiment_takes_the_data_of_a_model_file(tmp_path, capsys):
         ([(X, Y)], {"epoch": 3}, "did you mean epochs"),
         ([(X, Y)], {"dry_run": True}, "dry_run is an option of TrainingDriver"),
         ([(X, Y)], {"dataset": "digits"}, "dataset is an option of TrainingDriver"),
-        ([(X, Y)], {"elastic_force": 0.5}, "not read by mode='allreduce', but by easgd"),
+        ([(X, Y)], {"elastic_force": 0.5}, "not read by mode='split', but by easgd"),
         ([X, Y], {}, r"give \(x, y\)"),
     ],
 )
