@@ -92,6 +92,7 @@ def fit(
     validation_step: Callable[..., Any] | None = None,
     scheduler: LRScheduler | Sequence[LRScheduler] | Callable[..., Any] | None = None,
     sample_weights: Any = None,
+    export_inputs: Any = None,
     callbacks: Callbacks = (),
     verbose: bool = True,
     comm: Any = None,
@@ -147,6 +148,8 @@ def fit(
         scheduler: A torch learning rate scheduler, a list of them, or a function from the optimizer to a scheduler.
         sample_weights: The weight of each training sample in the loss and the metrics: an array or a list, or True if
             the batches are (x, y, weights). Validation samples have the weight 1, unless their batches have weights.
+        export_inputs: The arguments that `export` traces the model with: a tensor, a tuple, a dict of keywords, or a
+            function of the model that returns one of these. By default, those that the step gives the model.
         callbacks: Called on rank 0 during training.
         verbose: Shows progress.
         comm: An mpi4py communicator or a `VirtualWorld`; by default all ranks that the launcher has started.
@@ -179,7 +182,7 @@ def fit(
     model = check_model(model)
     option_set = training_options()
     values: dict[str, Any] = {**options, "step": step, "validation_step": validation_step, "scheduler": scheduler}
-    values |= {"sample_weights": sample_weights, "callbacks": callbacks}
+    values |= {"sample_weights": sample_weights, "export_inputs": export_inputs, "callbacks": callbacks}
     values = check_keywords(option_set, wrap_instances(values, model), "fit()", adapter_of(model).is_keras)
     values = adapt_to_trial(values)
     if values.keys() & {"log_level", "log_file"}:

@@ -6,7 +6,8 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from torch import Tensor, nn
+import torch
+from torch import nn
 
 from nnlo.data.base import Data
 from nnlo.data.h5 import H5Data
@@ -15,30 +16,34 @@ from nnlo.data.hdf5.selection import FEATURES_FLAG, ArraySpec, select_arrays
 from nnlo.data.loader import Batch
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
+from nnlo.manager.export_call import observe_call, read_export_inputs
 from nnlo.manager.order.generator_state import has_own_generator
 from nnlo.model.builder import ModelPytorch
 from nnlo.model.spec import ModelSpec
-from nnlo.runtime.rng import RngState
-from nnlo.storage.io.export import ModelExporter, export_inputs
+from nnlo.storage.io.example_call import ExampleCall, list_tensors
+from nnlo.storage.io.export import ModelExporter
 from nnlo.training.plan.job_plan import JobPlan
 
 
-def make_exporter(paths: Mapping[str, Path], job: JobPlan, module: nn.Module, batch: Batch) -> ModelExporter:
-    """The exporter that traces `module` with `batch`. Warns of the steps that `--predict` runs besides the model.
+def make_exporter(
+    paths: Mapping[str, Path], job: JobPlan, module: nn.Module, batch: Batch, validates: bool = False
+) -> ModelExporter:
+    """The exporter that traces `module` as the job's step calls it for `batch`, which is of validation if `validates`.
 
-    A step that changes values gets a warning. One that only selects or arranges them is a part of reading the files,
-    so the line on the export's inputs names it. It also names a subclass's method, which may leave the features alone.
+    What `--predict` runs besides the model gets a warning if it changes values. What only selects or arranges them is a
+    part of reading the files, so the line on the export's inputs names it. That line also names a subclass's method,
+    which may leave the features alone, and says if the job's step changes the inputs.
 
     Raises:
-        OptionsError: If the batch does not hold positional arguments for the model.
+        OptionsError: If the arguments of the model are not known.
     """
     source = job.builder.source if isinstance(job.builder, ModelPytorch) else None
     if source and (description := source.describe_output(module)):
         LOG.info("--export saves %s", description)
-    if source and (own_inputs := _make_own_inputs(source, module)):
+    if call := read_export_inputs(job, module):
         # These inputs are not the data's, so the steps that read and change the data do not concern the export.
-        return ModelExporter(paths, own_inputs, verbose=job.config.verbose)
-    inputs = export_inputs(module, job.loss.step.name_inputs(batch.x), batch.y)
+        return ModelExporter(paths, call, _describe_constants(call, module), job.config.verbose)
+    call = observe_call(job, module, batch, validates)
     # As in --predict, the validation's reader comes first, since the training's may augment the samples.
     reader, files = (job.val_data, job.val_files) if job.val_files else (job.data, job.train_files)
     left_out = []
@@ -46,7 +51,7 @@ def make_exporter(paths: Mapping[str, Path], job: JobPlan, module: nn.Module, ba
         left_out = _list_preprocessing(reader, files, has_get_features=bool(source and source.get_features))
     elif source and _has_feature_function(source):  # --predict applies it, even after a training on other data
         left_out = ["the function in get_features()"]
-    if source and source.predict_step and not source.export_inputs:  # which says what an export takes
+    if source and source.predict_step and job.builder.export_inputs is None:  # which says what an export takes
         left_out.append("predict_step()")
     if left_out:
         LOG.warning(
@@ -54,22 +59,29 @@ def make_exporter(paths: Mapping[str, Path], job: JobPlan, module: nn.Module, ba
             "into the model",
             " and without ".join(left_out),
         )
-    return ModelExporter(paths, inputs, _describe_reading(reader), job.config.verbose)
+    remarks = [_describe_reading(reader), _describe_changes(call, batch), _describe_constants(call, module)]
+    return ModelExporter(paths, call, ", ".join(filter(None, remarks)), job.config.verbose)
 
 
-def _make_own_inputs(source: ModelSpec, module: nn.Module) -> list[Tensor]:
-    """The inputs of get_model.export_inputs; empty if there are none. Raises OptionsError."""
-    with RngState():  # noise that is drawn for an export must not change the training
-        returned = source.call(source.export_inputs, module)
-    if returned is None:
-        return []
-    inputs = list(returned) if isinstance(returned, tuple | list) else [returned]
-    if not inputs or not all(isinstance(value, Tensor) and value.ndim and len(value) for value in inputs):
-        raise OptionsError(
-            f"{source.what}: get_model.export_inputs must return the arguments of forward() as tensors with a row "
-            "for each sample, or None"
-        )
-    return inputs
+def _describe_changes(call: ExampleCall, batch: Batch) -> str:
+    """A remark if an input is not the first samples of one of the batch's arrays; else empty."""
+    arrays = [array[:2].cpu() for array in list_tensors((batch.x, batch.y)) if array.ndim]
+    for tensor in call.batch_axes:
+        rows = tensor[: batch.samples][:2] if tensor.ndim else tensor
+        alike = (array for array in arrays if (array.shape, array.dtype) == (rows.shape, rows.dtype))
+        if not any(torch.equal(array.nan_to_num(), rows.nan_to_num()) for array in alike):
+            return "after the step's changes to them"
+    return ""
+
+
+def _describe_constants(call: ExampleCall, module: nn.Module) -> str:
+    """The arguments that the export has fixed, with the values of numbers; empty if there are none."""
+    constants = [
+        f"{name}={value}" if isinstance(value, int | float) else name
+        for name, value in call.list_constants(module).items()
+        if value is not None
+    ]
+    return f"and has fixed {', '.join(constants)}" if constants else ""
 
 
 def _has_feature_function(source: ModelSpec) -> bool:

@@ -32,6 +32,7 @@ class ModelBuilder:
             to them.
         draw_samples: `(model, batches, figure)` draws on a matplotlib figure, given the trained model in eval mode and
             an iterator over the validation batches. The run saves the picture at its end.
+        export_inputs: the arguments that `export` traces the model with, as for `nnlo.fit`.
 
     Example:
         >>> class Classifier(nnlo.ModelBuilder):
@@ -51,6 +52,7 @@ class ModelBuilder:
     get_scheduler: Callable[..., Any] | None = None
     model_metrics: Any = None
     draw_samples: Callable[..., Any] | None = None
+    export_inputs: Any = None
 
     def __init__(self, comm: object = None) -> None:
         self.comm = comm
@@ -101,6 +103,8 @@ class ModelPytorch(ModelBuilder):
         self.name = self.source.name
         self.model_metrics = self.model_metrics or self.source.metrics
         self.draw_samples = self.draw_samples or self.source.draw
+        if self.export_inputs is None:
+            self.export_inputs = self.source.export_inputs
         for hook in HOOKS:
             if getattr(self, hook) is None:  # a method of a subclass wins over the file
                 setattr(self, hook, getattr(self.source, hook))

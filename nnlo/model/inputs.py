@@ -268,3 +268,32 @@ def as_positional(module: nn.Module, x: Any) -> list[Tensor] | None:
         x = [x[name] for name in names]
     arguments = list(x) if type(x) in (list, tuple, Inputs) else [x]
     return arguments if all(isinstance(argument, Tensor) for argument in arguments) else None
+
+
+def name_arguments(module: nn.Module, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
+    """The arguments of a call of `forward` by name, in the order of its parameters. Those of *args are "input_N"."""
+    signature = _signature_of(module)
+    by_position = {_name_position(signature, position): value for position, value in enumerate(args)}
+    return by_position | {name: kwargs[name] for name in signature.names if name in kwargs} | dict(kwargs)
+
+
+def spread_arguments(
+    module: nn.Module, arguments: Mapping[str, Any], into_varargs: bool = True
+) -> tuple[tuple[Any, ...], dict[str, Any]]:
+    """The inverse of `name_arguments`: as many positional arguments as possible, and the keywords."""
+    signature = _signature_of(module)
+    most = len(arguments) if into_varargs and signature.has_varargs else len(signature.positional)
+    keywords = dict(arguments)
+    args: list[Any] = []
+    while len(args) < most and (name := _name_position(signature, len(args))) in keywords:
+        args.append(keywords.pop(name))
+    return tuple(args), keywords
+
+
+def _name_position(signature: _Signature, position: int) -> str:
+    return signature.positional[position] if position < len(signature.positional) else f"input_{position}"
+
+
+def list_optional_labels(module: nn.Module, arguments: Mapping[str, Any]) -> list[str]:
+    """Those of `LABEL_NAMES` that are among the named `arguments`, although `forward` does not require them."""
+    return [name for name in LABEL_NAMES if name in arguments and name not in _signature_of(module).required]

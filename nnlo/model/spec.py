@@ -178,8 +178,8 @@ class ModelSpec:
         return {name: value for name, value in params.items() if name not in self.output_params}
 
     @property
-    def export_inputs(self) -> Callable[[nn.Module], Any] | None:
-        """get_model.export_inputs, which returns the inputs to trace a model with, or None for a batch of the data."""
+    def export_inputs(self) -> Any:
+        """get_model.export_inputs: the arguments to trace a model with, or a function of the model; else None."""
         return getattr(self.build, "export_inputs", None)
 
     def describe_output(self, model: nn.Module) -> str | None:

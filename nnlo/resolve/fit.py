@@ -40,7 +40,7 @@ DRIVER_OPTIONS = ("model_params", "data", "dataset", "evaluate", "predict", "dry
 _ALGO_OBJECTS = ("loss", "metrics")
 _MANAGER_OBJECTS = ("schedule", "early_stopping", "target_metric", "train_split", "sample_sizes")
 #: Keywords of `fit` that are no options.
-OBJECT_KEYWORDS = ("step", "validation_step", "scheduler", "sample_weights", "callbacks")
+OBJECT_KEYWORDS = ("step", "validation_step", "scheduler", "sample_weights", "export_inputs", "callbacks")
 
 
 def check_model(model: object) -> nn.Module:
@@ -153,6 +153,9 @@ def build_fit_manager(
         data = read_on_virtual_ranks(data[0]), data[1]
     steps: Values = {"training_step": options.get("step"), "validation_step": options.get("validation_step")}
     source = ModelSpec(type(model).__name__, "fit()", lambda: model, get_datasets=lambda: data, **steps)
+    if "export_inputs" in options and not options.get("export"):
+        raise OptionsError("export_inputs has no effect without --export: name a format there, or drop it")
+    vars(source.build)["export_inputs"] = options.get("export_inputs")
     resolved = resolve_fit(option_set, options, source, adapter_of(model).compiled.get("optimizer") is not None)
     arguments = _select_objects(options, _MANAGER_OBJECTS)
     arguments |= {name: options.get(name) for name in ("output", "scheduler")}

@@ -265,7 +265,7 @@ class Evaluator:
 
     def _export(self, module: nn.Module, sample: ProbeBatch) -> None:
         batch = sample.to_batch(parameter_dtype(module))
-        make_exporter(self.exports, self.job, module, batch).write(module)
+        make_exporter(self.exports, self.job, module, batch, validates=True).write(module)
 
     async def _set_threads(self) -> None:
         if isinstance(self.world, LocalWorld):

@@ -41,7 +41,7 @@ VALUES = [
 ]
 #: Values for the keywords that no option declares, or that are checked further than their options' types.
 SAMPLES = {
-    **dict.fromkeys(("step", "validation_step", "scheduler"), len),
+    **dict.fromkeys(("step", "validation_step", "scheduler", "export_inputs"), len),
     **dict.fromkeys(("sample_weights", "sample_weight"), True),
     **dict.fromkeys(("class_weights", "class_weight"), "balanced"),
     **dict.fromkeys(("direction", "directions"), "minimize"),

@@ -75,7 +75,7 @@ from nnlo.training.stopping import EarlyStopping
 #: Options of `fit` for files that are named after one training.
 FILE_OPTIONS = (
     *("csv", "jsonl", "tensorboard", "save_best", "snapshots_per_epoch"),
-    *("export", "timeline", "record", "replay"),
+    *("export", "export_inputs", "timeline", "record", "replay"),
 )
 #: What the workers' optimizer takes over, in modes that have no other.
 _WORKER_SETTINGS = ("optimizer", "lr", "momentum", "weight_decay", "optimizer_params")
@@ -150,7 +150,8 @@ class PythonSearchConfig(SearchConfig):
         options = check_keywords(
             option_set, translate_keywords(keywords, trials, "val_loss"), "search()", self._is_of_keras
         )
-        if refused := [name for name in FILE_OPTIONS if options.get(name)]:
+        given = options | {"export_inputs": "export_inputs" in options}  # a tensor has no truth value
+        if refused := [name for name in FILE_OPTIONS if given.get(name)]:
             raise OptionsError(
                 f"{refused[0]} is for one training: give it to fit(), with the best_params of the search"
             )

@@ -16,11 +16,11 @@ import sys
 import tempfile
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, redirect_stderr
+from contextlib import contextmanager, redirect_stderr, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, TypeVar
 
 import torch
 from torch import Tensor, fx, nn
@@ -28,19 +28,23 @@ from torch import Tensor, fx, nn
 from nnlo.errors import OptionsError, describe_with_location
 from nnlo.io_errors import fsync_path
 from nnlo.logs import LOG, announce
-from nnlo.model.inputs import as_positional, split_labels
+from nnlo.model.inputs import name_arguments
+from nnlo.model.inspect.batch_hooks import find_lightning_base
 from nnlo.model.step import eval_without_grad
 from nnlo.options import split_words
 from nnlo.registry import Registry
 from nnlo.storage.io.atomic import atomic_write, merge_write_errors, remove_if_possible, try_write
+from nnlo.storage.io.example_call import ExampleCall, list_tensors
 from nnlo.tensors.default_device import redirect_default_device
 from nnlo.tensors.module_state import read_state_dict
 from nnlo.tensors.named import saved_name
 from nnlo.tensors.placement import HOST, deep_copy, move_attributes
-from nnlo.tensors.structure import LABEL_NAMES, list_arrays
+from nnlo.tensors.structure import list_arrays, map_tensors
 from nnlo.torch_compat import script_graphs
 
-Inputs = tuple[Tensor, ...]
+T = TypeVar("T")
+#: What a user can do if the model is traced with the wrong arguments.
+INPUTS_ADVICE = "give the arguments of forward() as export_inputs (in a model file, get_model.export_inputs)"
 #: The operators of `buffer.copy_(x)` and `buffer[...] = x`, which do not read the values of their first argument.
 _WRITING_OPERATORS = ("copy_", "select", "slice")
 
@@ -68,13 +72,13 @@ class ExportedInput:
 class ExportFormat:
     """An export format: the ending of its file names, how to write it, and the packages it needs besides torch.
 
-    `write(module, inputs, path)` gets the module in eval mode and its positional arguments with two samples each. It
+    `write(module, call, path)` gets the module in eval mode and its call, as `ExampleCall.bind` returns them. It
     asks the exporter for a batch of any size, and returns the inputs that the exported model has. It may put
     the weights into a second file, `data_path(path)`.
     """
 
     ending: str
-    write: Callable[[nn.Module, Inputs, Path], list[ExportedInput]]
+    write: Callable[[nn.Module, ExampleCall, Path], list[ExportedInput]]
     packages: tuple[str, ...] = ()
 
 
@@ -88,16 +92,21 @@ def list_export_files(paths: Iterable[Path]) -> list[Path]:
     return [file for path in paths for file in (path, data_path(path)) if file == path or file.exists()]
 
 
-def _write_onnx(module: nn.Module, inputs: Inputs, path: Path) -> list[ExportedInput]:
-    sizes = _dynamic_batch_shapes(inputs)
+def _write_onnx(module: nn.Module, call: ExampleCall, path: Path) -> list[ExportedInput]:
+    sizes = call.describe_shapes()
+    args = (*call.args, {}) if isinstance(call.args[-1], dict) else call.args  # it takes a last dict for the keywords
     program: Any = torch.onnx.export(
-        module, inputs, path, dynamo=True, dynamic_shapes=sizes, external_data=False, verbose=False
+        module, args, path, dynamo=True, dynamic_shapes=sizes, external_data=False, verbose=False
     )
     return [ExportedInput.of(value.name, value.dtype.numpy(), value.shape) for value in program.model.graph.inputs]
 
 
-def _write_torch_export(module: nn.Module, inputs: Inputs, path: Path) -> list[ExportedInput]:
-    program = torch.export.export(module, inputs, dynamic_shapes=_dynamic_batch_shapes(inputs), strict=False)
+def _export_program(module: nn.Module, call: ExampleCall) -> torch.export.ExportedProgram:
+    return torch.export.export(module, call.args, dynamic_shapes=call.describe_shapes(), strict=False)
+
+
+def _write_torch_export(module: nn.Module, call: ExampleCall, path: Path) -> list[ExportedInput]:
+    program = _export_program(module, call)
     _clear_program(program)
     _write_buffered(path, lambda buffer: torch.export.save(program, buffer))
     names = program.graph_signature.user_inputs
@@ -105,27 +114,31 @@ def _write_torch_export(module: nn.Module, inputs: Inputs, path: Path) -> list[E
     return [ExportedInput.of(name, value.dtype, value.shape) for name, value in values.items()]
 
 
-def _write_torchscript(module: nn.Module, inputs: Inputs, path: Path) -> list[ExportedInput]:
-    traced = torch.jit.trace(module, inputs)  # type: ignore[no-untyped-call]
+def _write_torchscript(module: nn.Module, call: ExampleCall, path: Path) -> list[ExportedInput]:
+    # Tracing reads every property, and Lightning's `trainer` raises without this flag, as set by `to_torchscript`.
+    for part in filter(find_lightning_base, module.modules()):
+        vars(part)["_jit_is_scripting"] = True
+    traced = torch.jit.trace(module, call.args)  # type: ignore[no-untyped-call]
     _clear_trace(traced, module)
     _write_buffered(path, lambda buffer: torch.jit.save(traced, buffer))
     # TorchScript stores no shapes, so these are the shapes that were traced.
-    batch = None if _takes_other_batches(traced, inputs) else len(inputs[0])
-    arguments = traced.forward.schema.arguments[1:]
-    return [
-        ExportedInput.of(argument.name, value.dtype, (batch, *value.shape[1:]))
-        for argument, value in zip(arguments, inputs, strict=False)
-    ]
+    free_axes = call.batch_axes if _takes_other_batches(traced, call) else {}
+    inputs = []
+    for name, value in name_arguments(module, call.args, {}).items():
+        for position, tensor in enumerate(list_tensors(value)):
+            shape = [None if axis in free_axes.get(tensor, ()) else size for axis, size in enumerate(tensor.shape)]
+            inputs.append(ExportedInput.of(name if tensor is value else f"{name}_{position}", tensor.dtype, shape))
+    return inputs
 
 
-def _takes_other_batches(traced: nn.Module, inputs: Inputs) -> bool:
+def _takes_other_batches(traced: nn.Module, call: ExampleCall) -> bool:
     """Whether a trace works for twice the samples. Running it calls none of the model's Python code."""
     try:
-        outputs = traced(*(torch.cat([value, value]) for value in inputs))
+        outputs = traced(*map_tensors(call.args, call.double))
     except Exception:  # whatever an operator raises, the export itself has succeeded
         return False
     shapes = [output.shape for output in list_arrays(outputs) if output.ndim]
-    samples = len(inputs[0])
+    samples = call.batch_size or 0
     # A reshape to the traced number of rows need not fail. The batch may also be a middle axis, as in an RNN's state.
     has_traced_rows = [shape[:1] == (samples,) and 2 * samples not in shape[:-1] for shape in shapes]
     return not (shapes and all(has_traced_rows))
@@ -136,12 +149,6 @@ def _write_buffered(path: Path, save: Callable[[BinaryIO], None]) -> None:
     buffer = io.BytesIO()
     save(buffer)
     path.write_bytes(buffer.getbuffer())
-
-
-def _dynamic_batch_shapes(inputs: Inputs) -> tuple[dict[int, torch.export.Dim], ...]:
-    """Dynamic shapes for the exporters: the first axis of all inputs is a batch of any size."""
-    batch = torch.export.Dim("batch")
-    return ({0: batch},) * len(inputs)
 
 
 FORMATS: Registry[ExportFormat] = Registry("export format")
@@ -166,33 +173,19 @@ def resolve_export_formats(names: str | Sequence[str]) -> tuple[str, ...]:
     return canonical_names
 
 
-def export_inputs(module: nn.Module, x: Any, y: Any) -> list[Tensor]:
-    """The positional arguments to trace the model with, of the pair (x, y) or the batch x. Raises OptionsError."""
-    if y is None:
-        x, _ = split_labels(module, x)
-    if isinstance(x, Mapping):
-        x = {name: value for name, value in x.items() if name not in LABEL_NAMES}
-    inputs = as_positional(module, x)
-    if inputs is None:
-        raise OptionsError("--export needs inputs that are tensors for the first parameters of forward(): drop it")
-    return inputs
-
-
 class ModelExporter:
     """Exports a model to the files of a run, says what each file takes, and warns if its batch size is fixed.
 
     Args:
         paths: The file of each format.
-        inputs: Positional arguments to trace the model with.
+        call: The arguments to trace the model with.
         reading: How the inputs are read from the data files, for the end of the line on each file.
         verbose: Whether a script that has no log gets that line on stderr.
     """
 
-    def __init__(
-        self, paths: Mapping[str, Path], inputs: Sequence[Tensor], reading: str = "", verbose: bool = False
-    ) -> None:
+    def __init__(self, paths: Mapping[str, Path], call: ExampleCall, reading: str = "", verbose: bool = False) -> None:
         self.paths = dict(paths)
-        self._inputs = tuple(_two_samples(value) for value in inputs)
+        self._call = call
         self._reading = reading
         self._verbose = verbose
         self._warned_formats: set[str] = set()
@@ -230,28 +223,35 @@ class ModelExporter:
         announce(f"{line}, {self._reading}" if self._reading else line, self._verbose)
 
     def _warn_of_fixed_batch(self, name: str, inputs: Sequence[ExportedInput]) -> None:
-        sizes = [value.shape[0] for value in inputs if value.shape[0] is not None]
-        if sizes and name not in self._warned_formats:
+        if not any(None in value.shape for value in inputs) and name not in self._warned_formats:
             self._warned_formats.add(name)
             LOG.warning(
                 "--export %s: the batch size is fixed, so the export takes only %d samples at a time: in forward(), "
                 "write x.size(0) instead of len(x), and do not loop over the samples",
                 name,
-                sizes[0],
+                self._call.batch_size,
             )
 
     def _write(self, name: str, module: nn.Module, path: Path) -> list[ExportedInput]:
         try:
-            with _silence_exporters(), torch.random.fork_rng(devices=[]), redirect_default_device(HOST):
-                clone = _clone_unshared(module)
-                with eval_without_grad(clone):
-                    return FORMATS[name].write(clone, self._inputs, path)
+            return self._trace(module, lambda traced, call: FORMATS[name].write(traced, call, path))
         except OSError:
             raise
         except Exception as error:
+            fix = f"{INPUTS_ADVICE}, or drop --export"
+            if name == "onnx":  # which translates the result of torch.export, and may lack an operator of it
+                with suppress(Exception):
+                    self._trace(module, _export_program)
+                    fix = "torch can export it, so use torch-export in place of onnx"
             raise OptionsError(
-                f"--export {name}: the model cannot be exported ({_describe_root_cause(error)}): drop it"
+                f"--export {name}: the model cannot be exported ({_describe_root_cause(error)}): {fix}"
             ) from error
+
+    def _trace(self, module: nn.Module, export: Callable[[nn.Module, ExampleCall], T]) -> T:
+        with _silence_exporters(), torch.random.fork_rng(devices=[]), redirect_default_device(HOST):
+            clone = _clone_unshared(module)
+            with eval_without_grad(clone):
+                return export(*self._call.bind(clone))
 
 
 def _describe_root_cause(error: BaseException) -> str:
@@ -259,11 +259,6 @@ def _describe_root_cause(error: BaseException) -> str:
     while error.__cause__ is not None:
         error = error.__cause__
     return describe_with_location(error)
-
-
-def _two_samples(value: Tensor) -> Tensor:
-    """Two samples of a batch, since the exporters would treat a batch size of one as a constant."""
-    return torch.cat([value, value])[:2].cpu()
 
 
 def _clone_unshared(module: nn.Module) -> nn.Module:
@@ -312,7 +307,7 @@ def _clear_program(program: torch.export.ExportedProgram) -> None:
     """Remove the samples from a result of `torch.export.export`."""
     # torch checks the shapes of later inputs only if the program has example inputs.
     arguments, keywords = program.example_inputs
-    program.example_inputs = tuple(map(torch.zeros_like, arguments)), keywords
+    program.example_inputs = map_tensors(arguments, torch.zeros_like), keywords
     buffers = program.graph_signature.inputs_to_buffers
     unread = {buffers[node.name] for node in program.graph.nodes if node.name in buffers and not _is_node_read(node)}
     for name, value in program.constants.items():  # including the buffers that are not persistent

@@ -45,6 +45,7 @@ _ADVICE = {
     "val_sample_weights_name": "give val_data=H5Data(..., sample_weights_name=...)",
     "sample_weight": _SAMPLE_WEIGHTS,
     "sample_weights": _SAMPLE_WEIGHTS,
+    "export_inputs": "set export_inputs in your ModelBuilder",
     "unique_datasets": "give data_split='even'",
     "digits": "give classes, such as '0-4' for 5 digits, and data_split='label'",
     "class_weight": "give class_weights to Algo; unlike in Keras, they weight validation too",

@@ -19,6 +19,7 @@ from nnlo.comm.virtual import VirtualWorld
 from nnlo.errors import DataError, OptionsError
 from nnlo.reporting.files import OutputFiles, OutputSelection
 from nnlo.storage.io.atomic import remove_stale_files
+from nnlo.storage.io.example_call import ExampleCall
 from nnlo.storage.io.export import FORMATS, ModelExporter, resolve_export_formats
 from nnlo.tensors.flat import FlatModel, Layout
 from tests.support.disks import small_files
@@ -64,7 +65,8 @@ def name(request: pytest.FixtureRequest) -> str:
 
 
 def exports(name: str, folder: Path, *inputs: Tensor) -> ModelExporter:
-    return ModelExporter(OutputFiles(folder, "m", "t", wanted=OutputSelection(exports=(name,))).exports, inputs)
+    paths = OutputFiles(folder, "m", "t", wanted=OutputSelection(exports=(name,))).exports
+    return ModelExporter(paths, ExampleCall.of_rows(inputs))
 
 
 def logged(caplog: pytest.LogCaptureFixture) -> list[str]:
@@ -286,7 +288,8 @@ def test_a_model_that_cannot_be_exported_is_refused_before_training(
 ) -> None:
     """In one line, which names that of the model."""
     world = VirtualWorld(ranks) if ranks > 1 else None
-    refused = rf"--export {name}: the model cannot be exported \(\w+: .* in {Path(__file__).name}, line \d+\): drop it$"
+    refused = rf"--export {name}: the model cannot be exported \(\w+: .* in {Path(__file__).name}, line \d+\): "
+    refused += r"give the arguments of forward\(\) as export_inputs \(.*\), or drop --export$"
     with pytest.raises(OptionsError, match=refused) as e:
         manager(tmp_path, world, make=Branching, export=[name]).train()
     assert "\n" not in str(e.value) and "forward" not in capsys.readouterr().err
@@ -324,7 +327,7 @@ def test_without_its_packages_onnx_is_refused(monkeypatch: pytest.MonkeyPatch) -
 def broken() -> Iterator[str]:
     """A format whose files cannot be written."""
 
-    def write(module: nn.Module, inputs: tuple[Tensor, ...], path: Path) -> None:
+    def write(module: nn.Module, call: ExampleCall, path: Path) -> None:
         path.write_bytes(b"half")
         raise OSError(28, "No space left on device")
 
@@ -345,7 +348,7 @@ def test_a_full_disk_is_one_line_and_keeps_the_old_file(broken: str, tmp_path: P
 def test_a_format_that_cannot_be_written_costs_no_other(broken: str, tmp_path: Path) -> None:
     paths = {broken: tmp_path / "a", EXPORT_FORMAT: tmp_path / "b"}
     with pytest.raises(DataError, match=r"^\S+/a: cannot write"):
-        ModelExporter(paths, batch(2)).write(Normed())
+        ModelExporter(paths, ExampleCall.of_rows(batch(2))).write(Normed())
     assert os.listdir(tmp_path) == ["b"]
 
 
