@@ -14,7 +14,7 @@ from nnlo.errors import DataError, describe_error
 from nnlo.logs import LOG, RunWarnings
 from nnlo.manager.data_probe import read_first_batch
 from nnlo.manager.data_setup import unsharded_copy
-from nnlo.manager.exporter import make_exporter
+from nnlo.manager.export.exporter import make_exporter
 from nnlo.manager.guard import JobGuard
 from nnlo.model.step import eval_without_grad
 from nnlo.reporting.files import OutputFiles

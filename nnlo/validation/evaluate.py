@@ -38,7 +38,7 @@ from nnlo.errors import OptionsError, describe_error
 from nnlo.logs import LOG, warn_once
 from nnlo.manager.data_cache import CachedFiles
 from nnlo.manager.devices import take_devices
-from nnlo.manager.exporter import make_exporter
+from nnlo.manager.export.exporter import make_exporter
 from nnlo.manager.order.columns import order_columns
 from nnlo.manager.setup.lightning import attach_stand_ins
 from nnlo.manager.setup.loss_modules import place_loss_modules

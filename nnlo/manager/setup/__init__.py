@@ -49,6 +49,8 @@ also shows the metrics that label, and by its shapes which axis has the classes 
   step or the loss. Values that spoil the loss must not decide what a probe finds. Skipped with finite samples.
 - A Lightning module with batch hooks (`model/inspect/batch_hooks.py`). Passes: none, since each step function gets a
   stand-in for the model, once. It shows whether the step calls the hooks by itself.
+- The model's call, for `--export` (`manager/export/call.py`). Passes, on rank 0: one each on two and four samples, or
+  else one on the batch; more if the step passes optional labels or calls only layers. Skipped with `export_inputs`.
 - Lazy layers, `amp`, class weights, a resume, a label's keyword, a step's loss module on another device. Passes: one or
   two each. Shapes, unused parameters and errors are known before the ranks connect.
 """

@@ -265,6 +265,15 @@ def test_observing_does_not_change_the_training(tmp_path):
     torch.testing.assert_close(train(EXPORT_FORMAT), train(None), rtol=0, atol=0)
 
 
+@pytest.mark.slow
+def test_the_compiler_still_works_afterwards(tmp_path):
+    graphs = []
+    compiled = torch.compile(lambda x: x + 1, backend=lambda graph, inputs: graphs.append(graph) or graph)
+    fit(Net(), tmp_path, as_step(CALLS["weights"][1]))
+    compiled(torch.ones(2))
+    assert len(graphs) == 1
+
+
 def test_the_log_names_changed_inputs_and_constants(tmp_path, caplog):
     caplog.set_level("INFO", "nnlo")
     fit(Options(), tmp_path, as_step(lambda m, x, y, w: m(2 * x, mask=w, scale=0.5)), export="torch-export")

@@ -16,7 +16,7 @@ from nnlo.data.hdf5.selection import FEATURES_FLAG, ArraySpec, select_arrays
 from nnlo.data.loader import Batch
 from nnlo.errors import DataError, OptionsError
 from nnlo.logs import LOG
-from nnlo.manager.export_call import observe_call, read_export_inputs
+from nnlo.manager.export.call import observe_call, read_export_inputs
 from nnlo.manager.order.generator_state import has_own_generator
 from nnlo.model.builder import ModelPytorch
 from nnlo.model.spec import ModelSpec

@@ -41,7 +41,7 @@ from nnlo.tensors.structure import LABEL_NAMES, copy_trial_batch, list_non_tenso
 from nnlo.training.plan.job_plan import JobPlan
 
 
-class _Call(NamedTuple):
+class _Arguments(NamedTuple):
     args: tuple[Any, ...]
     kwargs: Mapping[str, Any]
 
@@ -67,9 +67,9 @@ def read_export_inputs(job: JobPlan, module: nn.Module) -> ExampleCall | None:
     if given is None:
         return None
     if isinstance(given, Mapping):
-        call = _Call((), given)
+        call = _Arguments((), given)
     else:
-        call = _Call(tuple(given) if isinstance(given, tuple | list) else (given,), {})
+        call = _Arguments(tuple(given) if isinstance(given, tuple | list) else (given,), {})
     if not _has_rows(call) or not all(isinstance(name, str) for name in call.kwargs):
         raise OptionsError(
             f"{what}: export_inputs must {'return' if callable(builder.export_inputs) else 'be'} the arguments of "
@@ -95,7 +95,7 @@ def observe_call(job: JobPlan, module: nn.Module, batch: Batch, validates: bool 
     raise OptionsError(f"--export: the step does not show which tensors forward() takes: {INPUTS_ADVICE}")
 
 
-def _has_rows(call: _Call) -> bool:
+def _has_rows(call: _Arguments) -> bool:
     lengths = [len(tensor) for tensor in list_tensors(call) if tensor.ndim]
     return bool(lengths and lengths[0])
 
@@ -111,7 +111,7 @@ def _take_rows(batch: Batch, rows: list[int]) -> Batch:
     return Batch(x, y, len(rows))
 
 
-def _read_batch(job: JobPlan, module: nn.Module, batch: Batch) -> _Call | None:
+def _read_batch(job: JobPlan, module: nn.Module, batch: Batch) -> _Arguments | None:
     """The call with the batch's inputs as they are; None if they do not suit the first parameters of `forward`."""
     x = job.loss.step.name_inputs(batch.x)
     if batch.y is None:
@@ -119,10 +119,10 @@ def _read_batch(job: JobPlan, module: nn.Module, batch: Batch) -> _Call | None:
     if isinstance(x, Mapping):
         x = {name: value for name, value in x.items() if name not in LABEL_NAMES}
     inputs = as_positional(module, x)
-    return _Call(tuple(inputs), {}) if inputs else None
+    return _Arguments(tuple(inputs), {}) if inputs else None
 
 
-def _compare(module: nn.Module, few: _Call, twice: _Call) -> ExampleCall | None:
+def _compare(module: nn.Module, few: _Arguments, twice: _Arguments) -> ExampleCall | None:
     """The example from the calls for some samples and for twice as many; None if these show no axis of the batch."""
     small, large = list_tensors(few), list_tensors(twice)
     if [tensor.ndim for tensor in small] != [tensor.ndim for tensor in large]:
@@ -162,7 +162,7 @@ class _StepWatcher:
         self._validates = validates
         self._members = SavedMembers(list_reachable(job, state.module), state.module)
 
-    def find_call(self, batch: Batch) -> _Call | None:
+    def find_call(self, batch: Batch) -> _Arguments | None:
         """The arguments that the step gives the model for `batch`, without the labels of a loss; None if not known."""
         step = self._job.loss.step
         x, y = batch_on_device(batch, self._module)
@@ -174,7 +174,7 @@ class _StepWatcher:
         call = call and self._drop_labels(call)
         return call if call and _has_rows(call) else None
 
-    def _match_layers(self, calls: Mapping[str, _Call], batch: Batch) -> _Call | None:
+    def _match_layers(self, calls: Mapping[str, _Arguments], batch: Batch) -> _Arguments | None:
         """The call with which `forward` gives its first layer what the step has given that layer in `calls`.
 
         No hook sees a step that calls `forward` itself, or only the layers, as Lightning modules often do.
@@ -189,23 +189,23 @@ class _StepWatcher:
                 return call
         return None
 
-    def _list_batch_calls(self, batch: Batch) -> Iterator[_Call]:
+    def _list_batch_calls(self, batch: Batch) -> Iterator[_Arguments]:
         """The calls with the batch's inputs, and with as many of its arrays in a row as `forward` requires."""
         if call := _read_batch(self._job, self._module, batch):
             yield call
         tensors = list_tensors((batch.x, batch.y))
         count = max(1, count_required_inputs(self._module))
         for first in range(len(tensors) - count + 1):
-            yield _Call(tuple(tensors[first : first + count]), {})
+            yield _Arguments(tuple(tensors[first : first + count]), {})
 
-    def _drop_labels(self, call: _Call) -> _Call:
+    def _drop_labels(self, call: _Arguments) -> _Arguments:
         """The call without optional labels, unless a user's step passes them for the output itself, as a condition."""
         arguments = name_arguments(self._module, *call)
         labels = list_optional_labels(self._module, arguments)
         if not labels:
             return call
         kept = {name: value for name, value in arguments.items() if name not in labels}
-        without = _Call(*spread_arguments(self._module, kept))
+        without = _Arguments(*spread_arguments(self._module, kept))
         if not self._job.loss.step.function(self._validates):
             return without
         given, bare = (list_tensors(self._run_forward(one)[1]) for one in (call, without))
@@ -213,30 +213,32 @@ class _StepWatcher:
         is_same = len(given) == len(bare) and all(map(torch.equal, given, bare))
         return without if bare and (gives_loss or is_same) else call
 
-    def _run_forward(self, call: _Call) -> tuple[dict[str, _Call], Any]:
+    def _run_forward(self, call: _Arguments) -> tuple[dict[str, _Arguments], Any]:
         args, kwargs = copy_trial_batch(call)
         return self._watch(lambda: self._module(*args, **kwargs), is_step=False)
 
-    def _watch(self, run: Callable[[], Any], is_step: bool = True) -> tuple[dict[str, _Call], Any]:
+    def _watch(self, run: Callable[[], Any], is_step: bool = True) -> tuple[dict[str, _Arguments], Any]:
         """The first call of each submodule in `run`, by name, and the result; None for a failure.
 
         A step ends once the model has returned. That call has the name "", and replaces any that have failed, such as
         with a dict for a model that takes its one tensor.
         """
-        calls: dict[str, _Call] = {}
+        calls: dict[str, _Arguments] = {}
         result = None
 
         def record(name: str, _: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
             if not name or name not in calls:
-                calls[name] = _Call(tuple(map(_keep, args)), {key: _keep(value) for key, value in kwargs.items()})
+                calls[name] = _Arguments(tuple(map(_keep, args)), {key: _keep(value) for key, value in kwargs.items()})
 
         def stop(*_: object) -> None:
             raise _ModelHasRun
 
         with ExitStack() as stack:
             stack.callback(self._members.restore)
-            for context in (isolated_rng(0), self._state.undoing(), eager_mode(), eval_without_grad(self._module)):
-                stack.enter_context(context)
+            stack.enter_context(isolated_rng(0))
+            stack.enter_context(self._state.undoing())
+            stack.enter_context(eager_mode())
+            stack.enter_context(eval_without_grad(self._module))
             for name, layer in self._module.named_modules():
                 if name or is_step:  # TorchScript hides the method
                     hook = partial(record, name)
