@@ -38,7 +38,7 @@ from nnlo.errors import OptionsError, describe_error
 from nnlo.logs import LOG, warn_once
 from nnlo.manager.data_cache import CachedFiles
 from nnlo.manager.devices import take_devices
-from nnlo.manager.exporter import make_exporter
+from nnlo.manager.export.exporter import make_exporter
 from nnlo.manager.order.columns import order_columns
 from nnlo.manager.setup.lightning import attach_stand_ins
 from nnlo.manager.setup.loss_modules import place_loss_modules
@@ -265,7 +265,7 @@ class Evaluator:
 
     def _export(self, module: nn.Module, sample: ProbeBatch) -> None:
         batch = sample.to_batch(parameter_dtype(module))
-        make_exporter(self.exports, self.job, module, batch).write(module)
+        make_exporter(self.exports, self.job, module, batch, validates=True).write(module)
 
     async def _set_threads(self) -> None:
         if isinstance(self.world, LocalWorld):
