@@ -122,7 +122,7 @@ def test_parts_are_read_once_and_have_random_numbers_of_their_own():
             draws.append((len(samples), torch.rand(()).item()))
         return torch.utils.data.default_collate(samples)
 
-    fit(3, DataLoader(SAMPLES, 10, collate_fn=collate))
+    fit(3, DataLoader(SAMPLES, 10, collate_fn=collate), gather_loss=False)  # without the trial of epoch 2
     assert Counter(size for size, _ in draws) == {4: 3, 3: 7}
     assert len({number for _, number in draws}) == 10
 
