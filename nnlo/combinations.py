@@ -52,7 +52,7 @@ LOSES_MUTATION = "gem, or a mode that votes"
 SUMMED_LOSS = "a loss with reduction='sum'"
 AVERAGING = "a mean over several batches or ranks"
 TORCH_OPTIMIZER = "a mode with a torch optimizer"
-UNSLICEABLE = "Hogwild!, random zeros in votes, or clipping by norm with delay compensation"
+UNSLICEABLE = "Hogwild!, random zeros in votes, or clipping by norm with delay compensation or dana"
 GPU_MASTER = "a master that steps on a GPU"
 SENT_MUTATION = "downpour with a forward() that changes parameters"
 CONSTRAINTS = "Keras' constraints, in a mode that has --optimizer"
@@ -258,7 +258,8 @@ RULES: Mapping[str, tuple[Rule, ...]] = {
         Rule(_CLIP, without=GRADIENTS,
              message="--clip-norm, --clip-value are for gradients; --mode {mode} does not give its optimizer "
              "gradients: drop them"),
-        _unread("--scale auto", "with {other}", beside=f"{GRAPH} | --hogwild | --elastic-momentum | --batch all"),
+        _unread("--scale auto", "with {other}",
+                beside=f"{GRAPH} | --mode dana | --hogwild | --elastic-momentum | --batch all"),
         _unread("--epochs", "with --rounds", beside="--rounds"),
     ),
     "Compression": (

@@ -19,7 +19,7 @@ source "$VENV/bin/activate"    # load the site's MPI, CUDA and Python modules be
 
 # Rank 0 trains too, unless the mode makes it a parameter server. One GPU is then idle; train_servers.sh uses all.
 flags=(--master-trains)
-if [[ " $* " =~ \ --mode[\ =](downpour|sgd|easgd|gem)\  ]]; then
+if [[ " $* " =~ \ --mode[\ =](downpour|sgd|easgd|gem|dana)\  ]]; then
     flags=()
 elif [[ " $* " =~ \ --mode[\ =](sign|vote)\  && ! " $* " =~ \ --(exchange[\ =]collective|config) ]]; then
     flags=()                   # a server counts the votes, unless --exchange or a file of options says otherwise

@@ -16,6 +16,7 @@ from nnlo.algos.base import (
     UpdateInfo,
 )
 from nnlo.algos.choco import Choco, ChocoOptions
+from nnlo.algos.dana import Dana
 from nnlo.algos.dinno import Dinno, DinnoOptions
 from nnlo.algos.downpour import Downpour, DownpourOptions
 from nnlo.algos.dsgd import Dsgd, DsgdOptions
@@ -106,6 +107,7 @@ MODES.register("dinno", Mode(DinnoOptions, Dinno, needs_optimizer=True, defaults
 MODES.register("prox-pda", Mode(ProxPdaOptions, ProxPda, needs_optimizer=True, defaults=PROXIMAL))
 MODES.register("next", Mode(NextOptions, Next, needs_optimizer=True, defaults=SURROGATE, clips=False))
 MODES.register("choco", Mode(ChocoOptions, Choco, needs_optimizer=True, defaults=ALONG_GRADIENTS))
+MODES.register("dana", Mode(SyncEveryOptions, Dana, needs_optimizer=True, defaults={"optimizer": "momentum"}))
 
 __all__ = [
     "MODES",

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 from torch import Tensor
+from torch.optim import Optimizer
 
 from nnlo.compress import Codec, CodecSpec
 from nnlo.compress.levels import IntegerLevels
@@ -196,6 +197,9 @@ class Algorithm(ABC):
     def check(self, workers: int, epochs: int) -> None:  # noqa: B027
         """Raises OptionsError for settings that do not work with this number of workers or epochs."""
 
+    def check_optimizer(self, optimizer: Optimizer) -> None:  # noqa: B027
+        """Raises OptionsError if the algorithm cannot step with this torch optimizer; called before training."""
+
     def batches(self, epoch: int) -> int:
         """The number of batches behind an update in this epoch (from 0): at most `sync_every`."""
         return self.sync_every
@@ -302,6 +306,11 @@ class ServerAlgorithm(Algorithm):
     def follows(self) -> bool:
         """Whether a worker's weights are the weights of the last reply, whatever it had before."""
         return self.reply_is_weights and not self.pull_first
+
+    @property
+    def optimizes_on_master(self) -> bool:
+        """Whether the optimizer's state belongs to the centre weights; otherwise each worker has a state of its own."""
+        return not (self.in_place or self.worker_optimizer)
 
     def reply_wire(self, layout: Layout) -> Codec[Any] | None:
         """The codec of replies, which are the result of `step` or, with `reply_is_move`, differences.

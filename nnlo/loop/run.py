@@ -200,7 +200,7 @@ class Run:
         self, comm: Any, options: dict[str, Any], keywords: dict[str, Any], process_group: bool | str = False
     ) -> None:
         training = build_options(TrainingArguments, options)
-        algo = make_algo(ModelArguments(), training, [options])
+        algo = make_algo(ModelArguments(), training, [options, MODES[options["mode"]].defaults])
         has_server = algo.algorithm.pattern is Pattern.SERVER
         if not (options.setdefault("master_trains", not has_server) or has_server):
             refuse(IDLE_RANK)

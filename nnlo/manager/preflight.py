@@ -317,7 +317,7 @@ async def _share_in_memory(context: RankContext, job: JobPlan) -> Centre:
     optimizer_bytes = 0
     if not plan.is_in_place:
         plan = replace(plan, backend=Backend.SHARED_MEMORY)
-        if job.optimizer is not None:
+        if job.optimizer is not None and job.server.optimizes_on_master:
             vector = torch.empty(layout.numel, dtype=layout.dtype, device="cpu")
             optimizer = job.optimizer.build(vector, context.optimized)
             may_gain_momentum = job.scheduler is not None and optimizer.optimizer.param_groups[0].get("momentum") == 0
@@ -380,6 +380,7 @@ def _name_class(function: object, returned: object) -> str:
 def _try_optimizer(job: JobPlan, spec: OptimizerSpec, model: OptimizedModel) -> None:
     """Build the job's optimizer and try its step; notes in `model` if that needs a closure. Raises OptionsError."""
     optimizer = spec.build(torch.empty(model.layout.numel, dtype=model.layout.dtype, device="cpu"), model)
+    job.algorithm.check_optimizer(optimizer.optimizer)
     model.optimizer_name = (
         spec.name if spec.kind else _name_class(spec.source or model.get_optimizer, optimizer.optimizer)
     )

@@ -229,8 +229,8 @@ def _warn_of_hazards(job: JobPlan, context: RankContext, history: History) -> No
     warn_of_coarse_codec(job)
     if job.optimizer and estimate_staleness(job):
         vector = torch.empty(context.layout.numel, dtype=context.layout.dtype, device="cpu")
-        group = job.optimizer.build(vector, context.optimized).optimizer.param_groups[0]
-        warn_of_stale_momentum(job, group, is_resumed=restored is not None)
+        optimizer = job.optimizer.build(vector, context.optimized).optimizer
+        warn_of_stale_momentum(job, optimizer, is_resumed=restored is not None)
 
 
 def _find_initial_rate(job: JobPlan, context: RankContext) -> float:

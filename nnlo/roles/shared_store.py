@@ -11,7 +11,8 @@ after each update while it is waiting for them to save a checkpoint.
 If a worker dies before it has appended an update, that is not counted, and its batches are assigned to another worker.
 It may have been applied all the same, wholly or in part.
 
-In asynchronous `downpour`, `easgd` and `gem`, a worker applies its own update under a lock, except with `--pipeline`.
+In asynchronous `downpour`, `easgd`, `gem` and `dana`, a worker applies its own update under a lock, except with
+`--pipeline`.
 In synchronous `downpour`, `sign` and `vote`, the last worker to reach the `StepBarrier` applies the update for all,
 except with `--backup-workers`, `--rand-zero` or `--count-usages`. The master applies every update with compression,
 `--delay-compensation`, a scheduler by steps, `--record`, `--replay`, `--n-servers`, `--n-masters`, `--transport shm` or

@@ -8,6 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
+import torch
+
 from nnlo import combinations as terms
 from nnlo.algos import MODES, Algorithm, Mode, Pattern, ServerAlgorithm
 from nnlo.algos.worker_optimizer import WorkerOptimizerOptions
@@ -213,6 +215,8 @@ class Algo:
         self.optimizer: OptimizerSpec | None = None
         if mode.needs_optimizer:
             self.optimizer = self._make_optimizer(fused)
+            if self.optimizer.is_flat:  # any other needs the model, so the set-up checks it
+                self.algorithm.check_optimizer(self.optimizer.build(torch.zeros(1, device="cpu")).optimizer)
         elif given is not None and optimizer_name(given) != "sgd":  # which scripts for NNLO give in any mode
             instead = mode.instead.get("optimizer")
             advice = f"give only {instead}" if instead else "drop it"

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+from torch.optim import Optimizer
 
+from nnlo.algos.dana import find_misfit
 from nnlo.algos.downpour import ASYNCHRONOUS_OPTIONS, DownpourOptions
 from nnlo.algos.local import LocalOptions
 from nnlo.logs import LOG
@@ -40,8 +40,9 @@ def _advise_fresh_gradients(job: JobPlan) -> str:
     return f"leave out {' and '.join(['--mode downpour', *flags])}, so that the workers take the steps of one process"
 
 
-def warn_of_stale_momentum(job: JobPlan, group: Mapping[str, Any], is_resumed: bool) -> None:
-    """Warn if the job's gradients are too stale for an optimizer whose first parameter group is `group`."""
+def warn_of_stale_momentum(job: JobPlan, optimizer: Optimizer, is_resumed: bool) -> None:
+    """Warn if the job's gradients are too stale for the momentum of the optimizer's first parameter group."""
+    group = optimizer.param_groups[0]
     staleness = estimate_staleness(job)
     if momentum := group.get("momentum"):
         limit = _SGD_LAG
@@ -54,6 +55,8 @@ def warn_of_stale_momentum(job: JobPlan, group: Mapping[str, Any], is_resumed: b
     if not momentum or staleness * momentum < limit * (1 - momentum):
         return
     cure = _advise_fresh_gradients(job)
+    if not find_misfit(optimizer):
+        cure += "; or give --mode dana, which is asynchronous too and bears more staleness"
     if is_resumed:
         cure = f"start a new run from these --weights, and {cure}"
     LOG.warning(

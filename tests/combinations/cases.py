@@ -198,7 +198,7 @@ _WEIGHTS |= dict.fromkeys(("master_trains", "micro_batch", "augments", *WHOLE_BA
 #: These are drawn after all else, so that a new option here leaves the rest of each seed's case as it is.
 _DRAWN_LAST = ("drop_last", "min_delta", "warmup_steps", "validation_freq", "cycle_data")
 _FOR_LATE_UPDATES = ("aggregate", "staleness", "max_staleness", "delay_compensation", "hogwild")
-_MODES = [*MODES, *["downpour"] * 6, *["allreduce"] * 4, "local", "easgd"]
+_MODES = [*MODES, *["downpour"] * 5, *["allreduce"] * 4, "local", "easgd"]
 #: The ranks of the job that runs cases on real ranks.
 MOST_RANKS = 5
 
@@ -268,7 +268,7 @@ def count_servers(case):
 
 def _suits(name, mode):
     if name in ("n_servers", "n_masters", "master_trains"):
-        return (mode in ("downpour", "easgd", "gem", "sign", "vote")) != (name == "master_trains")
+        return (mode in ("downpour", "easgd", "gem", "dana", "sign", "vote")) != (name == "master_trains")
     if name in (*WHOLE_BATCH, "augments"):
         return mode == "allreduce"
     if name in ("optimizer", "lr", "momentum", "weight_decay", "optimizer_params", "clip_norm", "clip_value", "fused"):

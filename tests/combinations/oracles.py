@@ -129,7 +129,7 @@ def _tolerance(case):
 
 def is_reproducible(case):
     """Whether the weights do not depend on which worker is faster."""
-    is_asynchronous = case["mode"] in ("downpour", "easgd", "gem") and not case.get("synchronous")
+    is_asynchronous = case["mode"] in ("downpour", "easgd", "gem", "dana") and not case.get("synchronous")
     return count_workers(case) == 1 or not (is_asynchronous or "backup_workers" in case)
 
 

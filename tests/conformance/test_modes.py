@@ -182,6 +182,8 @@ def through_a_file(saved: dict[str, Any]) -> dict[str, Any]:
 def test_state_goes_through_plain_types_and_training_goes_on(optimizer: str, row: Row) -> None:
     if row.optimizer is None and optimizer != "sgd":
         pytest.skip(f"mode '{row.mode}' has no optimizer")
+    if row.mode == "dana" and optimizer != "sgd":
+        pytest.skip("mode 'dana' refuses other optimizers")
     if row.optimizer:
         row = replace(row, optimizer=optimizer, quadratic={"lr": 0.1})
     whole, first, second = Ranks(row, 3), Ranks(row, 3), Ranks(row, 3)

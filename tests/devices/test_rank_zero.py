@@ -62,6 +62,7 @@ MASTERS = {
     "no ties": {"optimizer": "sgd", "compress_down": "topk:ratio=0.3"},
     "easgd": {"mode": "easgd"},
     "gem": {"mode": "gem"},
+    "dana": {"mode": "dana"},
     "vote": {"mode": "vote"},
 }
 

@@ -25,6 +25,7 @@ BATCH = 8
 BATCH_BYTES = BATCH * (8 * 4 + 8)
 EASGD = {"optimizer": None, "mode": "easgd", "sync_every": 3, "elastic_force": 0.3}
 GEM = {"optimizer": None, "mode": "gem"}
+DANA = {"optimizer": "momentum", "mode": "dana", "weight_decay": 0.01}
 ADAM = {"optimizer": "adam", "lr": 0.01}
 #: The options of `Algo` and of the manager, and the number of ranks.
 SETUPS: dict[str, tuple[dict[str, Any], dict[str, Any], int]] = {
@@ -33,6 +34,7 @@ SETUPS: dict[str, tuple[dict[str, Any], dict[str, Any], int]] = {
     "sync-every": ({"sync_every": 3, "local_lr": 0.01}, {}, 3),
     "pipeline": ({"pipeline": True}, {}, 3),
     "gem": (GEM, {}, 3),
+    "dana": (DANA, {}, 3),
     "easgd": (EASGD, {}, 3),
     "servers": ({}, {"num_servers": 2}, 4),
     "teams": ({}, {"num_processes": 2}, 5),
@@ -46,6 +48,7 @@ ONE_PROCESS = {
     "sync-every": {"sync_every": 2},
     "easgd": EASGD,
     "gem": GEM,
+    "dana": DANA,
 }
 
 
@@ -178,7 +181,7 @@ def test_in_one_process_nothing_crosses_for_a_batch_but_its_sums(
     assert added["to host"] <= 18 * 5 * 8
 
 
-@pytest.mark.parametrize("algo", [EASGD, GEM, ONE_PROCESS["rmsprop"]], ids=["easgd", "gem", "rmsprop"])
+@pytest.mark.parametrize("algo", [EASGD, GEM, DANA, ONE_PROCESS["rmsprop"]], ids=["easgd", "gem", "dana", "rmsprop"])
 def test_in_one_process_no_vector_crosses(algo: dict[str, Any], device: torch.device, count: Counter[str]) -> None:
     added = count_further_batches(count, 12, lambda data: train_on(device, LocalWorld(2), algo, wide, data=data))
     assert added["to device"] == 0
@@ -189,7 +192,7 @@ def test_in_one_process_no_vector_crosses(algo: dict[str, Any], device: torch.de
 @pytest.mark.parametrize(
     ("setup", "world"),
     [
-        *((setup, on_one_host) for setup in ("downpour", "synchronous", "sync-every", "gem", "easgd")),
+        *((setup, on_one_host) for setup in ("downpour", "synchronous", "sync-every", "gem", "dana", "easgd")),
         *((setup, VirtualWorld) for setup in ("downpour", "pipeline", "servers", "compressed")),
     ],
 )

@@ -45,6 +45,8 @@ EXACT = {
     "one worker, adam, on one host": (2, {"optimizer": "adam", "lr": 0.01}),
     "one worker, easgd, on one host": (2, {"mode": "easgd", "elastic_order": "before", "sync_every": 2}),
     "one worker, gem, on one host": (2, {"mode": "gem"}),
+    "one worker, dana": (2, sgd(mode="dana")),
+    "one worker, dana, on one host": (2, sgd(mode="dana", sync_every=2)),
     "synchronous": (4, sgd(synchronous=True)),
     "synchronous, qsgd": (4, sgd(synchronous=True, compress="qsgd")),
     "synchronous, easgd": (4, {"mode": "easgd", "synchronous": True, "sync_every": 2, "elastic_momentum": 0.9}),

@@ -21,7 +21,7 @@ from nnlo.training.plan.job_plan import JobPlan
 
 
 def _master_steps(job: JobPlan) -> bool:
-    return job.algorithm.pattern is Pattern.SERVER and not (job.server.in_place or job.algorithm.worker_optimizer)
+    return job.algorithm.pattern is Pattern.SERVER and job.server.optimizes_on_master
 
 
 def _has_slices(job: JobPlan) -> bool:

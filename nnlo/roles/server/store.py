@@ -277,7 +277,7 @@ class MasterStore(ParameterStore):
     def find_stepper(self) -> FlatOptimizer | None:
         """The optimizer of the centre weights, after the last step; None if the workers' own optimizers step."""
         self.finish_step()
-        return None if self._algorithm.in_place or self._algorithm.worker_optimizer else self.state.get("optimizer")
+        return self.state.get("optimizer") if self._algorithm.optimizes_on_master else None
 
     def flush(self) -> None:
         """Apply the updates that the algorithm has added up for a step that will not be complete."""

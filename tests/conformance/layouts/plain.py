@@ -148,6 +148,14 @@ class MeanGradient(Rule):
             worker.x = self.w.clone()
 
 
+class Nesterov(MeanGradient):
+    """DANA with one worker."""
+
+    def __init__(self, centre: nn.Module) -> None:
+        super().__init__(centre)
+        self.optimizer = torch.optim.SGD([self.w], RATE, MOMENTUM, nesterov=True)
+
+
 class Allreduce(MeanGradient):
     """As in DDP, the batches of a step count as one for BatchNorm's statistics."""
 

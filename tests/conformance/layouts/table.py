@@ -62,6 +62,7 @@ MODES = [
     Mode("easgd", plain.Elastic, 1, EASGD),
     Mode("easgd_sync", plain.Elastic, 2, {**EASGD, "synchronous": True, "sync_every": 2}),
     Mode("gem", plain.EnergyMatching, 1, {**GEM, "sync_every": 2}),
+    Mode("dana", plain.Nesterov, 1, {"mode": "dana", **SGD}),
     Mode("sign", plain.MajorityVote, 2, {"mode": "sign", **SGD}),
     Mode("allreduce", plain.Allreduce, 2, {"mode": "allreduce", "master_trains": False, **SGD}, has_server=False),
     Mode("local", plain.MeanWeights, 2, {**LOCAL, "master_trains": False, "sync_every": 2}, has_server=False),

@@ -25,6 +25,7 @@ WAYS = {
     "staleness": sgd(staleness="inverse", max_staleness=2),
     "easgd": {"mode": "easgd", "sync_every": 2},
     "gem": {"mode": "gem"},
+    "dana": {"mode": "dana", "momentum": 0.9},
     "backup": sgd(synchronous=True, backup_workers=1),
 }
 STOPPED_WAYS = {

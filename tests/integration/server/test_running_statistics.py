@@ -30,6 +30,7 @@ ASYNCHRONOUS = {
     "downpour": DOWNPOUR,
     "easgd": {"mode": "easgd", "sync_every": 3},
     "gem": {"mode": "gem"},
+    "dana": {"mode": "dana"},
     "sync_every": {**DOWNPOUR, "sync_every": 3},
     "pipeline": {**DOWNPOUR, "pipeline": True},
     "servers": {**DOWNPOUR, "n_servers": 2},

@@ -40,7 +40,29 @@ def fit_briefly(workers, **options):
 def test_stale_gradients_with_momentum_get_one_line(workers, options, cure, caplog):
     fit_briefly(workers, **options)
     cures = [f"{cure}, so that the workers take the steps of one process"] if cure else []
+    if cure and options["optimizer"] not in ("adam", "adamw"):
+        cures[0] += "; or give mode='dana', which is asynchronous too and bears more staleness"
     assert [line.rpartition(": ")[2] for line in said(caplog, "staleness")] == cures
+
+
+@pytest.mark.parametrize(
+    ("options", "is_named"),
+    [
+        (MOMENTUM, True),
+        ({"optimizer": lambda model: torch.optim.SGD(model.parameters(), 0.1, 0.9)}, True),
+        ({**MOMENTUM, "optimizer_params": {"dampening": 0.5}}, False),
+        ({**MOMENTUM, "optimizer": "rmsprop"}, False),
+        ({"optimizer": "adam", "lr": 0.01}, False),
+    ],
+)
+def test_the_line_names_dana_only_for_an_optimizer_that_it_takes(options, is_named, caplog):
+    fit_briefly(4, **options)
+    (line,) = said(caplog, "staleness")
+    assert ("mode='dana'" in line) == is_named
+    if is_named:
+        caplog.clear()
+        fit_briefly(4, **options, mode="dana")
+        assert not caplog.messages
 
 
 @pytest.mark.parametrize(("workers", "lines"), [(2, 0), (4, 1)])
