@@ -31,6 +31,7 @@ SETTINGS: dict[str, Callable[[int], str]] = {
     "allreduce": lambda m: f"--mode allreduce --lr {larger(2e-3, m)}",
     "easgd": lambda m: "--mode easgd --elastic-lr 0.1 --elastic-momentum 0.9 --sync-every 4",
     "gem": lambda m: "--mode gem --gem-lr 0.05",
+    "dana": lambda m: f"--mode dana --lr {smaller(0.02, m)}",
     "local": lambda m: "--mode local --worker-optimizer nesterov --worker-optimizer-params lr=0.05 --sync-every 8",
     "local (DiLoCo)": lambda m: (
         f"--mode local --worker-optimizer adamw --worker-optimizer-params lr={larger(1e-3, m)} --sync-every 8 "

@@ -48,6 +48,7 @@ ROWS = {
     "--mode local --sync-every 4": COLUMNS,
     "--mode easgd": COLUMNS,
     "--mode gem": COLUMNS,
+    "--mode dana": COLUMNS[:3],
     "--mode local": _MANY,
     "--mode easgd --sync-every 4": _MANY,
     "--mode downpour --scale off": _MANY,

@@ -5,8 +5,8 @@
 
 A recipe is a model with its optimizer, rate and epochs. It trains in a plain loop, and then with nnlo on the virtual
 clock, from the same initial weights and with the same seeded loader. GEM takes no optimizer, so it gets the settings
-that match the recipe. Each model also trains without a rate: nnlo then gets no optimizer, and the plain loop has Adam
-with its defaults.
+that match the recipe. DANA takes only SGD, so it has no rows for the recipes with Adam. Each model also trains without
+a rate: nnlo then gets no optimizer, and the plain loop has Adam with its defaults.
 The data are 4,000 training and 2,000 test images of MNIST, pooled to 14 x 14 pixels, or scikit-learn's digits.
 
 A row has the test accuracy in `eval()`, the accuracy once BatchNorm's statistics have been computed afresh from the
@@ -42,7 +42,7 @@ BATCH = 32
 MOMENTUM = 0.9
 ADAM_LR = 1e-3
 RATES = ("given", "none")
-MODES = ("default", "downpour", "easgd", "gem")
+MODES = ("default", "downpour", "easgd", "gem", "dana")
 #: The most by which a score may differ from that with fresh statistics, unless the plain loop's differs more.
 STATISTICS_GAP = 0.02
 #: The most by which the default's score may differ from the plain loop's.
@@ -107,6 +107,8 @@ class Recipe(NamedTuple):
 RECIPES = {
     "MLP": Recipe(perceptron, "mnist", is_adam=True, lr=1e-4, epochs=5),
     "CNN": Recipe(cnn, "mnist", is_adam=False, lr=0.02, epochs=4),
+    "CNN-BN-SGD": Recipe(normalized_cnn, "mnist", is_adam=False, lr=0.05, epochs=3),
+    "MLP-SGD": Recipe(perceptron, "mnist", is_adam=False, lr=0.05, epochs=3),
     "CNN-BN": Recipe(normalized_cnn, "mnist", is_adam=True, lr=1e-3, epochs=3),
     "attention": Recipe(Attention, "mnist", is_adam=True, lr=3e-3, epochs=3),
     "Keras-BN": Recipe(keras_perceptron, "mnist", is_adam=True, lr=1e-3, epochs=4),
@@ -213,6 +215,8 @@ def measure_rows(name: str, rate: str, seed: int, arguments: argparse.Namespace)
     plain = train_plainly(recipe, samples, seed)
     yield {"model": name, "rate": rate, "seed": seed, "mode": "plain", "workers": 1, **plain}
     for mode, workers in product(arguments.modes, arguments.workers):
+        if mode == "dana" and recipe.is_adam:
+            continue
         row = {"model": name, "rate": rate, "seed": seed, "mode": mode, "workers": workers}
         row |= train(recipe, samples, seed, mode, workers)
         row["misses"] = find_misses(row, plain)
