@@ -16,8 +16,7 @@ from typing import Any
 
 from torch import Tensor
 
-from nnlo.algos.base import CollectiveAlgorithm, InitContext, State, SyncEveryOptions
-from nnlo.algos.mean_gradient import MeanGradient
+from nnlo.algos.base import CollectiveAlgorithm, InitContext, MeanGradient, State, SyncEveryOptions
 from nnlo.compress.options import CompressOptions
 from nnlo.options import option
 

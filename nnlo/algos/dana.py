@@ -23,8 +23,16 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from nnlo.algos.base import InitContext, ServerAlgorithm, State, SyncEveryOptions, Update, UpdateInfo, total
-from nnlo.algos.mean_gradient import MeanGradient
+from nnlo.algos.base import (
+    InitContext,
+    MeanGradient,
+    ServerAlgorithm,
+    State,
+    SyncEveryOptions,
+    Update,
+    UpdateInfo,
+    total,
+)
 from nnlo.algos.worker_optimizer import finite_state
 from nnlo.errors import OptionsError
 from nnlo.optim import FlatOptimizer
@@ -34,7 +42,7 @@ from nnlo.tensors.ops import flag_finite
 def find_misfit(optimizer: Optimizer) -> str:
     """Why DANA cannot step with this optimizer, and the fix; "" if it can."""
     if type(optimizer) is not torch.optim.SGD:  # a subclass may step otherwise
-        return "works only with torch.optim.SGD: change the optimizer to sgd, or choose --mode downpour"
+        return "works only with torch.optim.SGD: pass one, name --optimizer momentum, or choose --mode downpour"
     if any(group["dampening"] for group in optimizer.param_groups):
         return "takes Nesterov's steps, which have no dampening: set it to 0, or choose --mode downpour"
     return ""
@@ -66,12 +74,15 @@ class Dana(MeanGradient, ServerAlgorithm):
         optimizer = place.build_optimizer(x)
         assert optimizer is not None
         _look_ahead(optimizer)
+        _ = optimizer.kernel_can_skip  # finding that out waits for the device, which no step should do
         return {**self.summing(update), "optimizer": optimizer, "ahead": torch.zeros_like(x)}
 
     def send(self, x: Tensor, state: State) -> Tensor:
         """Return q. A gradient that is not finite leaves the momentum alone, and gives nan, so that it is dropped."""
         gradient = super().send(x, state)
         optimizer: FlatOptimizer = state["optimizer"]
+        if optimizer.kernel_can_skip and not optimizer.optimizer.state:
+            optimizer.begin()  # without a state, the host would have to wait for `is_finite`
         ahead = state["ahead"].copy_(x)
         is_finite = flag_finite(gradient)
         with optimizer.only_if(is_finite):

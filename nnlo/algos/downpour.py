@@ -43,8 +43,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from nnlo.algos.base import InitContext, ServerAlgorithm, ServerOptions, State, Update, UpdateInfo, mean
-from nnlo.algos.mean_gradient import MeanGradient
+from nnlo.algos.base import InitContext, MeanGradient, ServerAlgorithm, ServerOptions, State, Update, UpdateInfo, mean
 from nnlo.compress import Codec, CodecSpec
 from nnlo.compress.options import CompressOptions, check_not_summed
 from nnlo.errors import OptionsError

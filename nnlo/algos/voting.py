@@ -24,6 +24,7 @@ from torch import Tensor
 
 from nnlo.algos.base import (
     InitContext,
+    MeanGradient,
     Pattern,
     ServerAlgorithm,
     SlicewiseMerge,
@@ -33,7 +34,6 @@ from nnlo.algos.base import (
     UpdateInfo,
     total,
 )
-from nnlo.algos.mean_gradient import MeanGradient
 from nnlo.compress.levels import IntegerLevels, LevelSettings, PackedLevels, smallest_int_type
 from nnlo.options import option
 from nnlo.tensors.flat import Layout, is_all_finite

@@ -317,14 +317,15 @@ async def _share_in_memory(context: RankContext, job: JobPlan) -> Centre:
     optimizer_bytes = 0
     if not plan.is_in_place:
         plan = replace(plan, backend=Backend.SHARED_MEMORY)
-        if job.optimizer is not None and job.server.optimizes_on_master:
+        if job.optimizer is not None:
             vector = torch.empty(layout.numel, dtype=layout.dtype, device="cpu")
             optimizer = job.optimizer.build(vector, context.optimized)
             may_gain_momentum = job.scheduler is not None and optimizer.optimizer.param_groups[0].get("momentum") == 0
             if may_gain_momentum or not can_share_state(optimizer):
                 return Centre()
-            optimizer.outline_state()
-            optimizer_bytes = state_bytes(optimizer)
+            if job.server.optimizes_on_master:
+                optimizer.outline_state()
+                optimizer_bytes = state_bytes(optimizer)
         accumulators = job.server.accumulators(torch.empty(layout.numel, dtype=layout.dtype, device="meta"))
         optimizer_bytes += sum(align_up(value.nbytes) for value in accumulators.values())
     sums = len(job.sum_names)

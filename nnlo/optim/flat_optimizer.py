@@ -165,7 +165,7 @@ class FlatOptimizer:
         has_pieces = bool(missing) or any(self._counts["skipped"].tolist())
         skip = {}
         if self._condition is not None:
-            if self._has_state and not has_pieces and self._kernel_can_skip:
+            if self._has_state and not has_pieces and self.kernel_can_skip:
                 skip["found_inf"] = self._condition.logical_not().float()
             elif not self._condition:
                 return
@@ -192,7 +192,7 @@ class FlatOptimizer:
             self._condition = None
 
     @cached_property
-    def _kernel_can_skip(self) -> bool:
+    def kernel_can_skip(self) -> bool:
         """Whether there is a kernel, and this device's heeds `found_inf`."""
         if self._kernel is None:
             return False

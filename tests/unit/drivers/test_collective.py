@@ -65,8 +65,8 @@ def test_the_worker_optimizer_brings_the_rate_that_schedules_change() -> None:
         ("local --outer-momentum 1", "--outer-momentum must be below 1"),
         (
             "local --lr 0.1",
-            "--lr is not read by --mode local, but by allreduce, choco, dinno, downpour, dsgd, dsgt, next, prox-pda, "
-            "sign, vote: give --worker-optimizer-params lr=..., or drop it",
+            "--lr is not read by --mode local, but by allreduce, choco, dana, dinno, downpour, dsgd, dsgt, next, "
+            "prox-pda, sign, vote: give --worker-optimizer-params lr=..., or drop it",
         ),
         ("gem --optimizer adam", "--optimizer is not read by --mode gem, but by .*: give --gem-lr"),
         ("local --worker-optimizer-params lrr=1", "--worker-optimizer-params.*'lrr'"),

@@ -74,7 +74,7 @@ def test_a_flag_of_another_mode_is_refused(flag: str, text: str, mode: str) -> N
         algo("--mode", mode, flag, text)
 
 
-LR_MODES = "allreduce, choco, dinno, downpour, dsgd, dsgt, next, prox-pda, sign, vote"
+LR_MODES = "allreduce, choco, dana, dinno, downpour, dsgd, dsgt, next, prox-pda, sign, vote"
 
 
 @pytest.mark.parametrize(
