@@ -68,7 +68,7 @@ class Dana(MeanGradient, ServerAlgorithm):
 
     def slicing_conflict(self, clips_norm: bool) -> str | None:
         """Servers would clip the steps that they get, as if these were gradients."""
-        return "--clip-norm in this --mode" if clips_norm else None
+        return "--clip-norm in --mode dana" if clips_norm else None
 
     def init(self, x: Tensor, update: Tensor, place: InitContext) -> State:
         optimizer = place.build_optimizer(x)
