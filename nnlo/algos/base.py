@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 from torch import Tensor
+from torch.optim import Optimizer
 
 from nnlo.compress import Codec, CodecSpec
 from nnlo.compress.levels import IntegerLevels
@@ -24,6 +25,8 @@ from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.instances import OptimizerInstances
 from nnlo.options import Options, option, to_plain_value
 from nnlo.tensors.flat import Layout
+from nnlo.tensors.missing import mark_missing
+from nnlo.tensors.ops import divide_by_samples, samples_per_unit
 
 State: TypeAlias = "dict[str, Any]"
 
@@ -196,6 +199,9 @@ class Algorithm(ABC):
     def check(self, workers: int, epochs: int) -> None:  # noqa: B027
         """Raises OptionsError for settings that do not work with this number of workers or epochs."""
 
+    def check_optimizer(self, optimizer: Optimizer) -> None:  # noqa: B027
+        """Raises OptionsError if the algorithm cannot step with this torch optimizer; called before training."""
+
     def batches(self, epoch: int) -> int:
         """The number of batches behind an update in this epoch (from 0): at most `sync_every`."""
         return self.sync_every
@@ -256,6 +262,40 @@ class Algorithm(ABC):
         return {}
 
 
+class MeanGradient(Algorithm):
+    """The worker's side of modes that send gradients: a = sum b_j g_j / sum b_j over `sync_every` batches.
+
+    With one batch per update, the backward pass writes the gradient straight into the memory that is sent.
+    """
+
+    def __init__(self, sync_every: int) -> None:
+        self.sync_every = sync_every
+        self.gradient_is_update = sync_every == 1
+
+    def summing(self, update: Tensor) -> State:
+        """The state entries that this class needs."""
+        return {"sum": update, "samples": 0}
+
+    def start(self, x: Tensor, weights: Tensor, state: State) -> None:
+        super().start(x, weights, state)
+        state["samples"] = 0
+
+    def local(self, x: Tensor, gradient: Tensor, samples: int, state: State) -> None:
+        if self.gradient_is_update:
+            return
+        if state["samples"] == 0:
+            mark_missing(state["sum"])
+        state["sum"].add_(gradient, alpha=samples / samples_per_unit(gradient))
+        state["samples"] += samples
+
+    def send(self, x: Tensor, state: State) -> Tensor:
+        update: Tensor = state["sum"]
+        if not self.gradient_is_update:
+            divide_by_samples(update, state["samples"])
+            state["samples"] = 0
+        return update
+
+
 class ServerAlgorithm(Algorithm):
     """Workers push updates to a parameter server, the master, which holds the centre weights `w` and replies."""
 
@@ -302,6 +342,11 @@ class ServerAlgorithm(Algorithm):
     def follows(self) -> bool:
         """Whether a worker's weights are the weights of the last reply, whatever it had before."""
         return self.reply_is_weights and not self.pull_first
+
+    @property
+    def optimizes_on_master(self) -> bool:
+        """Whether the optimizer's state belongs to the centre weights; otherwise each worker has a state of its own."""
+        return not (self.in_place or self.worker_optimizer)
 
     def reply_wire(self, layout: Layout) -> Codec[Any] | None:
         """The codec of replies, which are the result of `step` or, with `reply_is_move`, differences.

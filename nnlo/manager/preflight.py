@@ -323,8 +323,9 @@ async def _share_in_memory(context: RankContext, job: JobPlan) -> Centre:
             may_gain_momentum = job.scheduler is not None and optimizer.optimizer.param_groups[0].get("momentum") == 0
             if may_gain_momentum or not can_share_state(optimizer):
                 return Centre()
-            optimizer.outline_state()
-            optimizer_bytes = state_bytes(optimizer)
+            if job.server.optimizes_on_master:
+                optimizer.outline_state()
+                optimizer_bytes = state_bytes(optimizer)
         accumulators = job.server.accumulators(torch.empty(layout.numel, dtype=layout.dtype, device="meta"))
         optimizer_bytes += sum(align_up(value.nbytes) for value in accumulators.values())
     sums = len(job.sum_names)
@@ -380,6 +381,7 @@ def _name_class(function: object, returned: object) -> str:
 def _try_optimizer(job: JobPlan, spec: OptimizerSpec, model: OptimizedModel) -> None:
     """Build the job's optimizer and try its step; notes in `model` if that needs a closure. Raises OptionsError."""
     optimizer = spec.build(torch.empty(model.layout.numel, dtype=model.layout.dtype, device="cpu"), model)
+    job.algorithm.check_optimizer(optimizer.optimizer)
     model.optimizer_name = (
         spec.name if spec.kind else _name_class(spec.source or model.get_optimizer, optimizer.optimizer)
     )
