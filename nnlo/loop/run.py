@@ -15,7 +15,7 @@ from weakref import WeakSet
 
 from torch import Tensor, nn
 
-from nnlo.algos import Algorithm, Pattern
+from nnlo.algos import MODES, Algorithm, Pattern
 from nnlo.algos.allreduce import Allreduce
 from nnlo.combinations import DISTRIBUTED_LOSS, FIT_OPTION, IDLE_RANK, TRIAL_GROUP, TRIAL_SERVER, VIRTUAL_LOOP, refuse
 from nnlo.comm import choose_comm
