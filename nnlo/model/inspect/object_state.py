@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from torch.nn.parameter import is_lazy
 from torch.utils.data import Dataset
 
+from nnlo.model.inspect.state import has_escaped
 from nnlo.model.inspect.walker import is_holder, is_writer, iterate_items, list_members, list_slots, refill, walk
 from nnlo.tensors.named import as_bytes
 
@@ -88,7 +89,9 @@ class ObjectState:
             self._undo += [partial(object.__setattr__, value, *slot) for slot in list_slots(value).items()]
 
     def _save_tensor(self, tensor: Tensor) -> None:
-        if is_lazy(tensor) or tensor.layout is not torch.strided or tensor.is_meta:
+        if is_lazy(tensor) or tensor.layout is not torch.strided or tensor.is_meta or tensor.is_nested:
+            return
+        if has_escaped(tensor):
             return
         if isinstance(tensor, nn.Parameter):
             self._undo.append(partial(tensor.requires_grad_, tensor.requires_grad))

@@ -271,3 +271,36 @@ def test_the_trial_is_repeated_in_later_epochs_and_after_a_resume(tmp_path, stop
         expected, _ = train_plainly(lambda model, batch: F.cross_entropy(model(batch[0]), batch[1]), 1, plain, loader)
     torch.testing.assert_close(weights, expected, rtol=0, atol=1e-11)
     assert "collate" in warnings[0]
+
+
+def _escape(model, output):
+    torch.vmap(lambda row: setattr(model, "kept", 2 * row) or row)(output)
+    return model.kept
+
+
+def _infer(_, output):
+    with torch.inference_mode():
+        return output + 1
+
+
+KEPT = {
+    "within vmap": _escape,
+    "of inference": _infer,
+    "with a graph": lambda _, output: output,
+    "nested": lambda _, output: torch.nested.nested_tensor(list(output.detach())),
+    "jagged": lambda _, output: torch.nested.nested_tensor(list(output.detach()), layout=torch.jagged),
+    "sparse": lambda _, output: output.detach().to_sparse(),
+    "expanded": lambda _, output: output.detach()[:1].expand(4, 3),
+    "conjugate": lambda _, output: torch.fft.fft(output.detach()).conj(),
+    "a distribution": lambda _, output: torch.distributions.Normal(output, 1.0),
+}
+
+
+@pytest.mark.filterwarnings("ignore:The PyTorch API of nested tensors")
+@pytest.mark.parametrize("name", KEPT)
+def test_a_later_trial_bears_what_the_training_has_left_in_an_attribute(name):
+    def criterion(v):
+        v.model.kept = KEPT[name](v.model, v.output)
+        return COUNTED["indexing"](v)
+
+    assert_divided_as_plain(criterion, epochs=2)
