@@ -111,7 +111,7 @@ def test_the_model_is_not_tried_on_an_equal_part():
     ("options", "text"),
     [
         ({"batch_shares": [1, 2, 3]}, "3 shares for 2 workers"),
-        ({"batch_shares": [1, 2], "split_batches": False}, "split_batches"),
+        ({"batch_shares": [1, 2], "split_batches": False}, "mode=.split."),
         ({"batch_shares": "auto", "deterministic": True}, "depends on timing"),
         *(({"batch_shares": shares}, "whole numbers") for shares in ([], [0, 1], [-1, 1], [0.5, 0.5], "fast")),
     ],

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from itertools import chain
+from itertools import chain, count, islice
 from pathlib import Path
 
 import pytest
@@ -20,6 +20,7 @@ from nnlo.training.config.legacy import LegacyArguments
 from tests.combinations.cases import CHANGING, COMPANIONS, NEUTRAL, draw
 from tests.combinations.effects import OBSERVED, list_ignored
 from tests.combinations.oracles import assert_close
+from tests.combinations.plain import has_plain_loop
 from tests.combinations.problems import Problem
 from tests.combinations.runner import quietly, run_cases
 
@@ -87,7 +88,8 @@ def test_an_option_changes_the_result_or_is_refused_or_warned_of():
 @pytest.mark.parametrize("thirds", [1, pytest.param(3, marks=pytest.mark.sweep)])
 def test_random_combinations(thirds):
     """`python -m tests.combinations` tries more."""
-    counts, faults = run_cases({seed: draw(seed) for seed in range(50 * thirds)})
+    rare = (seed for seed in count(50 * thirds) if has_plain_loop(draw(seed)))  # a new mode changes all draws
+    counts, faults = run_cases({seed: draw(seed) for seed in chain(range(50 * thirds), islice(rare, 4 * thirds))})
     assert faults == []
     assert counts["trained"] >= 30 * thirds
     assert min(counts[oracle] for oracle in ("plain loop", "resumed", "val_loss")) >= 5 * thirds / 3

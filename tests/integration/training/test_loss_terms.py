@@ -8,9 +8,13 @@ import torch
 import torch.nn.functional as F
 from torch import nn
 from torch.utils.data import DataLoader, TensorDataset, default_collate
+from torch.utils.flop_counter import FlopCounterMode
 
 import nnlo
 from nnlo.comm.virtual import VirtualWorld
+from nnlo.model.global_batch.terms.form import read_form
+from nnlo.model.global_batch.terms.nonlinear import read_witness
+from nnlo.model.global_batch.terms.shares import list_numbers
 from tests.support.loss_terms import (
     ALONE,
     BATCH,
@@ -304,3 +308,16 @@ def test_a_later_trial_bears_what_the_training_has_left_in_an_attribute(name):
         return COUNTED["indexing"](v)
 
     assert_divided_as_plain(criterion, epochs=2)
+
+
+@pytest.mark.parametrize("name", TERMS | ALONE | NONLINEAR | OVER_ALL_SAMPLES)
+def test_a_dispatch_mode_does_not_change_what_is_read(name):
+    def read():
+        batch = [array[16:23] for array in make_loader().dataset.tensors]
+        loss = 0.5 * (TERMS | ALONE | NONLINEAR | OVER_ALL_SAMPLES)[name](look(Heads(), batch))
+        form = read_form(loss, 7)
+        return [*list_numbers(form), read_witness(form)]
+
+    with FlopCounterMode(display=False):
+        within = read()
+    assert within == pytest.approx(read(), nan_ok=True)

@@ -17,6 +17,7 @@ from typing import NamedTuple
 import torch
 
 from nnlo.comm import world_comm
+from nnlo.errors import OptionsError
 from nnlo.runtime.launcher import launched_size
 from tests.mpi.launch import launch
 from tests.support.habits import models
@@ -51,19 +52,26 @@ def _draw_conversion(seed, left_out):
     return replace(case, habits=habits, left_out=frozenset(left_out))
 
 
-def _train(case, folder, **options):
-    """Run the script on all ranks; returns it, and its result."""
+def _train(case, folder, bears_refusal=False, **options):
+    """Run the script on all ranks; returns it, and its result: None if its loss is rightly refused."""
     options |= case.options | dict.fromkeys(case.left_out & {"sync_batchnorm"}, False)
     with running(**options) as run:
         script = case.script(run, case, folder)
-        result = script.main()
+        result = None
+        try:
+            result = script.main()
+        except OptionsError as error:
+            if not (bears_refusal and "gather" in case.left_out and "not linear" in str(error)):
+                raise
     return script, result
 
 
 def _has_weights_of_torch(comm, case):
     case = replace(case, habits=tuple(habit for habit in case.habits if not issubclass(habit, _NOISY)))
     with shared_folder(comm) as folder:
-        script, result = _train(case, folder, batch_shares=SHARES)
+        script, result = _train(case, folder, bears_refusal=True, batch_shares=SHARES)
+    if result is None:
+        return False
     rows = [[row for part in parts for row in part] for parts in zip(*comm.allgather(script.rows), strict=True)]
     drawn = Drawn.join(comm.allgather(script.drawn))
     plain = run_plainly(case, rows if script.has_random_order else None, drawn).result["model"]
@@ -80,7 +88,14 @@ class Outcome(NamedTuple):
     answer: str
 
     @property
+    def is_refused(self):
+        """Whether the check passes on the job's own refusal of a nonlinear loss."""
+        return "the script is refused" in self.answer and "nnlo.gather((output, labels))" in self.answer
+
+    @property
     def named_cures(self):
+        if self.is_refused:
+            return {"gather"}
         line = "".join(re.findall("^cure: .*", self.answer, re.MULTILINE))
         return {cure for cure, words in _WORDS.items() if words in line}
 
@@ -90,7 +105,7 @@ class Outcome(NamedTuple):
         if self.is_right:
             return self.code == 0
         named = self.named_cures & self.case.cures
-        return self.code == 1 and bool(named) and named <= self.case.left_out
+        return self.code == (2 if self.is_refused else 1) and bool(named) and named <= self.case.left_out
 
     def __str__(self):
         left_out = ", ".join(sorted(self.case.left_out)) or "nothing"

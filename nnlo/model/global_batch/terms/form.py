@@ -297,7 +297,8 @@ def _as_number(value: Any) -> Number:
         return float(value.real)
     if value.dim():
         return value
-    return float(value.item().real) if value.is_cpu else value.real
+    # Under a dispatch mode, as in `nnlo check`, `item` fails for what was a Python number.
+    return float(value.tolist().real) if value.is_cpu else value.real
 
 
 def _count_averaged(node: Any) -> float:
