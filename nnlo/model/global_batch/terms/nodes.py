@@ -199,5 +199,5 @@ def _list_arguments(node: Any, arguments: list[Any], operands: Iterator[Any], de
         if name in ("self", "other", "mat2"):  # which can have a gradient, and come in the order of the operands
             operand = next(operands, None)
             if value is None:
-                value = torch.zeros(()) if fills and operand is None else _recompute(operand, depth + 1)
+                value = torch.zeros((), device="cpu") if fills and operand is None else _recompute(operand, depth + 1)
         yield name, 0 if fills and name == "value" else value
