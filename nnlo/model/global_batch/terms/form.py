@@ -298,7 +298,8 @@ def _as_number(value: Any) -> Number:
     if value.dim():
         return value
     # Under a dispatch mode, as in `nnlo check`, `item` fails for what was a Python number.
-    return float(value.tolist().real) if value.is_cpu else value.real
+    number: Any = value.tolist() if value.is_cpu else value
+    return float(number.real) if value.is_cpu else number.real
 
 
 def _count_averaged(node: Any) -> float:
