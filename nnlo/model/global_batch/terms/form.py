@@ -268,6 +268,8 @@ def _pass(node: Any, name: str, path: Path, form: Form) -> tuple[list[tuple[Any,
     if not is_product and node.next_functions[0][0] is None:
         return None
     constant = _read_constant(node)
+    if isinstance(constant, Tensor) and constant.numel() == 1 and not is_product:  # as a count with `keepdim`
+        constant = _as_number(constant.reshape(()))
     if isinstance(constant, Tensor) and constant.dim():  # the weights of a stack of terms
         return operands, path
     if not is_product:
@@ -332,7 +334,7 @@ def _read_term(term: Term, samples: int) -> Term:
     name = term.name
     if not (name in nodes.MEANS or name in nodes.SUMS or name in nodes.LOSSES):
         term.ends.append(term.node)
-        return term
+        return _read_other_sum(term) if term.path.is_tensor else term
     divisor, factor = _descend(term.node, term, samples, 0)
     term.factor = _times(term.factor, factor)
     if divisor is not None:
@@ -343,6 +345,19 @@ def _read_term(term: Term, samples: int) -> Term:
         term.count = term.path.first_divisor
     if term.count is not None and term.is_count and type(term.count) is float:
         term.is_count = all(_may_select(mask, term.count) for mask in term.masks)
+    return term
+
+
+def _read_other_sum(term: Term) -> Term:
+    """Fill in the divisor of a sum that is written as `x @ mask` or `x.norm() ** 2`, and divided by a tensor."""
+    if term.name == nodes.DOT_PRODUCT and len(list_operands(term.node)) == 1:
+        mask = saved_argument(term.node, "tensor" if term.node.next_functions[0][0] else "self")
+        term.masks.append(mask)
+        count = term.path.first_divisor
+        term.is_count = type(count) is not float or _may_select(mask, count)
+    elif not nodes.is_sum_of_powers(term.node, term.name):
+        return term
+    term.divisor, term.count = term.path.divisor, term.path.first_divisor
     return term
 
 

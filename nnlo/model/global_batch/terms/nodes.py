@@ -1,4 +1,4 @@
-"""What torch's autograd nodes compute, by their names. A node that is not listed here counts as it is."""
+"""What torch's autograd nodes compute, by their names."""
 
 from __future__ import annotations
 
@@ -48,6 +48,7 @@ NONLINEAR |= _name("Relu", "Softplus", "Sigmoid", "LogSigmoid", "Tanh", "Softmax
 NONLINEAR |= _name("Sin", "Cos", "Acos", "Atan", "Atan2", "Cosh", "Asinh", "Hypot", "Hardtanh", "Topk", "Sort")
 NONLINEAR |= _name("LinalgSlogdet", "LinalgDet", "LinalgCholeskyEx", "LinalgInvEx", "LinalgEigh", "LinalgSvd")
 MATRIX_PRODUCT = "MmBackward0"
+DOT_PRODUCT = "DotBackward0"
 #: These can average samples by themselves, as a product with a vector of 1/N does.
 CONTRACTIONS = _name("Mm", "Mv", "Bmm", "Dot", "Trace")
 _LOOKUPS = _name("Embedding", "EmbeddingBag", "Index", "IndexSelect", "Gather")
@@ -73,6 +74,13 @@ def list_reduced_axes(node: Any) -> tuple[tuple[int, ...], set[int]]:
     axes = saved_integer(node, "dim")
     axes = (axes,) if isinstance(axes, int) else axes or range(len(shape))
     return shape, {axis % max(1, len(shape)) for axis in axes}
+
+
+def is_sum_of_powers(node: Any, name: str) -> bool:
+    """Whether a node completes a sum that is written as a norm, as in `x.norm() ** 2`."""
+    power = saved_argument(node, "exponent") if name == POWER else 1
+    norm = node.next_functions[0][0] if name == POWER else node
+    return norm.name() in NORMS and power in (saved_argument(norm, "ord"), saved_argument(norm, "p"))
 
 
 def may_be_of_weights(node: Any) -> bool:

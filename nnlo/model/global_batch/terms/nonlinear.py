@@ -48,7 +48,7 @@ def _find_operations(start: Any, samples: int) -> Iterator[tuple[Any, Any]]:
             continue
         seen.add(node)
         shape = read_output_shape(node, output)
-        if samples in shape or math.prod(shape) > _MOST_ELEMENTS or _is_sum_of_powers(node, name):
+        if samples in shape or math.prod(shape) > _MOST_ELEMENTS or nodes.is_sum_of_powers(node, name):
             continue
         if _reduces_samples(node, name, shape, samples):
             is_nonlinear = name in nodes.STATISTICS
@@ -59,13 +59,6 @@ def _find_operations(start: Any, samples: int) -> Iterator[tuple[Any, Any]]:
         if name not in nodes.LAYERS:
             operation = operation or (None if _is_linear(node, name, samples) else node)
             pending += [(*operand, operation) for operand in list_operands(node)]
-
-
-def _is_sum_of_powers(node: Any, name: str) -> bool:
-    """Whether a node completes a sum that is written as a norm, as in `x.norm() ** 2`."""
-    power = saved_argument(node, "exponent") if name == nodes.POWER else 1
-    norm = node.next_functions[0][0] if name == nodes.POWER else node
-    return norm.name() in nodes.NORMS and power in (saved_argument(norm, "ord"), saved_argument(norm, "p"))
 
 
 def _reduces_samples(node: Any, name: str, result: tuple[int, ...], samples: int) -> bool:
