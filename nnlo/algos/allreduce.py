@@ -59,6 +59,7 @@ class Allreduce(MeanGradient, CollectiveAlgorithm):
         self.options = options
         self.codec = options.codec
         self.keeps_missing = self.codec is None
+        self.steps_by_optimizer = self.codec is None and type(self) is Allreduce  # a subclass may step otherwise
         self.feedback = options.feedback
         self.bucket_bytes = options.bucket_bytes
         self.asks_for_buckets = options.bucket_mib is not None

@@ -187,6 +187,9 @@ class Algorithm(ABC):
     hears_sent = False
     #: Updates are gradients: the learning rate is applied after the exchange.
     sends_gradient = False
+    #: An update changes nothing but through one step of `state["optimizer"]`, and workers keep nothing of it. A device
+    #: can then leave out one that is not finite, without telling the host first.
+    steps_by_optimizer = False
     #: The optimizer gets gradients, or sums of them, with the marks of `nnlo.tensors.missing` intact.
     keeps_missing = False
     #: State entries that are rebuilt at the start, so checkpoints omit them, like all that lies in the update's memory.
@@ -328,9 +331,6 @@ class ServerAlgorithm(Algorithm):
     workers_may_step = False
     #: Workers that step themselves call `meet` instead of `send`, `receive`, `merge` and `step`.
     meets = False
-    #: `merge` and `step` change nothing but through `state["optimizer"]`, and workers keep nothing of an update. A
-    #: device can then leave out one that is not finite, without telling the host first.
-    steps_by_optimizer = False
     #: The number of updates that a synchronous step does not wait for.
     backup_workers = 0
     #: The number of updates that `step` adds up before it changes the centre weights. Versions count each of them.

@@ -43,11 +43,12 @@ class Kind(IntEnum):
     BLOB = 13  # a chunk of a message of any length
 
     # Between peers and rank 0.
-    REPORT = 9  # first worker: what all workers did in a round
+    REPORT = 9  # first worker: what all workers did in the `count` rounds of a window
+    STEP_REPORT = 22  # first worker: the same, after which it waits for rank 0's callbacks
     FULL_REPORT = 10  # first worker: the same with the weights, after which rank 0 decides whether to continue
     STOPPED = 12  # worker: waits, as another one is lost
-    CONTINUE = 14  # rank 0: the reply to a FULL_REPORT if it is not STOP
-    FULL_REPORT_REQUEST = 15  # rank 0: send a FULL_REPORT after the next round
+    CONTINUE = 14  # rank 0: the reply to a FULL_REPORT or a STEP_REPORT, if training goes on
+    FULL_REPORT_REQUEST = 15  # rank 0: send a FULL_REPORT after the next round, or at once after a STEP_REPORT
     NODE_WEIGHTS = 16  # node of a graph: its own weights, at a sync point
 
     # From the leader of a team to its members; each may also bring a span of batches.
@@ -70,6 +71,7 @@ class Flag:
     SIGNALLED = 32  # the sender has caught a signal that asks the job to stop
     UNREAD = 64  # the update's batch could not be read, so there is no vector
     CONTROL = 128  # rank 0: receive new settings before you process this
+    AVERAGE = 256  # with FULL_REPORT: the moving average of the weights has begun
     FINISHED = 512  # with FULL_REPORT: this round has completed the last epoch or round; with SAVE: all epochs are done
     STOPPING = 1024  # master, with SAVE: training ends with this checkpoint, and no further update is applied
     WAIT = 2048  # master, with the weights for an update: ask again before you compute the update after it

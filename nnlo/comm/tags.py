@@ -19,6 +19,8 @@ CONTROL = 6
 LOCAL_STATE = 7
 #: Messages by which rank 0 times its link, before the training.
 LINK_PROBES = 8
+#: Requests for the settings of the next step, from the first peer to rank 0.
+STEP_SETTINGS = 9
 #: Between a node of a graph and rank 0, beside the rounds: reports one way, orders the other.
 NODE_MAIL = 20
 #: Updates, between neighbours on a graph.

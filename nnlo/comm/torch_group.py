@@ -95,7 +95,7 @@ class TorchGroup:
         self._own = own
         self._unasked = unasked
 
-    def all_reduce(self, memory: Tensor) -> Waitable:
+    def all_reduce(self, memory: Tensor) -> TorchRequest:
         staged = memory.to(self._device)
         return TorchRequest(dist.all_reduce(staged, group=self._own, async_op=True), memory, staged)
 

@@ -50,7 +50,7 @@ class CountingMaster(Master):
         if rounds and self.job.config.ema is not None:
             self._update_average(self.job.config.ema**rounds)
         for _ in range(rounds):
-            self.controller.end_step(is_applied=True)
+            self.controller.end_step(has_stepped=True)
         self.controller.publish()
 
     def state_dict(self) -> Tree:

@@ -165,7 +165,7 @@ class FlatOptimizer:
         has_pieces = bool(missing) or any(self._counts["skipped"].tolist())
         skip = {}
         if self._condition is not None:
-            if self._has_state and not has_pieces and self.kernel_can_skip:
+            if self.skips_on_device and not has_pieces:
                 skip["found_inf"] = self._condition.logical_not().float()
             elif not self._condition:
                 return
@@ -190,6 +190,11 @@ class FlatOptimizer:
             yield
         finally:
             self._condition = None
+
+    @property
+    def skips_on_device(self) -> bool:
+        """Whether the next step within `only_if` leaves the decision to the device, unless gradients are missing."""
+        return self._has_state and self.kernel_can_skip
 
     @cached_property
     def kernel_can_skip(self) -> bool:

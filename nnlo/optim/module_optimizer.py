@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any
 
 import torch
@@ -41,6 +42,8 @@ _SCHEDULED = ("lr", "momentum", "betas")
 _ZERO_STATE = ("Adadelta", "Adafactor", "Adam", "Adamax", "AdamW", "Muon", "NAdam", "RAdam", "RMSprop", "SGD")
 #: torch's classes that step each parameter by itself, and keep all their state by parameter.
 _SEPARABLE = (*_ZERO_STATE, "Adagrad", "ASGD", "Rprop")
+#: torch's classes that, with `fused=True`, can skip a step by a flag on the device.
+_FUSED = ("Adam", "AdamW", "SGD")
 
 
 @contextmanager
@@ -142,13 +145,35 @@ class ModuleOptimizer(FlatOptimizer):
             group["params"][:] = [stand_ins[parameter] for parameter in group["params"]]  # LBFGS keeps this list
 
     def step(self, vector: Tensor, gradient: Tensor) -> None:
-        if self._condition is not None and not self._condition:
+        step: Callable[[], object] = self.optimizer.step
+        if self._condition is not None and self.skips_on_device:
+            step = partial(self._step_unless, self._condition.logical_not().float())
+        elif self._condition is not None and not self._condition:
             self._finder.log.take()
             return
         try:
-            self._step_with(self.optimizer.step, vector, gradient)
+            self._step_with(step, vector, gradient)
         except Exception as error:
             raise TrainingError(f"optimizer '{self._name}' has failed: {describe_with_location(error)}") from error
+
+    @property
+    def skips_on_device(self) -> bool:
+        """Fused SGD creates its momentum even in a step that it skips, so all parameters need their state first."""
+        optimizer = self.optimizer
+        if not _has_class_among(optimizer, _FUSED) or _has_hooks(optimizer):
+            return False
+        return all(
+            group["fused"] and (not group.get("momentum") or all(map(optimizer.state.get, group["params"])))
+            for group in optimizer.param_groups
+        )
+
+    def _step_unless(self, found_inf: Tensor) -> None:
+        """Take a fused step as a `GradScaler` does, which changes nothing if `found_inf` is 1."""
+        vars(self.optimizer)["found_inf"] = found_inf
+        try:
+            self.optimizer.step()
+        finally:
+            del vars(self.optimizer)["found_inf"]
 
     def check_step(self) -> None:
         """Take a trial step, which spoils the state. Raises OptionsError if it fails, or changes what is not trained.

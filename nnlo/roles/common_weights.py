@@ -6,20 +6,27 @@ full reports carry only the buffers. Nodes of a graph differ from the mean that 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
 from nnlo.comm.base import Transport, Waitable
 from nnlo.optim.flat_optimizer import FlatOptimizer
+from nnlo.roles.control import Control
 from nnlo.tensors.flat import Arena, Layout
 
 
 @dataclass
 class CommonStepper:
-    """The worker's optimizer, whose state a callback may save; None unless all workers have the same state."""
+    """What the two roles need of each other's optimizers.
+
+    Attributes:
+        optimizer: The worker's, whose state a callback may save; None unless all workers have the same state.
+        run_ahead: That of the `TrainingController`; None while the coordinator is busy, as with a checkpoint.
+    """
 
     optimizer: FlatOptimizer | None = None
+    run_ahead: Callable[[bool, int], Control] | None = None
 
 
 class CommonWeights(Waitable):

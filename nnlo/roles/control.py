@@ -24,13 +24,12 @@ from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.optim import FlatOptimizer
 from nnlo.roles.growing import count_kept
 from nnlo.storage.blob_channel import BlobChannel
-from nnlo.tensors.flat import HEADER_BYTES, Layout
+from nnlo.tensors.flat import HEADER_BYTES
 from nnlo.training.kind import Groups
 from nnlo.training.plan.job_plan import JobPlan
 
-#: Room in a broadcast for each parameter, which may have a group of its own, and once more for all else.
-_BYTES_PER_PARAMETER = 512
-_BYTES_OF_ATTRIBUTES = 1 << 15
+#: A message of up to so many bytes takes one broadcast, as do the settings of a few parameter groups.
+_FIRST_BYTES = 2048
 
 
 @dataclass(frozen=True)
@@ -44,6 +43,7 @@ class Control:
         frozen: The ranges [start, stop) of the weights that are not trained.
         schedule_factor: The schedule's factor for the next step, if only rank 0 can compute it.
         is_stepwise: Whether each step has to wait until rank 0 has seen the one before.
+        changes_each_step: Whether the workers ask for a new `Control` after each round; see `StepSettings`.
         attributes: The plain values that callbacks have set in the user's objects; see `nnlo.roles.attributes`.
     """
 
@@ -53,6 +53,7 @@ class Control:
     frozen: Sequence[Sequence[int]] = ()
     schedule_factor: float | None = None
     is_stepwise: bool = False
+    changes_each_step: bool = False
     attributes: Mapping[str, str] = field(default_factory=dict)
 
     def factor_at(self, job: JobPlan, lr_samples: int, epoch_samples: int) -> float:
@@ -131,9 +132,8 @@ class ControlSender:
 class ControlReceiver:
     """Receives a `Control` on a worker, from rank 0 or from the first worker."""
 
-    def __init__(self, transport: Transport, layout: Layout) -> None:
+    def __init__(self, transport: Transport) -> None:
         self._transport = transport
-        self._room = (len(layout.parameters) + 1) * _BYTES_PER_PARAMETER + _BYTES_OF_ATTRIBUTES
         self._received = _NO_CHANGES
         self._group: CollectiveTransport | None = None
         self._common = _NO_CHANGES  # the result of the last broadcast in that group
@@ -153,17 +153,11 @@ class ControlReceiver:
             self._group = workers
             self._common = _NO_CHANGES
         message = control.encode(self._common) if workers.rank == 0 else b""
-        memory = torch.zeros(HEADER_BYTES + self._room, dtype=torch.uint8, device="cpu")
-        view = memory.numpy().data
-        received = bytearray()
-        while True:
-            piece = message[len(received) : len(received) + self._room]
-            Header(Kind.BLOB, nbytes=HEADER_BYTES + len(piece), count=len(message)).write(view)
-            view[HEADER_BYTES : HEADER_BYTES + len(piece)] = piece
-            await workers.wait([workers.broadcast(memory, 0)])
-            header = Header.read(view)
-            received += view[HEADER_BYTES : header.nbytes]
-            if len(received) == header.count:
-                break
-        self._common = Control.decode(bytes(received), self._common)
+        first = bytearray(HEADER_BYTES) + message[:_FIRST_BYTES].ljust(_FIRST_BYTES)
+        Header(Kind.BLOB, count=len(message)).write(memoryview(first))
+        await workers.wait([workers.broadcast(torch.frombuffer(first, dtype=torch.uint8), 0)])
+        length = Header.read(memoryview(first)).count
+        if rest := bytearray(message[_FIRST_BYTES:].ljust(length - _FIRST_BYTES)):
+            await workers.wait([workers.broadcast(torch.frombuffer(rest, dtype=torch.uint8), 0)])
+        self._common = Control.decode(bytes(first[HEADER_BYTES:] + rest)[:length], self._common)
         return self._common

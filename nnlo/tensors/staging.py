@@ -27,6 +27,8 @@ PIECE_BYTES = 4 << 20
 _MOST_IN_FLIGHT = 256 << 20
 #: A smaller upload counts with this size, which limits their number.
 _LEAST_UPLOAD_BYTES = 16 << 10
+#: The host queues batches of about twice so many bytes ahead of the device, since each holds memory on both sides.
+_BYTES_AHEAD = 4 << 20
 
 
 class _Download(NamedTuple):
@@ -96,6 +98,8 @@ class Staging:
         self._spare_pieces: defaultdict[int, list[Tensor]] = defaultdict(list)  # by their bytes
         self._sources: list[Tensor] = []  # without streams, those of the uploads that may not have ended
         self._source_bytes = 0
+        self._last_mark: Any = None  # an event among the steps
+        self._bytes_since_mark = 0
 
     def mirror(self, host: Tensor) -> Tensor:
         """Zeros like `host` on the device, in float32 if that has no float64; `host` itself on the CPU."""
@@ -242,7 +246,17 @@ class Staging:
             stream.wait_event(staged.arrival)
             for tensor in staged.tensors:
                 tensor.record_stream(stream)  # else the side stream could reuse its memory too early
+                self._bytes_since_mark += tensor.nbytes
+            if self._bytes_since_mark >= _BYTES_AHEAD:
+                self._keep_pace(stream)
         return to_device(staged.batch, self.device, non_blocking=self.has_streams)
+
+    def _keep_pace(self, stream: Any) -> None:
+        """Wait until the device has come to the last mark. It does not idle, since at least a step lies behind that."""
+        if self._last_mark is not None:
+            self._last_mark.synchronize()
+        self._last_mark = stream.record_event()
+        self._bytes_since_mark = 0
 
 
 def _copy_on_host(target: Tensor, source: Tensor) -> None:

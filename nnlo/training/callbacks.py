@@ -271,6 +271,12 @@ class CallbackList:
         return any(_has_hook(callback, "on_train_batch_end") for callback in changing)
 
     @property
+    def may_read_step_rates(self) -> bool:
+        """Whether any callback may look at the optimizer or the scheduler between two steps."""
+        reading = filter(_may_save_optimizer, self.callbacks)
+        return self.may_change_steps or any(_has_hook(callback, hook) for callback in reading for hook in _STEP_HOOKS)
+
+    @property
     def may_change_result(self) -> bool:
         """Whether any callback may change the model after the training."""
         changing = (callback for callback in self.callbacks if _is_users(callback) or callback.changes_training)

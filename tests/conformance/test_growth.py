@@ -9,7 +9,8 @@ from torch import nn
 from nnlo.algos import Pattern
 from nnlo.comm.virtual import VirtualWorld
 from nnlo.comm.virtual.transport import VirtualTransport
-from nnlo.roles.peers.worker import PeerWorker
+from nnlo.roles.peers.collective import CollectiveWorker
+from nnlo.roles.peers.gossip import GossipWorker
 from nnlo.tensors.flat import Layout
 from tests.conformance.table import TABLE, gossip
 from tests.support.growth import held_bytes, most_bytes
@@ -34,7 +35,8 @@ def measure_round(row, workers, monkeypatch):
     """For each worker: the bytes that it sends by the transport's count and by its own, and those that it holds."""
     sent = Counter()
     found = []
-    collective, run_round = VirtualTransport._collective, PeerWorker._run_round
+    worker = GossipWorker if row.algo("mse", row.quadratic).algorithm.pattern is Pattern.GOSSIP else CollectiveWorker
+    collective, run_round = VirtualTransport._collective, worker.train_step
 
     def count(self, kind, memory, work, cost):
         if memory[0].dtype is not torch.float64:  # as the statistics are, with or without a codec
@@ -47,7 +49,7 @@ def measure_round(row, workers, monkeypatch):
         found.append((sent[self.transport.id], self._reducer.bytes_up, held_bytes(self._reducer, self.model)))
 
     monkeypatch.setattr(VirtualTransport, "_collective", count)
-    monkeypatch.setattr(PeerWorker, "_run_round", measure)
+    monkeypatch.setattr(worker, "train_step", measure)
     algo = row.algo("mse", row.quadratic, metrics=())
     train_here(VirtualWorld(workers + 1), Rows(*quadratic(2 * workers), 2), algo, network, device="cpu")
     assert len(found) == workers

@@ -256,7 +256,7 @@ def test_the_numbers_of_a_step_are_not_read_batch_by_batch(device: torch.device,
         return step_with_numbers(model, batch)
 
     nnlo.fit(plain(), (X, Y), step=step, batch=4, epochs=1, device=str(device), comm=VirtualWorld(2), verbose=False)
-    assert blocking[-1] - blocking[-5] == 4  # the exchanges
+    assert blocking[-1] - blocking[-5] == 1  # the end of a window
 
 
 @pytest.mark.parametrize("amp", ["bf16", "fp16"])

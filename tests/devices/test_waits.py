@@ -6,6 +6,7 @@ import numpy as np
 import pytest
 import torch
 
+import nnlo
 from nnlo.data.arrays.rows import take_rows
 from nnlo.tensors.staging import Staging
 from tests.support import loops
@@ -45,10 +46,30 @@ def test_rows_of_a_tensor_on_the_device_are_taken_without_a_wait(device, count):
     assert rows.tolist() == [3, 1]
 
 
-def test_fit_in_one_process_waits_once_a_step():
+def test_fit_in_one_process_waits_once_in_a_window_and_only_for_the_sums():
+    from tests.support.device_waits import MOST_DOWNLOADED, WINDOWED, measure_fit
+
+    for name, options in WINDOWED.items():
+        waits, downloaded = measure_fit(None, **options)
+        assert waits == 1 and downloaded <= MOST_DOWNLOADED, name
+
+
+@pytest.mark.parametrize(("fused", "waits"), [(True, 1), (False, 1 + 8)])
+def test_only_an_optimizer_without_a_fused_form_waits_in_each_step(fused, waits):
     from tests.support.device_waits import measure_fit
 
-    assert measure_fit(None) == 1
+    assert measure_fit(None, optimizer=lambda model: torch.optim.Adam(model.parameters(), fused=fused))[0] == waits
+
+
+def test_a_callback_that_changes_the_training_waits_in_each_step_but_gets_no_weights():
+    from tests.support.device_waits import MOST_DOWNLOADED, measure_fit
+
+    class Decay(nnlo.Callback):
+        def on_train_batch_end(self, batch, logs):
+            self.manager.lr *= 0.9
+
+    waits, downloaded = measure_fit(None, callbacks=[Decay()])
+    assert waits == 8 and downloaded <= MOST_DOWNLOADED
 
 
 def test_a_loss_that_is_read_late_is_still_found_not_to_be_finite(device):

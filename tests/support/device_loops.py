@@ -55,7 +55,7 @@ def check_sync_batch_norm(comm, device, count, **options):
     expected = loops.train(loops.Alone(), loops.network(nn.BatchNorm1d(8, momentum=None)), loops.batches(12))
     torch.testing.assert_close(state, expected, check_device=False)
     _, usual_waits = train(nn.BatchNorm1d(8, momentum=None))
-    assert waits == usual_waits + (1 if options["process_group"] else 2), (waits, usual_waits)
+    assert waits == usual_waits + (0 if options["process_group"] else 2), (waits, usual_waits)
 
 
 def check_gather(comm, device, count, **options):

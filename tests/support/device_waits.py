@@ -1,9 +1,11 @@
 """Counts the waits of a step on the stand-in. As a program for mpirun -np 3, it does so with sums on the devices."""
 
+import math
 import statistics
 import sys
 from functools import partial
 from typing import NamedTuple
+from unittest import mock
 
 import torch
 import torch.nn.functional as F
@@ -12,7 +14,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.utils.data import DataLoader
 
 import nnlo
-from tests.support import loops, sharded
+from nnlo.roles.peers import window
+from tests.support import loops, sharded, windows
 from tests.support.placed_ranks import count_sent, place
 from tests.support.standin import COUNT, DEVICE, work
 
@@ -20,6 +23,10 @@ BATCH = 8  # three workers have unequal parts
 STEPS = 8
 #: In the last step, two of three workers have a padding batch.
 SAMPLES = BATCH * (STEPS - 1) + 2
+#: The windows of `fit` end with the steps 1, 3, 7, 15 and 24.
+FIT_STEPS = 24
+#: The bytes of the sums of 8 steps, each with a flag and at most 4 sums.
+MOST_DOWNLOADED = 8 * 5 * 8
 
 
 class Step(NamedTuple):
@@ -122,17 +129,45 @@ def measure_loop(comm, options, is_exact=True, **habits):
 
 
 def measure_fit(comm, make=loops.network, **options):
-    """The waits in a step of `fit`, whose weights have to be those on the CPU."""
+    """The waits of `fit` in 8 steps, among which a window ends. Its weights have to be those on the CPU."""
     models = []
     for device in ("cpu", DEVICE):
-        probe = Probe()
+        counts = []
         models.append(make())
-        models[-1].register_forward_hook(lambda *_, probe=probe: probe.note_loss())
-        data = loops.dataset(BATCH * STEPS).tensors[:2]
+        models[-1].register_forward_hook(lambda *_, counts=counts: counts.append(COUNT.copy()))
+        data = loops.dataset(BATCH * FIT_STEPS).tensors[:2]
         settings = {"split_batches": True, "batch": BATCH, "epochs": 1, "optimizer": "sgd", "verbose": False}
-        nnlo.fit(models[-1], data, comm=comm, device=device, **settings, **options)
+        with mock.patch.object(window, "MOST_SECONDS", math.inf):
+            nnlo.fit(models[-1], data, comm=comm, device=device, **settings | options)
     loops.assert_close(*(model.state_dict() for model in models))
-    return probe.waits
+    in_8_steps = counts[-3] - counts[-11]
+    return in_8_steps["blocking"] + in_8_steps["polled"], in_8_steps["to host"]
+
+
+def one_cycle(optimizer):
+    return torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.1, total_steps=FIT_STEPS)
+
+
+def three_norms():
+    return loops.network(*(nn.BatchNorm1d(8) for _ in range(3)))
+
+
+def masked_terms(model, batch):
+    """Two terms, of which one has a divisor that only the device knows."""
+    output, mask = model(batch[0]), batch[0][:, :3] > 0
+    return (output.square() * mask).sum() / mask.sum().clamp(min=1) + output.abs().mean()
+
+
+#: The options of `fit` with which the host waits only at the end of a window, and then only for the sums.
+WINDOWED = {
+    "plain": {},
+    "adam with clipping": {"optimizer": "adam", "clip_norm": 1.0},
+    "scheduler": {"scheduler": one_cycle},
+    "ema": {"ema": 0.9},
+    "batch norm": {"make": three_norms},
+    "buckets": {"bucket_mib": 1e-4},
+    "terms": {"step": masked_terms},
+}
 
 
 #: Loops that wait once a step, with their options. Their device does not idle.
@@ -146,12 +181,6 @@ OVERLAPPING = {
     "gather": ({}, {"gathers": True}),
     "buffers": ({"sync_batchnorm": False}, {"make": with_norm(nn.BatchNorm1d), "accumulates": 2, "is_exact": False}),
 }
-
-
-def masked_terms(model, batch):
-    """Two terms, of which one has a divisor that only the device knows."""
-    output, mask = model(batch[0]), batch[0][:, :3] > 0
-    return (output.square() * mask).sum() / mask.sum().clamp(min=1) + output.abs().mean()
 
 
 def check_waits(comm):
@@ -168,15 +197,12 @@ def check_waits(comm):
         measure_loop(comm, through_host),
         measure_loop(comm, through_host, make=synchronised),
     ]
-    assert found == [Step(2, idles=False), Step(3, idles=True), Step(2, idles=True), Step(5, idles=True)], found
-    found = [
-        measure_fit(comm),
-        measure_fit(comm, **through_host),
-        measure_fit(comm, synchronised),
-        measure_fit(comm, loss=whole_batch_loss),
-    ]
-    assert found == [1, 1, 3, 3], found
-    assert measure_fit(comm, step=masked_terms) == 1
+    assert found == [Step(1, idles=False), Step(3, idles=True), Step(2, idles=True), Step(5, idles=True)], found
+    for name, options in WINDOWED.items():
+        waits, downloaded = measure_fit(comm, **options)
+        assert comm.rank == 0 or (waits == 1 and downloaded <= MOST_DOWNLOADED), (name, waits, downloaded)
+    found = [measure_fit(comm, **through_host)[0], measure_fit(comm, loss=whole_batch_loss)[0]]
+    assert comm.rank == 0 or found == [1 + 8, 1 + 2 * 8], found
     assert measure_loop(comm, {}, counts=False, loss_of=masked_terms).waits == 1
 
 
@@ -236,6 +262,7 @@ def main():
 
     comm = MPI.COMM_WORLD
     check_waits(comm)
+    windows.check_any_window([0, 5], comm=comm, device=DEVICE, master_trains=True)
     check_ring(comm)
     check_slow_device(comm)
     print("now the device of rank 1 hangs", file=sys.stderr, flush=True)

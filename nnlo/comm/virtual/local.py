@@ -16,7 +16,7 @@ from nnlo.comm.background import BackgroundExecutor, ThreadTask, run_now
 from nnlo.comm.base import Main, Task, Transport, World
 from nnlo.comm.costs import Costs, Host
 from nnlo.comm.virtual.rng import RandomStates, SharedRandomState
-from nnlo.comm.virtual.scheduler import Action, VirtualGroup, VirtualProcess
+from nnlo.comm.virtual.scheduler import Action, Delay, VirtualGroup, VirtualProcess
 from nnlo.comm.virtual.transport import VirtualTransport
 from nnlo.comm.virtual.world import VirtualWorld
 from nnlo.runtime.clock import running_time
@@ -99,6 +99,11 @@ class LocalWorld(VirtualWorld):
                     return None
                 self._task_ended.wait(wait)
 
+    @property
+    def has_due_event(self) -> bool:
+        """Whether another rank has something to do."""
+        return bool(self._ended or (self._events and self._events[0][0] <= self.now()))
+
     def start_task(self, work: Callable[[], T], name: str, process: VirtualProcess) -> Task[T]:
         """Run `work` on a background thread of that rank."""
         self._running_tasks += 1
@@ -123,6 +128,13 @@ class LocalTransport(VirtualTransport):
 
     def rank_in_job(self, peer: int) -> int:
         return self.world.rank_in_job(peer)
+
+    async def compute(self, work: Callable[[], T], samples: int) -> T:
+        """Give the other ranks a turn afterwards only if they need one, since a small step would notice its cost."""
+        result = work()
+        if self.world.has_due_event:
+            await Delay(0.0)
+        return result
 
     def offload(self, work: Callable[[], T], name: str, samples: int = 0) -> Task[T]:
         return self.world.start_task(self.trace.wrap(work, name, samples), name, self.process)

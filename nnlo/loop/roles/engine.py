@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager
 from enum import Enum, auto
 from typing import Any
 
@@ -23,7 +22,6 @@ from nnlo.roles.compute.engine import BatchHook, ComputeResult, GradientEngine
 from nnlo.roles.compute.prefetch import Prefetcher
 from nnlo.roles.context import RankContext
 from nnlo.roles.heartbeats import HeartbeatSender
-from nnlo.runtime.accelerator import has_streams
 from nnlo.runtime.clock import WorkClock
 from nnlo.runtime.rng import restart_rnn_dropout
 from nnlo.runtime.worker_info import ModelContext, WorkerInfo
@@ -47,7 +45,6 @@ class LoopEngine(GradientEngine):
 
     Attributes:
         update: The totals of the micro-steps so far in the current update.
-        device_timer: In `allreduce` on a device with streams, times the current round; else None.
         measures_speed: Whether the workers' shares of a batch follow their measured times.
     """
 
@@ -76,8 +73,6 @@ class LoopEngine(GradientEngine):
         self._offsets = [slots[parameter].offset for parameter in self._gradients.parameters]
         self.measures_speed = job.config.ranks.has_automatic_shares
         self._work_clock = WorkClock(transport.clock, context.shares_cores and self.measures_speed)
-        self._has_streams = has_streams(self._device)
-        self.device_timer: DeviceTimer | None = None
         self._has_codec = job.algorithm.codec is not None
         self._used_micro_steps = 0
         self._is_script_training = False  # whether the script runs, and this worker waits for its next micro-step
@@ -255,21 +250,13 @@ class LoopEngine(GradientEngine):
         self._watchdog.end()
         began = self._work_clock.now()
         with (
-            self.device_timer.waiting() if self.device_timer else nullcontext(),
+            self.device_waiting(),
             self._transport.trace.span("collective"),
         ):
             yield
         self.waited_seconds += self._work_clock.now() - began
         if was_timed or self.activity is Activity.TRAINING:
             self._watchdog.begin()
-
-    def start_device_timer(self) -> None:
-        """Start timing a new batch on the GPU, which may still be working on the previous batch."""
-        if not self._has_streams:
-            return
-        timers = [timer for timer in (self.device_timer, DeviceTimer(self._device)) if timer]
-        self.device_timer = timers[-1]
-        self._watchdog.is_device_waiting = lambda: any(timer.is_waiting() for timer in timers)
 
     def finish_kernels(self) -> None:
         """Block until the device has run all queued kernels, by reading a number from it."""
@@ -434,55 +421,3 @@ class _NoStep:
 
     def close(self) -> None:
         """Free nothing, since this placeholder holds no resources."""
-
-
-class DeviceTimer:
-    """Times a GPU's stream from this object's creation until `stop`, less the time spent waiting for other workers.
-
-    The host's clock cannot tell: the device computes while the host waits for other hosts, and it waits for other
-    devices while the host is in the script's `loss.item()`.
-    """
-
-    def __init__(self, device: torch.device) -> None:
-        self._device = device
-        self._module: Any = torch.get_device_module(device)
-        self._begin = self._end = self._record_event()
-        self._waits: deque[list[Any]] = deque()  # the events before and after each
-        self._waited_milliseconds = 0.0
-
-    def _record_event(self) -> Any:
-        return self._module.current_stream(self._device).record_event(self._module.Event(enable_timing=True))
-
-    @contextmanager
-    def waiting(self) -> Iterator[None]:
-        """Exclude the time in this context, a wait for other workers, from the measurement. Do not nest it."""
-        self._count_ended_waits()
-        events = [self._record_event(), None]
-        self._waits.append(events)
-        try:
-            yield
-        finally:
-            events[1] = self._record_event()
-
-    def _count_ended_waits(self) -> None:
-        while self._waits and _has_passed(self._waits[0][1]):
-            begin, end = self._waits.popleft()
-            self._waited_milliseconds += begin.elapsed_time(end)
-
-    def is_waiting(self) -> bool:
-        """Return whether the GPU is waiting for other workers at this moment. Any thread may call this."""
-        return any(_has_passed(begin) and not _has_passed(end) for begin, end in list(self._waits))
-
-    def stop(self) -> None:
-        """End the measurement at the kernels queued so far, without waiting for them."""
-        self._end = self._record_event()
-
-    def read_seconds(self) -> float:
-        """Return the measured time in seconds. Call this only after the GPU has run all kernels up to `stop`."""
-        self._begin.synchronize()  # the script may have been on another stream then
-        self._count_ended_waits()
-        return max(0.0, float(self._begin.elapsed_time(self._end)) - self._waited_milliseconds) / 1000
-
-
-def _has_passed(event: Any) -> bool:
-    return event is not None and bool(event.query())

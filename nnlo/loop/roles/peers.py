@@ -27,19 +27,21 @@ from nnlo.loop.distributed.checkpoints import save_shards
 from nnlo.loop.handover import Handover
 from nnlo.loop.objects import LARGE_ENTRIES
 from nnlo.loop.roles.averaging import GradientMean
-from nnlo.loop.roles.engine import DeviceTimer, LoopEngine
+from nnlo.loop.roles.engine import LoopEngine
 from nnlo.loop.roles.step_rendezvous import CALL, RECORD, Call, PostponedEnd, Rows, StepRendezvous
 from nnlo.loop.roles.sync_points import IdleSyncPoints
 from nnlo.loop.state import LoopState
 from nnlo.roles.broadcast import broadcast_tensors, broadcast_tree
 from nnlo.roles.compute.device_link import HostFlag
 from nnlo.roles.compute.engine import ComputeResult
+from nnlo.roles.compute.late_results import DeviceTimer
 from nnlo.roles.compute.reducers import Exchange, wait_for
 from nnlo.roles.compute.stats import NO_FULL_REPORT, RoundStats, row_size
 from nnlo.roles.peers.collective import CollectiveWorker
 from nnlo.roles.peers.gossip import GossipWorker
 from nnlo.roles.peers.node_mail import Load
 from nnlo.roles.peers.recovery import NewGroup
+from nnlo.roles.peers.window import Round
 from nnlo.roles.peers.worker import PeerWorker
 from nnlo.tensors.named import find_parameter
 
@@ -76,9 +78,9 @@ class LoopPeer(PeerWorker):
     def _advance_epoch(self, stats: list[RoundStats]) -> None:
         self._sync_points.are_idle = not any(worker.batches for worker in stats)
 
-    async def _run_round(self) -> None:
+    def _begin_round(self) -> None:
         self.progress.epoch = self._state.epoch
-        await super()._run_round()
+        super()._begin_round()
 
     def _apply(self, stats: list[RoundStats], merged: Tensor | None, bad_updates: int) -> None:
         if any(worker.batches for worker in stats):
@@ -288,6 +290,12 @@ class AllreduceWorker(LoopCollectiveWorker):
             stats = replace(stats, samples=0, non_finite=stats.samples)
         return [*stats.to_row(), self.schedule.read_ahead, bool(are_averaged)]
 
+    async def train_step(self) -> None:
+        self._begin_round()
+        own_stats = self._finalize_update(await self._compute())
+        await self._exchange(own_stats)
+        self._record_exchange()
+
     async def _exchange(self, own_stats: RoundStats) -> None:
         own_stats.report_reason = max(own_stats.report_reason, self._owed_report)
         self._owed_report = NO_FULL_REPORT
@@ -360,8 +368,9 @@ class AllreduceWorker(LoopCollectiveWorker):
         self._commit_round(stats, self.model.update)
         if self.share_policy.observe(stats):  # this round's batch is cut already
             self.schedule.change(self.share_policy.shares, delay=1 + int(records[:, _READ_AHEAD].max()))
-        if self._reporter:
-            await self._reporter.report(self.progress)
+        self._window.append(Round(stats, self.progress.flags))
+        if stats[0].ends_window:
+            await self._report_window()
 
     async def _report_round(self) -> bool:
         return self.rendezvous.postponed is not None or await super()._report_round()

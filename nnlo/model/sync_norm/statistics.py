@@ -1,8 +1,8 @@
 """The maths of BatchNorm over the global batch: statistics that the workers pool, and their gradients.
 
-The workers add up a few numbers for each channel on the host, in float64. Each sum makes the host wait for a GPU once.
-The arithmetic there is NumPy's, whose calls take a fraction of the time of torch's for so few numbers. Where the
-workers can add on their GPUs, the backward pass does, and so waits no more than that of torch's SyncBatchNorm.
+The workers add up a few numbers for each channel, in float64. Where they can add on their GPUs, they do, and the host
+waits for none of these sums. Otherwise they add on the host, which waits for a GPU once in each sum. The arithmetic
+there is NumPy's, whose calls take a fraction of the time of torch's for so few numbers.
 """
 
 from __future__ import annotations
@@ -61,14 +61,22 @@ class LayerSums:
         """As `add_up`, for values that are linear in each worker's gradient."""
         return self._add_up_by(self._group.add_up_gradients, values)
 
-    def divide_gradient_sums(self, values: Sequence[Tensor], divisor: float) -> Tensor:
+    def adds_on_device(self, values: Tensor) -> bool:
+        """Whether the workers can add such values where they lie."""
+        return self._group.sums_on_device and not values.is_cpu
+
+    def add_up_on_device(self, vector: Tensor) -> Tensor:
+        """As `add_up`, if it `adds_on_device`."""
+        return self._group.add_up(self._number, vector if self.is_counted else torch.zeros_like(vector))
+
+    def divide_gradient_sums(self, values: Sequence[Tensor], divisor: float | Tensor) -> Tensor:
         """`add_up_gradients` by `divisor`, where `values` lie. A padding batch is in no statistics, and gets zeros."""
-        if self._group.sums_on_device and not values[0].is_cpu:
+        if self.adds_on_device(values[0]):
             rows = torch.stack(list(values))
             own = rows if self.is_counted else torch.zeros_like(rows)
             result = self._group.add_up_gradients(self._number, own.flatten()).view_as(rows) / divisor
         else:
-            result = _upload(self.add_up_gradients(_download_rows(values)) / divisor, values[0])
+            result = _upload(self.add_up_gradients(_download_rows(values)) / float(divisor), values[0])
         return result if self.is_counted else result.zero_()
 
     def _add_up_by(self, add_up: Callable[[int, Tensor], Tensor], values: _Array) -> _Array:
@@ -90,19 +98,42 @@ def batch_norm(
         return _normalize_in_transform(sums, x, (running_mean, running_var), weight, bias, momentum)
     moments = _measure(x.detach())
     like = moments[0]
-    counts, mean, variance = _pool(sums, np.array([_count_values(x)], np.float64), moments)
-    count = counts.item()
-    rows = [mean, variance, (variance + sums.eps) ** -0.5, variance * (count / max(1, count - 1))]
-    *statistics, unbiased = _upload(np.array(rows), like).unbind()
+    # Doubles need the host's second sum if their squares cancel; see `_pool`.
+    pool = _pool_on_device if sums.adds_on_device(like) and like.dtype is torch.float32 else _pool_on_host
+    count, rows = pool(sums, _count_values(x), moments)
+    *statistics, unbiased = rows.unbind()
+    share: Any = momentum * (count > 0)
     for running, value in ((running_mean, statistics[0]), (running_var, unbiased)):
-        if running is not None and count:
+        if running is not None:
             # Like torch's kernel, this must not count as a write: an earlier call in eval mode may have saved them.
-            running.data.lerp_(_cast(value, running), momentum)
+            running.data.lerp_(_cast(value, running), _cast(share, running) if isinstance(share, Tensor) else share)
     weight = torch.ones_like(unbiased) if weight is None else _cast(weight, like)
     bias = torch.zeros_like(unbiased) if bias is None else _cast(bias, like)
-    y: Tensor = _Normalize.apply(x, weight, bias, statistics, count, sums)  # type: ignore[no-untyped-call]
+    divisor = count.clamp(min=1) if isinstance(count, Tensor) else max(1, count)
+    y: Tensor = _Normalize.apply(x, weight, bias, statistics, divisor, sums)  # type: ignore[no-untyped-call]
     # A subclass of Tensor wraps its results as views, and autograd lets nobody write to a view that a Function returns.
     return y if type(y) is Tensor else y.clone()
+
+
+def _pool_on_host(sums: LayerSums, own_count: int, moments: Sequence[Tensor]) -> tuple[float | Tensor, Tensor]:
+    """The number of all workers' values in a channel, and their mean, variance, 1 / std and unbiased variance."""
+    counts, mean, variance = _pool(sums, np.array([own_count], np.float64), moments)
+    count = counts.item()
+    rows = [mean, variance, (variance + sums.eps) ** -0.5, variance * (count / max(1, count - 1))]
+    return count, _upload(np.array(rows), moments[0])
+
+
+def _pool_on_device(sums: LayerSums, own_count: int, moments: Sequence[Tensor]) -> tuple[float | Tensor, Tensor]:
+    """As `_pool_on_host`, without a wait. In float64, the squares of float32 lose less than their own rounding has."""
+    own = torch.cat([*moments, moments[0].new_ones(1)]).double()
+    own_mean, own_square = own[:-1].chunk(2)
+    own_square.addcmul_(own_mean, own_mean)
+    totals = sums.add_up_on_device(own.mul_(own_count))
+    count = totals[-1]
+    mean, square = (totals[:-1] / count.clamp(min=1)).chunk(2)
+    variance = square.addcmul(mean, mean, value=-1).clamp_(min=0)
+    rows = [mean, variance, (variance + sums.eps).rsqrt(), variance * (count / (count - 1).clamp_(min=1))]
+    return count.float(), torch.stack(rows).float()
 
 
 def pool_moments(sums: LayerSums, count: int | Tensor, mean: Tensor, variance: Tensor) -> tuple[Tensor, Tensor]:
@@ -223,7 +254,13 @@ class _Normalize(torch.autograd.Function):
 
     @staticmethod
     def forward(
-        context: Any, x: Tensor, weight: Tensor, bias: Tensor, statistics: list[Tensor], count: float, sums: LayerSums
+        context: Any,
+        x: Tensor,
+        weight: Tensor,
+        bias: Tensor,
+        statistics: list[Tensor],
+        count: float | Tensor,
+        sums: LayerSums,
     ) -> Tensor:
         mean, variance, inverse_std = statistics
         context.save_for_backward(x, weight, mean, variance, inverse_std)
@@ -246,7 +283,7 @@ class _Normalize(torch.autograd.Function):
             of_weight, of_bias = torch.zeros_like(weight), torch.zeros_like(weight)
         if not context.needs_input_grad[0]:
             return None, of_weight, of_bias, None, None, None
-        means = sums.divide_gradient_sums((of_weight, of_bias), -max(1, context.count))
+        means = sums.divide_gradient_sums((of_weight, of_bias), -context.count)
         scale = weight * inverse_std
         slope, offset = means.mul_(scale).unbind()
         of_x = _apply_statistics(x, slope, offset, mean, variance, sums.eps)

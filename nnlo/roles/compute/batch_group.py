@@ -115,7 +115,7 @@ class BatchGroup:
         buffers = self._arena.buffers
         if isinstance(self.stats_gather, StatsWithBuffers):
             buffers.copy_(self.stats_gather.buffer_sum / sum(samples))
-        elif self._averages_buffers:
+        elif self._averages_buffers and self.ranks.size > 1:
             if self.buffer_sum:
                 buffers.copy_(self.buffer_sum.total)
             else:

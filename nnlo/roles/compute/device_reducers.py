@@ -3,6 +3,8 @@
 So the device itself finds out whether an update is finite, and leaves it out if not. The host learns of that together
 with the round's other downloads. An update also counts as not finite if its sum with as many like it would overflow;
 then nobody has to look at the result.
+
+The parts of a split batch need none of that, since inf or nan in one of them drops all: the sum is checked instead.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ from functools import partial
 import torch
 from torch import Tensor
 
+from nnlo.comm.torch_group import TorchRequest
 from nnlo.compress import Compressor
 from nnlo.roles.compute.buckets import Buckets, BucketSource
 from nnlo.roles.compute.device_link import DeviceLink, HostFlag
@@ -44,49 +47,67 @@ class BufferSum:
         self.total = torch.empty_like(self.own if is_averaged else self.own[:0])
         self.norms_total = self.own[:0]
 
-    def add(self, is_finite: Tensor | None) -> None:
-        """Take part with this worker's buffers if `is_finite`; None if it has no update."""
+    def add(self, is_finite: Tensor | bool) -> None:
+        """Take part with this worker's buffers if `is_finite`, which is False if it has no update."""
         if self.total.numel():
             self._add(multiply_by_samples(self.total.copy_(self.own), self.samples), is_finite)
         if self._norms:
             self.norms_total = self._norms.make_summand()
             self._add(self.norms_total, is_finite)
 
-    def _add(self, vector: Tensor, is_finite: Tensor | None) -> None:
-        self._link.all_reduce(vector.fill_(-0.0) if is_finite is None else vector.masked_fill_(~is_finite, -0.0))
+    def _add(self, vector: Tensor, is_finite: Tensor | bool) -> None:
+        if isinstance(is_finite, Tensor):
+            vector.masked_fill_(~is_finite, -0.0)
+        elif not is_finite:
+            vector.fill_(-0.0)
+        self._link.all_reduce(vector)
 
 
 class DeviceMean(AllReduceMean):
-    """The mean of updates on a device, weighted by samples. Parts of an update are added until one is not finite."""
+    """The mean of updates on a device, weighted by samples.
 
-    def __init__(self, link: DeviceLink, layout: Layout, buffers: BufferSum) -> None:
+    If it `checks`, the parts of an update are added until one is not finite. Otherwise all are added, the caller checks
+    the mean, and the host does not wait for a sum that the devices compute.
+    """
+
+    def __init__(self, link: DeviceLink, layout: Layout, buffers: BufferSum, checks: bool = True) -> None:
         super().__init__(link.transport, layout)
         self._link = link
         self._buffer_sum = buffers
+        self._checks = checks
         self._flags: list[Tensor] = []  # for each part, whether it and those before are finite
+        self._queued: list[TorchRequest] = []
 
     def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
         self.add_part(multiply_by_samples(vector, samples), buffers)
-        return self._start_sums()
+        return self._start_sums(has_update=True)
 
     def submit_empty(self, vector: Tensor) -> None:
         self._link.all_reduce(multiply_by_samples(vector, 0))
-        self._start_sums()
+        self._start_sums(has_update=False)
 
     def add_part(self, weighted: Tensor, buffers: Tensor) -> None:
-        before = self._flags[-1] if self._flags else flag_finite(buffers)
-        self._flags.append(before & flag_summable(weighted, self._transport.size))
-        self._link.all_reduce(weighted.masked_fill_(~self._flags[-1], -0.0))
+        if self._checks:
+            before = self._flags[-1] if self._flags else flag_finite(buffers)
+            self._flags.append(before & flag_summable(weighted, self._transport.size))
+            weighted.masked_fill_(~self._flags[-1], -0.0)
+        self._link.all_reduce(weighted)
 
-    def _start_sums(self) -> bool:
-        """Add the buffers and start the exchange; returns whether there is an update, and all of it is finite."""
-        flags = self._flags
+    def _start_sums(self, has_update: bool) -> bool:
+        """Add the buffers and start the exchange; returns whether there is an update that has failed no check."""
+        flags = self._flags if has_update else []
         self._flags = []
-        self._buffer_sum.add(flags[-1] if flags else None)
+        self._buffer_sum.add(flags[-1] if flags else has_update)
         ends = [HostFlag(self._link.staging, flag) for flag in flags[:1] + flags[1:][-1:]]
-        self.started = self._link.start()
+        started = self._link.start()
+        self._queued = [] if self._checks else [each for each in started if isinstance(each, TorchRequest)]
+        self.started = [each for each in started if each not in self._queued]
         self.poisoned_sum = any(ends) and not all(ends)
-        return bool(ends) and all(ends)
+        return has_update and all(ends)
+
+    async def complete(self) -> None:
+        while self._queued:
+            self._queued.pop().wait()  # the device does, and the host goes on
 
     def may_apply(self, merged: Tensor) -> bool:
         return True
@@ -95,8 +116,10 @@ class DeviceMean(AllReduceMean):
 class BucketedDeviceMean(DeviceMean):
     """The mean by samples of a gradient on a device, whose buckets leave during the backward pass."""
 
-    def __init__(self, link: DeviceLink, layout: Layout, buffers: BufferSum, source: BucketSource) -> None:
-        super().__init__(link, layout, buffers)
+    def __init__(
+        self, link: DeviceLink, layout: Layout, buffers: BufferSum, source: BucketSource, checks: bool = True
+    ) -> None:
+        super().__init__(link, layout, buffers, checks)
         add = partial(self.add_part, buffers=buffers.own)
         self._buckets = Buckets(source, link, add, is_finite=lambda _: True)  # `add_part` checks on the device
 
@@ -109,12 +132,11 @@ class BucketedDeviceMean(DeviceMean):
 
     def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
         self._buckets.finish(samples)
-        return self._start_sums()
+        return self._start_sums(has_update=True)
 
     def submit_empty(self, vector: Tensor) -> None:
         self._buckets.finish(0)
-        self._flags.clear()
-        self._start_sums()
+        self._start_sums(has_update=False)
 
     def close(self) -> None:
         self._buckets.close()
@@ -136,5 +158,5 @@ class CompressedDeviceMean(CompressedAllReduce):
         return bool(is_finite)
 
     def submit_empty(self, vector: Tensor) -> None:
-        self._buffer_sum.add(None)
+        self._buffer_sum.add(False)
         self.started = self._link.start()

@@ -23,7 +23,6 @@ from typing import Any, NoReturn
 import numpy as np
 from torch import Tensor
 
-from nnlo.comm.torch_group import TorchRequest
 from nnlo.data.loader import Batch
 from nnlo.errors import TrainingError
 from nnlo.logs import LOG
@@ -233,9 +232,7 @@ class DivisionGuard:
         assert self._started is not None and self._torch_group is not None
         summands = make_summands(self._started[1], len(comparison.terms), self._device)
         sums = summands.clone()
-        request = self._torch_group.all_reduce(sums)
-        assert isinstance(request, TorchRequest)
-        request.wait()  # the device does, and the host goes on
+        self._torch_group.all_reduce(sums).wait()  # the device does, and the host goes on
         return find_shares(summands, sums, comparison.share(own, "samples"))
 
     def _give_up_part(self, reason: str) -> NoReturn:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 import weakref
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
@@ -31,6 +31,7 @@ from nnlo.model.replica import place_objective
 from nnlo.observer import Observer
 from nnlo.roles.compute.compiled import CompiledGradient
 from nnlo.roles.compute.division_guard import DivisionGuard, LateGather, PartGivenUp
+from nnlo.roles.compute.late_results import DeviceTimer
 from nnlo.roles.compute.loss_joiner import LossJoiner, UnjoinableParts
 from nnlo.roles.compute.norm_tracker import NormTracker
 from nnlo.roles.compute.prefetch import Prefetcher
@@ -137,7 +138,10 @@ class GradientEngine:
         norms: Has what the batches do to the running statistics, if these follow the batches of all workers.
         missing: On a device, notes the parameters without a gradient for this rank's optimizer.
         before_discard: Called before the gradient of a batch without weight is overwritten with zeros.
+        device_timer: See `start_device_timer`; None if nothing is timed.
     """
+
+    device_timer: DeviceTimer | None = None
 
     def __init__(
         self,
@@ -346,6 +350,18 @@ class GradientEngine:
             result = work()
         self._watchdog.end()
         return result, self._transport.clock() - began
+
+    def start_device_timer(self) -> None:
+        """Time the next steps on a device with streams, which may still be working on earlier ones."""
+        if not (self._staging and self._staging.has_streams):
+            return
+        timers = [timer for timer in (self.device_timer, DeviceTimer(self._device)) if timer]
+        self.device_timer = timers[-1]
+        self._watchdog.is_device_waiting = lambda: any(timer.is_waiting() for timer in timers)
+
+    def device_waiting(self) -> AbstractContextManager[None]:
+        """A context in which the device may wait for other workers, which does not count as its own time."""
+        return self.device_timer.waiting() if self.device_timer else nullcontext()
 
     async def _ends_update(self) -> bool:
         """Whether the next batch must not join those that have been computed for this update."""
@@ -561,7 +577,7 @@ class GradientEngine:
         """Await an exchange or a trial with the other workers within a batch. That does not count as computing."""
         self._watchdog.end()
         began = self._transport.clock()
-        with self._transport.trace.span(span):
+        with self._transport.trace.span(span), self.device_waiting():
             result = await operation()
         self.waited_seconds += self._transport.clock() - began
         self._watchdog.begin()
@@ -660,6 +676,11 @@ class GradientEngine:
         if self.norms:
             self.norms.discard()
         self.missing.void()
+
+    def restore_buffers_unless(self, is_finite: Tensor) -> None:
+        """As `restore_buffers`, if a flag on the device is false. This does not wait for the device."""
+        if self.saved_buffers.numel():
+            torch.where(is_finite, self.flat.buffers, self.saved_buffers, out=self.flat.buffers)
 
     async def state_dict(self) -> dict[str, Any]:
         """The state of the random generators, here and on a GPU, the loss scale of fp16, and unsent buffers."""

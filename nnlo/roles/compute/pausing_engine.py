@@ -57,7 +57,6 @@ class PausingEngine(GradientEngine):
     """
 
     is_in_step = True
-    sums_on_device = False
     step_samples = 0
     follows_later = False
     _holds_buckets = False
@@ -70,6 +69,8 @@ class PausingEngine(GradientEngine):
         follows = context.plan.step is not StepKind.MANUAL
         self._follows_batches = follows and job.divides_batches
         self._follows_rounds = follows and not job.divides_batches
+        self._torch_group = context.team.torch_group if context.team else context.torch_group
+        self.sums_on_device = self._torch_group is not None and self._staging is not None
         self._shared_weight = 0.0
         self._derivative_pass: int | None = None  # the last backward pass in which a gather has taken a plain sum
         self._warns = context.local_state.warns
@@ -90,7 +91,9 @@ class PausingEngine(GradientEngine):
         return StepThread(device=self._device)
 
     def _make_calls(self, workers: CollectiveTransport) -> StepCalls:
-        return NormCalls(workers, self._room) if self._syncs_norms else StepCalls(workers)
+        if not self._syncs_norms:
+            return StepCalls(workers)
+        return NormCalls(workers, self._room, self._torch_group, self._device)
 
     async def compute_part(self, batch: Batch, before: BatchHook, after: BatchHook) -> Batch:
         self.step_samples = batch.samples
@@ -134,6 +137,11 @@ class PausingEngine(GradientEngine):
     def restore_buffers(self) -> None:
         super().restore_buffers()
         self._counts.write(self._saved_counts)
+
+    def restore_buffers_unless(self, is_finite: Tensor) -> None:
+        super().restore_buffers_unless(is_finite)
+        if len(self._saved_counts):
+            self._counts.write(torch.where(is_finite, self._counts.read(), self._saved_counts))
 
     async def _run(self, work: Callable[[], T], samples: int) -> T:
         if samples:
@@ -208,8 +216,7 @@ class PausingEngine(GradientEngine):
         if read_backward_pass() == self._derivative_pass:  # its gradients have the same scale on all workers
             return self._call(-layer, vector)
         # Each worker's gradient is later multiplied by its share of the samples, and so must be this part of it.
-        total = self._call(-layer, torch.from_numpy(vector.numpy() * self.step_samples))
-        return torch.from_numpy(total.numpy() / (self.step_samples or 1))
+        return self._call(-layer, vector * self.step_samples) / (self.step_samples or 1)
 
     def _call(self, call: float, vector: Tensor) -> Tensor:
         return self.wait_for(partial(self.calls.add_up, call, vector), is_device_idle=True)

@@ -130,10 +130,19 @@ class Reducer(Exchange, ABC):
 
 
 class LoneMean(Reducer):
-    """The mean of a job with one worker: its update as it is, without a collective or a pass over the vector."""
+    """The mean of a job with one worker: its update as it is, without a collective.
+
+    One pass over the vector finds out whether it is finite, unless `checks` is false, since the caller does so.
+    """
+
+    def __init__(self, checks: bool) -> None:
+        self._checks = checks
+
+    def submit(self, vector: Tensor, buffers: Tensor, samples: int) -> bool:
+        return not self._checks or super().submit(vector, buffers, samples)
 
     def may_apply(self, merged: Tensor) -> bool:
-        return True  # `submit` has found it finite
+        return True
 
     async def reduce(self, vector: Tensor, samples: Sequence[int], version: int) -> Tensor:
         return vector

@@ -39,6 +39,7 @@ class RoundStats:
         unread: The samples of a batch that could not be read.
         order: Once it has no more batches in this epoch, the digest of their order; else -1.
         loss_digest: See `GradientEngine.loss_digest`.
+        ends_window: On the first worker, whether the window has become long enough with this round.
         sums: Loss and metrics, summed over samples.
     """
 
@@ -54,6 +55,7 @@ class RoundStats:
     unread: int = 0
     order: int = -1
     loss_digest: float = ANY_DIGEST
+    ends_window: bool = False
     sums: list[float] = field(default_factory=list)
 
     @classmethod
@@ -61,7 +63,7 @@ class RoundStats:
         samples, non_finite, batches, has_batches, busy, up, down, poisoned_sum, reason, unread, order, *rest = row
         return cls(
             int(samples), int(non_finite), int(batches), bool(has_batches), busy, int(up), int(down),
-            bool(poisoned_sum), int(reason), int(unread), int(order), rest[0], rest[1:],
+            bool(poisoned_sum), int(reason), int(unread), int(order), rest[0], bool(rest[1]), rest[2:],
         )  # fmt: skip
 
     def to_row(self) -> list[float]:
@@ -83,17 +85,16 @@ class StatsAllGather:
     Args:
         transport: The group of workers.
         sums: The number of sums of loss and metrics.
-        memory: Float64 with room for `table`.
 
     Attributes:
-        table: A row for each worker, at the start of `memory`.
+        table: A row for each worker.
     """
 
-    def __init__(self, transport: CollectiveTransport, sums: int, memory: Tensor) -> None:
+    def __init__(self, transport: CollectiveTransport, sums: int) -> None:
         size = row_size(sums)
         self._transport = transport
         self._own_row = torch.zeros(size, dtype=torch.float64, device="cpu")
-        self.table = memory[: transport.size * size].view(transport.size, size)
+        self.table = torch.zeros(transport.size, size, dtype=torch.float64, device="cpu")
 
     def start(self, stats: RoundStats) -> Waitable:
         self._own_row.numpy()[:] = stats.to_row()
@@ -117,15 +118,18 @@ class LoneStats(StatsAllGather):
     """The statistics of a job's only worker, which need no collective."""
 
     def start(self, stats: RoundStats) -> Waitable:
-        self.table.numpy()[0] = stats.to_row()
+        self._own = stats
         return _Done()
+
+    def result(self) -> list[RoundStats]:
+        return [self._own]
 
 
 class StatsInLastCall(StatsAllGather):
     """Sends the statistics, and perhaps a short vector, with the call by which a worker ends the round's `calls`."""
 
-    def __init__(self, transport: CollectiveTransport, sums: int, memory: Tensor, calls: StepCalls) -> None:
-        super().__init__(transport, sums, memory)
+    def __init__(self, transport: CollectiveTransport, sums: int, calls: StepCalls) -> None:
+        super().__init__(transport, sums)
         self._calls = calls
         self._records = self.table.numpy().view(np.uint8)
         self._vector: Tensor | None = None
@@ -154,8 +158,8 @@ class StatsWithBuffers(StatsAllGather):
         buffer_sum: After the exchange, the sum of the workers' `buffers`, each times its samples.
     """
 
-    def __init__(self, transport: CollectiveTransport, sums: int, memory: Tensor, buffers: Tensor) -> None:
-        super().__init__(transport, sums, memory)
+    def __init__(self, transport: CollectiveTransport, sums: int, buffers: Tensor) -> None:
+        super().__init__(transport, sums)
         self._buffers = buffers
         self._message = torch.zeros(self.table.numel() + buffers.numel(), dtype=torch.float64, device="cpu")
         self._rows = self._message[: self.table.numel()].view_as(self.table)

@@ -19,6 +19,7 @@ from torch import Tensor
 from nnlo.comm.base import CollectiveTransport, Waitable
 from nnlo.comm.meeting import open_meeting
 from nnlo.comm.sum_sizes import MOST_GATHERED_BYTES
+from nnlo.comm.torch_group import TorchGroup
 from nnlo.errors import TrainingError
 from nnlo.tensors.gather.messages import (
     pack_parts,
@@ -45,9 +46,10 @@ _END = 0.125
 #: The columns of a meeting: the call, the weight of the worker's part, its size, and the limit for all parts.
 _CALL, _WEIGHT, _BYTES, _MOST_BYTES = range(4)
 #: The all-reduce of a call begins with five sums: of 1, of its number, of its length, and of their squares.
-#: A sixth counts the workers that ask to start a bucket instead.
-_HEAD_NUMBERS = 6
+#: A sixth counts the workers that ask to start a bucket instead, and a seventh those whose vector is on a device.
+_HEAD_NUMBERS = 7
 _ASKING = 5
+_ON_DEVICE = 6
 _MISMATCH = (
     "workers are at different BatchNorm layers or calls of nnlo.gather(): run the same ones for every part of a batch"
 )
@@ -250,18 +252,25 @@ class StepCalls:
 class NormCalls(StepCalls):
     """The calls of a step with synchronised BatchNorm. Each begins with an all-reduce, in which a layer's sums travel.
 
-    Such a step has many sums, and the size of an all-reduce does not grow with the number of workers.
+    Such a step has many sums, and the size of an all-reduce does not grow with the number of workers. A vector on a
+    device is then summed there: the hosts have only made sure that all are at the same layer, and wait for no device.
 
     Args:
         workers: All workers.
         room: The length up to which a vector takes one collective. A longer vector takes a second collective.
+        torch_group: Sums vectors on the devices; None if there are no such vectors.
+        device: This worker's device.
 
     Attributes:
         last_call: The call that this worker has made last.
     """
 
-    def __init__(self, workers: CollectiveTransport, room: int) -> None:
+    def __init__(
+        self, workers: CollectiveTransport, room: int, torch_group: TorchGroup | None, device: torch.device
+    ) -> None:
         super().__init__(workers)
+        self._torch_group = torch_group
+        self._device = device
         self._room = room
         self.last_call = _FOLLOW
 
@@ -313,16 +322,22 @@ class NormCalls(StepCalls):
             message = self._make_message()
             if call != _FOLLOW:
                 message[:_ASKING] = 1, call, own_length, call**2, own_length**2
-            if vector is not None and own_length <= self._room:
+            if vector is not None and not vector.is_cpu:
+                message[_ON_DEVICE] = 1
+            elif vector is not None and own_length <= self._room:
                 message[_HEAD_NUMBERS : _HEAD_NUMBERS + own_length] = vector.numpy()
             await self._sum(message)
-            callers, calls, lengths, call_squares, length_squares, asking = message[:_HEAD_NUMBERS].tolist()
+            callers, calls, lengths, call_squares, length_squares, asking, on_device = message[:_HEAD_NUMBERS].tolist()
         self.has_followers = 0 < callers < self._workers.size
         if not callers:
             return _CallSum(_FOLLOW, 0)
         if callers * call_squares != calls**2 or not math.isclose(callers * length_squares, lengths**2, rel_tol=1e-14):
             raise CallsDiffer(_MISMATCH)
         length = round(lengths / callers)
+        if on_device:
+            if on_device != callers:
+                raise CallsDiffer(_MISMATCH)
+            return _CallSum(calls / callers, callers, self._sum_on_devices(vector, length))
         total = message[_HEAD_NUMBERS : _HEAD_NUMBERS + length]
         if length > self._room:
             total = np.zeros(length)
@@ -330,6 +345,17 @@ class NormCalls(StepCalls):
                 total[:] = vector.numpy()
             await self._sum(total)
         return _CallSum(calls / callers, callers, torch.from_numpy(total))
+
+    def _sum_on_devices(self, vector: Tensor | None, length: int) -> Tensor | None:
+        """Queue the sum of the workers' vectors. It is in float64, since a worker that only follows knows no type."""
+        assert self._torch_group is not None
+        total = (
+            torch.zeros(length, dtype=torch.float64, device=self._device)
+            if vector is None
+            else vector.to(torch.float64, copy=True)
+        )
+        self._torch_group.all_reduce(total).wait()  # the device does, and the host goes on
+        return None if vector is None else total.to(vector.dtype)
 
     async def _sum(self, vector: NDArray[np.float64]) -> None:
         if self._workers.size > 1:  # else the others are lost

@@ -32,7 +32,7 @@ from nnlo.roles.compute.pausing_engine import PausingEngine
 from nnlo.roles.compute.reducers import AllReduceMean, wait_for
 from nnlo.roles.compute.repeating_engine import RepeatingEngine
 from nnlo.roles.compute.retrying_engine import RetryingEngine, RetryingManualEngine
-from nnlo.roles.compute.stats import NO_FULL_REPORT, SIGNALLED, RoundStats, StatsAllGather, row_size
+from nnlo.roles.compute.stats import NO_FULL_REPORT, SIGNALLED, RoundStats, StatsAllGather
 from nnlo.roles.context import RankContext
 from nnlo.roles.plan import StepKind
 from nnlo.roles.team import LEADER
@@ -66,8 +66,7 @@ class TeamGroup(BatchGroup):
         super().__init__(ranks, engine, arena, link, context.train_data.cut, (1,) * ranks.size)
         layout = context.optimized.layout
         self.reducer = DeviceMean(link, layout, self.make_buffer_sum()) if link else AllReduceMean(ranks, layout)
-        table = torch.zeros(ranks.size * row_size(len(job.sum_names)), dtype=torch.float64, device="cpu")
-        self.stats_gather = StatsAllGather(ranks, len(job.sum_names), table)
+        self.stats_gather = StatsAllGather(ranks, len(job.sum_names))
         self._broadcaster = torch_group or ranks
         self._weight_index = job.weight_index
         self._signals = context.signals

@@ -7,6 +7,7 @@ loop. The outcome is a `Control`, which reaches all other ranks (see `nnlo.roles
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import replace
@@ -58,7 +59,9 @@ class TrainingController:
         idle: Holds the optimizer that the schedulers and the callbacks change.
         attributes: Follows what callbacks set in the model, the loss and the step.
         schedulers: The learning rate schedulers; only an optimizer function can give several.
-        is_stepwise: Whether rank 0 has to see each step before the next is taken.
+        has_step_schedule: Whether a scheduler or a user's schedule gives each step new settings.
+        runs_ahead: Whether the workers get these by `run_ahead`, before rank 0 has heard of the step before.
+        keeps_average: Whether rank 0 adds the weights of each step to their moving average.
         awaits_validation: Whether training has to wait for each validation, whose result may change it.
         applied_lr: The first group's learning rate in the last step; None if only the schedule has changed it.
         fault: Why no step can be taken with the present settings; None if one can.
@@ -90,12 +93,12 @@ class TrainingController:
         self.schedulers = build_schedulers(job, context, self.idle)
         self._scheduler_states = _track_schedulers(job, self.schedulers)
         self._schedule: Tree | None = None  # as it is before the training
-        self.is_stepwise = (
-            any(config.interval == "step" for config in self.schedulers)
-            or job.config.schedule.is_user_code
-            or job.config.ema is not None
-            or callbacks.may_change_steps
-        )
+        has_step_scheduler = any(config.interval == "step" for config in self.schedulers)
+        self.has_step_schedule = has_step_scheduler or job.config.schedule.is_user_code
+        self.runs_ahead = False
+        self._unreported: deque[tuple[Control, str | None]] = deque()  # the control and the fault of each such round
+        self.keeps_average = job.config.ema is not None
+        self._has_step_hooks = callbacks.may_change_steps
         has_plateau = any(config.is_plateau for config in self.schedulers)
         has_stopping_rule = any(isinstance(callback, StoppingRule) for callback in callbacks.callbacks)
         self.awaits_validation = (
@@ -109,6 +112,11 @@ class TrainingController:
         self._groups: tuple[dict[str, Any], ...] = ()  # those of `control`, but with any invalid values
         self.fault: str | None = None
         self.control = Control()
+
+    @property
+    def is_stepwise(self) -> bool:
+        """Whether rank 0 has to see each step before the next is taken."""
+        return self._has_step_hooks or self.keeps_average or (self.has_step_schedule and not self.runs_ahead)
 
     # The optimizer and its schedulers.
 
@@ -136,12 +144,12 @@ class TrainingController:
 
     def check_step(self) -> None:
         """Raise TrainingError if no step can be taken with the present settings. After the last step, any will do."""
-        if self.fault:
-            raise TrainingError(self.fault)
+        if fault := self._unreported[0][1] if self._unreported else self.fault:
+            raise TrainingError(fault)
 
     def begin_step(self, lr_samples: int) -> float:
         """The factor of the learning rate for a step at that position of the schedule."""
-        control = self.control
+        control = self._unreported[0][0] if self._unreported else self.control
         factor = control.factor_at(self._job, lr_samples, self._epoch_samples)
         if control.groups:
             self.applied_lr = control.groups[0]["lr"] * factor
@@ -156,12 +164,28 @@ class TrainingController:
         rate: float | None = self.control.groups[0]["lr"] if self.control.groups else self._schedule["rates"][0]
         return rate and rate * self.control.factor_at(self._job, lr_samples, self._epoch_samples)
 
-    def end_step(self, is_applied: bool) -> None:
-        """Prepare for the next step of a stepwise training. Schedulers count the last step only if it `is_applied`."""
+    def end_step(self, has_stepped: bool) -> None:
+        """After a round has been recorded, prepare for the next step. Schedulers count it only if it `has_stepped`."""
+        if self.runs_ahead:
+            self._unreported.popleft()
+        elif self.is_stepwise:
+            self._step_schedulers(has_stepped)
+            self.publish()
+
+    def run_ahead(self, has_stepped: bool, lr_samples: int) -> Control:
+        """As `end_step`, before the round is reported; returns the settings for that position of the schedule.
+
+        This does not look at the model, which a worker in the same process may be using.
+        """
+        self._unreported.append((self.control, self.fault))
+        self._step_schedulers(has_stepped)
+        self.control = replace(self.control, number=self.control.number + 1, **self._read_rates(lr_samples))
+        return self.control
+
+    def _step_schedulers(self, has_stepped: bool) -> None:
         for config in self.schedulers:
-            if is_applied and config.interval == "step":
+            if has_stepped and config.interval == "step":
                 self._step_scheduler(config)
-        self.publish()
 
     def end_epoch(self) -> None:
         """Step the schedulers that go by epochs and need no validation."""
@@ -248,21 +272,24 @@ class TrainingController:
 
     def publish(self) -> None:
         """Bring `control` up to date. Raises TrainingError for a change that cannot take effect."""
-        groups = self._adopt_groups(self._read_groups())
-        lr_ratio = 1.0
-        if groups and (initial_lr := max(group["lr"] for group in self.idle.initial)):
-            lr_ratio = max(group["lr"] for group in groups) / initial_lr
         control = Control(
             number=self.control.number,
-            groups=groups,
-            lr_ratio=lr_ratio,
+            **self._read_rates(self._lr_samples()),
             frozen=self._read_frozen() if self._watches_callbacks else (),
-            schedule_factor=self._read_schedule(),
             is_stepwise=self.is_stepwise,
+            changes_each_step=self.runs_ahead,
             attributes=dict(self.attributes.changes),
         )
         if control != self.control:
             self.control = replace(control, number=control.number + 1)
+
+    def _read_rates(self, lr_samples: int) -> dict[str, Any]:
+        """The fields of a `Control` that follow the optimizer and the schedule."""
+        groups = self._adopt_groups(self._read_groups())
+        lr_ratio = 1.0
+        if groups and (initial_lr := max(group["lr"] for group in self.idle.initial)):
+            lr_ratio = max(group["lr"] for group in groups) / initial_lr
+        return {"groups": groups, "lr_ratio": lr_ratio, "schedule_factor": self._read_schedule(lr_samples)}
 
     def _adopt_groups(self, groups: tuple[dict[str, Any], ...]) -> tuple[dict[str, Any], ...]:
         """Keep these settings, and return them for a `Control`.
@@ -279,12 +306,11 @@ class TrainingController:
                     group[name] = 0.0 if name == "lr" else initial[name]
         return valid_groups
 
-    def _read_schedule(self) -> float | None:
+    def _read_schedule(self, position: int) -> float | None:
         """The next factor of a user's own schedule, which is not asked for the time after the last step."""
         job = self._job
         if not job.config.schedule.is_user_code:
             return None
-        position = self._lr_samples()
         if job.schedule_epoch(position, self._epoch_samples) >= (job.rounds_in_epochs or job.epochs):
             return self.control.schedule_factor
         return float(job.schedule_factor(position, self._epoch_samples))
@@ -319,7 +345,7 @@ class TrainingController:
             fault = "this --mode has no torch optimizer, so only lr can be changed"
         elif self._job.torch_optimizer is None and math.isnan(self._job.algorithm.rate):
             fault = "this --mode has no learning rate"
-        elif name == "momentum" and is_new and (is_shared or self._lr_samples()):
+        elif name == "momentum" and is_new and (is_shared or self._unreported or self._lr_samples()):
             fault = "give the optimizer a momentum above 0 from the start"
         if fault:
             raise TrainingError(_describe_setting(name, value, fault))

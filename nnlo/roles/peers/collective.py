@@ -1,7 +1,8 @@
 """A worker of a collective: all workers combine their updates, and each takes the same step with the result.
 
-`PeerWorker._run_round` takes it through a round: `_compute`, `_submit_update`, `_reduce` and `_apply`. The workers
-are a `BatchGroup`, which averages their updates and buffers.
+`CollectiveWorker.train_step` shows a whole step. The workers are a `BatchGroup`, which averages their updates and
+buffers. On a device, the host queues the steps of a `window` without waiting for any: the device itself skips a step
+that is not finite, and keeps the sums in a `ResultTable` until the window ends.
 
 `nnlo.gather` adds two collectives to a step of `fit`: one for the rows, and one in the backward pass, in which each
 worker gets only the gradients of its own rows. With one gather and a short gradient, that makes three. More come with:
@@ -49,6 +50,7 @@ from nnlo.roles.compute.device_reducers import (
     flag_summable,
 )
 from nnlo.roles.compute.engine import ComputeResult
+from nnlo.roles.compute.late_results import ResultTable
 from nnlo.roles.compute.pausing_engine import PausingEngine
 from nnlo.roles.compute.reducers import (
     AllReduceMean,
@@ -62,10 +64,20 @@ from nnlo.roles.compute.reducers import (
     wait_for,
 )
 from nnlo.roles.compute.retrying_engine import RetryingEngine
-from nnlo.roles.compute.stats import LoneStats, RoundStats, StatsAllGather, StatsInLastCall, StatsWithBuffers
+from nnlo.roles.compute.stats import (
+    NO_FULL_REPORT,
+    LoneStats,
+    RoundStats,
+    StatsAllGather,
+    StatsInLastCall,
+    StatsWithBuffers,
+)
 from nnlo.roles.compute.step_calls import StepCalls
 from nnlo.roles.peers.encoded.cast_buckets import BucketedCast, EarlyMeans
 from nnlo.roles.peers.encoded.schemes import GatheredMerge, Scheme, SlicedMerge, aligned, choose_mean, slice_if_cheaper
+from nnlo.roles.peers.state import has_average_on_worker
+from nnlo.roles.peers.step_settings import steps_by_optimizer
+from nnlo.roles.peers.window import MOST_ROUNDS, has_windows
 from nnlo.roles.peers.worker import PeerWorker
 from nnlo.roles.plan import StepKind
 from nnlo.runtime.memory import discard_shared_pages
@@ -84,6 +96,12 @@ class CollectiveWorker(PeerWorker):
     _stats_end_calls = False
     #: The weight of this round's batches, as the engine has told it.
     _weight = 0.0
+    #: Has what the host has not read of the window's steps; None if it reads the result of each step before the next.
+    _results: ResultTable | None = None
+    #: With `_results`, whether the last step is finite, on the device.
+    _is_finite: Tensor | None = None
+    #: With `_results`, how long an optimizer that cannot skip on the device has waited for it in this window.
+    _waited_seconds = 0.0
 
     def _set_group(self, workers: CollectiveTransport) -> None:
         self._bucket_group = workers.duplicates[0] if workers.duplicates else workers
@@ -92,6 +110,10 @@ class CollectiveWorker(PeerWorker):
         #: The engine, if its steps wait for the other workers. The step of a team waits only for the team.
         self._pausing = engine if isinstance(engine, PausingEngine) and not self._job.has_teams else None
         self._group = BatchGroup(workers, engine, self.model.arena, self._link, self._cut, self.share_policy.shares)
+        if self._can_read_late:
+            self._results = ResultTable(self.model.metric_sums, MOST_ROUNDS, self.model.staging)
+        keeps_average = workers.rank == 0 and has_average_on_worker(self._job, self.transport)
+        self._average_decay = self._job.config.ema if keeps_average else None
         super()._set_group(workers)
         self._group.reducer = self._reducer
         self._group.stats_gather = self._stats_gather
@@ -99,6 +121,16 @@ class CollectiveWorker(PeerWorker):
         is_one_batch = self._plan.step is StepKind.GRADIENT and self._job.step_batches == 1 and not self._job.has_teams
         if keeps_no_state and is_one_batch and isinstance(self._job.algorithm, Allreduce):
             engine.defer_comparisons()
+
+    @property
+    def _can_read_late(self) -> bool:
+        """Whether the host needs nothing of a step's result for the next, as the device takes or skips it whole."""
+        job = self._job
+        if not (self._is_on_device and has_windows(job, self.transport) and steps_by_optimizer(job, self._plan)):
+            return False
+        is_one_batch = job.topology.workers == 1 or self._cut is not None  # else only the bad update is left out
+        needs_host = job.has_teams or job.config.ranks.has_automatic_shares or self._context.layout.mutated
+        return is_one_batch and not needs_host
 
     @property
     def _merge(self) -> Callable[[Sequence[Update]], Tensor]:
@@ -109,7 +141,7 @@ class CollectiveWorker(PeerWorker):
     def _make_stats_gather(self) -> StatsAllGather:
         buffers = self.model.arena.buffers
         is_between_cpu_hosts = not (self._link or self._workers.has_shared_memory)
-        arguments = self._workers, len(self._job.sum_names), self.model.full_report.sums
+        arguments = self._workers, len(self._job.sum_names)
         self._stats_end_calls = False
         if self._is_alone:
             return LoneStats(*arguments)
@@ -125,10 +157,9 @@ class CollectiveWorker(PeerWorker):
     @property
     def _is_alone(self) -> bool:
         """Whether this is the job's only worker, and nothing but the end of a round would need a collective."""
-        has_calls = self._job.kind.is_loop or self._pausing
-        return (
-            self._job.topology.workers == 1 and self._plan.step is StepKind.GRADIENT and not (has_calls or self._link)
-        )
+        if self._job.kind.is_loop or self._pausing or (self._link and not self._results):
+            return False
+        return self._job.topology.workers == 1 and self._plan.step is StepKind.GRADIENT
 
     @property
     def _may_end_calls(self) -> bool:
@@ -165,14 +196,14 @@ class CollectiveWorker(PeerWorker):
             return self._make_encoded_reducer(codec or Identity(layout), stream)
         if codec:
             compressor = Compressor(codec, self._plan.error_feedback, stream, device=model.x.device)
+        if self._is_alone and not compressor:
+            return LoneMean(checks=not self._results)
         if self._link:
             return self._make_device_reducer(self._link, compressor)
         if self._has_several_buckets:
             return BucketedAllReduce(CpuLink(self._bucket_group, model.staging), layout, self._bucket_source())
         if compressor:
             return CompressedAllReduce(workers, compressor, self._group.add_up)
-        if self._is_alone:
-            return LoneMean()
         if self._is_update_short and isinstance(self._stats_gather, StatsInLastCall):
             return FusedStatsMean(workers, layout)
         if workers.shared:
@@ -205,10 +236,10 @@ class CollectiveWorker(PeerWorker):
         layout = self._context.optimized.layout
         buffers = self._group.make_buffer_sum()
         if 0 < self._bucket_bytes < self.model.gradient.nbytes:
-            return BucketedDeviceMean(link, layout, buffers, self._bucket_source())
+            return BucketedDeviceMean(link, layout, buffers, self._bucket_source(), checks=not self._results)
         if compressor:
             return CompressedDeviceMean(link, buffers, compressor)
-        return DeviceMean(link, layout, buffers)
+        return DeviceMean(link, layout, buffers, checks=not self._results)
 
     def _bucket_source(self) -> BucketSource:
         engine = self._engine
@@ -279,9 +310,47 @@ class CollectiveWorker(PeerWorker):
 
     # One round.
 
-    async def _run_round(self) -> None:
+    async def train_step(self) -> None:
+        """Take one step, from the batch to the optimizer. `_report_round` follows it."""
+        engine = self._engine
+        progress = self.progress
+        self._begin_round()
+        report_reason = NO_FULL_REPORT
+        while True:
+            # The forward and the backward pass of this worker's samples, into the flat gradient.
+            result = await (self._compute_alone() if self._lone_norms else self._compute())
+
+            # Start to sum the gradients, and tell the other workers what this one has done.
+            own_stats = self._finalize_update(result)
+            report_reason = own_stats.report_reason = max(own_stats.report_reason, report_reason)
+            with engine.device_waiting():
+                exchange = self._reducer.start_stats_exchange(self._stats_gather, own_stats)
+                self._prepare_next_batch()
+                stats = await self._reducer.finish_stats_exchange(self._workers, self._stats_gather, exchange)
+                if not engine.take_back_if_unusual(worker.loss_digest for worker in stats):
+                    gradient = await self._reduce(stats)  # the mean of all workers; None if there is no finite one
+                    break
+
+        # The optimizer's step, with the scheduler's latest settings; see `_apply`.
+        if self._step_settings.are_due:
+            self._adopt_control(await self._step_settings.receive(self._workers))
+            self._follow_schedule()
+        steps_before = progress.version
+        self._commit_round(stats, gradient)
+        self._record_exchange()
+
+        # The moving average and the scheduler.
+        if self._average_decay is not None and progress.version > steps_before:
+            self.model.update_average(self._average_decay, self._is_finite)
+        if self._control.changes_each_step:
+            has_stepped = any(worker.samples or worker.non_finite for worker in stats)
+            self._step_settings.request(self._workers, has_stepped, self._locate_schedule())
+
+    def _begin_round(self) -> None:
         self._job.collective.begin(self.progress.epoch, self.model.state)
-        await super()._run_round()
+        if self._results and self._context.torch_group and not self._window:
+            self._engine.start_device_timer()
+        super()._begin_round()
 
     async def _compute(self) -> ComputeResult:
         engine = self._pausing
@@ -327,6 +396,10 @@ class CollectiveWorker(PeerWorker):
 
     def _finalize_update(self, result: ComputeResult) -> RoundStats:
         stats = super()._finalize_update(result)
+        if self._results:
+            if (index := self._plan.weight_index) is not None:
+                stats.sums[index] = self._weight
+            stats.ends_window |= self._job.schedules_by_steps  # the next rate depends on this step's result
         layout = self._context.layout
         nbytes = layout.summand_bytes + (self.model.arena.buffers.nbytes if layout.has_averaged_buffers else 0)
         buffer_bytes = round(2 * (1 - 1 / self._workers.size) * nbytes)
@@ -337,6 +410,9 @@ class CollectiveWorker(PeerWorker):
         if self._cut and stats.non_finite:  # one process would drop the whole batch
             return replace(stats, samples=stats.non_finite, non_finite=0, poisoned_sum=True)
         return stats
+
+    def _submit_from_device(self, result: ComputeResult) -> bool:
+        return self._submit_update(result) if self._results else super()._submit_from_device(result)
 
     def _weigh(self, samples: int, sums: Sequence[float] | Tensor) -> float:
         return update_weight(samples, sums, self._plan.weight_index, self._job.least_weight)
@@ -379,6 +455,9 @@ class CollectiveWorker(PeerWorker):
     def _apply(self, stats: list[RoundStats], merged: Tensor | None, bad_updates: int) -> None:
         if not any(worker.samples for worker in stats):
             self._roll_back()
+        elif self._results:
+            assert merged is not None
+            self._step_if_finite(self._results, merged)
         elif merged is None or not self._reducer.may_apply(merged):
             self.progress.flags = Flag.NON_FINITE
             if not bad_updates:  # else the round has been counted already
@@ -397,6 +476,49 @@ class CollectiveWorker(PeerWorker):
             self._job.collective.apply(self.model.x, merged, self.model.state)
             self.progress.version += 1
             self.progress.bad_in_a_row = 0
+
+    def _step_if_finite(self, results: ResultTable, gradient: Tensor) -> None:
+        """Queue the optimizer's step, which the device skips unless the mean and the buffers are finite."""
+        model = self.model
+        optimizer = model.state["optimizer"]
+        self._is_finite = condition = flag_finite(gradient, model.arena.buffers)
+        results.add(condition)
+        self._engine.restore_buffers_unless(condition)
+        if not optimizer.skips_on_device:
+            condition, seconds = self._engine.wait_for_device(condition.cpu)
+            self._waited_seconds += seconds
+        self._context.watchdog.begin()  # a launch blocks if the device has too much to do
+        with optimizer.only_if(condition):
+            self._job.collective.apply(model.x, gradient, model.state)
+        self._context.watchdog.end()
+        self.progress.version += 1
+
+    async def _read_results(self) -> None:
+        """With one wait for the device and one exchange, learn the sums of the window's steps, and which it skipped."""
+        steps = [each for each in self._window if any(worker.samples for worker in each.stats)] if self._results else []
+        if not (self._results and steps):
+            return
+        if timer := self._engine.device_timer:
+            timer.stop()
+        rows, seconds = self._engine.wait_for_device(self._results.take)
+        seconds += self._waited_seconds
+        self._waited_seconds = 0.0
+        if timer:  # which knows when the device has only waited for the others
+            seconds = max(0.0, timer.read_seconds() - sum(each.stats[self._workers.rank].busy for each in steps))
+        table = torch.cat([rows.new_full((len(rows), 1), seconds / len(rows)), rows], 1)[None]
+        if self._workers.size > 1:
+            own, table = table, table.new_empty(self._workers.size, *table.shape[1:])
+            await wait_for(self._workers, self._workers.all_gather(own.view(-1), table.view(len(table), -1)))
+        for step, workers in zip(steps, table.transpose(0, 1).tolist(), strict=True):
+            for stats, (busy, _, *sums) in zip(step.stats, workers, strict=True):
+                stats.busy += busy
+                stats.sums = sums
+            if is_finite := workers[0][1]:
+                self.progress.bad_in_a_row = 0
+            else:
+                self.progress.version -= 1
+                self._count_bad_updates(1)
+            step.flags = Flag.NONE if is_finite else Flag.NON_FINITE
 
     def _roll_back(self) -> None:
         self._job.collective.refused(self.model.x, self.model.state)
@@ -475,7 +597,7 @@ class _EncodedDeviceReducer(EncodedReducer):
         return bool(is_finite)
 
     def submit_empty(self, vector: Tensor) -> None:
-        self._buffer_sum.add(None)
+        self._buffer_sum.add(False)
         super().submit_empty(vector)
 
     def may_apply(self, merged: Tensor) -> bool:

@@ -1,7 +1,7 @@
 """Rank 0 when workers exchange among themselves: it follows their rounds from the reports of the first worker.
 
 The workers wait for the coordinator's decision only at a sync point, such as the end of an epoch, for a checkpoint, or
-if a scheduler or callback acts on each step.
+if a callback acts on each step.
 """
 
 from __future__ import annotations
@@ -17,11 +17,12 @@ from nnlo.algos import UpdateInfo
 from nnlo.checkpoint.restored import RestoredCheckpoint
 from nnlo.checkpoint.store import worker_file
 from nnlo.comm import tags
-from nnlo.comm.base import Transport
+from nnlo.comm.base import Channel, Transport
 from nnlo.comm.messages import Flag, Header, Kind
 from nnlo.errors import PeerLost, ProtocolError, RanksLost, TrainingError
 from nnlo.logs import announce
-from nnlo.roles.compute.stats import SIGNALLED, RoundStats, row_size
+from nnlo.roles.common_weights import CommonStepper
+from nnlo.roles.compute.stats import SIGNALLED, RoundStats
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import ControlSender
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
@@ -31,31 +32,32 @@ from nnlo.roles.peers.partition import Spans, split_evenly
 from nnlo.roles.peers.recovery import Membership, NewGroup, Position, ReplicaState
 from nnlo.roles.peers.reporting import FullReportRequester
 from nnlo.roles.peers.shares import SharePolicy
-from nnlo.roles.peers.state import MODEL_PARTS, REPORT_BYTES, full_report_bytes, view_full_report
+from nnlo.roles.peers.state import MODEL_PARTS, FullReport, has_average_on_worker
+from nnlo.roles.peers.step_settings import steps_by_optimizer
+from nnlo.roles.peers.window import Round, has_windows, read_rounds
 from nnlo.roles.sync_points import RUNAWAY_MESSAGE
 from nnlo.runtime.memory import release_freed_memory
 from nnlo.storage.blob_channel import BlobChannel
 from nnlo.storage.serialize import Tree
-from nnlo.tensors.flat import Arena
+from nnlo.tensors.flat import HEADER_BYTES, Arena
 from nnlo.training.plan.job_plan import JobPlan
 
 
 class PeerCoordinator(Coordinator):
     """Rank 0 of a collective. It counts steps and runs callbacks as the first worker reports the rounds.
 
-    That worker reports every round, and at each sync point it sends a full report, by which rank 0 has the weights. A
-    round is counted once all workers are known to have completed it: with the next report, or with its full report.
+    That worker reports each window of rounds, and at each sync point it sends a full report, by which rank 0 has the
+    weights. The last round of a window is counted once all workers are known to have completed it: with the next
+    report, or at once if they wait for a decision.
     """
 
     def __init__(self, transport: Transport, job: JobPlan, context: RankContext, observers: Observers) -> None:
         self._workers = list(transport.peers[1:])  # those of the current rounds, some of them perhaps lost
+        self._context = context
         self._layout = context.layout
         self._common_weights = context.common_weights
         self._pools = context.train_data.epoch_batches
-        self._row_size = row_size(len(job.sum_names))
-        self._table_size = len(self._workers) * self._row_size
-        self._full_report_bytes = full_report_bytes(job, context, len(self._workers))
-        self._open_reports(transport)
+        self._open_reports(transport, job)
         self._base_lr = self._learning_rate = job.base_rate(context.layout, context.optimized)
         super().__init__(transport, job, context, observers)
         self._callbacks = observers.callbacks
@@ -65,12 +67,22 @@ class PeerCoordinator(Coordinator):
         elif has_replicated_optimizer(job, context):
             self.controller.idle.fetch_state = self._optimizer_state.read
 
+        # With `rounds`, a skipped step is repeated, and a scheduler of that length would run out if it counted both.
+        self._schedules_skipped_steps = steps_by_optimizer(job, context.plan) and job.rounds is None
+        self.controller.keeps_average &= not has_average_on_worker(job, transport)
+        self._setting_requests: list[Channel] = []
+        may_run_ahead = self._schedules_skipped_steps and not observers.callbacks.may_read_step_rates
+        if self.controller.has_step_schedule and may_run_ahead and has_windows(job, transport):
+            self.controller.runs_ahead = True
+            self._setting_requests.append(transport.channel(self._workers[0], tags.STEP_SETTINGS, HEADER_BYTES))
+            self._setting_requests[0].post_recv()
+
         self._membership = Membership(transport, self._workers, self._failure_detector)
         self._requester = FullReportRequester(transport, self._workers[0])
         self._control_sender = ControlSender(transport)
         self._rounds = 0
         self._steps = 0
-        self._held_round: tuple[list[RoundStats], int] | None = None  # its statistics and flags
+        self._held_round: Round | None = None
         self._algorithm_report: dict[str, Any] = {}
         self._finished = False  # all epochs, or all steps of --rounds, are done
         self._expects_rounds = True  # until training has finished, is stopped or preempted, or has failed
@@ -78,9 +90,13 @@ class PeerCoordinator(Coordinator):
         self._share_policy = SharePolicy(ranks.first_shares(len(self._workers)), ranks.has_automatic_shares)
         self._restore()
 
-    def _open_reports(self, transport: Transport) -> None:
-        self._reports = transport.channel(self._workers[0], tags.REPORTS, self._full_report_bytes + REPORT_BYTES)
-        self._arena = view_full_report(self._layout, self._table_size, self._reports.incoming, self._common_weights)
+    def _open_reports(self, transport: Transport, job: JobPlan) -> None:
+        def open_channel(nbytes: int) -> Tensor:
+            self._reports = transport.channel(self._workers[0], tags.REPORTS, nbytes)
+            return self._reports.incoming
+
+        self._full_report = FullReport(job, self._context, transport, len(transport.peers) - 1, open_channel)
+        self._arena = self._full_report.arena
         self._expects_reports = True
 
     @property
@@ -114,6 +130,8 @@ class PeerCoordinator(Coordinator):
         start = {**self._model_parts(), "control": vars(self.controller.control)}
         if self._common_weights:
             del start["vector"]
+        if not self.controller.keeps_average and self.validation.model.average is not None:
+            start["average"] = self.validation.model.average
         with suppress(PeerLost):
             await membership.channels[self._workers[0]].send_tree(start)
         if self._restored:
@@ -126,6 +144,7 @@ class PeerCoordinator(Coordinator):
         self._reports.post_recv()
         while membership.present:
             await self._wait()
+            self._answer_setting_request()
             await self._receive_report()
             for peer in membership.running:
                 if membership.channels[peer].listen().ready:
@@ -138,12 +157,30 @@ class PeerCoordinator(Coordinator):
         began = self.transport.trace.now()
         reports = [self._reports] if self._expects_reports else []
         sources = [*reports, *self._membership.sources(), *self.validation.sources(), *self._heartbeats.channels]
-        ready = await self.transport.wait(sources, self._failure_detector.deadline())
+        common = self._context.common_stepper or CommonStepper()
+        common.run_ahead = self.controller.run_ahead
+        try:
+            ready = await self.transport.wait([*sources, *self._setting_requests], self._failure_detector.deadline())
+        finally:
+            common.run_ahead = None
         self.transport.trace.add("idle", began)
         if not ready:
             raise self._failure_detector.timeout_error(self._membership.running)
         self._heartbeats.receive()
         self.validation.collect()
+
+    def _answer_setting_request(self) -> None:
+        """Send the first worker the settings of its next step, if it has asked for them; see `StepSettings`."""
+        if not (self._setting_requests and self._setting_requests[0].ready):
+            return
+        channel = self._setting_requests[0]
+        try:
+            request = channel.recv_header()
+        except PeerLost:  # `_receive_status` deals with that
+            self._setting_requests.clear()
+            return
+        channel.post_recv()
+        self._control_sender.send(channel.peer, self.controller.run_ahead(bool(request.count), request.samples))
 
     async def _receive_report(self) -> None:
         """Process the first worker's report or full report, if one has arrived."""
@@ -154,19 +191,25 @@ class PeerCoordinator(Coordinator):
         except PeerLost:  # `_receive_status` deals with that
             self._expects_reports = False
             return
-        if header.kind not in (Kind.REPORT, Kind.FULL_REPORT):
+        if header.kind not in (Kind.REPORT, Kind.STEP_REPORT, Kind.FULL_REPORT):
             raise ProtocolError(f"peer 0 got {header.kind.name} from peer {self._reports.peer}")
-        table = self._arena.sums.view(-1, self._row_size)[: len(self._workers)]
-        stats = [RoundStats.from_row(row) for row in table.tolist()]
+        window = read_rounds(self._arena.sums, header.count, len(self._workers), len(self.job.sum_names))
         self._commit_held_round()
-        if header.kind is Kind.FULL_REPORT:
-            self._optimizer_state.begin_wait(self._reports)
-            self._record_round(stats, header.flags)
-            await self._on_full_report(header, any(worker.report_reason == SIGNALLED for worker in stats))
+        if header.kind is Kind.REPORT:
+            self._held_round = window.pop()
         else:
-            self._held_round = (stats, header.flags)
-            if self.stops_at_once or self.checkpointer.is_due(False, self._signals.caught is not None):
-                self._requester.request()
+            self._optimizer_state.begin_wait(self._reports)
+        for each in window:
+            self._record_round(each.stats, each.flags)
+            if self._update_filter.failure:  # of which the workers have learnt only at the end of the window
+                break
+        if header.kind is Kind.FULL_REPORT:
+            is_signalled = any(worker.report_reason == SIGNALLED for each in window[-1:] for worker in each.stats)
+            await self._on_full_report(header, is_signalled)
+        elif header.kind is Kind.STEP_REPORT:
+            self._on_step_report()
+        elif self._needs_weights:
+            self._requester.request()
         self._expects_reports = self._expects_rounds
         if self._expects_reports:
             self._reports.post_recv()
@@ -190,7 +233,7 @@ class PeerCoordinator(Coordinator):
     def _commit_held_round(self) -> None:
         if held := self._held_round:
             self._held_round = None
-            self._record_round(*held)
+            self._record_round(held.stats, held.flags)
 
     def _record_round(self, stats: list[RoundStats], flags: int) -> None:
         by_peer = dict(zip(self._workers, stats, strict=True))
@@ -224,8 +267,10 @@ class PeerCoordinator(Coordinator):
             self._steps += 1
             trace = self.transport.trace
             trace.add("step", trace.now(), self._steps, len(updates), sum(samples.values()))
-        if self.controller.is_stepwise:
-            self._end_step(is_applied=bool(samples and not dropped))
+            if self.controller.keeps_average and (decay := self.job.config.ema) is not None:
+                self._update_average(decay)
+        has_computed = any(worker.samples or worker.non_finite for worker in stats)
+        self.controller.end_step(has_computed if self._schedules_skipped_steps else bool(samples and not dropped))
 
         ends_by_samples = self.job.cycles_data  # one such round may be longer than the run
         if not ends_by_samples and self._sync_points.is_runaway(self.samples_done):
@@ -247,10 +292,26 @@ class PeerCoordinator(Coordinator):
         header = Header(Kind.UPDATE, samples=stats.samples, count=stats.batches, busy_us=round(1e6 * stats.busy))
         return ReceivedUpdate(UpdateInfo(peer, self._steps, 0, stats.samples), header, self._arena, stats.sums)
 
+    @property
+    def _needs_weights(self) -> bool:
+        """Whether training has to stop or to save a checkpoint before the next sync point."""
+        return bool(self.failure or self.stops_at_once or self.checkpointer.is_due(False, bool(self._signals.caught)))
+
+    def _on_step_report(self) -> None:
+        """Tell the workers what the callbacks have changed, unless a decision needs the weights."""
+        self._keep_optimizer_state(is_sync_point=False, stop_requested=False)
+        if self._needs_weights:
+            self._reports.send_header(Header(Kind.FULL_REPORT_REQUEST))
+        else:
+            flags = self._control_sender.send(self._reports.peer, self.controller.control)
+            self._reports.send_header(Header(Kind.CONTINUE, flags))
+
     async def _on_full_report(self, header: Header, worker_signalled: bool) -> None:
         """Pass a sync point if one is due, then tell the workers how to go on."""
         self._requester.on_full_report()
-        text = self._arena.storage[self._full_report_bytes : header.nbytes]
+        if header.flags & Flag.AVERAGE:
+            self.validation.model.average = self._full_report.average
+        text = self._arena.storage[self._full_report.text_start : header.nbytes]
         self._algorithm_report = json.loads(text.numpy().tobytes())
         finished = bool(header.flags & Flag.FINISHED)
         is_sync_point = self._sync_points.is_due(self.samples_done, self.batches_done, finished)
@@ -419,7 +480,7 @@ class PeerCoordinator(Coordinator):
         self._workers = workers
         if first_is_lost:
             before = self._arena
-            self._open_reports(self.transport)
+            self._open_reports(self.transport, self.job)
             self._arena.copy_body(before)
             self._reports.post_recv()
         self._requester.redirect(workers[0])

@@ -125,6 +125,12 @@ class GossipWorker(CyclingWorker):
 
     # One round.
 
+    async def train_step(self) -> None:
+        self._begin_round()
+        result = await (self._compute_alone() if self._lone_norms else self._compute())
+        await self._exchange(self._finalize_update(result))
+        self._record_exchange()
+
     async def _compute(self) -> ComputeResult:
         self._reducer.begin_round(self._nodes, self.progress.version, self._mixing)
         result = await self._compute_batches()
@@ -154,7 +160,7 @@ class GossipWorker(CyclingWorker):
         has_good_gradients: HostFlag | bool = not self._has_bad_gradient
         if self._gradient_flags:
             flag = torch.stack(self._gradient_flags).all()
-            torch.where(flag, buffers, self._engine.saved_buffers, out=buffers)
+            self._engine.restore_buffers_unless(flag)
             has_good_gradients = HostFlag(self.model.staging, flag)
         elif self._has_bad_gradient:
             self._engine.restore_buffers()

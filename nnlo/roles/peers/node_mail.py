@@ -25,10 +25,13 @@ from nnlo.comm.base import Transport, Waitable
 from nnlo.errors import ProtocolError
 from nnlo.roles.compute.stats import RoundStats, row_size
 from nnlo.roles.context import IdleWait
-from nnlo.roles.peers.reporting import FLUSH_SECONDS, MAX_BUFFERED
 from nnlo.storage.blob_channel import BlobChannel, Timeout
 from nnlo.tensors.flat import Arena, Layout, align_up
 from nnlo.training.plan.job_plan import JobPlan
+
+#: Mail to rank 0 is buffered for this many seconds, or until there is so much: each message wakes it.
+FLUSH_SECONDS = 0.3
+MAX_BUFFERED = 64
 
 
 def weights_bytes(job: JobPlan, layout: Layout) -> int:

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import json
-import math
-from collections import deque
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -13,19 +11,16 @@ from torch import Tensor
 from nnlo.comm import tags
 from nnlo.comm.base import Channel, CollectiveTransport, SendRequest, Transport
 from nnlo.comm.messages import Flag, Header, Kind
+from nnlo.roles.compute.reducers import wait_for
 from nnlo.roles.context import IdleWait
 from nnlo.roles.optimizer_state import OptimizerStateSender
-from nnlo.roles.peers.state import RoundState
+from nnlo.roles.peers.state import FullReport
+from nnlo.roles.peers.window import Round, write_rounds
 from nnlo.tensors.flat import HEADER_BYTES, Arena
-
-#: Reports to a rank 0 on the same host are buffered for this many seconds, or until there are so many: each wakes it,
-#: and it then takes the core of a worker for which all others wait.
-FLUSH_SECONDS = 0.3
-MAX_BUFFERED = 64
 
 
 class Decision(NamedTuple):
-    """Rank 0's reply to a full report."""
+    """Rank 0's reply to a report for which the workers wait."""
 
     keep_training: bool
     send_state: bool
@@ -37,29 +32,20 @@ class StatsReporter:
 
     Args:
         transport: The group of rank 0 and the workers.
-        arena: The statistics of all workers, the buffers and the weights, with room for a report behind them.
-        full_report_bytes: The size of the arena without that room.
+        full_report: The memory of a full report.
 
     Attributes:
         last_round: The round of the last report.
     """
 
-    def __init__(self, transport: Transport, arena: Arena, full_report_bytes: int) -> None:
+    def __init__(self, transport: Transport, full_report: FullReport) -> None:
         coordinator = transport.peers[tags.MASTER]
         self._transport = transport
-        self._arena = arena
-        self._full_report_bytes = full_report_bytes
+        self._full_report = full_report
         self._channel = transport.channel(coordinator, tags.REPORTS, HEADER_BYTES)
         self._requests = transport.channel(coordinator, tags.FULL_REPORT_REQUESTS, HEADER_BYTES)
         self._requests.post_recv()
-        self._stats = arena.storage[: Arena.sums_end(arena.sums.numel())]
-        # Recovery from a lost worker would need the buffered reports, so there are none unless that ends the job.
-        is_near = transport.shares_process or (transport.prefers_shared_store and transport.has_shared_memory)
-        capacity = MAX_BUFFERED if is_near and not transport.is_fault_tolerant else 1
-        slots = transport.alloc(capacity * len(self._stats)).view(capacity, len(self._stats))
-        self._free_slots: deque[tuple[Tensor, SendRequest | None]] = deque((slot, None) for slot in slots)
-        self._buffered: list[tuple[Header, Tensor]] = []
-        self._flushed_at = -math.inf
+        self._last_send: SendRequest | None = None
         self.last_round = 0
 
     def poll_full_report_request(self) -> bool:
@@ -70,46 +56,50 @@ class StatsReporter:
         self._requests.post_recv()
         return True
 
-    async def report(self, progress: RoundState) -> None:
-        """Queue all workers' statistics of the last round; send the queue if it is full or `FLUSH_SECONDS` old."""
-        slot, last_send = self._free_slots[0]
-        if last_send and not last_send.ready:
-            await self._transport.wait([last_send])
-        self._free_slots.popleft()
-        slot.copy_(self._stats)
-        self.last_round = progress.rounds
-        self._buffered.append((Header(Kind.REPORT, progress.flags, progress.version, nbytes=len(slot)), slot))
-        if not self._free_slots or self._transport.clock() >= self._flushed_at + FLUSH_SECONDS:
-            self._flush()
+    async def report(self, window: list[Round], last_round: int) -> None:
+        """Send the rounds of a window, of which the last has that number, and go on without a reply."""
+        await self._send_rounds(Kind.REPORT, window)
+        self.last_round = last_round
+        if self._transport.shares_process:  # rank 0 runs only while this worker waits
+            assert self._last_send is not None
+            await self._transport.wait([self._last_send])
 
-    async def send_full_report(self, progress: RoundState, finished: bool) -> None:
-        """Send the last round's statistics with the algorithm's report and, unless they are common, the weights."""
-        self._flush()
+    async def send_step_report(self, window: list[Round]) -> None:
+        """Send the rounds of a window without the weights. Call `receive_decision` next."""
+        await self._send_rounds(Kind.STEP_REPORT, window)
         self._channel.post_recv()
-        text = torch.frombuffer(bytearray(json.dumps(progress.report).encode()), dtype=torch.uint8)
-        nbytes = self._full_report_bytes + len(text)
-        self._arena.storage[self._full_report_bytes : nbytes].copy_(text)
-        flags = progress.flags | (Flag.FINISHED if finished else Flag.NONE)
-        header = Header(Kind.FULL_REPORT, flags, progress.version, nbytes=nbytes)
-        send = self._start_send(header, self._arena.storage)
-        if not send.ready:
-            await self._transport.wait([send])
 
-    async def receive_decision(self, wait: IdleWait, optimizer_state: OptimizerStateSender) -> Decision:
-        """Wait for rank 0's decision, and send the optimizer's state if rank 0 requests it first."""
+    async def send_full_report(self, window: list[Round], summary: dict[str, Any], flags: int) -> None:
+        """Send the rounds of a window with the model and the algorithm's `summary`. Call `receive_decision` next."""
+        await self._write_rounds(window)
+        self._channel.post_recv()
+        storage = self._full_report.arena.storage
+        text = torch.frombuffer(bytearray(json.dumps(summary).encode()), dtype=torch.uint8)
+        nbytes = self._full_report.text_start + len(text)
+        storage[self._full_report.text_start : nbytes].copy_(text)
+        send = self._start_send(Header(Kind.FULL_REPORT, flags, nbytes=nbytes, count=len(window)), storage)
+        await wait_for(self._transport, send)
+
+    async def receive_decision(self, wait: IdleWait, optimizer_state: OptimizerStateSender) -> Decision | None:
+        """Wait for rank 0's decision; None if it needs a full report for that. Send the optimizer's state if asked."""
         await wait(self._transport, [self._channel])
         while (reply := self._channel.recv_header()).kind is Kind.REQUEST:
             self._channel.post_recv()
             await optimizer_state.answer()
             await wait(self._transport, [self._channel])
+        if reply.kind is Kind.FULL_REPORT_REQUEST:
+            return None
         return Decision(reply.kind is not Kind.STOP, bool(reply.flags & Flag.SAVE), bool(reply.flags & Flag.CONTROL))
 
-    def _flush(self) -> None:
-        buffered = self._buffered
-        self._buffered = []
-        for header, slot in buffered:
-            self._free_slots.append((slot, self._start_send(header, slot)))
-        self._flushed_at = self._transport.clock()
+    async def _write_rounds(self, window: list[Round]) -> int:
+        if self._last_send:
+            await wait_for(self._transport, self._last_send)
+        return write_rounds(window, self._full_report.arena.sums)
+
+    async def _send_rounds(self, kind: Kind, window: list[Round]) -> None:
+        nbytes = Arena.sums_end(await self._write_rounds(window))
+        header = Header(kind, nbytes=nbytes, count=len(window))
+        self._last_send = self._start_send(header, self._full_report.arena.storage)
 
     def _start_send(self, header: Header, memory: Tensor) -> SendRequest:
         if self._channel.ready:  # no message is due, so rank 0 is lost: this raises PeerLost

@@ -13,14 +13,14 @@ from torch import Tensor
 from nnlo.algos import InitContext
 from nnlo.comm.base import Transport
 from nnlo.comm.messages import Flag
-from nnlo.roles.common_weights import CommonWeights
-from nnlo.roles.compute.stats import RoundStats, row_size
+from nnlo.roles.compute.stats import RoundStats
 from nnlo.roles.compute.team_engine import choose_engine
 from nnlo.roles.context import RankContext
 from nnlo.roles.optimizer_state import has_replicated_optimizer
+from nnlo.roles.peers.window import count_report_numbers, has_windows
 from nnlo.roles.sync_points import SyncPointSchedule
 from nnlo.storage.serialize import algorithm_state_dict, split_replicated
-from nnlo.tensors.flat import Arena, Layout
+from nnlo.tensors.flat import Arena
 from nnlo.tensors.placement import HOST
 from nnlo.tensors.staging import Staging
 from nnlo.training.plan.job_plan import JobPlan
@@ -29,22 +29,46 @@ from nnlo.training.plan.job_plan import JobPlan
 NOT_BEGUN = -1
 #: The parts of an arena that make up the model.
 MODEL_PARTS = ("vector", "buffers", "counters")
-#: Room behind the weights of a full report for the algorithm's report, as JSON.
-REPORT_BYTES = 1 << 16
+#: Room at the end of a full report for the algorithm's report, as JSON.
+_TEXT_BYTES = 1 << 16
 
 
-def full_report_bytes(job: JobPlan, context: RankContext, workers: int) -> int:
-    """The size of an arena with the statistics of all workers, the buffers, and the weights unless they are common."""
-    return Arena.nbytes(context.layout, workers * row_size(len(job.sum_names)), 0 if context.common_weights else None)
+def has_average_on_worker(job: JobPlan, transport: Transport) -> bool:
+    """Whether the first worker keeps the moving average of `ema`. If that worker may be lost, rank 0 does."""
+    return job.config.ema is not None and has_windows(job, transport) and not job.kind.is_loop
 
 
-def view_full_report(layout: Layout, sums: int, memory: Tensor, common: CommonWeights | None) -> Arena:
-    """The sections of a full report in `memory`; weights that are `common` lie outside it."""
-    if common is None:
-        return Arena(layout, sums, memory)
-    arena = Arena(layout, sums, memory, encoded=0)
-    arena.vector = common.arena.vector
-    return arena
+class FullReport:
+    """The sections of a full report: the rounds of a window, the model, its moving average, and a text.
+
+    Args:
+        job: The job.
+        context: This rank's model. If its weights are common, they lie outside the report.
+        transport: The group of rank 0 and the workers.
+        workers: The number of workers.
+        allocate: Gives the memory for so many bytes.
+
+    Attributes:
+        arena: The rounds, as its `sums`, and the model.
+        average: The moving average, shape (n,); empty unless `has_average_on_worker`.
+        text_start: Where the algorithm's report begins, in bytes.
+    """
+
+    def __init__(
+        self, job: JobPlan, context: RankContext, transport: Transport, workers: int, allocate: Callable[[int], Tensor]
+    ) -> None:
+        layout = context.layout
+        common = context.common_weights
+        numbers = count_report_numbers(job, transport, workers)
+        encoded = 0 if common else None
+        average_start = Arena.nbytes(layout, numbers, encoded)
+        average_bytes = layout.numel * layout.dtype.itemsize if has_average_on_worker(job, transport) else 0
+        self.text_start = average_start + average_bytes
+        memory = allocate(self.text_start + _TEXT_BYTES)
+        self.arena = Arena(layout, numbers, memory, encoded)
+        if common:
+            self.arena.vector = common.arena.vector
+        self.average = memory[average_start : self.text_start].view(layout.dtype)
 
 
 @dataclass
@@ -54,7 +78,7 @@ class RoundState:
     Attributes:
         sync_points: When rank 0 needs a full report.
         rounds: The number of completed rounds.
-        version: The number of those whose updates were applied.
+        version: The number of those whose updates were applied; until its result is read, a round counts as such.
         epoch: The epoch of the next round.
         samples_done: The samples that all workers have processed.
         batches_done: The batches that all workers have processed.
@@ -107,10 +131,11 @@ class LocalModel:
     All are on the rank's device. On the CPU, the transport allocates them, so that they are exchanged without a copy.
 
     Attributes:
-        full_report: A message for rank 0 in the host's memory: the statistics of all workers, buffers and weights.
-        host_arena: The buffers and the weights in the host's memory: `full_report`, unless the weights are common.
+        full_report: A message for rank 0 in the host's memory.
+        host_arena: The buffers and the weights in the host's memory, within `full_report` unless they are common.
         arena: The buffers and the weights on the device; on the CPU, `host_arena` itself.
         x: The weights, shape (n,).
+        average: On the first worker, the moving average of the weights; None until it has begun.
         host_sums: The copy of `metric_sums` on the host; on the CPU, the same tensor.
         staging: Copies between the host and the device.
     """
@@ -120,15 +145,14 @@ class LocalModel:
         sums = len(job.sum_names)
         self._algorithm = job.algorithm
         self.staging = Staging(context.device)
-        self.full_report_bytes = full_report_bytes(job, context, init.workers)
-        memory = transport.alloc(self.full_report_bytes + REPORT_BYTES)
+        self.full_report = FullReport(job, context, transport, init.workers, transport.alloc)
+        self.average: Tensor | None = None
         common = context.common_weights
-        self.full_report = view_full_report(context.layout, init.workers * row_size(sums), memory, common)
-        self.arena = self.host_arena = common.arena if common else self.full_report
+        self.arena = self.host_arena = common.arena if common else self.full_report.arena
         allocate: Callable[[int], Tensor] = transport.alloc
         if context.device != HOST:
             allocate = partial(torch.zeros, dtype=torch.uint8, device=context.device)
-            self.arena = Arena(context.layout, len(self.full_report.sums), allocate(self.full_report_bytes))
+            self.arena = Arena(context.layout, 0, allocate(Arena.nbytes(context.layout, 0)))
         self.x = x = self.arena.vector
         self.gradient = self.update = common.gradient if common else allocate(x.nbytes).view(x.dtype)
         if not plan.gradient_is_update:
@@ -142,11 +166,24 @@ class LocalModel:
             context.common_stepper.optimizer = self.state["optimizer"]
 
     def fill_full_report(self) -> None:
-        """Bring the weights and buffers of `full_report` up to date."""
+        """Bring the model and the moving average in `full_report` up to date."""
         self.gather_int_buffers()
+        if self.average is not None:
+            self.staging.start_download(self.full_report.average, self.average)
         self.staging.download((self.host_arena.body, self.arena.body))
-        if self.host_arena is not self.full_report:
-            self.full_report.copy_buffers(self.host_arena)
+        if self.host_arena is not self.full_report.arena:
+            self.full_report.arena.copy_buffers(self.host_arena)
+
+    def begin_average(self, weights: Tensor) -> None:
+        """Start the moving average from these weights."""
+        self.average = (self.full_report.average if self.x.is_cpu else torch.empty_like(self.x)).copy_(weights)
+
+    def update_average(self, decay: float, is_applied: Tensor | None) -> None:
+        """After a step, add the weights to their moving average. `is_applied` is on a device, if only that knows."""
+        if self.average is not None:
+            self.average.lerp_(self.x, 1 - decay if is_applied is None else is_applied.to(self.x.dtype) * (1 - decay))
+        elif is_applied is None or is_applied:
+            self.begin_average(self.x)
 
     def gather_int_buffers(self) -> None:
         """Copy the module's integer buffers into the arena; its weights and float buffers lie there anyway."""

@@ -2,8 +2,8 @@
 
 All workers take part in every round, even without a batch. They exchange statistics of what each has done, so they
 agree on the sync points at which rank 0 validates, saves checkpoints and decides whether to go on. The first worker
-reports to rank 0. If a worker is lost, the others continue from the last round that any of them has completed.
-Nodes of a graph do these things without waiting for each other; see `nnlo.roles.peers.node_mail`.
+reports to rank 0, once for a `window` of rounds. If a worker is lost, the others continue from the last round that any
+of them has completed. Nodes of a graph do these things without waiting for each other; see `node_mail`.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -37,9 +36,11 @@ from nnlo.roles.optimizer_state import OptimizerStateSender
 from nnlo.roles.packed_state import pack_state
 from nnlo.roles.peers.partition import SplitPartition, StaticPartition
 from nnlo.roles.peers.recovery import NewGroup, Position, ReplicaState, await_new_group
-from nnlo.roles.peers.reporting import StatsReporter, broadcast_decision
+from nnlo.roles.peers.reporting import Decision, StatsReporter, broadcast_decision
 from nnlo.roles.peers.shares import SharePolicy
 from nnlo.roles.peers.state import MODEL_PARTS, LocalModel, RoundState
+from nnlo.roles.peers.step_settings import StepSettings
+from nnlo.roles.peers.window import Round, WindowPacer, has_windows
 from nnlo.roles.plan import StepKind
 from nnlo.roles.sync_points import schedule_sync_points
 from nnlo.storage.blob_channel import BlobChannel
@@ -100,7 +101,11 @@ class PeerWorker(ABC):
         self._optimizer_state = OptimizerStateSender(transport, job, context, self.model.state)
         self._control = Control()
         self._attributes = AttributeFollower(job, context)
-        self._control_receiver = ControlReceiver(transport, context.layout)
+        self._control_receiver = ControlReceiver(transport)
+        self._step_settings = StepSettings(transport, context, self._control_receiver)
+        self._exchange_began = transport.trace.now()
+        self._window: list[Round] = []
+        self._pacer = WindowPacer(job, transport)
         self._idle_wait = context.idle_wait
         if transport.id in list_helpers(transport, job, context):
             spare = None if context.plan.step is StepKind.MANUAL else self.model.gradient  # which may outlast a round
@@ -121,11 +126,11 @@ class PeerWorker(ABC):
         self._partition.resize(workers.rank, workers.size)
 
     def _make_stats_gather(self) -> StatsAllGather:
-        return StatsAllGather(self._workers, len(self._job.sum_names), self.model.full_report.sums)
+        return StatsAllGather(self._workers, len(self._job.sum_names))
 
     def _open_reporter(self) -> None:
         if self._workers.rank == 0 and self._reporter is None:
-            self._reporter = StatsReporter(self.transport, self.model.full_report, self.model.full_report_bytes)
+            self._reporter = StatsReporter(self.transport, self.model.full_report)
 
     @property
     def _finished(self) -> bool:
@@ -172,9 +177,11 @@ class PeerWorker(ABC):
         # One byte behind the weights says whether settings follow.
         sums = len(arena.sums)
         message = arena.storage[Arena.sums_end(sums) : Arena.nbytes(arena.layout, sums) + 1]
+        average = None
         if self._workers.rank == 0:
             parts = await self._blobs.receive_tree("rank 0")
             self._control = Control(**parts.pop("control"))
+            average = parts.pop("average", None)
             message[-1] = bool(self._control.number)
             for name, values in parts.items():
                 getattr(arena, name).copy_(values)
@@ -182,6 +189,8 @@ class PeerWorker(ABC):
         model.staging.upload(model.arena.body, arena.body)
         if message[-1]:
             self._adopt_control(await self._control_receiver.broadcast(self._workers, self._control))
+        if average is not None:  # only now, as it may lie where that byte has been
+            model.begin_average(average)
         if self._context.torch_group:  # a step that blocks in torch.distributed would keep the broadcast from leaving
             await self._barrier()
         model.start()
@@ -221,27 +230,29 @@ class PeerWorker(ABC):
     async def _train(self) -> None:
         """Run all remaining rounds, unless rank 0 says stop."""
         keep_training = True
+        self._pacer.begin()
         while keep_training and not self._finished:
             epoch = self.progress.epoch
             self._assign_batches(epoch + 1)
             while keep_training and self.progress.epoch == epoch:
-                await self._run_round()
+                await self.train_step()
                 keep_training = await self._report_round()
 
     # One round.
 
-    async def _run_round(self) -> None:
-        """Compute an update, exchange it, and apply the result."""
-        progress = self.progress
-        progress.in_round = True
-        lr_samples = self._job.schedule_clock(progress.samples_done, progress.version, self._epoch_samples)
+    def _begin_round(self) -> None:
+        self.progress.in_round = True
+        if not self._step_settings.are_due:
+            self._follow_schedule()
+
+    def _locate_schedule(self) -> int:
+        """The position of the learning-rate schedule, in samples."""
+        return self._job.schedule_clock(self.progress.samples_done, self.progress.version, self._epoch_samples)
+
+    def _follow_schedule(self) -> None:
         control = self._control
-        self._set_lr_factor(control.factor_at(self._job, lr_samples, self._epoch_samples) * control.lr_ratio)
-        result = await (self._compute_alone() if self._lone_norms else self._compute())
-        trace = self.transport.trace
-        self._exchange_began = trace.now()
-        await self._exchange(self._finalize_update(result))
-        trace.add("exchange", self._exchange_began, self._reducer.bytes_up, progress.version, progress.version)
+        factor = control.factor_at(self._job, self._locate_schedule(), self._epoch_samples)
+        self._set_lr_factor(factor * control.lr_ratio)
 
     async def _compute_alone(self) -> ComputeResult:
         """Compute whole batches, in which a `SyncBatchNorm` must not wait for the workers of torch's process group."""
@@ -257,16 +268,9 @@ class PeerWorker(ABC):
         self._engine.prefetcher.assemble_next()
         self._exchange_began = trace.now()
 
-    async def _exchange(self, own_stats: RoundStats) -> None:
-        """Exchange statistics and updates, and commit the round."""
-        exchange = self._reducer.start_stats_exchange(self._stats_gather, own_stats)
-        self._prepare_next_batch()
-        stats = await self._reducer.finish_stats_exchange(self._workers, self._stats_gather, exchange)
-        if self._engine.take_back_if_unusual(worker.loss_digest for worker in stats):
-            again = self._finalize_update(await self._compute())
-            await self._exchange(replace(again, report_reason=max(again.report_reason, own_stats.report_reason)))
-        else:
-            self._commit_round(stats, await self._reduce(stats))
+    def _record_exchange(self) -> None:
+        version = self.progress.version
+        self.transport.trace.add("exchange", self._exchange_began, self._reducer.bytes_up, version, version)
 
     def _before_batch(self, samples: int) -> None:
         if samples:
@@ -287,6 +291,7 @@ class PeerWorker(ABC):
     def _finalize_update(self, result: ComputeResult) -> RoundStats:
         """Submit the update to the reducer; returns this worker's statistics."""
         model = self.model
+        self._exchange_began = self.transport.trace.now()
         if self._is_on_device:
             is_finite, seconds = self._engine.wait_for_device(partial(self._submit_from_device, result))
             result.busy += seconds
@@ -313,6 +318,7 @@ class PeerWorker(ABC):
             unread=result.unread,
             order=-1 if order is None else order,
             loss_digest=self._engine.loss_digest if result.count else ANY_DIGEST,
+            ends_window=self._reporter is not None and self._pacer.is_last(len(self._window) + 1),
             sums=model.host_sums.tolist(),
         )
 
@@ -355,29 +361,74 @@ class PeerWorker(ABC):
             self._job.algorithm.scale(factor, self.model.state)
             self.progress.lr_factor = factor
 
+    # After a round.
+
+    def _is_sync_point(self) -> bool:
+        """Whether rank 0 has to validate, to close an epoch, or to end the training."""
+        progress = self.progress
+        is_failing = progress.too_many_bad_updates or progress.sync_points.is_runaway(progress.samples_done)
+        return is_failing or progress.sync_points.is_due(progress.samples_done, progress.batches_done, self._finished)
+
     async def _report_round(self) -> bool:
-        """Report the round to rank 0; returns whether to go on. Only a full report waits for its decision."""
+        """Add the round to the window, and report that to rank 0 if it ends here; returns whether to go on."""
+        stats = self.progress.stats
+        self._window.append(Round(stats, self.progress.flags))
+        has_reason = any(worker.report_reason for worker in stats)
+        is_stepwise = self._control.is_stepwise
+        if not (stats[0].ends_window or has_reason or is_stepwise or self._is_sync_point()):
+            return True
+        await self._read_results()
+        is_sync_point = self._is_sync_point()
+        if is_sync_point or has_reason or is_stepwise:
+            return await self._follow_rank_zero(is_sync_point, needs_weights=is_sync_point or has_reason)
+        await self._report_window()
+        return True
+
+    async def _read_results(self) -> None:  # noqa: B027
+        """Complete the rounds of the window by what only the devices know."""
+
+    def _take_window(self) -> list[Round]:
+        window, self._window = self._window, []
+        self._pacer.end(len(window))
+        self._pacer.begin()
+        return window
+
+    async def _report_window(self) -> None:
+        window = self._take_window()
+        if self._reporter:
+            await self._reporter.report(window, self.progress.rounds)
+
+    async def _ask_rank_zero(self, reporter: StatsReporter, window: list[Round], needs_weights: bool) -> Decision:
+        """Report a window, and wait for the decision. The weights leave the device only if rank 0 needs them."""
+        with self._optimizer_state.offer():
+            if not needs_weights:
+                await reporter.send_step_report(window)
+                if decision := await reporter.receive_decision(self._idle_wait, self._optimizer_state):
+                    return decision
+                window = []
+            self.model.fill_full_report()
+            flags = (Flag.FINISHED if self._finished else 0) | (0 if self.model.average is None else Flag.AVERAGE)
+            await reporter.send_full_report(window, self.progress.report, flags)
+            decision = await reporter.receive_decision(self._idle_wait, self._optimizer_state)
+        assert decision is not None
+        return decision
+
+    async def _follow_rank_zero(self, is_sync_point: bool, needs_weights: bool) -> bool:
+        """Report the window, and do what rank 0 decides; returns whether to go on."""
         progress = self.progress
         finished = self._finished
+        window = self._take_window()
+        if self._step_settings.are_due:
+            self._adopt_control(await self._step_settings.receive(self._workers))
         counters = (progress.samples_done, progress.batches_done, finished)
-        failing = progress.too_many_bad_updates or progress.sync_points.is_runaway(progress.samples_done)
-        due = progress.sync_points.is_due(*counters) or failing
-        if not (due or self._control.is_stepwise or any(worker.report_reason for worker in progress.stats)):
-            if self._reporter:
-                await self._reporter.report(progress)
-            return True
-        epoch_ended = due and progress.sync_points.advance_all(*counters)
+        epoch_ended = is_sync_point and progress.sync_points.advance_all(*counters)
         progress.report = self._job.algorithm.report(self.model.state) if epoch_ended else {}
-        if due and self._cut and self._cut.has_resting_workers:
+        if is_sync_point and self._cut and self._cut.has_resting_workers:
             await self._update_resting_models()
-        # Rank 0 counts the round of a full report at once, so all workers must have completed it.
-        await self._barrier()
-        received = None
-        if self._reporter:
-            self.model.fill_full_report()
-            with self._optimizer_state.offer():
-                await self._reporter.send_full_report(progress, finished)
-                received = await self._reporter.receive_decision(self._idle_wait, self._optimizer_state)
+        needs_weights |= self._job.kind.is_loop or not has_windows(self._job, self.transport)
+        if needs_weights:  # rank 0 counts the last round at once, so all workers must have completed it
+            await self._barrier()
+        received = await self._ask_rank_zero(self._reporter, window, needs_weights) if self._reporter else None
         if received and received.has_control:
             self._control = await self._control_receiver.receive()
         decision = await broadcast_decision(self._workers, received, self._idle_wait)
@@ -390,6 +441,7 @@ class PeerWorker(ABC):
             if self._context.common_weights:
                 await wait_for(self.transport, self._context.common_weights)
             await self._let_coordinator_finish()
+        self._pacer.begin()
         return decision.keep_training and not finished
 
     async def _update_resting_models(self) -> None:
@@ -529,6 +581,10 @@ class PeerWorker(ABC):
         self.model.start()
 
     # What each exchange pattern defines.
+
+    @abstractmethod
+    async def train_step(self) -> None:
+        """Run a round: compute an update, exchange it, and apply the result."""
 
     @abstractmethod
     def _make_exchange(self) -> Exchange:

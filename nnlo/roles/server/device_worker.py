@@ -8,7 +8,6 @@ centre weights, but it is up to date whenever the master acts on them.
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
 
 import torch
 from torch import Tensor
@@ -16,6 +15,7 @@ from torch import Tensor
 from nnlo.algos import UpdateInfo
 from nnlo.comm.base import Transport
 from nnlo.comm.messages import Flag, Header, Kind
+from nnlo.roles.compute.late_results import ResultTable
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
@@ -41,7 +41,7 @@ class DeviceStoreWorker(AsyncSharedMemoryWorker):
         has_step_schedule = job.rounds is not None and self._lr_varies  # which a step that is left out would shift
         self._lags = self._algorithm.steps_by_optimizer and not (has_step_schedule or context.layout.mutated)
         self._unjournaled: list[Header] = []
-        self._rows = self._sums.new_zeros(MOST_LAG_UPDATES, 1 + len(self._sums))  # for each, is it finite, and its sums
+        self._results = ResultTable(self._sums, MOST_LAG_UPDATES, self._staging)
         self._flag = self._is_finite
         self._deadline = 0.0
 
@@ -83,9 +83,7 @@ class DeviceStoreWorker(AsyncSharedMemoryWorker):
         info = UpdateInfo(self.transport.id, header.version, 0, header.samples)
         with self._store.state["optimizer"].only_if(self._flag):
             self._exchange_with_store(ReceivedUpdate(info, header, self._send_arena, [1.0] * len(self._sums)))
-        row = self._rows[len(self._unjournaled)]
-        row[0].copy_(self._flag)
-        row[1:].copy_(self._sums)
+        self._results.add(self._flag)
         self._unjournaled.append(header)
         is_due = header.flags or len(self._unjournaled) == MOST_LAG_UPDATES or self.transport.clock() > self._deadline
         if is_due or self._shared.may_close_with(self._unjournaled):
@@ -100,8 +98,7 @@ class DeviceStoreWorker(AsyncSharedMemoryWorker):
         """Download the sums and finiteness of the updates since the last call, and append them to the journal."""
         if not self._unjournaled:
             return
-        rows = torch.empty(len(self._unjournaled), self._rows.shape[1], dtype=torch.float64, device="cpu")
-        _, seconds = self._engine.wait_for_device(partial(self._staging.download, (rows, self._rows[: len(rows)])))
+        rows, seconds = self._engine.wait_for_device(self._results.take)
         share_us = round(1e6 * seconds / len(rows))
         for header, (is_finite, *sums) in zip(self._unjournaled, rows.tolist(), strict=True):
             header = replace(header, version=self._shared.version, busy_us=header.busy_us + share_us)

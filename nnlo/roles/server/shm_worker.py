@@ -8,7 +8,6 @@ from torch import Tensor
 from nnlo.algos import UpdateInfo
 from nnlo.comm.base import CollectiveTransport, SendRequest, Transport
 from nnlo.comm.messages import Flag, Header, Kind
-from nnlo.optim.schedules import Constant
 from nnlo.roles.context import RankContext
 from nnlo.roles.control import Control
 from nnlo.roles.coordinator.accounting import ReceivedUpdate
@@ -48,8 +47,7 @@ class SharedMemoryWorker(Worker):
         accumulators = job.server.accumulators(torch.empty(0, device="cpu"))
         self._shared.share_optimizer(self._store.state, accumulators, copy_values=False)
         # A checkpoint may bring the factor of another schedule.
-        self._lr_varies = context.resuming or job.config.schedule != Constant() or job.scale is not None
-        self._lr_varies |= bool(job.config.warmup_steps)
+        self._lr_varies = context.resuming or job.has_schedule
 
     def _adopt_control(self, control: Control) -> None:
         super()._adopt_control(control)

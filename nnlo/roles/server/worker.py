@@ -137,7 +137,7 @@ class Worker:
         self._lr_factor = 1.0
         self._control = Control()
         self._attributes = AttributeFollower(job, context)
-        self._control_receiver = ControlReceiver(transport, context.layout)
+        self._control_receiver = ControlReceiver(transport)
         self._held_reply: Header | None = None  # one that a pipelined worker processes only after a checkpoint
         self._needs_version = False
         if plan.reply is not ReplyContent.MERGED_UPDATE:  # else it repeats the master's steps exactly

@@ -26,7 +26,7 @@ from nnlo.model.step import sum_names
 from nnlo.optim import OptimizerSpec
 from nnlo.optim.groups import OptimizedModel
 from nnlo.optim.instances import OptimizerInstances
-from nnlo.optim.schedules import SchedulerFunction, factor_by_steps
+from nnlo.optim.schedules import Constant, SchedulerFunction, factor_by_steps
 from nnlo.tensors.flat import Layout
 from nnlo.topology import Topology
 from nnlo.training.algo import Algo
@@ -398,6 +398,16 @@ class JobPlan(FindingHolder):
         if self.rounds is None or self.rounds_in_epochs is None:
             return clock
         return round(steps * self.rounds_in_epochs * samples / self.rounds)
+
+    @property
+    def has_schedule(self) -> bool:
+        """Whether `schedule_factor` changes during the training."""
+        return self.config.schedule != Constant() or self.scale is not None or bool(self.config.warmup_steps)
+
+    @property
+    def schedules_by_steps(self) -> bool:
+        """Whether the rate of a step depends on how many steps before it were skipped; see `schedule_clock`."""
+        return self.rounds is not None and self.has_schedule
 
     def is_last_step(self, steps: int) -> bool:
         """Whether training ends after this number of centre steps."""

@@ -1,4 +1,4 @@
-"""When the first worker of a collective sends its reports to a rank 0 on the same host."""
+"""When the first worker of a collective sends its reports to rank 0."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from torch import nn
 from nnlo import Algo, Callback
 from nnlo.comm.costs import Costs
 from nnlo.comm.virtual.transport import VirtualTransport
-from nnlo.roles.peers import reporting as reports
+from nnlo.roles.peers import window
 from tests.support.jobs import Rows, labelled, on_one_host, train_here
 
 STEP, STEPS = 0.007, 150
@@ -39,12 +39,13 @@ def heard() -> tuple[list[float], list[float]]:
     return times, losses
 
 
-def test_reports_are_flushed_at_intervals() -> None:
-    gaps = [gap for gap in np.diff(heard()[0]) if gap > STEP / 2][:-1]  # the end of the run cuts the last short
-    assert len(gaps) > 1 and 0.3 <= min(gaps) <= max(gaps) < 0.3 + STEP
+def test_windows_double_until_they_take_their_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(window, "MOST_SECONDS", 20.5 * STEP)
+    gaps = [round(gap / STEP) for gap in np.diff(heard()[0]) if gap > STEP / 2]
+    assert gaps[:-1] == [4, 8, 16, 20, 20, 20, 20, 20]  # the end of the run cuts the last short
 
 
-def test_none_is_lost_or_overwritten_while_it_is_buffered(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_none_is_lost_or_overwritten_within_a_window(monkeypatch: pytest.MonkeyPatch) -> None:
     _, held = heard()
-    monkeypatch.setattr(reports, "FLUSH_SECONDS", 0)
+    monkeypatch.setattr(window, "MOST_SECONDS", 0)
     assert len(held) >= STEPS and held == heard()[1]

@@ -162,7 +162,7 @@ class BucketedCast(Reducer):
         self.weight = samples
         self._send_rest()
         if not self._buffer_sum:
-            self._start(None)
+            self._start(False)
             return super().submit(vector, buffers, samples)
         factor = samples / samples_per_unit(vector) * self._link.transport.size
         flag = flag_summable(vector, factor) & flag_finite(buffers)
@@ -174,7 +174,7 @@ class BucketedCast(Reducer):
         """Take part with whatever the vector holds, which nobody reads."""
         self.weight = 0
         self._send_rest()
-        self._start(None)
+        self._start(False)
 
     def _send_rest(self) -> None:
         is_outdated = self._queue.finish()
@@ -183,7 +183,7 @@ class BucketedCast(Reducer):
             for number in range(self._count):
                 self._fill(number)
 
-    def _start(self, is_finite: Tensor | None) -> None:
+    def _start(self, is_finite: Tensor | bool) -> None:
         if self._buffer_sum:
             self._buffer_sum.add(is_finite)
         self.started = started = [*self._link.start(), self._link.transport.all_reduce(self._outdated)]
