@@ -241,6 +241,11 @@ class Data:
         """Whether reading any part of a file means loading all of it."""
         return True
 
+    @property
+    def has_fixed_samples(self) -> bool:
+        """Internal. Whether reading a sample of a file again is known to give the same, so that a copy may be kept."""
+        return False
+
     def inspect_file(self, file: str) -> tuple[int, str]:
         """The number of samples in one file, and the form of one sample, which should be the same in all files."""
         x, y = _load_file_alone(self, file)

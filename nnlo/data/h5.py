@@ -281,6 +281,10 @@ class H5Data(Data):
         """Whether the samples are just the rows of the named datasets, with no subclass that chooses others."""
         return not (self.makes_batches or self.whole_files) and type(self).read_rows is H5Data.read_rows
 
+    @property
+    def has_fixed_samples(self) -> bool:
+        return type(self) is H5Data and not (self.applies_functions() or self.skips)
+
     def load_data(self, file: str) -> tuple[Arrays, Arrays]:
         """All samples that the file holds now, as (x, y)."""
         if self.schema is None:

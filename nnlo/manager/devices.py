@@ -61,12 +61,14 @@ class DeviceAssignment(NamedTuple):
         description: The assignment of GPUs as text; empty if no rank uses one.
         gpu_models: The model of each GPU that the workers use.
         unshared_gpus: The ranks that have a GPU to themselves, each with the model of that GPU.
+        ranks_on_own_device: The number of workers that use this rank's GPU; at least 1.
     """
 
     devices: list[str]
     description: str
     gpu_models: Sequence[str] = ()
     unshared_gpus: Mapping[int, str] = {}
+    ranks_on_own_device: int = 1
 
 
 def options_for_algorithm(options: DeviceArguments, algorithm: Algorithm, warns: bool) -> DeviceArguments:
@@ -103,7 +105,7 @@ async def take_devices(
         _was_given_cpu = options.device == CPU
     if isinstance(world, VirtualWorld):
         alone = assign_device_alone(options, warns, keeps_trained, transport.job_ranks[:1])
-        assignment = alone._replace(devices=alone.devices * transport.size)
+        assignment = alone._replace(devices=alone.devices * transport.size, ranks_on_own_device=max(1, len(gpu_ranks)))
     else:
         assignment = await assign_devices(transport, options, gpu_ranks, validators, warns, keeps_trained)
     if assignment.description:
@@ -161,7 +163,8 @@ async def assign_devices(
         _warn_of_shared_gpus(transport, places_of_workers)
     models = [model for _, _, model in dict.fromkeys(tuple(place) for place in places_of_workers if place)]
     description = describe_devices(visible_by_rank, devices, transport.job_ranks)
-    return DeviceAssignment(devices, description, models, _find_unshared_gpus(places))
+    sharing = max(1, places_of_workers.count(places[transport.rank]))
+    return DeviceAssignment(devices, description, models, _find_unshared_gpus(places), sharing)
 
 
 def _explain_unseen_gpus(options: DeviceArguments, visible: VisibleDevices, keeps_trained: bool) -> str:

@@ -159,6 +159,7 @@ class RankFindings(TypedDict, total=False):
     sample_order: TrainingDataPlan
     sample_sizes: TrainingDataPlan
     shares_cores: bool
+    ranks_on_device: int
     message_order: MessageOrder
     route: tuple[Route, ExchangePlan]
     routed_data: TrainingDataPlan
@@ -186,6 +187,7 @@ class RankContext(FindingHolder):
         checkpointing: Whether the user has asked to save or to restore checkpoints.
         read_ahead: With automatic batch shares, the most batches that any worker requests before it needs them.
         shares_cores: Whether the job has more threads than cores where this rank runs.
+        ranks_on_device: The number of ranks that compute on this rank's device.
         message_order: The order in which rank 0 receives messages.
         rescue: Where a run without a checkpoint folder saves a rescue checkpoint; None if it saves none.
         sends_states: Whether rank 0 and the workers may exchange states: for checkpoints, a rescue or a replay.
@@ -228,6 +230,7 @@ class RankContext(FindingHolder):
     checkpointing = FoundByStep[bool]()
     read_ahead = FoundByStep[int]()
     shares_cores = FoundByStep[bool]()
+    ranks_on_device = FoundByStep[int](default=1)
     message_order = FoundByStep[MessageOrder]()
     rescue = FoundByStep[RescueFolder | None]()
     sends_states = FoundByStep[bool]()

@@ -21,6 +21,7 @@ NEED_HOSTS = ("compression", "multi_host", "restarts", "parameter_servers")
 RESULTS = {
     "malloc_settings": r"^freed memory kept +\d",
     "loader_processes": r"^fork +\d",
+    "step": r"^trigger, driver +\d",
     "loss_terms": r"^fit, two terms +\d",
     "simulated_faults": r"[1-9]\d* workers lost, 0 faults",
     "gans": r"^gan3d: error \d",

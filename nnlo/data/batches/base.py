@@ -61,6 +61,11 @@ class PendingBatch:
         self.sources = sources
         self._assemble = assemble
 
+    @property
+    def is_assembled(self) -> bool:
+        """Whether `batch` has been read."""
+        return "batch" in vars(self)
+
     @cached_property
     def batch(self) -> Batch | None:
         """The batch, assembled on first access; None past the epoch's end."""
@@ -119,6 +124,19 @@ class BatchLoader(ABC):
     def count_samples(self, epoch: int, k: int) -> int | None:
         """The number of samples in batch k of `epoch`; None if only reading it tells."""
         return self.batch_size(k)
+
+    @property
+    def fixed_samples(self) -> int:
+        """The number of samples, if none ever changes and a batch only stacks those of `list_keys`; else 0."""
+        return 0
+
+    def list_keys(self, epoch: int, k: int) -> Any:
+        """The numbers of all samples of batch k, for a loader with `fixed_samples`."""
+        raise NotImplementedError
+
+    def read_piece(self, number: int, size: int) -> Batch:
+        """The samples from `number` times `size` on, at most `size` of them, for a loader with `fixed_samples`."""
+        raise NotImplementedError
 
     def make_placeholder(self, epoch: int, k: int, fault: str) -> Batch | None:
         """A placeholder for batch k, which could not be read; None if its number of samples is not known."""

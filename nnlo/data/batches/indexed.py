@@ -19,6 +19,7 @@ from __future__ import annotations
 import weakref
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Sequence
+from contextlib import closing
 from functools import lru_cache, partial
 from itertools import chain, islice
 from math import prod
@@ -43,7 +44,7 @@ from nnlo.data.batches.base import (
 from nnlo.data.buffer import PendingWindow, ShuffleBuffer, Tensors, map_arrays
 from nnlo.data.cut import ALL_ROWS
 from nnlo.data.index import SampleIndex, SpanTable
-from nnlo.data.order.shuffle import SampleOrder, WindowSlice, pick_rows
+from nnlo.data.order.shuffle import SampleOrder, SequentialOrder, WindowSlice, pick_rows
 from nnlo.data.scheduler import BatchSpan
 from nnlo.tensors.placement import HOST
 from nnlo.tensors.staging import HostBlock
@@ -81,6 +82,8 @@ class IndexedLoader(BatchLoader):
     def __init__(
         self, data: Data, index: SampleIndex, order: SampleOrder, dtype: torch.dtype, rows_per_read: int | None = None
     ) -> None:
+        self._data = data
+        self._index = index
         self._order = order
         self._dtype = dtype
         self._buffer = ShuffleBuffer(data, index, order, dtype, rows_per_read)
@@ -119,6 +122,15 @@ class IndexedLoader(BatchLoader):
         """The numbers of the samples of batch k, as they are counted in the index."""
         pieces = self._order.batch_pieces(epoch, k)
         return np.concatenate([self._span_table(piece.window).rows_at(piece.rows) for piece in pieces])
+
+    @property
+    def fixed_samples(self) -> int:
+        return self._index.samples if self._data.has_fixed_samples else 0
+
+    def read_piece(self, number: int, size: int) -> Batch:
+        order = SequentialOrder(self._index.samples, size, size)
+        with closing(IndexedLoader(self._data, self._index, order, self._dtype)) as loader:
+            return loader._assemble(order.batch_pieces(0, number), 0)
 
     @property
     def _has_long_batches(self) -> bool:

@@ -308,6 +308,7 @@ async def set_up(
     # 12. Share out the cores, open the file of --record or --replay, and choose the route of the collectives.
     threads = await session.set_threads(transport, start.places)
     context = context.add(shares_cores=await session.check_cores(transport, start.places, threads))
+    context = context.add(ranks_on_device=start.assignment.ranks_on_own_device)
     context = context.add(message_order=await session.order_messages(transport, job, context, threads))
     context = context.add(route=await choose_route(session.world, transport, job, context))
     session.adapt_to_group(transport, job, context, connection)

@@ -42,7 +42,7 @@ from nnlo.model.global_batch.terms.weighing import summarise_result, weigh_resul
 from nnlo.model.losses import Loss
 from nnlo.roles.compute.step_calls import Sequel, StepCalls
 from nnlo.roles.context import RankContext
-from nnlo.tensors.structure import clone_batch
+from nnlo.tensors.structure import clone_batch, list_arrays
 from nnlo.training.plan.job_plan import JobPlan
 
 _LATE_GATHER = "nnlo.gather() was not called for the first batch: call it in every step"
@@ -86,7 +86,6 @@ class DivisionGuard:
         self._loss = loss
         self._may_gather = job.loss_rule.calls_gather or context.plan.syncs_norms
         self._device = context.device
-        self._copies_parts = self.trial is not None and context.device.type == "cpu"  # a device gets copies anyway
         self._torch_group = context.team.torch_group if context.team else context.torch_group
         self._summarise = Summariser()
         self._calls: StepCalls
@@ -142,9 +141,15 @@ class DivisionGuard:
         """Note what the forward pass of `part` may change, so that it can be repeated."""
         self._steps += 1
         self._part = part
-        self._sides = (_clone(part.x), _clone(part.y)) if self._copies_parts else (part.x, part.y)
+        self._sides = (self._clone(part.x), self._clone(part.y)) if self.trial else (part.x, part.y)
         self._rewind = self.trial.save_variables() if self.trial else lambda: None
         self.forget()
+
+    def _clone(self, side: Any) -> Any:
+        """A copy of the features or the labels, which a step may change in place. Of the host's, a device gets one."""
+        if self._device.type != "cpu" and all(getattr(array, "is_cpu", True) for array in list_arrays(side)):
+            return side
+        return side.clone() if type(side) is Tensor else clone_batch(side)
 
     def forget(self) -> None:
         """Drop what is known of the last part's loss."""
@@ -269,8 +274,3 @@ class DivisionGuard:
         if self._weigh:
             return self._weigh(*started or self._read_form(result))
         return started[0] if started else result
-
-
-def _clone(side: Any) -> Any:
-    """A copy of the features or the labels, which a step may change in place."""
-    return side.clone() if type(side) is Tensor else clone_batch(side)

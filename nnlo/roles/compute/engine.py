@@ -118,6 +118,13 @@ def _plan_accumulation(job: JobPlan, context: RankContext, lists: ListMemory) ->
     )
 
 
+def _keep_small_data(prefetcher: Prefetcher, job: JobPlan, device: torch.device, ranks: int, batch: Batch) -> None:
+    """Have the data stay on `device` if they are small beside this rank's share of the memory that is still free."""
+    free_bytes, _ = torch.get_device_module(device).mem_get_info(device)
+    passes = (job.rounds_in_epochs or job.epochs) / (job.topology.workers * job.topology.processes)
+    prefetcher.keep_on_device(batch, device, free_bytes / ranks, passes)
+
+
 class GradientEngine:
     """Reads the batches that were assigned to a worker, and runs their forward and backward passes.
 
@@ -205,6 +212,9 @@ class GradientEngine:
         loader.pin_for(context.device)
         self.prefetcher = Prefetcher(transport, loader, self._skips_bad_batches)
         prefetcher = self.prefetcher  # a cycle would hold the engine's memory
+        self._keep_data: Callable[[Batch], None] | None = None  # for the first batch, once its step has taken memory
+        if self._staging and self._staging.has_streams and context.plan.step is not StepKind.CLOSURE:
+            self._keep_data = partial(_keep_small_data, prefetcher, job, self._device, context.ranks_on_device)
         seed = (job.seed, self._locator.worker) if job.has_teams else job.seed  # each team has batches of its own
         numbers = SameNumbers(lambda: (seed, prefetcher.taken), lambda: True)
         self._same_numbers = numbers if job.divides_batches else nullcontext()
@@ -315,6 +325,9 @@ class GradientEngine:
             batch = await self._compute_batch(batch, before, after)
             if self.norms:
                 self.norms.note()
+            if self._keep_data and batch.samples:
+                self._keep_data(batch)
+                self._keep_data = None
             if self._staging and (ahead := self.prefetcher.assemble_next()) and ahead.samples and not ahead.fault:
                 self._staged = (ahead, self._staging.start_batch((ahead.x, ahead.y)))
             if self._delay is not None:
@@ -714,6 +727,8 @@ class GradientEngine:
 
     async def close(self) -> None:
         """Called once there is nothing more to compute."""
+        self.prefetcher.drop_device_copy()
+        self._staged = None
         self._step.close()
         self.flat.cast_parameters()
         self.flat.write_float_buffers()

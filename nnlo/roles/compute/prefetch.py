@@ -6,7 +6,10 @@ from bisect import insort
 from collections.abc import Iterable
 from functools import partial
 
+import torch
+
 from nnlo.comm.base import Transport
+from nnlo.data.batches.resident import ResidentData
 from nnlo.data.loader import Batch, BatchLoader, PendingBatch, Submit
 from nnlo.data.scheduler import BatchSpan
 from nnlo.errors import DataError, LoaderKilled
@@ -38,6 +41,7 @@ class Prefetcher:
         self._offload: Submit = partial(transport.offload, name="reading")
         self._pending: dict[tuple[int, int], PendingBatch] = {}  # by epoch and index
         self._skipped = 0
+        self._resident: ResidentData | None = None
         self.spans: list[BatchSpan] = []
         self.taken = (0, 0)
 
@@ -65,8 +69,20 @@ class Prefetcher:
             self.spans[0] = BatchSpan(span.epoch, span.first + 1, span.count - 1)
         else:
             del self.spans[0]
+        if self._resident and not self._resident.advance():
+            self._resident = None
         self._fill()
         return batch
+
+    def keep_on_device(self, batch: Batch, device: torch.device, free_bytes: float, passes: float) -> None:
+        """Take later batches from a copy of the data on `device`, if `ResidentData.fits` with the other arguments."""
+        if ResidentData.fits(self.loader, batch, free_bytes, passes):
+            self._resident = ResidentData(self.loader, batch, device, self._offload)
+
+    def drop_device_copy(self) -> None:
+        """Free the memory that `keep_on_device` has taken."""
+        self._resident = None
+        self._pending.clear()
 
     def put_back(self, batch: Batch) -> None:
         """Have `batch` be taken once more, in the place of the one that was taken last."""
@@ -139,6 +155,9 @@ class Prefetcher:
 
     def _start_read(self, epoch: int, index: int) -> bool:
         """Start to read a batch; False if the loader has no room for it."""
+        if self._resident and self._resident.is_complete:
+            self._pending[epoch, index] = PendingBatch([], partial(self._resident.read, epoch, index))
+            return True
         following = []
         for span in self.spans:
             if (span.epoch, span.stop) <= (epoch, index + 1):
@@ -153,6 +172,8 @@ class Prefetcher:
 
     def _assemble(self, epoch: int, index: int, pending: PendingBatch) -> Batch | None:
         """The batch, or a placeholder for one to skip. Raises DataError or OSError if it cannot be read."""
+        if pending.is_assembled:
+            return pending.batch
         try:
             with EndForks(), self._transport.trace.span("batch wait"):
                 return pending.batch

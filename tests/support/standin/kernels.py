@@ -274,6 +274,7 @@ def register():
         device_count=lambda: devices.DEVICE_COUNT,
         current_device=devices.current_device,
         get_device_properties=_get_properties,
+        mem_get_info=lambda device=None: (1 << 30, 1 << 30),
         get_amp_supported_dtype=lambda: [torch.float16, torch.bfloat16],
         default_stream=lambda device=None: streams.DEFAULT,
         **generators.module_attributes(),
