@@ -455,8 +455,8 @@ class MPIManager(LegacyAttributes):
 
         Args:
             reason: Recorded in the history.
-            at_once: Stops without another validation, as soon as the updates in progress allow; if all ranks are on
-                one host, within 0.1 s. The current epoch then gets no entry in the history.
+            at_once: Stops without another validation, as soon as the updates in progress allow, which may take a
+                second. The current epoch then gets no entry in the history.
         """
         self.stop_training = True
         self.stop_reason = reason

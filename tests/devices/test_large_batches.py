@@ -55,6 +55,7 @@ def test_fit_uploads_from_a_few_pinned_blocks_without_a_copy(split_batches, vali
 
     kept, blocks, needs_copy = [], [], []
     start_upload, make_block = Staging._start_upload, HostBlock.__init__
+    monkeypatch.setattr("nnlo.data.batches.resident.MOST_SHARE", 0)
     monkeypatch.setattr(Staging, "_start_upload", note_upload)
     monkeypatch.setattr(HostBlock, "__init__", lambda *given: blocks.append(1) or make_block(*given))
     files = write_numbered_images(tmp_path, samples=32, batch=4)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import copy
-from collections import Counter
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -248,7 +247,8 @@ def test_a_model_comes_back_with_its_own_parameters(device: torch.device) -> Non
     assert model.scale.is_cpu
 
 
-def test_the_numbers_of_a_step_are_not_read_batch_by_batch(device: torch.device, count: Counter[str]) -> None:
+def test_the_numbers_of_a_step_are_not_read_batch_by_batch(device, count, monkeypatch) -> None:
+    monkeypatch.setattr("nnlo.roles.peers.window.MOST_SECONDS", float("inf"))
     blocking = []
 
     def step(model: nn.Module, batch: Any) -> dict[str, Any]:
@@ -256,7 +256,7 @@ def test_the_numbers_of_a_step_are_not_read_batch_by_batch(device: torch.device,
         return step_with_numbers(model, batch)
 
     nnlo.fit(plain(), (X, Y), step=step, batch=4, epochs=1, device=str(device), comm=VirtualWorld(2), verbose=False)
-    assert blocking[-1] - blocking[-5] == 1  # the end of a window
+    assert blocking[-1] - blocking[-5] == 2  # the ends of the windows of 2 and of 4 steps
 
 
 @pytest.mark.parametrize("amp", ["bf16", "fp16"])

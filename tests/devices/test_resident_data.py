@@ -83,3 +83,25 @@ def test_a_step_may_change_its_batch_in_place_also_if_it_is_repeated(device, rea
     found = train((X, Y), device, step=step, comm=VirtualWorld(3))
     assert reads
     torch.testing.assert_close(found, train((X, Y), "cpu", step=step), rtol=1e-4, atol=1e-5)
+
+
+@pytest.mark.parametrize("convert", [np.copy, torch.tensor])
+@pytest.mark.parametrize("change", ["a label", "all features"])
+def test_a_step_may_write_to_the_data(change, convert, device, reads):
+    def train_and_change(place):
+        x, y = convert(X.astype(np.float32)), convert(Y)
+
+        def step(model, batch):
+            number = nnlo.get_worker_info().step
+            if number == 4 * 11 - 1 and change == "a label":  # the last step of an epoch
+                y[7] = 2
+            elif number == 40 and change == "all features":
+                x[:] = -x
+            return F.cross_entropy(model(batch[0]), batch[1])
+
+        result = train((x, y), place, step=step)
+        assert y[7] != Y[7] or x[0, 0] * X[0, 0] < 0
+        return result
+
+    torch.testing.assert_close(train_and_change(device), train_and_change("cpu"), rtol=1e-4, atol=1e-5)
+    assert reads

@@ -61,6 +61,12 @@ def test_only_an_optimizer_without_a_fused_form_waits_in_each_step(fused, waits)
     assert measure_fit(None, optimizer=lambda model: torch.optim.Adam(model.parameters(), fused=fused))[0] == waits
 
 
+def test_an_unused_parameter_costs_one_process_one_wait_a_step():
+    from tests.support.device_waits import measure_fit, with_unused_parameter
+
+    assert measure_fit(None, with_unused_parameter)[0] == 1 + 8
+
+
 def test_a_callback_that_changes_the_training_waits_in_each_step_but_gets_no_weights():
     from tests.support.device_waits import MOST_DOWNLOADED, measure_fit
 

@@ -130,7 +130,7 @@ def measure_loop(comm, options, is_exact=True, **habits):
 
 def measure_fit(comm, make=loops.network, **options):
     """The waits of `fit` in 8 steps, among which a window ends. Its weights have to be those on the CPU."""
-    models = []
+    models, losses = [], []
     for device in ("cpu", DEVICE):
         counts = []
         models.append(make())
@@ -138,7 +138,10 @@ def measure_fit(comm, make=loops.network, **options):
         data = loops.dataset(BATCH * FIT_STEPS).tensors[:2]
         settings = {"split_batches": True, "batch": BATCH, "epochs": 1, "optimizer": "sgd", "verbose": False}
         with mock.patch.object(window, "MOST_SECONDS", math.inf):
-            nnlo.fit(models[-1], data, comm=comm, device=device, **settings | options)
+            losses.append(
+                nnlo.fit(models[-1], data, comm=comm, device=device, **settings | options)["epochs"][0]["loss"]
+            )
+    loops.assert_close(*losses)
     loops.assert_close(*(model.state_dict() for model in models))
     in_8_steps = counts[-3] - counts[-11]
     return in_8_steps["blocking"] + in_8_steps["polled"], in_8_steps["to host"]
@@ -158,6 +161,11 @@ def masked_terms(model, batch):
     return (output.square() * mask).sum() / mask.sum().clamp(min=1) + output.abs().mean()
 
 
+def masked_cross_entropy(model, batch):
+    is_counted = (batch[0][:, 0] > 0) | (batch[0][:, 1] > 0)
+    return F.cross_entropy(model(batch[0]), torch.where(is_counted, batch[1], -100))
+
+
 #: The options of `fit` with which the host waits only at the end of a window, and then only for the sums.
 WINDOWED = {
     "plain": {},
@@ -166,6 +174,7 @@ WINDOWED = {
     "ema": {"ema": 0.9},
     "batch norm": {"make": three_norms},
     "buckets": {"bucket_mib": 1e-4},
+    "cross entropy": {"step": masked_cross_entropy},
     "terms": {"step": masked_terms},
 }
 

@@ -176,6 +176,9 @@ class DatasetLoader(BatchLoader):
         is_fixed = self.data.is_in_memory and isinstance(self.order, DatasetOrder) and self.reading is None
         return len(self.data.dataset) if is_fixed else 0
 
+    def list_source_arrays(self) -> list[Any]:
+        return self.data.list_arrays()
+
     def read_piece(self, number: int, size: int) -> Batch:
         keys = np.arange(number * size, min((number + 1) * size, self.fixed_samples))
         return self._make_batch(self.data.read_batch(keys), len(keys))

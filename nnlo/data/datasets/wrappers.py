@@ -254,7 +254,11 @@ class DatasetData(Data):
     @property
     def is_in_memory(self) -> bool:
         """Whether a batch is just rows of dense arrays in the host's memory, which no gradient leads back to."""
-        return self.indexes_arrays and not self.weight_source and all(map(_is_plain, list_leaves(self._reader.arrays)))
+        return self.indexes_arrays and not self.weight_source and all(map(_is_plain, self.list_arrays()))
+
+    def list_arrays(self) -> list[Any]:
+        """The arrays from which batches are cut, if it `indexes_arrays`."""
+        return list_leaves(self._reader.arrays)
 
     def read_batch(self, rows: Any, seed: int | None = None, epoch: int | None = None) -> Any:
         """The batch of these samples, which are numbers or a sampler's keys.

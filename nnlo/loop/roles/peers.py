@@ -292,7 +292,7 @@ class AllreduceWorker(LoopCollectiveWorker):
 
     async def train_step(self) -> None:
         self._begin_round()
-        own_stats = self._finalize_update(await self._compute())
+        own_stats = self._submit_round(await self._compute())
         await self._exchange(own_stats)
         self._record_exchange()
 

@@ -1,10 +1,10 @@
 """Collectives of vectors in a device's memory: on the devices themselves, or through the host and the transport.
 
-Batches are uploaded without blocking, from pinned memory and on their own stream. `fit` queues the backward pass, reads
-the next batch, and then waits for the GPU and the sums. In a custom loop, the GPU waits for NCCL's sums, as in DDP, and
-the host goes on. The host reads a step's loss only in the next collective call, such as `nnlo.gather`, `run.backward`
-or the forward pass of a DDP or FSDP2 model, so the GPU computes while the next batch is fetched. On a device without
-streams, such as MPS, it does so right after the fetch.
+Batches are uploaded without blocking, from pinned memory and on their own stream. The GPU waits for NCCL's sums, as in
+DDP, and the host goes on. With split batches, `fit` reads the losses once for a window of steps (`peers/window.py`).
+A custom loop reads a step's loss in the next collective call, such as `nnlo.gather`, `run.backward` or the forward pass
+of a DDP or FSDP2 model, so the GPU computes while the next batch is fetched. On a device without streams, such as MPS,
+it does so right after the fetch.
 
 A custom loop waits before the fetch:
 

@@ -19,7 +19,7 @@ from nnlo.data.loader import EMPTY_PART, Batch
 from nnlo.data.scheduler import BatchSpan
 from nnlo.logs import LOG
 from nnlo.model import BatchGradient
-from nnlo.model.batch_step import StepResult
+from nnlo.model.batch_step import BatchWeight, StepResult
 from nnlo.model.global_batch.gathered_loss import read_loss_part
 from nnlo.model.global_batch.same_random import SameNumbers
 from nnlo.model.global_batch.step_group import GatherContext
@@ -116,6 +116,18 @@ def _plan_accumulation(job: JobPlan, context: RankContext, lists: ListMemory) ->
         is_cut_by_micro_batches=bool(context.train_data.cut and context.train_data.cut.fixed_size),
         may_recut=has_two_forms and job.loss_rule.calls_gather and job.batch_parts > 1,
     )
+
+
+def _can_leave_divisor_on_device(job: JobPlan, context: RankContext) -> bool:
+    """Whether the divisor of a step's cross entropy only weighs the loss's terms, for which the devices add it up.
+
+    Metrics and further numbers count by that divisor on the host, as do the batches of one update.
+    """
+    step = job.loss.step
+    adds_on_devices = context.device != HOST and context.torch_group is not None and not job.has_teams
+    is_only_for_terms = not (job.metrics or step.names or job.config.devices.compile) and job.step_batches == 1
+    has_parts = job.loss_rule.weighs_terms and job.batch_parts > 1
+    return adds_on_devices and has_parts and is_only_for_terms and step.weight is BatchWeight.DIVISOR
 
 
 def _keep_small_data(prefetcher: Prefetcher, job: JobPlan, device: torch.device, ranks: int, batch: Batch) -> None:
@@ -230,6 +242,8 @@ class GradientEngine:
             loss, metrics = place_objective(loss, metrics, self._device)
         if job.loss_rule.gathers and (job.batch_parts > 1 or self._accumulation):
             loss = loss.with_step(replace(loss.step, defers_loss=True))
+        if self._accumulation is None and _can_leave_divisor_on_device(job, context):
+            loss = loss.with_step(replace(loss.step, reads_divisor=False))
         if context.plan.step is StepKind.MANUAL:
             assert self._progress is not None
             context.optimized.optimizers.on_evaluation = self._progress.make_hook()

@@ -54,9 +54,11 @@ class PausingEngine(GradientEngine):
         step_samples: The number of samples in the batch that is being computed; 0 if it does not count.
         follows_later: Whether the worker follows the others' remaining calls when it exchanges the round's statistics,
             by `StepCalls.finish_end`. That saves a collective in a round of one batch.
+        sums_on_device: Set by a worker that times its device, which then waits for the others' devices at each layer.
     """
 
     is_in_step = True
+    sums_on_device = False
     step_samples = 0
     follows_later = False
     _holds_buckets = False
@@ -69,8 +71,7 @@ class PausingEngine(GradientEngine):
         follows = context.plan.step is not StepKind.MANUAL
         self._follows_batches = follows and job.divides_batches
         self._follows_rounds = follows and not job.divides_batches
-        self._torch_group = context.team.torch_group if context.team else context.torch_group
-        self.sums_on_device = self._torch_group is not None and self._staging is not None
+        self._torch_group = context.torch_group
         self._shared_weight = 0.0
         self._derivative_pass: int | None = None  # the last backward pass in which a gather has taken a plain sum
         self._warns = context.local_state.warns

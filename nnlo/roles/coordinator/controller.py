@@ -97,6 +97,7 @@ class TrainingController:
         self.has_step_schedule = has_step_scheduler or job.config.schedule.is_user_code
         self.runs_ahead = False
         self._unreported: deque[tuple[Control, str | None]] = deque()  # the control and the fault of each such round
+        self._position_ahead = 0  # that of the schedule after them
         self.keeps_average = job.config.ema is not None
         self._has_step_hooks = callbacks.may_change_steps
         has_plateau = any(config.is_plateau for config in self.schedulers)
@@ -178,6 +179,7 @@ class TrainingController:
         This does not look at the model, which a worker in the same process may be using.
         """
         self._unreported.append((self.control, self.fault))
+        self._position_ahead = lr_samples
         self._step_schedulers(has_stepped)
         self.control = replace(self.control, number=self.control.number + 1, **self._read_rates(lr_samples))
         return self.control
@@ -274,7 +276,7 @@ class TrainingController:
         """Bring `control` up to date. Raises TrainingError for a change that cannot take effect."""
         control = Control(
             number=self.control.number,
-            **self._read_rates(self._lr_samples()),
+            **self._read_rates(self._position_ahead if self._unreported else self._lr_samples()),
             frozen=self._read_frozen() if self._watches_callbacks else (),
             is_stepwise=self.is_stepwise,
             changes_each_step=self.runs_ahead,

@@ -12,6 +12,6 @@ A manual step, or an optimizer with a closure, averages within the step (`roles/
 `StepThread` for that. A parameter that got no gradient has -0.0 in all its elements (`tensors/missing.py`). Sums
 preserve that mark, and `FlatOptimizer` skips the parameter.
 
-A peer is a worker without a master. A report has the statistics of a round, and a full report also has the weights,
-unless rank 0 and the first worker share these as `CommonWeights`.
+A peer is a worker without a master. A report has the statistics of a window of rounds, and a full report also has the
+weights, unless rank 0 and the first worker share these as `CommonWeights`.
 """

@@ -96,7 +96,7 @@ class CollectiveWorker(PeerWorker):
     _stats_end_calls = False
     #: The weight of this round's batches, as the engine has told it.
     _weight = 0.0
-    #: Has what the host has not read of the window's steps; None if it reads the result of each step before the next.
+    #: Exists if the host reads late: it has the results of the window's steps, which all count as applied until then.
     _results: ResultTable | None = None
     #: With `_results`, whether the last step is finite, on the device.
     _is_finite: Tensor | None = None
@@ -112,6 +112,9 @@ class CollectiveWorker(PeerWorker):
         self._group = BatchGroup(workers, engine, self.model.arena, self._link, self._cut, self.share_policy.shares)
         if self._can_read_late:
             self._results = ResultTable(self.model.metric_sums, MOST_ROUNDS, self.model.staging)
+        if self._pausing:
+            self._pausing.sums_on_device = bool(self._results and self._context.torch_group)
+        engine.missing.is_complete = self._is_alone and not self._job.has_teams
         keeps_average = workers.rank == 0 and has_average_on_worker(self._job, self.transport)
         self._average_decay = self._job.config.ema if keeps_average else None
         super()._set_group(workers)
@@ -316,30 +319,32 @@ class CollectiveWorker(PeerWorker):
         progress = self.progress
         self._begin_round()
         report_reason = NO_FULL_REPORT
-        while True:
-            # The forward and the backward pass of this worker's samples, into the flat gradient.
+        while True:  # on CPUs, a batch is computed again if the workers' losses turn out to have different terms
+            # 1. Take this worker's rows of the next batch, and run the forward and the backward pass.
             result = await (self._compute_alone() if self._lone_norms else self._compute())
 
-            # Start to sum the gradients, and tell the other workers what this one has done.
-            own_stats = self._finalize_update(result)
+            # 2. Start the all-reduce of the gradient. Meanwhile, exchange what the hosts know, and read ahead.
+            own_stats = self._submit_round(result)
             report_reason = own_stats.report_reason = max(own_stats.report_reason, report_reason)
             with engine.device_waiting():
                 exchange = self._reducer.start_stats_exchange(self._stats_gather, own_stats)
                 self._prepare_next_batch()
                 stats = await self._reducer.finish_stats_exchange(self._workers, self._stats_gather, exchange)
                 if not engine.take_back_if_unusual(worker.loss_digest for worker in stats):
-                    gradient = await self._reduce(stats)  # the mean of all workers; None if there is no finite one
+                    gradient = await self._reduce(stats)  # the mean of all workers; None if the host knows of none
                     break
 
-        # The optimizer's step, with the scheduler's latest settings; see `_apply`.
+        # 3. Give the optimizer the settings that the scheduler has made since the last step.
         if self._step_settings.are_due:
             self._adopt_control(await self._step_settings.receive(self._workers))
             self._follow_schedule()
+
+        # 4. Step the optimizer, unless the gradient is not finite: by `_apply`, or on a device by `_step_if_finite`.
         steps_before = progress.version
         self._commit_round(stats, gradient)
         self._record_exchange()
 
-        # The moving average and the scheduler.
+        # 5. Update the moving average, and have the scheduler take its step.
         if self._average_decay is not None and progress.version > steps_before:
             self.model.update_average(self._average_decay, self._is_finite)
         if self._control.changes_each_step:
@@ -394,8 +399,8 @@ class CollectiveWorker(PeerWorker):
         batches = self._job.algorithm.batches(self.progress.epoch)
         return await self._engine.compute(batches, self._before_batch, self._after_batch)
 
-    def _finalize_update(self, result: ComputeResult) -> RoundStats:
-        stats = super()._finalize_update(result)
+    def _submit_round(self, result: ComputeResult) -> RoundStats:
+        stats = super()._submit_round(result)
         if self._results:
             if (index := self._plan.weight_index) is not None:
                 stats.sums[index] = self._weight

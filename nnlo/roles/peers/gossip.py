@@ -128,7 +128,7 @@ class GossipWorker(CyclingWorker):
     async def train_step(self) -> None:
         self._begin_round()
         result = await (self._compute_alone() if self._lone_norms else self._compute())
-        await self._exchange(self._finalize_update(result))
+        await self._exchange(self._submit_round(result))
         self._record_exchange()
 
     async def _compute(self) -> ComputeResult:

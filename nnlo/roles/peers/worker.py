@@ -288,7 +288,7 @@ class PeerWorker(ABC):
         self.model.staging.finish_downloads()
         return is_finite
 
-    def _finalize_update(self, result: ComputeResult) -> RoundStats:
+    def _submit_round(self, result: ComputeResult) -> RoundStats:
         """Submit the update to the reducer; returns this worker's statistics."""
         model = self.model
         self._exchange_began = self.transport.trace.now()
