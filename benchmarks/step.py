@@ -5,14 +5,13 @@
 
 The tuned loop has its data on the device, a fused Adam and no `.item()`. All ways shuffle the same random data, each
 in a process of its own. The clock is read after each lap of steps, once the device has ended them. The figure is that
-of the median lap, without the first two. With `--extra`, `tuned` and `fit` also have `OneCycleLR` or an EMA.
+of the fastest lap after the first two. With `--extra`, `tuned` and `fit` also have `OneCycleLR` or an EMA.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-import statistics
 import sys
 import tempfile
 import time
@@ -152,7 +151,7 @@ class Training:
 
     def measure(self, way: str) -> dict[str, float]:
         getattr(self, way)()
-        found = {SPEED: self.spec.lap * self.spec.batch / statistics.median(np.diff(self.times[1:]))}
+        found = {SPEED: self.spec.lap * self.spec.batch / np.diff(self.times[1:]).min()}
         if self.device.type == "cuda":
             found["MiB"] = torch.cuda.max_memory_allocated() / 2**20
         return found

@@ -56,7 +56,9 @@ class Rank:
         inside = threading.get_ident()
 
         def end() -> None:
-            stack = "".join(traceback.format_stack(sys._current_frames()[inside]))
+            frames = sys._current_frames()
+            stack = "".join(traceback.format_stack(frames.pop(inside)))
+            stack += "".join(f"another thread:\n{''.join(traceback.format_stack(top, 4))}" for top in frames.values())
             self.write(name, "failed", f"still running after {seconds:g} s:\n{stack}", seconds)
             time.sleep(1)
             os._exit(ENDED)
