@@ -1,4 +1,4 @@
-"""Small training data stay on the device, and give the batches that the host would have given."""
+"""Small training files stay on the device, and give the batches that the host would have given."""
 
 import h5py
 import numpy as np
@@ -16,10 +16,8 @@ X = np.random.default_rng(0).normal(size=(SAMPLES, FEATURES))
 Y = np.arange(SAMPLES) % 3
 
 
-@pytest.fixture(params=["arrays", "tensors", "files"])
-def data(request, tmp_path):
-    if request.param != "files":
-        return (X, Y) if request.param == "arrays" else (torch.from_numpy(X).float(), torch.from_numpy(Y))
+@pytest.fixture
+def data(tmp_path):
     for number, rows in enumerate((slice(30), slice(30, None))):
         with h5py.File(tmp_path / f"{number}.h5", "w") as file:
             file["features"], file["labels"] = X[rows], Y[rows]
@@ -61,39 +59,39 @@ def test_a_step_uploads_only_the_numbers_of_its_samples(data, device, count):
 
 
 @pytest.mark.parametrize(("spare", "stays"), [(1.1, True), (0.9, False)])
-def test_the_ranks_on_a_device_share_a_twentieth_of_its_free_memory(spare, stays, device, reads, monkeypatch):
+def test_the_ranks_on_a_device_share_a_twentieth_of_its_free_memory(spare, stays, data, device, reads, monkeypatch):
     free = spare * 20 * 2 * SAMPLES * (FEATURES * 4 + 8)
     monkeypatch.setattr(torch.get_device_module(device), "mem_get_info", lambda device: (free, free))
-    train((X, Y), device, comm=VirtualWorld(3))
+    train(data, device, comm=VirtualWorld(3))
     assert bool(reads) == stays
 
 
-def test_large_data_are_not_read_once_more_for_a_single_pass(device, reads, monkeypatch):
+def test_large_data_are_not_read_once_more_for_a_single_pass(data, device, reads, monkeypatch):
     monkeypatch.setattr(resident, "PIECE_BYTES", 60 * FEATURES * 4)
-    train((X, Y), device, epochs=1)
+    train(data, device, epochs=1)
     assert not reads
 
 
-def test_a_step_may_change_its_batch_in_place_also_if_it_is_repeated(device, reads):
+def test_a_step_may_change_its_batch_in_place_also_if_it_is_repeated(data, device, reads):
     def step(model, batch):
         output = model(batch[0].mul_(0.5))
         loss = F.cross_entropy(output, batch[1])
         return loss + output.square().mean() if nnlo.get_worker_info().epoch >= 4 else loss
 
-    found = train((X, Y), device, step=step, comm=VirtualWorld(3))
+    found = train(data, device, step=step, comm=VirtualWorld(3))
     assert reads
-    torch.testing.assert_close(found, train((X, Y), "cpu", step=step), rtol=1e-4, atol=1e-5)
+    torch.testing.assert_close(found, train(data, "cpu", step=step), rtol=1e-4, atol=1e-5)
 
 
 @pytest.mark.parametrize("convert", [np.copy, torch.tensor])
 @pytest.mark.parametrize("change", ["a label", "all features"])
-def test_a_step_may_write_to_the_data(change, convert, device, reads):
+def test_a_step_may_write_to_the_arrays(change, convert, device):
     def train_and_change(place):
         x, y = convert(X.astype(np.float32)), convert(Y)
 
         def step(model, batch):
             number = nnlo.get_worker_info().step
-            if number == 4 * 11 - 1 and change == "a label":  # the last step of an epoch
+            if number == 34 and change == "a label":
                 y[7] = 2
             elif number == 40 and change == "all features":
                 x[:] = -x
@@ -104,4 +102,3 @@ def test_a_step_may_write_to_the_data(change, convert, device, reads):
         return result
 
     torch.testing.assert_close(train_and_change(device), train_and_change("cpu"), rtol=1e-4, atol=1e-5)
-    assert reads

@@ -134,10 +134,6 @@ class BatchLoader(ABC):
         """The numbers of all samples of batch k, for a loader with `fixed_samples`."""
         raise NotImplementedError
 
-    def list_source_arrays(self) -> list[Any]:
-        """The user's arrays behind `fixed_samples`, which are fixed only as long as nobody writes to these."""
-        return []
-
     def read_piece(self, number: int, size: int) -> Batch:
         """The samples from `number` times `size` on, at most `size` of them, for a loader with `fixed_samples`."""
         raise NotImplementedError

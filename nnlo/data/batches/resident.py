@@ -1,21 +1,18 @@
-"""Keeps small training data on the device, so that a step neither gathers its batch on the host nor uploads it.
+"""Keeps small training files on the device, so that a step neither gathers its batch on the host nor uploads it.
 
 The batches are those of the loader, whose order and cut still choose their samples. The data are copied piece by piece
 between the first steps, which go on with the loader's own batches meanwhile. Labels stay on the host too, where they
 are checked and counted without a wait for the device.
 
-A step may write to the user's arrays, as for pseudo-labels. The loader's own batches are then taken again, for good.
+The user's arrays are never copied: a step may write to them, as for pseudo-labels, and NumPy's writes leave no trace.
 """
 
 from __future__ import annotations
 
-import zlib
 from functools import partial
 from typing import Any
 
-import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 
 from nnlo.data.batches.base import EMPTY_PART, Batch, BatchLoader, Submit
@@ -23,45 +20,11 @@ from nnlo.data.cut import ALL_ROWS
 from nnlo.errors import DataError
 from nnlo.tensors.placement import remember_host_values, upload
 from nnlo.tensors.structure import list_arrays, list_non_tensors, map_tensors
-from nnlo.torch_compat import tensor_version
 
 #: The data may take this share of a device's free memory, for all ranks on it together.
 MOST_SHARE = 0.05
 #: So many bytes are read and uploaded at a time.
 PIECE_BYTES = 32 << 20
-#: So many elements of each array are compared before each batch.
-_WATCHED_ELEMENTS = 64
-
-
-class _WriteWatcher:
-    """Notices writes to arrays: those of torch by the tensors' versions, and others by the values.
-
-    Some elements show at once that an array has been filled anew. An array of up to `PIECE_BYTES`, as labels are, is
-    also compared whole once in each epoch.
-    """
-
-    def __init__(self, arrays: list[Any]) -> None:
-        self._tensors = [array for array in arrays if isinstance(array, Tensor) and not array.is_inference()]
-        self._arrays = [_view_values(array) for array in arrays]
-        rng = np.random.default_rng(0)
-        self._places = [
-            rng.integers(array.size or 1, size=min(array.size, _WATCHED_ELEMENTS)) for array in self._arrays
-        ]
-        self._epoch = -1
-        self._stamps = self._read_stamps()
-        self._checksums = self._read_checksums()
-
-    def _read_stamps(self) -> list[Any]:
-        values = [array.flat[places].tobytes() for array, places in zip(self._arrays, self._places, strict=True)]
-        return [*map(tensor_version, self._tensors), *values]
-
-    def _read_checksums(self) -> list[int]:
-        return [zlib.crc32(array.tobytes()) for array in self._arrays if array.nbytes <= PIECE_BYTES]
-
-    def has_seen_write(self, epoch: int) -> bool:
-        """Call this before each batch of `epoch`."""
-        is_new_epoch, self._epoch = epoch != self._epoch, epoch
-        return self._read_stamps() != self._stamps or (is_new_epoch and self._read_checksums() != self._checksums)
 
 
 class ResidentData:
@@ -89,8 +52,6 @@ class ResidentData:
         self._host_y = allocate(batch.y, "cpu")
         self._piece_size = max(1, PIECE_BYTES // _count_sample_bytes(batch))
         self._pieces = 0
-        self._watcher = _WriteWatcher(loader.list_source_arrays())
-        self._is_outdated = False
         self._reading = submit(partial(loader.read_piece, 0, self._piece_size))
         self.is_complete = False
 
@@ -105,9 +66,9 @@ class ResidentData:
         return nbytes <= MOST_SHARE * free_bytes and (nbytes <= PIECE_BYTES or passes >= 2)
 
     def advance(self) -> bool:
-        """Upload the next piece if it has been read. Returns False if the copy is outdated, or cannot be read."""
+        """Upload the next piece if it has been read. Returns False if it cannot be read."""
         if self.is_complete or not self._reading.ready:
-            return not self._is_outdated
+            return True
         try:
             piece = self._reading.result()
         except (DataError, OSError):  # which the loader explains when it comes to these samples
@@ -123,11 +84,8 @@ class ResidentData:
             self._reading = self._submit(partial(self._loader.read_piece, self._pieces, self._piece_size))
         return True
 
-    def read(self, epoch: int, k: int) -> Batch | None:
+    def read(self, epoch: int, k: int) -> Batch:
         """This worker's rows of batch k of an epoch, on the device. The host only queues kernels."""
-        self._is_outdated = self._is_outdated or self._watcher.has_seen_write(epoch)
-        if self._is_outdated:
-            return self._loader.read(epoch, k)
         keys = self._loader.list_keys(epoch, k)
         cut = self._loader.cut
         rows = cut.rows(epoch, k, len(keys), keys) if cut else ALL_ROWS
@@ -142,13 +100,6 @@ class ResidentData:
 
         x = map_tensors(self._x, lambda features: features.index_select(0, on_device))
         return Batch(x, map_tensors(self._y, take_labels), len(own), first_row=rows.start)
-
-
-def _view_values(array: Any) -> NDArray[Any]:
-    """The array's memory for NumPy, which lacks some of torch's types, such as bfloat16."""
-    if isinstance(array, Tensor) and array.is_floating_point():
-        array = array.view({1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}[array.itemsize])
-    return np.asarray(array)
 
 
 def _count_sample_bytes(batch: Batch) -> int:

@@ -171,18 +171,6 @@ class DatasetLoader(BatchLoader):
         """The indices, or a sampler's keys, of all samples of batch k."""
         return self.order.rows(epoch, self._position(epoch, k))
 
-    @property
-    def fixed_samples(self) -> int:
-        is_fixed = self.data.is_in_memory and isinstance(self.order, DatasetOrder) and self.reading is None
-        return len(self.data.dataset) if is_fixed else 0
-
-    def list_source_arrays(self) -> list[Any]:
-        return self.data.list_arrays()
-
-    def read_piece(self, number: int, size: int) -> Batch:
-        keys = np.arange(number * size, min((number + 1) * size, self.fixed_samples))
-        return self._make_batch(self.data.read_batch(keys), len(keys))
-
     def _own_keys(self, epoch: int, k: int) -> Any:
         """The keys of this worker's samples in batch k. With a `reading`, they are `PartKeys`, which read by it."""
         keys = self.list_keys(epoch, k)

@@ -251,15 +251,6 @@ class DatasetData(Data):
         """Tell the dataset of this process the epoch, if it has a `set_epoch`."""
         self._reader.set_epoch(epoch)
 
-    @property
-    def is_in_memory(self) -> bool:
-        """Whether a batch is just rows of dense arrays in the host's memory, which no gradient leads back to."""
-        return self.indexes_arrays and not self.weight_source and all(map(_is_plain, self.list_arrays()))
-
-    def list_arrays(self) -> list[Any]:
-        """The arrays from which batches are cut, if it `indexes_arrays`."""
-        return list_leaves(self._reader.arrays)
-
     def read_batch(self, rows: Any, seed: int | None = None, epoch: int | None = None) -> Any:
         """The batch of these samples, which are numbers or a sampler's keys.
 
@@ -348,12 +339,6 @@ class DatasetData(Data):
         self._reader.io_error = None
         if self.sampler:
             self.sampler.reset()
-
-
-def _is_plain(array: Any) -> bool:
-    if isinstance(array, Tensor):
-        return type(array) is Tensor and array.is_cpu and array.layout is torch.strided and not array.requires_grad
-    return isinstance(array, np.ndarray)
 
 
 def rows_of(spans: Sequence[Span]) -> Rows:
