@@ -542,7 +542,7 @@ class MPIManager(LegacyAttributes):
         self.keeps_result = True
         if isinstance(self.world, VirtualWorld):
             with self._accept_finished(0):
-                self.train()
+                self._train()
             return cast(History, self.history)
         with link_loss_modules(model, find_loss_modules(self.job.loss, [model])):  # so that they are broadcast too
             self._train(run)
@@ -662,23 +662,20 @@ class MPIManager(LegacyAttributes):
             self._let_master_train(False)
         # `open_session` must not restore the generators: a custom loop's script draws while its session is open.
         with RngState(), self.open_session() as session, EndForks():
-            result = self._run_in_best_layout(run, session)
+            while True:  # the ranks begin again if the master is to train by default; see `setup.training_master`
+                try:
+                    result = self.world.run(partial(run, session))
+                    break
+                except MasterCanTrain as offer:
+                    start = offer.start
+                    self._let_master_train(True)
+                    session = self._make_session(with_training_master(start))
+                except MasterCannotTrain as refusal:
+                    start = start._replace(idle_reason=f"since it cannot be one more worker ({refusal})")
+                    self._let_master_train(False)
+                    session = self._make_session(start)
             self.history = result.history if result else None
         return result
-
-    def _run_in_best_layout(self, run: _RankMain, session: Session) -> TrainingResult | None:
-        """Run the ranks, and begin again if the master is to train by default; see `setup.training_master`."""
-        try:
-            return self.world.run(partial(run, session))
-        except MasterCanTrain as offer:
-            start = offer.start
-        self._let_master_train(True)
-        try:
-            return self.world.run(partial(run, self._make_session(with_training_master(start))))
-        except MasterCannotTrain as refusal:
-            start = start._replace(idle_reason=f"since it cannot be one more worker ({refusal})")
-        self._let_master_train(False)
-        return self.world.run(partial(run, self._make_session(start)))
 
     def _let_master_train(self, trains: bool) -> None:
         """Give the ranks the roles in which the master trains by default, or those that the arguments describe."""

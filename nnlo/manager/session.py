@@ -203,14 +203,11 @@ class Session:
         if reason:
             raise NeedsDownpour(reason)
 
-    async def run(self, transport: Transport, start: Start, ready: ReadyRank) -> TrainingResult | None:
-        """Run this rank's role, once the rank is set up; returns the result on rank 0."""
+    async def run_rank_zero(self, transport: Transport, start: Start, ready: ReadyRank) -> TrainingResult:
+        """Announce the training and run the role of rank 0, once that rank is set up."""
         job, context, threads, scheduler_length, exports = ready
         assignment = start.assignment
         hosts = [host for host, _ in start.places]
-        if transport.rank:
-            await self._run_other_rank(transport, job, context, hosts[transport.rank])
-            return None
         announce_start(self.world, transport, job, context, self.settings["mode"], assignment)
         if start.idle_reason and not job.has_server:
             announce(f"rank 0 computes no gradients, {start.idle_reason}", job.config.verbose)
@@ -221,7 +218,47 @@ class Session:
             check_scheduler(job, context.train_data, scheduler_length)
             check_optimizer_schedule(job, context.train_data, adapter_of(context.module).find_schedule_length(job))
         history = self._begin_history(job, list(transport.peers), context, hosts, threads, assignment.devices)
-        return await self._run_rank_zero(transport, job, context, exports, history)
+        role = run_rank_zero(transport, job, context, self.state, replace(self.reporting, exports=exports), history)
+        try:
+            await (context.turn.run(role) if context.turn else role)
+        finally:
+            context.message_order.close()
+            CallbackList(self.reporting.callbacks).close()
+        await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=True)
+        data = context.train_data
+        return TrainingResult(history, context.plan, data.epoch_batches, context.layout, job, data.reading)
+
+    async def run_other_rank(self, transport: Transport, start: Start, ready: ReadyRank) -> None:
+        """Run the role of any rank but 0, then send what `run_rank_zero` collects for the history."""
+        job, context = ready.job, ready.context
+        host, _ = start.places[transport.rank]
+        rank = transport.rank_in_job(transport.id)
+        log_extra = {"worker": rank}
+        LOG.info("begins on %s, torch threads: %d", host, torch.get_num_threads(), extra=log_extra)
+        watchdog = self.state.guard.watchdog
+        watchdog.name = f"rank {rank} on {host}"
+        try:
+            waited = await run_role(transport, job, context)
+        finally:
+            watchdog.end()
+            if context.team:
+                context.team.close()
+        if context.torch_group:  # not after an error: it would wait for collectives that never end
+            context.torch_group.close()
+        keep_trained_state(job, context, transport.id)
+        LOG.info("done", extra=log_extra)
+        await collect_local_state(transport, context.local_state)
+        if job.config.training.worker_accuracy:
+            if job.topology.nodes[transport.rank].role is Role.WORKER:
+                metrics = await run_on_all(transport, partial(measure_worker, job, context))
+                await all_gather_object(transport, [str(transport.id), metrics])
+            else:
+                await raise_on_all(transport, None)
+                await all_gather_object(transport, None)
+        await self.reporting.observation.end(transport, job.topology.nodes[transport.rank].role is Role.WORKER)
+        await all_gather_object(transport, [waited, context.warnings.redacted()])
+        await raise_on_all(transport, None)
+        await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=True)
 
     async def add_late_warnings(self, transport: Transport, result: TrainingResult | None) -> None:
         """Add the warnings of all ranks since `train` has returned `result` to its history and files."""
@@ -377,49 +414,6 @@ class Session:
         if context.layout.norms:
             header[FOLLOWS_BATCHES] = True
         return header | fingerprint(job, context.layout, context.train_data, context.provenance, as_earlier=True)
-
-    async def _run_rank_zero(
-        self, transport: Transport, job: JobPlan, context: RankContext, exports: ModelExporter | None, history: History
-    ) -> TrainingResult:
-        role = run_rank_zero(transport, job, context, self.state, replace(self.reporting, exports=exports), history)
-        try:
-            await (context.turn.run(role) if context.turn else role)
-        finally:
-            context.message_order.close()
-            CallbackList(self.reporting.callbacks).close()
-        await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=True)
-        data = context.train_data
-        return TrainingResult(history, context.plan, data.epoch_batches, context.layout, job, data.reading)
-
-    async def _run_other_rank(self, transport: Transport, job: JobPlan, context: RankContext, host: str) -> None:
-        """Run the role of any rank but 0, then send what `run_rank_zero` collects for the history."""
-        rank = transport.rank_in_job(transport.id)
-        log_extra = {"worker": rank}
-        LOG.info("begins on %s, torch threads: %d", host, torch.get_num_threads(), extra=log_extra)
-        watchdog = self.state.guard.watchdog
-        watchdog.name = f"rank {rank} on {host}"
-        try:
-            waited = await run_role(transport, job, context)
-        finally:
-            watchdog.end()
-            if context.team:
-                context.team.close()
-        if context.torch_group:  # not after an error: it would wait for collectives that never end
-            context.torch_group.close()
-        keep_trained_state(job, context, transport.id)
-        LOG.info("done", extra=log_extra)
-        await collect_local_state(transport, context.local_state)
-        if job.config.training.worker_accuracy:
-            if job.topology.nodes[transport.rank].role is Role.WORKER:
-                metrics = await run_on_all(transport, partial(measure_worker, job, context))
-                await all_gather_object(transport, [str(transport.id), metrics])
-            else:
-                await raise_on_all(transport, None)
-                await all_gather_object(transport, None)
-        await self.reporting.observation.end(transport, job.topology.nodes[transport.rank].role is Role.WORKER)
-        await all_gather_object(transport, [waited, context.warnings.redacted()])
-        await raise_on_all(transport, None)
-        await adapter_of(context.module).share_optimizer_state(transport, job, has_trained=True)
 
     def _begin_history(
         self,

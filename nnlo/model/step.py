@@ -166,22 +166,21 @@ class GradientStep:
         return value
 
     def _forward(self, x: Any, y: Any) -> StepResult:
-        result = self._run_step(x, y)
-        if not (self.loss.step.adds_parts and self.loss.step.defers_loss):
-            return result
-        own = self.loss.of(result._replace(penalty=None))
-        return result._replace(loss=None, criterion=Criterion(torch.sum, (own.reshape(1),)))
-
-    def _run_step(self, x: Any, y: Any) -> StepResult:
+        step = self.loss.step
         restart_step()
         self.is_in_forward = True
         try:
             if self._amp is None:
-                return self.loss.step(self.module, x, y)
-            with torch.autocast(self._device, self._amp):
-                return self.loss.step(self.module, x, y).widen(needs_output=bool(self.metrics))
+                result = step(self.module, x, y)
+            else:
+                with torch.autocast(self._device, self._amp):
+                    result = step(self.module, x, y).widen(needs_output=bool(self.metrics))
         finally:
             self.is_in_forward = False
+        if not (step.adds_parts and step.defers_loss):
+            return result
+        own = self.loss.of(result._replace(penalty=None))
+        return result._replace(loss=None, criterion=Criterion(torch.sum, (own.reshape(1),)))
 
 
 class BatchScore(NamedTuple):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from nnlo.algos import Pattern
-from nnlo.comm.base import Transport
+from nnlo.comm.base import CollectiveTransport, Transport
 from nnlo.migrations.counted_steps import CountingMaster, ShardedCountingMaster
 from nnlo.roles.compute.team_engine import TeamMember
 from nnlo.roles.context import RankContext, Waiting
@@ -16,7 +16,7 @@ from nnlo.roles.peers.cycling import CyclingCollectiveWorker, CyclingManualWorke
 from nnlo.roles.peers.gossip import GossipWorker
 from nnlo.roles.peers.gossip_coordinator import GossipCoordinator
 from nnlo.roles.peers.in_step import ClosureWorker, ManualWorker, WholeManualWorker
-from nnlo.roles.peers.worker import PeerWorker, run_peer
+from nnlo.roles.peers.worker import PeerWorker
 from nnlo.roles.plan import Backend, ExchangePlan, Order, StepKind
 from nnlo.roles.server.aggregator import Aggregator
 from nnlo.roles.server.device_worker import DeviceStoreWorker
@@ -66,7 +66,10 @@ async def run_role(transport: Transport, job: JobPlan, context: RankContext) -> 
     giver = None if group is None else open_giver(group, job, context)
     if giver:
         context = context.add(offer_state=giver.offer_if_needed)
-    waited = await _run_training(transport, job, context)
+    role = await _make_role(transport, job, context)
+    await role.run()
+    waited = role.reply_wait if isinstance(role, Worker) else None
+    del role  # its memory is free while this rank still serves rank 0
     if giver:
         await giver.serve_until_dismissed(context.idle_wait)
     if assistant:
@@ -74,22 +77,26 @@ async def run_role(transport: Transport, job: JobPlan, context: RankContext) -> 
     return waited
 
 
-async def _run_training(transport: Transport, job: JobPlan, context: RankContext) -> float | None:
+async def _make_role(
+    transport: Transport, job: JobPlan, context: RankContext
+) -> TeamMember | Aggregator | SliceServer | Worker | PeerWorker:
     group = context.exchange_group
     plan = context.plan
     if group is None:
-        await TeamMember(transport, job, context).run()
-    elif job.topology.nodes[transport.rank].role is Role.AGGREGATOR:
-        await Aggregator(group, job, context).run()
-    elif job.topology.nodes[transport.rank].role is Role.SERVER:
-        await SliceServer(group, job, context).run()
-    elif plan.pattern is Pattern.SERVER:
-        worker = _server_worker_class(context)(group, job, context)
-        await worker.run()
-        return worker.reply_wait
-    else:
-        await run_peer(job.kind.make_peer_worker or _peer_worker_class(job, plan), group, job, context)
-    return None
+        return TeamMember(transport, job, context)
+    if job.topology.nodes[transport.rank].role is Role.AGGREGATOR:
+        return Aggregator(group, job, context)
+    if job.topology.nodes[transport.rank].role is Role.SERVER:
+        return SliceServer(group, job, context)
+    if plan.pattern is Pattern.SERVER:
+        return _server_worker_class(context)(group, job, context)
+    workers = await group.split(0)
+    assert isinstance(workers, CollectiveTransport)
+    if plan.bucket_bytes and plan.has_slow_sums(workers.has_shared_memory):
+        workers.add_duplicate()  # for the buckets
+        workers.add_duplicate()  # for their means, if they travel as 16 bits
+    make_worker = job.kind.make_peer_worker or _peer_worker_class(job, plan)
+    return make_worker(group, workers, job, context)
 
 
 def _peer_worker_class(job: JobPlan, plan: ExchangePlan) -> type[PeerWorker]:

@@ -5,15 +5,15 @@ from __future__ import annotations
 import os
 import threading
 from collections import deque
-from collections.abc import Callable, Generator
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, TypeVar
 
 from torch import Tensor
 
 from nnlo.comm.background import BackgroundExecutor, ThreadTask, run_now
-from nnlo.comm.base import Main, Task, Transport, World
+from nnlo.comm.base import Task, Transport, World
 from nnlo.comm.costs import Costs, Host
 from nnlo.comm.virtual.rng import RandomStates, SharedRandomState
 from nnlo.comm.virtual.scheduler import Action, Delay, VirtualGroup, VirtualProcess
@@ -49,31 +49,26 @@ class LocalWorld(VirtualWorld):
     def now(self) -> float:
         return running_time() - self._since
 
-    def start(self, main: Main[T]) -> Generator[None, Any, T | None]:
+    @contextmanager
+    def _resources(self) -> Iterator[None]:
+        """End the ranks' threads with the run. Torch keeps all its threads: this process has the machine to itself."""
         try:
-            return (yield from super().start(main))
+            yield
         finally:
             for executor in self._executors.values():
                 executor.close()
-            self._release_memory()
-
-    def _release_memory(self) -> None:
-        """Drop messages and shared memory. A world refers to itself, so they would stay until a garbage collection."""
-        for group in self.groups.values():
-            group.common.clear()
-            group.bells.clear()
-        self.endpoints.clear()
-        self.undelivered.clear()
-        self.collectives.clear()
-        self._events.clear()
+            # A world refers to itself, so messages and shared memory would stay until a garbage collection.
+            for group in self.groups.values():
+                group.common.clear()
+                group.bells.clear()
+            self.endpoints.clear()
+            self.undelivered.clear()
+            self.collectives.clear()
+            self._events.clear()
 
     def _random_states(self) -> RandomStates:
         """One random state for all ranks: threads that read data draw from it too, so it must not be swapped."""
         return SharedRandomState()
-
-    def _threads(self) -> AbstractContextManager[None]:
-        """Leave the number of torch's threads as it is: this process has the machine to itself."""
-        return nullcontext()
 
     def _transport(self, process: VirtualProcess, group: VirtualGroup) -> Transport:
         return LocalTransport(self, process, group)

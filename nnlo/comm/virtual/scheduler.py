@@ -12,7 +12,7 @@ import heapq
 import itertools
 import math
 from collections import defaultdict, deque
-from collections.abc import Callable, Coroutine, Generator, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Protocol, TypeAlias
@@ -23,7 +23,7 @@ from torch import Tensor
 from nnlo.comm.base import Doorbell, Effect, Pause, Waitable
 from nnlo.comm.costs import Costs, Fault, FaultInjected, FaultKind, Host
 from nnlo.comm.virtual.rng import RandomStates
-from nnlo.errors import PeerLost, ProtocolError
+from nnlo.errors import PeerLost
 
 Action: TypeAlias = Callable[[], None]
 
@@ -177,18 +177,6 @@ class Scheduler:
         return action
 
     # Running.
-
-    def _loop(self) -> Generator[None, Any, None]:
-        """Run all ranks to their ends; yields while one of them awaits a `Pause`."""
-        while any(process.alive for process in self.processes):
-            action = self._next_event()
-            if action is None:
-                stuck = ", ".join(str(process.id) for process in self.processes if process.alive)
-                raise ProtocolError(f"ranks {stuck} wait for what never comes")
-            action()
-            while self._paused:
-                process = self._paused.pop()
-                self._resume(process, (yield))
 
     def use_random_states(self, process: VirtualProcess) -> None:
         """Make the global random states those of this rank."""

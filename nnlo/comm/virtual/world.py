@@ -16,6 +16,7 @@ from nnlo.comm.costs import Costs, Fault, Host
 from nnlo.comm.virtual.rng import RandomStates, one_torch_thread
 from nnlo.comm.virtual.scheduler import Scheduler, VirtualGroup, VirtualProcess
 from nnlo.comm.virtual.transport import VirtualTransport
+from nnlo.errors import ProtocolError
 
 T = TypeVar("T")
 
@@ -50,12 +51,19 @@ class VirtualWorld(Scheduler, World):
     def start(self, main: Main[T]) -> Generator[None, Any, T | None]:
         self._reset()
         table = self.group((), tuple(range(self.size)))
-        with self._random_states() as self._random, self._threads():
+        with self._resources(), self._random_states() as self._random:
             try:
                 for process in self.processes:
                     process.coroutine = main(self._transport(process, table))
                     self.at(0.0, partial(self._resume, process, None))
-                yield from self._loop()
+                while any(process.alive for process in self.processes):
+                    action = self._next_event()
+                    if action is None:
+                        stuck = ", ".join(str(process.id) for process in self.processes if process.alive)
+                        raise ProtocolError(f"ranks {stuck} wait for what never comes")
+                    action()
+                    while self._paused:
+                        self._resume(self._paused.pop(), (yield))
             finally:
                 for process in self.processes:
                     if process.coroutine is not None:
@@ -69,7 +77,7 @@ class VirtualWorld(Scheduler, World):
         """Separate random states for the ranks."""
         return RandomStates()
 
-    def _threads(self) -> AbstractContextManager[None]:
+    def _resources(self) -> AbstractContextManager[None]:
         """Limit torch to one thread while the ranks run: the last bits of results depend on the number of threads."""
         return one_torch_thread()
 

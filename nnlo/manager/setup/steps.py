@@ -102,18 +102,22 @@ async def train(session: Session, transport: Transport) -> TrainingResult | None
     return await _set_up_and_run(session, transport, start)
 
 
-async def _set_up_and_run(session: Session, transport: Transport, start: Start) -> TrainingResult | None:
-    if not isinstance(transport, VirtualTransport) or transport.rank == 0 or transport.shares_process:
-        return await _run_with_loans(session, transport, start, None)
-    turn = LossTurn()  # virtual ranks share the modules that a step calls
+def _set_up_and_run(session: Session, transport: Transport, start: Start) -> Awaitable[TrainingResult | None]:
+    is_simulated = isinstance(transport, VirtualTransport) and transport.rank and not transport.shares_process
+    return _run_in_turns(session, transport, start) if is_simulated else _run_rank(session, transport, start)
+
+
+async def _run_in_turns(session: Session, transport: Transport, start: Start) -> TrainingResult | None:
+    """Virtual ranks share the modules that a step calls, so each swaps its own state in when it has its turn."""
+    turn = LossTurn()
     try:
-        return await turn.run(_run_with_loans(session, transport, start, turn))
+        return await turn.run(_run_rank(session, transport, start, turn))
     finally:
         turn.swap()
 
 
-async def _run_with_loans(
-    session: Session, transport: Transport, start: Start, turn: LossTurn | None
+async def _run_rank(
+    session: Session, transport: Transport, start: Start, turn: LossTurn | None = None
 ) -> TrainingResult | None:
     with ExitStack() as copies, ExitStack() as loan, ExitStack() as connection:
         try:
@@ -122,7 +126,10 @@ async def _run_with_loans(
             if start.tries_master and (refusal.agreed or isinstance(refusal, NeedsDownpour)):
                 raise MasterCannotTrain(str(refusal)) from None
             raise
-        return await session.run(transport, start, ready)
+        if transport.rank == 0:
+            return await session.run_rank_zero(transport, start, ready)
+        await session.run_other_rank(transport, start, ready)
+        return None
 
 
 async def set_up(

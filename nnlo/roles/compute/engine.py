@@ -137,6 +137,11 @@ def _keep_small_data(prefetcher: Prefetcher, job: JobPlan, device: torch.device,
     prefetcher.keep_on_device(batch, device, free_bytes / ranks, passes)
 
 
+async def _continue_step(work: Callable[[], T]) -> T:
+    """Run `work` without the transport, which has counted the time of the whole step at its start."""
+    return work()
+
+
 class GradientEngine:
     """Reads the batches that were assigned to a worker, and runs their forward and backward passes.
 
@@ -397,24 +402,23 @@ class GradientEngine:
     async def _next_batch(self) -> Batch | None:
         return await self.prefetcher.next()
 
-    async def _compute_batch(self, batch: Batch, before: BatchHook, after: BatchHook) -> Batch:
+    def _compute_batch(self, batch: Batch, before: BatchHook, after: BatchHook) -> Awaitable[Batch]:
         """Compute this worker's gradient of a batch. Only the leader of a team has more to do than its own part."""
-        return await self.compute_part(await self.choose_part(batch) if self._guard else batch, before, after)
+        return self.compute_guarded(batch, before, after) if self._guard else self.compute_part(batch, before, after)
 
-    async def choose_part(self, part: Batch) -> Batch:
-        """Return the samples to compute: the `part` that was taken last, unless batches are no longer divided."""
+    async def compute_guarded(self, part: Batch, before: BatchHook, after: BatchHook) -> Batch:
+        """Compute the `part` that was taken last, or the whole batch if batches are no longer divided."""
         self._taken = part
         self._undo_step = None
-        if self._guard is None:
-            return part
-        self._guard.forget()
-        epoch = self.prefetcher.taken[0]
-        if self._guard.is_trial_due(epoch):
-            await self._wait(partial(self._guard.repeat_trial, epoch, partial(self._try_division, part)), "setup")
-        if not self.calls.has_given_up:
-            return part
-        whole = EMPTY_PART if self.calls.rank else await self.prefetcher.read_whole(part)
-        return replace(whole, missing=part.missing)
+        if guard := self._guard:
+            guard.forget()
+            epoch = self.prefetcher.taken[0]
+            if guard.is_trial_due(epoch):
+                await self._wait(partial(guard.repeat_trial, epoch, partial(self._try_division, part)), "setup")
+            if self.calls.has_given_up:
+                whole = EMPTY_PART if self.calls.rank else await self.prefetcher.read_whole(part)
+                part = replace(whole, missing=part.missing)
+        return await self.compute_part(part, before, after)
 
     def _try_division(self, part: Batch, form: FormKeys | None = None) -> str:
         assert self._guard is not None and self._guard.trial is not None
@@ -436,9 +440,9 @@ class GradientEngine:
             await self._run(partial(self._forward_backward, batch, before, after), batch.samples)
         return batch
 
-    async def _run(self, work: Callable[[], T], samples: int) -> T:
+    def _run(self, work: Callable[[], T], samples: int) -> Awaitable[T]:
         """Run `work`, a step on `samples` samples. With 0 samples, it continues a step that has begun."""
-        return await self._transport.compute(work, samples) if samples else work()
+        return self._transport.compute(work, samples) if samples else _continue_step(work)
 
     async def _skip_part(self) -> None:
         """Take part in what the other workers exchange within a batch that has no samples for this worker."""
@@ -634,7 +638,10 @@ class GradientEngine:
             after(batch.samples)
         else:
             sums = torch.zeros_like(self.metric_sums)
-            weight = self._compute_weighted(*self._inputs(batch), sums, batch.samples)
+            x, y = self._inputs(batch)
+            with self.flat.track_parameters():
+                self._loss = self._run_step(x, y, sums, batch.samples)
+            weight = self._settle(sums, batch.samples)
             self.metric_sums.add_(sums)
             after(weight)
 
@@ -662,12 +669,6 @@ class GradientEngine:
         if not (self._has_whole_batches or self.calls.has_given_up):
             raise LateGather
         return None
-
-    def _compute_weighted(self, x: Any, y: Any, sums: Tensor, samples: int) -> float:
-        """Compute a gradient and write its loss and metrics to the zeroed `sums`; returns its weight in means."""
-        with self.flat.track_parameters():
-            self._loss = self._run_step(x, y, sums, samples)
-        return self._settle(sums, samples)
 
     def _settle(self, sums: Tensor, samples: int) -> float:
         """The weight in means of the gradient just computed; a mean over nothing gets zeros as its gradient."""

@@ -100,7 +100,7 @@ class TeamGroup(BatchGroup):
         await self._broadcast_model()
         earlier_sums = engine.metric_sums.clone()
         engine.metric_sums.zero_()
-        part = await engine.compute_part(await engine.choose_part(part), lambda _: None, lambda _: None)
+        part = await engine.compute_guarded(part, lambda _: None, lambda _: None)
         own_sums = engine.metric_sums.tolist()
         began = transport.clock()
         with transport.trace.span("team wait"):

@@ -19,7 +19,7 @@ worker gets only the gradients of its own rows. With one gather and a short grad
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import cached_property
 from typing import Any
@@ -112,6 +112,8 @@ class CollectiveWorker(PeerWorker):
         self._group = BatchGroup(workers, engine, self.model.arena, self._link, self._cut, self.share_policy.shares)
         if self._can_read_late:
             self._results = ResultTable(self.model.metric_sums, MOST_ROUNDS, self.model.staging)
+        if isinstance(self._pausing, RetryingEngine):
+            self._pausing.undo_exchange = self._undo_exchange
         if self._pausing:
             self._pausing.sums_on_device = bool(self._results and self._context.torch_group)
         engine.missing.is_complete = self._is_alone and not self._job.has_teams
@@ -271,10 +273,8 @@ class CollectiveWorker(PeerWorker):
         default = choose_bucket_bytes(self._workers.hosts, layout.numel * layout.dtype.itemsize)
         return max(self._plan.bucket_bytes, default)
 
-    async def run(self) -> None:
-        if isinstance(self._pausing, RetryingEngine):
-            self._pausing.undo_exchange = self._undo_exchange
-        await super().run()
+    async def _close(self) -> None:
+        await super()._close()
         if not self._job.kind.is_loop:  # makes room for the model's own weights
             discard_shared_pages(self.model.gradient)
 
@@ -357,10 +357,11 @@ class CollectiveWorker(PeerWorker):
             self._engine.start_device_timer()
         super()._begin_round()
 
-    async def _compute(self) -> ComputeResult:
-        engine = self._pausing
-        if not engine:
-            return await self._compute_batches()
+    def _compute(self) -> Awaitable[ComputeResult]:
+        return self._compute_with_others(self._pausing) if self._pausing else self._compute_batches()
+
+    async def _compute_with_others(self, engine: PausingEngine) -> ComputeResult:
+        """Compute the batches of a step that waits for the other workers, and follow their calls to the round's end."""
         has_one_batch = self._job.algorithm.batches(self.progress.epoch) == 1
         engine.follows_later = has_one_batch and self._stats_end_calls
         result = await self._compute_batches()

@@ -9,7 +9,7 @@ of them has completed. Nodes of a graph do these things without waiting for each
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Mapping
 from contextlib import ExitStack
 from functools import partial
 from typing import Any
@@ -50,18 +50,6 @@ from nnlo.training.kind import Groups
 from nnlo.training.plan.job_plan import JobPlan
 from nnlo.validation.collective import ValidationHelper
 from nnlo.validation.sharing import list_helpers
-
-
-async def run_peer(
-    make_worker: Callable[..., PeerWorker], transport: Transport, job: JobPlan, context: RankContext
-) -> None:
-    """Form the group of all workers, and train until all epochs are done or rank 0 says stop."""
-    workers = await transport.split(0)
-    assert isinstance(workers, CollectiveTransport)
-    if context.plan.bucket_bytes and context.plan.has_slow_sums(workers.has_shared_memory):
-        workers.add_duplicate()  # for the buckets
-        workers.add_duplicate()  # for their means, if they travel as 16 bits
-    await make_worker(transport, workers, job, context).run()
 
 
 class PeerWorker(ABC):
@@ -166,6 +154,9 @@ class PeerWorker(ABC):
                 if lost.peer not in self._workers.peers:
                     raise
                 needs_recovery = True
+        await self._close()
+
+    async def _close(self) -> None:
         self._reducer.close()
         await self._blobs.send(b"", Kind.BYE)
         await self._engine.close()
@@ -604,7 +595,7 @@ class PeerWorker(ABC):
         """The batches assigned to this worker that it has not computed yet, for a checkpoint."""
 
     @abstractmethod
-    async def _compute(self) -> ComputeResult:
+    def _compute(self) -> Awaitable[ComputeResult]:
         """Compute the gradients of this round's batches."""
 
     @abstractmethod
