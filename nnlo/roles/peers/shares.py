@@ -17,7 +17,7 @@ import heapq
 import math
 import statistics
 from collections import defaultdict, deque
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from nnlo.data.cut import LEAST_PART, Shares, divide_rows
@@ -27,6 +27,7 @@ from nnlo.roles.compute.stats import RoundStats
 _MEASURED_SECONDS = 0.1
 #: A change of the shares takes at least so many measurements.
 _MEASUREMENTS = 8
+#: Times vary at least by this fraction, as far as the test for unequal workers is concerned.
 _LEAST_NOISE = 0.03
 #: A new shape costs a GPU time, so new shares have to shorten a step by this fraction, and by more than the noise.
 _LEAST_GAIN = 0.05
@@ -39,11 +40,9 @@ _LEAST_SAVING = 0.25
 #: The worker then keeps the share until its time changes by this factor.
 _OTHER_SPEED = 1.25
 #: A worker's time is the median of this many recent times, so that one stall or one short batch does not count.
-_RECENT_TIMES = 3
+_RECENT_TIMES = _MEASUREMENTS - 1
 #: The shortest time that counts, in seconds. A time of 0 would have no logarithm.
 _SHORTEST_TIME = 1e-9
-#: Times vary at least by this fraction from batch to batch, as far as the test for unequal workers is concerned.
-_DEFAULT_NOISE = 0.1
 #: A worker's deviation from the mean is evidence only as far as it exceeds this multiple of the noise.
 _TOLERANCE = 1.5
 #: Workers are unequal once a worker's evidence adds up to this multiple of the noise.
@@ -81,11 +80,7 @@ class SharePolicy:
         self._seconds = 0.0
         self._before_change: list[_Part] = []
         self._floors: dict[int, _Part] = {}
-        self._forget_times()
-
-    def _forget_times(self) -> None:
-        self._speeds = SpeedMonitor(Patience(_MEASUREMENTS, 0.0), _LEAST_NOISE, _MEASUREMENTS - 1)
-        self._measurements = 0
+        self._speeds = SpeedMonitor()
 
     def keep_workers(self, workers: Sequence[int]) -> None:
         """Go on with only these workers, in the same proportions as far as the limits of automatic shares allow."""
@@ -107,23 +102,18 @@ class SharePolicy:
         self._seconds += max(worker.busy for worker in stats)
         if self._seconds < _MEASURED_SECONDS:
             return False
-        parts = self._measure()
-        if self._measurements >= _MEASUREMENTS:
-            self._decide(parts)
-        return self.shares != self.in_effect
 
-    def _measure(self) -> list[_Part]:
-        """Join the last rounds into a measurement; returns each worker's part with its typical time."""
-        workers = range(len(self.shares))
+        # Join the last rounds into a measurement: each worker's time for its part of a full batch.
         sizes = _list_sizes(self._batch_size, self.shares)
-        for worker, rounds in enumerate(zip(*self._rounds, strict=True)):
-            seconds = math.fsum(stats.busy for stats in rounds)
-            self._speeds.record(worker, seconds * sizes[worker] / sum(stats.samples for stats in rounds))
-        self._speeds.compare(workers)
-        self._measurements += 1
+        times = []
+        for size, rounds in zip(sizes, zip(*self._rounds, strict=True), strict=True):
+            times.append(math.fsum(own.busy for own in rounds) * size / sum(own.samples for own in rounds))
+        self._speeds.record(times)
         self._rounds = []
         self._seconds = 0.0
-        return [_Part(sizes[worker], seconds) for worker, seconds in self._speeds.estimate(workers).items()]
+        if self._speeds.steps >= _MEASUREMENTS:
+            self._decide(list(map(_Part, sizes, self._speeds.estimate())))
+        return self.shares != self.in_effect
 
     def _decide(self, parts: list[_Part]) -> None:
         self._update_floors(parts)
@@ -140,7 +130,7 @@ class SharePolicy:
             self.shares = best
         if self.shares != self.in_effect and not is_starved:
             self._before_change = parts
-        self._forget_times()
+        self._speeds = SpeedMonitor()
 
     def _update_floors(self, parts: list[_Part]) -> None:
         """Note the workers whose time has not fallen with their share, and forget those whose speed has changed."""
@@ -190,13 +180,6 @@ def _balance(batch_size: int, parts: Sequence[_Part], floors: dict[int, _Part]) 
     return tuple(sizes)
 
 
-class Patience(NamedTuple):
-    """For how many steps and seconds a worker has to differ from the others before the difference is believed."""
-
-    steps: int
-    seconds: float
-
-
 class SpeedMonitor:
     """Keeps the workers' times, and finds out whether they differ by more than chance explains.
 
@@ -205,64 +188,57 @@ class SpeedMonitor:
     does not affect.
 
     Args:
-        patience: How long a difference has to last.
+        patience: For how many steps a worker has to differ from the others before the difference is believed.
         least_noise: The fraction by which times are taken to vary at least.
-        recent: The number of times of which `estimate` takes the median.
 
     Attributes:
         are_unequal: Set once the workers are found to differ, and never cleared.
+        steps: The number of steps that have been recorded.
     """
 
-    def __init__(self, patience: Patience, least_noise: float = _DEFAULT_NOISE, recent: int = _RECENT_TIMES) -> None:
+    def __init__(self, patience: int = _MEASUREMENTS, least_noise: float = _LEAST_NOISE) -> None:
         self.are_unequal = False
+        self.steps = 0
         self._patience = patience
         self._least_noise = least_noise
-        self._times: defaultdict[int, deque[float]] = defaultdict(lambda: deque(maxlen=recent))
-        self._deviations: dict[int, float] = {}  # in the last step
+        self._times: deque[list[float]] = deque(maxlen=_RECENT_TIMES)
+        self._deviations: list[float] = []  # in the last step
         self._noises: deque[float] = deque(maxlen=16)
-        self._evidence: dict[tuple[int, int], tuple[float, float]] = {}  # its sum and seconds, by worker and sign
+        self._evidence: defaultdict[tuple[int, int], float] = defaultdict(float)  # by worker and sign
 
     @property
     def noise(self) -> float:
         """The fraction by which a time varies by chance; known once two steps have been compared."""
         return max(self._least_noise, statistics.fmean(self._noises))
 
-    def record(self, worker: int, seconds: float) -> None:
-        """Note the time that a worker has needed for a batch."""
-        self._times[worker].append(max(seconds, _SHORTEST_TIME))
-
-    def estimate(self, workers: Collection[int]) -> dict[int, float]:
-        """The seconds per batch of each worker. A worker that has not been measured gets the median of the others."""
-        known = {worker: statistics.median_high(self._times[worker]) for worker in workers if self._times[worker]}
-        typical = statistics.median(known.values()) if known else _SHORTEST_TIME
-        return {worker: known.get(worker, typical) for worker in workers}
-
-    def compare(self, workers: Collection[int]) -> bool:
-        """Compare the last times of the workers that have taken part in a step; returns `are_unequal`."""
+    def record(self, times: Sequence[float]) -> None:
+        """Note the seconds that each worker has needed for a step, and compare them."""
+        self.steps += 1
+        self._times.append([max(seconds, _SHORTEST_TIME) for seconds in times])
         # Relative to the step's mean, so that a load which slows all workers alike is no difference.
-        logs = {worker: math.log(self._times[worker][-1]) for worker in workers}
-        mean = statistics.fmean(logs.values())
+        logs = [math.log(seconds) for seconds in self._times[-1]]
+        mean = statistics.fmean(logs)
         before = self._deviations
-        self._deviations = {worker: log - mean for worker, log in logs.items()}
-        if changes := [abs(self._deviations[worker] - before[worker]) for worker in logs.keys() & before.keys()]:
+        self._deviations = [log - mean for log in logs]
+        if before:
+            changes = [abs(new - old) for new, old in zip(self._deviations, before, strict=True)]
             self._noises.append(statistics.median(changes))  # about the standard deviation of one time
-            if len(self._noises) == 1:  # only now can the first step be judged
-                self._add_evidence(before, 0.0)
-            self._add_evidence(self._deviations, math.exp(max(logs.values())))
-        return self.are_unequal
+            if self.steps == 2:  # only now can the first step be judged
+                self._add_evidence(before)
+            self._add_evidence(self._deviations)
 
-    def _add_evidence(self, deviations: Mapping[int, float], step_seconds: float) -> None:
+    def estimate(self) -> list[float]:
+        """The seconds that each worker typically needs for a step."""
+        return [statistics.median_high(own) for own in zip(*self._times, strict=True)]
+
+    def _add_evidence(self, deviations: Sequence[float]) -> None:
         """Add a step's deviations to each worker's evidence of being slower (sign 1) and of being faster (sign -1)."""
         noise = self.noise
-        for worker, deviation in deviations.items():
+        for worker, deviation in enumerate(deviations):
             for sign in (1, -1):
-                total, seconds = self._evidence.pop((worker, sign), (0.0, 0.0))
                 excess = (sign * deviation / noise - _TOLERANCE) / _THRESHOLD
                 # One step counts only up to a cap, so that a single stall cannot reach the threshold, which is 1.
-                total += min(excess, 1 / self._patience.steps)
-                seconds += step_seconds
-                if total >= 1 and excess > 0 and seconds >= self._patience.seconds:
-                    self.are_unequal = True
-                # Evidence that has fallen to 0 is forgotten with its seconds. The cap lets it fade soon after a stall.
-                if total > 0:
-                    self._evidence[worker, sign] = (min(total, 1.0), seconds)
+                total = self._evidence[worker, sign] + min(excess, 1 / self._patience)
+                self.are_unequal |= total >= 1 and excess > 0
+                # Evidence does not fall below 0. The upper limit lets it fade soon after a stall.
+                self._evidence[worker, sign] = min(max(0.0, total), 1.0)
